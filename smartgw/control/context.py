@@ -3,10 +3,10 @@
 # The services import this module, so it imports them only for annotations.
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, TypeVar, cast
+from typing import TYPE_CHECKING, Protocol, TypeVar, cast
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
+    from collections.abc import Callable, Iterable, Sequence
 
     from smartgw.base.os.listeners import Listeners
     from smartgw.base.settings.load import Settings
@@ -15,10 +15,13 @@ if TYPE_CHECKING:
     from smartgw.control.api.authentication import Credentials
     from smartgw.control.feature import Feature
     from smartgw.control.handover import Handover
-    from smartgw.control.health.gateway import GatewayHealth
-    from smartgw.control.health.monitor import ProblemWatch
+    from smartgw.control.health.changes import ChangeLog
+    from smartgw.control.health.heartbeat_service import Heartbeat
+    from smartgw.control.health.monitor import HealthMonitor
     from smartgw.control.health.nats_monitor import NatsMonitor
+    from smartgw.control.health.status import GatewayHealth
     from smartgw.control.readiness import ReadinessTracker
+    from smartgw.control.sync.acks import Acknowledgements
     from smartgw.control.sync.applier import Acceptance
     from smartgw.control.workers.data_plane import DataPlane
     from smartgw.proxy.worker.drain import DrainController
@@ -29,6 +32,25 @@ if TYPE_CHECKING:
     from smartgw_hosts.bus.client import Bus
 
 F = TypeVar("F", bound="Feature")
+
+
+class AppLookup(Protocol):
+    """What features below the apps feature may ask about the apps in the latest shared state."""
+
+    def ids(self) -> Iterable[str]:
+        """Return the ids of all registered apps."""
+
+    def is_active(self, app_id: str) -> bool:
+        """Return whether an app is registered, and neither suspended nor retired."""
+
+    def needs_hosts(self, app_id: str) -> bool:
+        """Return whether an app is registered, and sends all requests to its own hosts."""
+
+    def is_catalog_only(self, app_id: str) -> bool:
+        """Return whether an app is reached only as a deployment of a catalog."""
+
+    def holder(self, name: str) -> str | None:
+        """Return the id of the app that has a label or hostname, or None."""
 
 
 class Context:
@@ -57,12 +79,18 @@ class Context:
     handover: Handover
     leaving: DrainController
     health: GatewayHealth
+    monitor: HealthMonitor
+    heartbeat: Heartbeat
+    """Exchanges reports and queries with the other gateways."""
+    acks: Acknowledgements
+    changes: ChangeLog
+    """The recent changes of all gateways, and the events of this gateway."""
+    apps: AppLookup
+    """Set by the feature that registers apps."""
 
     # Available from `Feature.load` on.
     data_plane: DataPlane
     """Carries the traffic, in this process or in workers."""
-    watch: ProblemWatch
-    """The health monitor, which also exchanges reports with the other gateways."""
 
     def __init__(self) -> None:
         self._instances: dict[type[Feature], Feature] = {}

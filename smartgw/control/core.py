@@ -18,10 +18,12 @@ from smartgw.control.context import Context
 from smartgw.control.feature import Feature
 from smartgw.control.handover import Handover
 from smartgw.control.health.changes import ChangeLog
-from smartgw.control.health.gateway import GatewayHealth
-from smartgw.control.health.monitor import ProblemWatch
+from smartgw.control.health.heartbeat_service import Heartbeat
+from smartgw.control.health.monitor import HealthMonitor
 from smartgw.control.health.nats_monitor import NatsMonitor
+from smartgw.control.health.status import GatewayHealth
 from smartgw.control.readiness import ReadinessTracker
+from smartgw.control.sync.acks import Acknowledgements
 from smartgw.control.sync.applier import Acceptance
 from smartgw.control.workers.data_plane import create_data_plane
 from smartgw.control.workers.embedded_valkey import CounterStore
@@ -31,7 +33,6 @@ from smartgw.proxy.worker.data_plane import ProcessConfig, own_endpoints
 from smartgw.proxy.worker.drain import DrainController, DrainStep
 from smartgw.state.desired import Desired, StateDifference
 from smartgw.state.service import SharedState, reserved
-from smartgw.transport.upstream.peer_reach import PeerReach
 
 _REFUSE_AFTER = 0.5
 _log = logging.getLogger("smartgw.app")
@@ -59,16 +60,15 @@ class Core(Context):
         self.listeners = listeners
         self.started_at = time.time()
         self._as_json = as_json
-        self._changes = ChangeLog()
+        self.changes = ChangeLog()
         self._refusing: asyncio.TimerHandle | None = None
         self._has_plane = False
-        self._has_watch = False
         self.reloads = Reloads(self.started_at)
         self.counting = CounterStore(settings)
         self.leaving = DrainController(settings.processes, self._drain_step, self._connections)
         self.credentials = Credentials(settings.auth, Operator(), partial(own_identity, settings))
         self.audit = Audit(
-            settings.log.audit, settings.gateway, settings.cluster, on_change=self._changes.note
+            settings.log.audit, settings.gateway, settings.cluster, on_change=self.changes.note
         )
         self.acceptance = Acceptance(self, self._apply, self.audit.event)
         self.readiness = ReadinessTracker(self)
@@ -82,6 +82,16 @@ class Core(Context):
                 on_loaded=self.readiness.update,
             )
             self.durable = self.shared.store
+        self.heartbeat = Heartbeat(
+            settings,
+            identity=identity_of(settings),
+            make_bus=None if self.durable is None else partial(self.connect, "reports"),
+            changes=self.changes,
+            view=lambda: self.view,
+            revision=lambda: None if self.desired is None else self.desired.revision,
+        )
+        self.acks = Acknowledgements(self)
+        self.monitor = HealthMonitor(self)
         self.health = GatewayHealth(self, self.counting, self.reloads)
         self.api = Api(self)
         self.api_listeners = ApiListeners(
@@ -96,7 +106,7 @@ class Core(Context):
         self.api.collect_routes()
 
     async def load(self, *, reporting: bool) -> None:
-        """Create the data planes and the health monitor.
+        """Create the data planes.
 
         Args:
             reporting: send reports to other gateways. Both generations of a handover have the same
@@ -116,17 +126,7 @@ class Core(Context):
         self._has_plane = True
         plane.handlers.handle(topics.ISSUER_KEYS, lambda key: self.credentials.issuer_keys(*key))
         plane.local.start()
-        self.watch = ProblemWatch(
-            gateway=self.health,
-            reach=PeerReach(plane.local.links, lambda: self.view),
-            identity=identity_of(settings),
-            make_bus=None if self.durable is None else partial(self.connect, "reports"),
-            changes=self._changes,
-        )
-        self._has_watch = True
-        self.watch.reporting = reporting
-        if self.durable is not None:
-            self.durable.checks += (self.watch.check_readable, self.watch.check_not_lost)
+        self.heartbeat.reporting = reporting
 
     async def restore_state(self) -> None:
         """Apply the shared state that is cached on disk."""
@@ -137,12 +137,12 @@ class Core(Context):
         """Connect to NATS in the background, and start the workers and the health monitor."""
         await self.bus.start()
         self.nats.start(self.bus, self.durable)
-        await self.watch.listen()
+        await self.heartbeat.start()
         if self.shared is not None:
             await self.shared.start()
         await self.data_plane.start()
-        await self.watch.start()
-        self.watch.queries.handler = self.api.relay.answer
+        self.monitor.start()
+        self.heartbeat.queries.handler = self.api.relay.answer
 
     async def configure(self, settings: Settings) -> None:
         """Apply new settings to the control plane."""
@@ -166,9 +166,8 @@ class Core(Context):
         self.readiness.stop()
         if self._refusing is not None:
             self._refusing.cancel()
-        if self._has_watch:
-            await self.data_plane.refresh()
-            await self.watch.stop()
+        await self.monitor.stop()
+        await self.heartbeat.stop()
         await self.handover.close()
         if self._has_plane:
             await self.data_plane.stop()
@@ -198,7 +197,6 @@ class Core(Context):
     def _apply(self, state: Desired, changed: StateDifference) -> None:
         for feature in self.features:
             feature.apply(state, changed)
-        self.watch.follow(state, changed)
 
     async def _open_public_api(self) -> str | None:
         """Return the path of the API's Unix socket, or None if the gateway has no hostnames."""

@@ -5,7 +5,6 @@ from typing import TYPE_CHECKING, Any, ClassVar
 
 from smartgw.base.telemetry.metrics import Family
 from smartgw.base.telemetry.problem import PartFault, ProblemType
-from smartgw.base.telemetry.traffic_counts import TrafficCounts
 from smartgw.control.context import Context
 from smartgw.control.health.problems import CORE_PROBLEMS
 from smartgw.state.kinds import Kind
@@ -26,7 +25,7 @@ class Feature:
     hook on all features in the order of `app.FEATURES`, and `stop` in reverse order.
 
     The constructor creates objects and registers callbacks. It must not start anything, because
-    the data plane and the health monitor do not exist until `load`.
+    the data plane does not exist until `load`.
     """
 
     kinds: ClassVar[Sequence[Kind[Any]]] = ()
@@ -93,16 +92,19 @@ class Feature:
         """Return what is wrong now. This must be cheap, because `/readyz` calls it too."""
         return ()
 
-    async def check(self, traffic: TrafficCounts) -> Iterable[PartFault]:
+    async def check(self, now: float) -> Sequence[PartFault]:
         """Run once a second, and return the faults that take time or history to find.
 
         Args:
-            traffic: the requests that all workers have finished since the last call.
+            now: the monotonic time of this round of checks.
         """
         return ()
 
-    def status(self) -> Mapping[str, Any]:
-        """Return the feature's sections of `GET /api/v3/status` by name, as JSON values."""
+    async def status(self) -> Mapping[str, Any]:
+        """Return the feature's sections of `GET /api/v3/status` by name, as JSON values.
+
+        The fields of a section that already exists are added to that section.
+        """
         return {}
 
     def metrics(self) -> Iterable[Family]:

@@ -72,8 +72,8 @@ class Handover:
         await context.data_plane.order(DrainStep.RESUME)
         await self._api_listeners.open_internal(context.listeners.internal.socket)
         await taking.take()
-        context.watch.reporting = True
-        context.watch.report_now()
+        context.heartbeat.reporting = True
+        context.heartbeat.report_now()
 
     def offer(self, *, needed: bool) -> None:
         """Listen for the next generation, if the settings allow a handover. See `Offer.open`."""
@@ -102,7 +102,7 @@ class Handover:
     async def release_sockets(self) -> None:
         """Stop accepting, because the next generation serves now."""
         context = self._context
-        context.watch.reporting = False
+        context.heartbeat.reporting = False
         await context.leaving.begin(wait=False, final=True)
         for feature in context.features:
             await feature.release_sockets()

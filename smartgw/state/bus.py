@@ -5,12 +5,15 @@ third faster.
 """
 
 import ssl
-from collections.abc import Callable, Iterator
+import time
+from collections.abc import Callable, Iterable, Iterator
 
 from smartgw.base.settings.load import Settings
 from smartgw.base.telemetry.problem import PartFault, Subject, SubjectKind
-from smartgw.state.problems import BUS_DOWN
+from smartgw.state.problems import BUCKET_LOST, BUS_DOWN
 from smartgw_hosts.bus.client import Bus
+
+_RECOVERY_SECONDS = 15.0
 
 
 def make_bus(
@@ -39,3 +42,13 @@ def outage(bus: Bus, hosts: int) -> Iterator[PartFault]:
     facts = {"why": why, "addresses": ", ".join(addresses), "hosts": hosts}
     subject = Subject(SubjectKind.BUS, ", ".join(sorted(addresses)))
     yield PartFault(BUS_DOWN, facts, subject)
+
+
+def bucket_faults(bus: Bus, faults: Iterable[PartFault]) -> Iterable[PartFault]:
+    """Filter the faults of a bucket, hiding those that follow from a current or recent outage."""
+    if not bus.connected:
+        return ()
+    if bus.back_at is not None and time.monotonic() - bus.back_at < _RECOVERY_SECONDS:
+        # NATS itself has answered that the bucket is gone, so waiting would only hide the loss.
+        return (fault for fault in faults if fault.type is BUCKET_LOST)
+    return faults

@@ -8,12 +8,11 @@ import asyncio
 import hashlib
 import json
 import re
-from collections.abc import Callable, Collection, Iterable, Sequence
+from collections.abc import Callable, Collection, Sequence
 
 from aiohttp import web
 from aiohttp.typedefs import Middleware
 
-from smartgw.base.telemetry.metrics import Family, by_label, counter
 from smartgw.control.api.openapi import document
 from smartgw.control.api.operations import (
     MAX_BODY,
@@ -68,18 +67,17 @@ class Api:
         )
         self.relay = Relay(context)
         self.is_served: Callable[[Operation, bool], bool] = lambda operation, internal: True
-        self._problems = ProblemsApi(context, self.relay)
-        self._observed = Observed(context, self.relay, self._families)
         self._waits = Waits(context, context.audit)
         self.routes: tuple[Bound, ...] = ()
 
     def collect_routes(self) -> None:
         """Fill `routes`. Call it once all features exist."""
         context = self._context
+        observed = Observed(context, self.relay)
         self.routes = (
-            *self._observed.bounds,
-            *InstallationApi(context, self.relay, self._observed.status).bounds,
-            *self._problems.bounds,
+            *observed.bounds,
+            *InstallationApi(context, self.relay, observed.status).bounds,
+            *ProblemsApi(context, self.relay).bounds,
             *(route for feature in context.features for route in feature.routes()),
         )
 
@@ -127,17 +125,6 @@ class Api:
             internal=internal,
             admission=self.admission,
         )
-
-    def _families(self) -> Iterable[Family]:
-        yield from self._problems.families()
-        yield by_label(
-            "smartgw_api_refused_total",
-            "Credentials that the API refused.",
-            "reason",
-            {reason.value: count for reason, count in self._context.credentials.refused.items()},
-        )
-        yield counter("smartgw_audit_lines_total", "Lines written.", self._context.audit.written)
-        yield counter("smartgw_audit_lost_total", "Lines lost.", self._context.audit.lost)
 
 
 def application(

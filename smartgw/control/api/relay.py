@@ -92,12 +92,12 @@ class Relay:
         Returns:
             The body from each gateway that answered in time, or None for an error response.
         """
-        watch = self._gateway.watch
-        expected = [one.report.name for one in watch.presence() if _can_answer(one)]
+        heartbeat = self._gateway.heartbeat
+        expected = [one.report.name for one in heartbeat.presence() if _can_answer(one)]
         if not expected:
             return {}
         query = GatewayQuery(operation=operation.name, path=path)
-        answers = await watch.queries.send(query, expected, SURVEY_SECONDS)
+        answers = await heartbeat.queries.send(query, expected, SURVEY_SECONDS)
         return {name: one.body if one.status == 200 else None for name, one in answers.items()}
 
     async def answer(self, query: GatewayQuery) -> QueryAnswer:
@@ -126,8 +126,8 @@ class Relay:
     async def _forward(
         self, name: str, operation: Operation, path: Mapping[str, str], values: dict[str, Any]
     ) -> Reply:
-        watch = self._gateway.watch
-        known = next((one for one in watch.presence() if one.report.name == name), None)
+        heartbeat = self._gateway.heartbeat
+        known = next((one for one in heartbeat.presence() if one.report.name == name), None)
         if known is None:
             message = f"no gateway {name} is known; smartgw status lists all gateways"
             raise ApiError(404, "unknown_gateway", message, parameter="gateway")
@@ -139,7 +139,7 @@ class Relay:
         while True:
             query = GatewayQuery(operation=operation.name, path=path, query=values, to=name)
             expected = [name] if _can_answer(known) else []
-            answer = (await watch.queries.send(query, expected, RELAY_SECONDS)).get(name)
+            answer = (await heartbeat.queries.send(query, expected, RELAY_SECONDS)).get(name)
             if answer is None:
                 message = f"gateway {name} does not respond over NATS; see smartgw status"
                 raise ApiError(503, "gateway_unavailable", message)

@@ -60,11 +60,9 @@ class Waits:
                     async with asyncio.timeout(ROUTING_TIMEOUT):
                         await self._gateway.data_plane.in_force()
                 return reply
-            answers = await self._gateway.watch.answers(
-                generation, seconds, by.standing, by.tenants
-            )
+            answers = await self._gateway.acks.wait(generation, seconds, by.standing, by.tenants)
             if not call.sees(None):
-                remote = [one for one, _ in self._gateway.watch.sharing() if one.tenants]
+                remote = [one for one, _ in self._gateway.heartbeat.sharing() if one.tenants]
                 own = {one.name for one in remote if all(map(call.sees, one.tenants))}
                 answers = answers.for_tenant(own, others={one.name for one in remote} - own)
             return _with(reply, {"generation": generation, **answers.members()})
@@ -75,7 +73,7 @@ class Waits:
         """Write the end of a change at each gateway to the audit log (16.17)."""
 
         async def note_end(seconds: float) -> None:
-            answers = await self._gateway.watch.answers(by.generation, seconds, (), by.tenants)
+            answers = await self._gateway.acks.wait(by.generation, seconds, (), by.tenants)
             told = {"request_id": by.request_id, "generation": by.generation}
             self._audit.event("change.end", told | answers.members())
 

@@ -1,13 +1,10 @@
 """The API's operations on health, status, metrics and problems (contract 11.3, 10.1, 17)."""
 
-import asyncio
-import heapq
 import resource
 import time
 from collections import Counter
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 from dataclasses import asdict
-from itertools import chain
 from typing import Any
 
 from aiohttp import web
@@ -15,7 +12,6 @@ from aiohttp import web
 from smartgw.base.errors import ANSWERS, Reason
 from smartgw.base.telemetry import metrics
 from smartgw.base.telemetry.failed_requests import WrongRequest
-from smartgw.base.telemetry.gen_ai import gen_ai_families
 from smartgw.base.telemetry.metrics import Family
 from smartgw.base.telemetry.traffic_counts import median_ms
 from smartgw.control.api.operations import (
@@ -32,27 +28,16 @@ from smartgw.control.context import Context
 from smartgw.control.feature import problem_types
 from smartgw.control.health import models
 from smartgw.control.health.heartbeat import SharedProblem
-from smartgw.control.health.status import app_families, call_families
 from smartgw.control.health.traffic import STEP
 
-MAX_APPS_IN_STATUS = 1000
-# After this many hosts a walk over all of them lets traffic have its turn.
-HOSTS_AT_ONCE = 256
-LINES_AT_ONCE = 500
 RUNBOOK = "docs/runbooks.md"
 
 
 class Observed(Endpoints, tag="health"):
-    """Health, metrics and status. `more` returns further metrics."""
+    """Health, metrics and status."""
 
-    def __init__(
-        self,
-        gateway: Context,
-        relay: Relay,
-        more: Callable[[], Iterable[Family]] = tuple,
-    ) -> None:
+    def __init__(self, gateway: Context, relay: Relay) -> None:
         self._gateway = gateway
-        self._more = more
         self.bounds = relay.extend(self.bounds)
 
     @endpoint("GET", "/healthz", ResponseSpec(200, "It is.", models.Alive), access=Access.OPEN)
@@ -93,36 +78,10 @@ class Observed(Endpoints, tag="health"):
         Prometheus text; label values come from closed sets.
         """
         await self._gateway.data_plane.refresh()
-        families = [*self._common_families(), *self._gateway.health.metrics(), *self._more()]
+        families = [*self._common_families(), *self._gateway.health.metrics()]
         return web.Response(
             body=metrics.render(families).encode("utf-8"),
             headers={"Content-Type": metrics.CONTENT_TYPE},
-        )
-
-    @endpoint(
-        "GET",
-        "/metrics/apps",
-        ResponseSpec(200, "The metrics."),
-        media_type="text/plain",
-        internal=True,
-    )
-    async def app_metrics(self, call: Call) -> web.Response:
-        """Metrics by app.
-
-        Prometheus text of the first 1,000 registered apps, counted since somebody first asked.
-        """
-        apps, lines = self._gateway.watch.apps, []
-        families = chain(
-            app_families(apps.read()),
-            call_families(*apps.read_calls()),
-            gen_ai_families(apps.models.series),
-        )
-        for number, line in enumerate(metrics.lines(families), 1):
-            lines.append(f"{line}\n")
-            if number % LINES_AT_ONCE == 0:
-                await asyncio.sleep(0)
-        return web.Response(
-            body="".join(lines).encode("utf-8"), headers={"Content-Type": metrics.CONTENT_TYPE}
         )
 
     @endpoint(
@@ -143,37 +102,16 @@ class Observed(Endpoints, tag="health"):
     async def status(self) -> dict[str, Any]:
         """Return the status of this gateway as JSON values."""
         await self._gateway.data_plane.refresh()
-        hosts = self._gateway.health.hosts()
-        states: Counter[str] = Counter()
-        apps: dict[str, Counter[str]] = {}
-        for number, host in enumerate(hosts):
-            states[str(host.state)] += 1
-            for app_id in host.apps:
-                apps.setdefault(app_id, Counter())[str(host.state)] += 1
-            if number % HOSTS_AT_ONCE == HOSTS_AT_ONCE - 1:
-                await asyncio.sleep(0)
-        shown = heapq.nsmallest(MAX_APPS_IN_STATUS, apps)
         return {
             "time": rfc3339(time.time()),
-            **self._gateway.health.status(),
+            **await self._gateway.health.status(),
             "readiness": asdict(self._gateway.readiness.check()),
-            "hosts": {"total": len(hosts), "by_state": dict(states)},
-            "apps": {
-                "total": len(apps),
-                "shown": [{"app_id": app, "hosts": dict(apps[app])} for app in shown],
-            },
         }
 
     def _common_families(self) -> Iterable[Family]:
         readiness = self._gateway.readiness.check()
         yield metrics.gauge(
             "smartgw_ready", "1 when the gateway is ready for traffic.", int(readiness.ready)
-        )
-        states = {"provisional": 0, "healthy": 0, "unhealthy": 0, "drained": 0}
-        for host in self._gateway.health.hosts():
-            states[str(host.state)] += 1
-        yield metrics.by_label(
-            name="smartgw_hosts", help="Hosts by state.", label="state", values=states, kind="gauge"
         )
         usage = resource.getrusage(resource.RUSAGE_SELF)
         yield Family(
@@ -187,6 +125,32 @@ class Observed(Endpoints, tag="health"):
             "Largest resident memory of this process.",
             usage.ru_maxrss * 1024,
         )
+        present = (
+            one.problem for one in self._gateway.monitor.history.courses if one.ended is None
+        )
+        counts = Counter(
+            {(one.id, one.severity): 0 for one in problem_types(self._gateway.features)}
+        )
+        counts.update((problem.id, problem.severity) for problem in present)
+        yield Family(
+            "smartgw_problems",
+            "Present problems of this gateway.",
+            "gauge",
+            {
+                (("id", kind), ("severity", severity.value)): count
+                for (kind, severity), count in counts.items()
+            },
+        )
+        yield metrics.by_label(
+            "smartgw_api_refused_total",
+            "Credentials that the API refused.",
+            "reason",
+            {reason.value: count for reason, count in self._gateway.credentials.refused.items()},
+        )
+        yield metrics.counter(
+            "smartgw_audit_lines_total", "Lines written.", self._gateway.audit.written
+        )
+        yield metrics.counter("smartgw_audit_lost_total", "Lines lost.", self._gateway.audit.lost)
 
 
 class ProblemsApi(Endpoints, tag="gateway"):
@@ -209,7 +173,7 @@ class ProblemsApi(Endpoints, tag="gateway"):
         """
         now = time.time()
         return Reply(
-            {"problems": [problem_json(one, now) for one in self._gateway.watch.problems()]}
+            {"problems": [problem_json(one, now) for one in self._gateway.heartbeat.problems()]}
         )
 
     @endpoint(
@@ -226,7 +190,7 @@ class ProblemsApi(Endpoints, tag="gateway"):
         """
         asked: models.EventsAfter = call.query
         text = asked.match.lower()
-        after = self._gateway.watch.events.after(asked.after)
+        after = self._gateway.changes.events.after(asked.after)
         found = [event for event in after if text in event.text.lower()]
         return Reply(
             {
@@ -256,7 +220,7 @@ class ProblemsApi(Endpoints, tag="gateway"):
         steps.
         """
         app_id = call.path["app_id"]
-        traffic = self._gateway.watch.traffic
+        traffic = self._gateway.monitor.traffic
         minute = traffic.minute(app_id)
         return Reply(
             {
@@ -283,12 +247,12 @@ class ProblemsApi(Endpoints, tag="gateway"):
 
         Its requests, failures and durations in steps.
         """
-        history = self._gateway.watch.traffic.history.of_gateway()
+        history = self._gateway.monitor.traffic.history.of_gateway()
         gateway = self._gateway.settings.gateway
         return Reply({"gateway": gateway, "history": self._steps(history)})
 
     def _steps(self, history: dict[str, Any]) -> dict[str, Any]:
-        ended = self._gateway.watch.traffic.ended + time.time() - time.monotonic()
+        ended = self._gateway.monitor.traffic.ended + time.time() - time.monotonic()
         return {"ended": rfc3339(ended), "step_seconds": STEP, **history}
 
     @endpoint(
@@ -305,28 +269,11 @@ class ProblemsApi(Endpoints, tag="gateway"):
         reason in memory.
         """
         asked: models.WrongRequests = call.query
-        found = self._gateway.watch.requests.find(
+        found = self._gateway.monitor.requests.find(
             asked.limit, request_id=asked.id, app_id=asked.app, host_id=asked.host
         )
         offset = time.time() - time.monotonic()
         return Reply({"requests": [_request_json(one, offset) for one in found]})
-
-    def families(self) -> Iterable[Family]:
-        """Yield the metric of this gateway's problems. Others report their own."""
-        present = (one.problem for one in self._gateway.watch.courses if one.ended is None)
-        counts = Counter(
-            {(one.id, one.severity): 0 for one in problem_types(self._gateway.features)}
-        )
-        counts.update((problem.id, problem.severity) for problem in present)
-        yield Family(
-            "smartgw_problems",
-            "Present problems of this gateway.",
-            "gauge",
-            {
-                (("id", kind), ("severity", severity.value)): count
-                for (kind, severity), count in counts.items()
-            },
-        )
 
 
 def _request_json(request: WrongRequest, offset: float) -> dict[str, Any]:

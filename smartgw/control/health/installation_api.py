@@ -130,7 +130,7 @@ class InstallationApi(Endpoints, tag="gateway"):
                 seconds=min(one.seconds, FORGOTTEN),
                 stopped=one.report.leaving,
             )
-            for one in self._gateway.watch.presence()
+            for one in self._gateway.heartbeat.presence()
             if (one.silent or one.report.leaving) and not one.report.tenants
         ]
         state: GatewayState = "ready"
@@ -146,7 +146,7 @@ class InstallationApi(Endpoints, tag="gateway"):
 
         Queries every gateway over NATS, and waits up to 1.5 s for their answers.
         """
-        watch = self._gateway.watch
+        heartbeat = self._gateway.heartbeat
         summaries: dict[str, _Summary] = {}
         for name, body in (
             await self._relay.survey(self.operations["read_installation"], {})
@@ -172,9 +172,9 @@ class InstallationApi(Endpoints, tag="gateway"):
                 figures=summary.figures,
             )
         }
-        for presence in watch.presence():
+        for presence in heartbeat.presence():
             name = presence.report.name
-            rows[name] = _row(presence, summaries.get(name), now, connected=watch.connected)
+            rows[name] = _row(presence, summaries.get(name), now, connected=heartbeat.connected)
         for absent in (one for summary in summaries.values() for one in summary.absent):
             if len(rows) < 2 * MAX_GATEWAYS:
                 rows.setdefault(f"{absent.cluster}/{absent.gateway}", _absent_row(absent, now))
@@ -185,7 +185,7 @@ class InstallationApi(Endpoints, tag="gateway"):
         return Reply(
             Installation(
                 answered_by=own_name,
-                connected=watch.connected,
+                connected=heartbeat.connected,
                 clusters=clusters,
                 gateways=[rows[name] for name in sorted(rows)],
             )

@@ -17,7 +17,6 @@ from typing import Any, Final
 
 from smartgw.base.settings.load import Settings
 from smartgw.base.telemetry.problem import PartFault
-from smartgw.control.health.events import named
 from smartgw.control.health.nats import (
     BucketStatus,
     Observation,
@@ -28,8 +27,6 @@ from smartgw.control.health.nats import (
     replica_faults,
     server_fault,
 )
-from smartgw.features.certificates.settings import CertsConfig
-from smartgw.features.hosts.problems import HOSTS_UNHEARD
 from smartgw.state import jetstream
 from smartgw.state.bus import make_bus
 from smartgw.state.jetstream import JetStreamError
@@ -88,6 +85,8 @@ class NatsMonitor:
     """Creates the gateway's NATS connections, and tracks the health of the servers behind them."""
 
     def __init__(self, settings: Settings) -> None:
+        self.buckets = [settings.state.bucket]
+        """The buckets whose replicas are monitored. Features add theirs."""
         self._settings = settings
         inbox = f"_INBOX.smartgw.{settings.cluster}.{settings.gateway}"
         self._subject = f"{inbox}.monitor.{secrets.token_hex(8)}"
@@ -134,16 +133,14 @@ class NatsMonitor:
             "buckets": [asdict(bucket) for _, bucket in sorted(self._buckets.items())],
         }
 
-    def faults(self, unheard: list[str]) -> Iterator[PartFault]:
-        """Yield the current faults. `unheard` are the hosts that serve without heartbeats."""
+    def faults(self) -> Iterator[PartFault]:
+        """Yield the faults of servers and bucket replicas."""
         for server in self._servers:
             if self._server_failures.get(server.name, 0) >= REPORT_ROUNDS:
                 yield server_fault(server)
         for name, fault in replica_faults(self._buckets.values()):
             if self._replica_failures.get(name, 0) >= REPORT_ROUNDS:
                 yield fault
-        if unheard:
-            yield PartFault(HOSTS_UNHEARD, {"hosts": named(unheard)})
 
     # ---- servers ----
 
@@ -261,15 +258,11 @@ class NatsMonitor:
     # ---- buckets ----
 
     async def _watch_buckets(self, bus: Bus, store: Store) -> None:
-        settings = self._settings
-        names = [settings.state.bucket, f"{settings.state.bucket}-usage"]
-        if settings.listen.https and settings.section(CertsConfig).authorities:
-            names.append(f"{settings.state.bucket}-certs")
         while not store.loaded:  # noqa: ASYNC110
             await asyncio.sleep(ROUND_SECONDS)
         while True:
             began = time.monotonic()
-            await asyncio.gather(*(self._query_bucket(bus, store, name) for name in names))
+            await asyncio.gather(*(self._query_bucket(bus, store, name) for name in self.buckets))
             self._replica_failures = {
                 name: self._replica_failures.get(name, 0) + 1
                 for name, _ in replica_faults(self._buckets.values())

@@ -43,14 +43,6 @@ APP_SUSPENDED = ProblemType(
     effect="Its clients get 503.",
     next="smartgw events shows who suspended it. To serve it: smartgw apps resume {app}",
 )
-CHANGE_FAILING = ProblemType(
-    id="change_failing",
-    severity=Severity.CRITICAL,
-    message="Requests to {app} began to fail with the change of generation {generation}{author}: "
-    "{failed:,} of {requests:,} in the last minute.",
-    effect="Clients get {status} {reason} from the gateway.",
-    next="{later}To undo the change: smartgw rollback {generation}",
-)
 CHANGE_REFUSED = ProblemType(
     id="change_refused",
     severity=Severity.WARNING,
@@ -174,7 +166,6 @@ CORE_PROBLEMS = (
     APP_SUSPENDED,
     BUCKET_LOST,
     BUS_DOWN,
-    CHANGE_FAILING,
     CHANGE_REFUSED,
     CLIENTS_LIMITED,
     CONFIG_REJECTED,

@@ -1,50 +1,105 @@
-"""The sections of a gateway's status, and its metrics (contract 11.3)."""
+"""Collects the status, faults and metrics of the whole gateway (contract 11.3)."""
 
+import asyncio
+import os
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, fields
-from typing import TYPE_CHECKING, Any, Final
+from dataclasses import fields
+from typing import Any
 
+from smartgw.base.build import native
 from smartgw.base.telemetry.counters import Counters
-from smartgw.base.telemetry.histogram import Histogram
-from smartgw.base.telemetry.metrics import Family, Labels, by_label, counter, gauge
+from smartgw.base.telemetry.metrics import Family, by_label, counter, gauge
 from smartgw.base.telemetry.outcomes import totals
-from smartgw.control.health.app_counts import AppTotals, CallLabels
-
-if TYPE_CHECKING:
-    from smartgw.control.workers.slot import WorkerSlot
-
-
-@dataclass(frozen=True, slots=True)
-class Facts:
-    """The counters of all processes of the gateway at one moment.
-
-    Attributes:
-        bus, discovery: counters of these parts, empty before they start.
-        refused: refused bus messages by reason.
-        log: written and dropped lines of the access log.
-        tasks: number of asyncio tasks in this process.
-    """
-
-    counters: Counters
-    connected: bool
-    servers: int
-    bus: Mapping[str, int]
-    discovery: Mapping[str, int]
-    refused: Mapping[str, int]
-    log: tuple[int, int]
-    workers: Sequence["WorkerSlot"]
-    tasks: int
+from smartgw.base.telemetry.problem import PartFault
+from smartgw.control.context import Context
+from smartgw.control.health.capacity import exhaustion_faults
+from smartgw.control.workers.embedded_valkey import CounterStore
+from smartgw.control.workers.reload import Reloads
+from smartgw.control.workers.slot import WorkerSlot
+from smartgw.state.bus import bucket_faults
 
 
-def sections(facts: Facts) -> dict[str, Any]:
+class GatewayHealth:
+    """Combines the status, faults and metrics of the core services with those of the features."""
+
+    def __init__(self, context: Context, counting: CounterStore, reloads: Reloads) -> None:
+        self._context = context
+        self._counting = counting
+        self._reloads = reloads
+
+    @property
+    def mode(self) -> str:
+        """See `GatewayReport`."""
+        shared = self._context.shared
+        if shared is not None and shared.known and not shared.source.live:
+            return "last_good"
+        return "live" if self._context.readiness.complete else "starting"
+
+    def faults(self) -> Iterator[PartFault]:
+        """Yield the current faults, except for those that only `Feature.check` finds."""
+        context = self._context
+        counters = context.data_plane.counters()
+        yield from context.nats.faults()
+        yield from context.credentials.faults()
+        yield from context.data_plane.faults()
+        yield from context.acceptance.faults()
+        yield from self._counting.faults(counters)
+        yield from self._reloads.faults()
+        yield from exhaustion_faults(counters)
+        for feature in context.features:
+            yield from feature.faults()
+        if context.shared is not None:
+            yield from bucket_faults(context.bus, context.shared.faults())
+
+    async def status(self) -> dict[str, Any]:
+        """Return the status as JSON values, by section."""
+        context = self._context
+        settings = context.settings
+        counters = context.data_plane.counters()
+        status: dict[str, Any] = {
+            "gateway": {
+                "id": settings.gateway,
+                "cluster": settings.cluster,
+                "version": context.heartbeat.version,
+                "compiled": native.active(),
+                "pid": os.getpid(),
+                "started_at": context.started_at,
+                "base_domains": list(settings.base_domains),
+                "http": list(settings.listen.http),
+                "https": list(settings.listen.https),
+                "internal": settings.listen.internal,
+                "phase": context.leaving.phase.value,
+            },
+            "shared": None if context.shared is None else context.shared.status(),
+            "nats": context.nats.status(),
+            "store": self._counting.status(counters),
+            **_sections(context, counters),
+        }
+        for feature in context.features:
+            for name, section in (await feature.status()).items():
+                status[name] = status[name] | section if name in status else section
+        return status
+
+    def metrics(self) -> Iterator[Family]:
+        """Yield the metrics of the gateway."""
+        context = self._context
+        yield from _families(context)
+        if context.shared is not None:
+            yield from context.shared.families()
+        for feature in context.features:
+            yield from feature.metrics()
+
+
+def _sections(context: Context, counters: Counters) -> dict[str, Any]:
     """Return the numeric sections of the status."""
-    counters, bus = facts.counters, facts.bus
+    bus = context.bus
+    written, dropped = context.data_plane.log_lines()
     found: dict[str, Any] = {
         "bus": {
-            "connected": facts.connected,
-            "servers": facts.servers,
-            "reconnects": max(0, bus.get("generations", 0) - 1),
-            "drops": bus.get("drops", 0),
+            "connected": bus.connected,
+            "servers": len(context.settings.bus.servers),
+            "reconnects": max(0, bus.counters["generations"] - 1),
+            "drops": bus.counters["drops"],
         },
         "traffic": {
             "requests": sum(counters.requests),
@@ -63,20 +118,9 @@ def sections(facts: Facts) -> dict[str, Any]:
             "alone": counters.limit_alone,
             "meter_unavailable": counters.meter_unavailable,
         },
-        "discovery": {
-            "messages": bus.get("messages", 0),
-            "refused": {reason: count for reason, count in facts.refused.items() if count},
-        },
-        "access_log": {"written": facts.log[0], "dropped": facts.log[1]},
-        "tunnels": {
-            "open": counters.tunnels,
-            "ended": {str(why): count for why, count in counters.tunnel_ends.items() if count},
-            "refused": {
-                str(why): count for why, count in counters.openings_refused.items() if count
-            },
-        },
+        "access_log": {"written": written, "dropped": dropped},
     }
-    if facts.workers:
+    if workers := context.data_plane.slots:
         found["workers"] = [
             {
                 "number": worker.number,
@@ -87,14 +131,15 @@ def sections(facts: Facts) -> dict[str, Any]:
                 "connections": worker.connections,
                 "memory": worker.memory,
             }
-            for worker in facts.workers
+            for worker in workers
         ]
     return found
 
 
-def families(facts: Facts) -> Iterable[Family]:
-    """Yield the metrics."""
-    counters = facts.counters
+def _families(context: Context) -> Iterable[Family]:
+    """Yield the metrics of the data plane and the NATS connection."""
+    bus = context.bus
+    counters = context.data_plane.counters()
     yield by_label(
         "smartgw_requests_total",
         "Finished requests by class of status; 0xx: the client disconnected.",
@@ -119,33 +164,21 @@ def families(facts: Facts) -> Iterable[Family]:
         "opened_by",
         {"us": counters.links_opened, "peer": counters.links_accepted},
     )
-    yield by_label(
-        "smartgw_discovery_refused_total",
-        "Refused messages of the bus.",
-        "reason",
-        dict(facts.refused),
+    yield gauge("smartgw_bus_connected", "1 while the bus is connected.", int(bus.connected))
+    yield counter(
+        "smartgw_bus_messages_total", "Messages received from the bus.", bus.counters["messages"]
     )
-    if bus := facts.bus:
-        yield gauge("smartgw_bus_connected", "1 while the bus is connected.", int(facts.connected))
-        yield counter(
-            "smartgw_bus_messages_total", "Messages received from the bus.", bus["messages"]
-        )
-        yield counter(
-            "smartgw_bus_drops_total", "Messages dropped because the queue was full.", bus["drops"]
-        )
-    if proofs := facts.discovery:
-        yield counter("smartgw_proofs_total", "Verifications of hosts.", proofs["proofs"])
-        yield counter(
-            "smartgw_proofs_failed_total", "Failed verifications of hosts.", proofs["proofs_failed"]
-        )
-        yield counter(
-            "smartgw_stalls_total", "How often this process was suspended.", proofs["stalls"]
-        )
-    yield gauge("smartgw_tasks", "asyncio tasks of the control process.", facts.tasks)
-    yield counter("smartgw_access_log_lines_total", "Lines written.", facts.log[0])
-    yield counter("smartgw_access_log_dropped_total", "Lines lost.", facts.log[1])
-    if facts.workers:
-        yield from _worker_families(facts.workers)
+    yield counter(
+        "smartgw_bus_drops_total",
+        "Messages dropped because the queue was full.",
+        bus.counters["drops"],
+    )
+    yield gauge("smartgw_tasks", "asyncio tasks of the control process.", len(asyncio.all_tasks()))
+    written, dropped = context.data_plane.log_lines()
+    yield counter("smartgw_access_log_lines_total", "Lines written.", written)
+    yield counter("smartgw_access_log_dropped_total", "Lines lost.", dropped)
+    if workers := context.data_plane.slots:
+        yield from _worker_families(workers)
 
 
 def _declared(name: str, spec: Mapping[str, str], value: Any) -> Family:
@@ -160,7 +193,7 @@ def _declared(name: str, spec: Mapping[str, str], value: Any) -> Family:
     return by_label(name, spec["help"], spec["label"], counts)
 
 
-def _worker_families(workers: Sequence["WorkerSlot"]) -> Iterable[Family]:
+def _worker_families(workers: Sequence[WorkerSlot]) -> Iterable[Family]:
     """Yield the metrics of each worker slot. Slots have fixed numbers, processes do not."""
     yield gauge("smartgw_workers", "Workers that serve.", sum(w.serving.is_set() for w in workers))
     yield by_label(
@@ -182,77 +215,3 @@ def _worker_families(workers: Sequence["WorkerSlot"]) -> Iterable[Family]:
         values={str(worker.number): worker.memory for worker in workers},
         kind="gauge",
     )
-
-
-_APP_BOUNDS: Final = tuple(4**step / 1000 for step in range(8))
-"""In seconds. Few, since each app has them all."""
-
-
-def app_families(apps: Mapping[str, AppTotals]) -> Iterator[Family]:
-    """Yield the metrics by app (contract 17.24)."""
-    yield Family(
-        "smartgw_app_requests_total",
-        "Finished requests for an app by class of status; 0xx: the client disconnected.",
-        "counter",
-        {
-            (("app", app_id), ("class", f"{digit}xx")): count
-            for app_id, app in apps.items()
-            for digit, count in enumerate(app.requests.statuses)
-            if count
-        },
-    )
-    yield Family(
-        "smartgw_app_errors_total",
-        "Error responses of the gateway itself to requests for an app.",
-        "counter",
-        {
-            (("app", app_id), ("reason", reason)): count
-            for app_id, app in apps.items()
-            for reason, count in app.errors.items()
-        },
-    )
-    yield Family(
-        "smartgw_upstream_requests_total",
-        "Finished requests for an app by route and upstream, and for a catalogue by model and "
-        "deployment.",
-        "counter",
-        {
-            (("app", app_id), ("route", route), ("upstream", upstream)): count
-            for app_id, app in apps.items()
-            for (route, upstream), count in app.upstreams.items()
-        },
-    )
-    yield Family(
-        "smartgw_app_duration_seconds",
-        "Duration of requests that hosts of this cluster answered.",
-        "histogram",
-        {(("app", app_id),): _durations(app) for app_id, app in apps.items()},
-    )
-
-
-def call_families(
-    requests: Mapping[CallLabels, int], units: Mapping[CallLabels, int]
-) -> Iterator[Family]:
-    """Yield the metrics by app and caller (contract 14.22)."""
-    for name, help_text, counts in (
-        (
-            "requests",
-            "Requests by caller, for apps that ask for callers or have budgets.",
-            requests,
-        ),
-        ("units", "Units that these requests cost.", units),
-    ):
-        samples: dict[Labels, float | Histogram] = {
-            (("app", app_id), ("caller", caller), ("status", str(status))): count
-            for (app_id, caller, status), count in counts.items()
-        }
-        yield Family(f"smartgw_caller_{name}_total", help_text, "counter", samples)
-
-
-def _durations(app: AppTotals) -> Histogram:
-    made = Histogram(_APP_BOUNDS)
-    made.total = app.requests.seconds
-    for bucket, count in app.requests.times.items():
-        # Its milliseconds are below the square root of 2**bucket, and the bound is 4**step.
-        made.counts[min(-(-bucket // 4), len(_APP_BOUNDS))] += count
-    return made

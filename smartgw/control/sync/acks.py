@@ -1,15 +1,18 @@
 """Reads from reports which gateways have taken a change, and which could not (contract 16.4)."""
 
+import asyncio
+import contextlib
 from collections.abc import Collection, Iterable
 from dataclasses import dataclass, field
 from itertools import count
 
 from smartgw.base.rights import UNBOUNDED, ServiceRights
+from smartgw.control.context import Context
 from smartgw.control.health.heartbeat import GatewayReport, ReportedRefusal
 from smartgw.state.buckets import BucketKind
 from smartgw.state.desired import Desired, StateChange
 from smartgw.state.interface import ChangeRefused, authorship
-from smartgw.state.kinds import form_of, kind_at, kind_of, subject_of
+from smartgw.state.kinds import form_of, kind_at, kind_of, readable_forms, subject_of
 from smartgw.state.problems import BUCKET_LOST
 
 Reports = Iterable[tuple[GatewayReport, bool]]
@@ -137,3 +140,72 @@ def check_not_lost(desired: Desired, change: StateChange, reports: Reports, buck
 def _may_name(rights: ServiceRights, report: GatewayReport) -> bool:
     """A tenant may know the names of its own remote gateways only."""
     return all(map(rights.sees, report.tenants or (None,)))
+
+
+class Acknowledgements:
+    """Reports which changes this gateway has applied, and waits for the other gateways' answers."""
+
+    def __init__(self, context: Context) -> None:
+        self._context = context
+        self._heartbeat = heartbeat = context.heartbeat
+        self._awaited: list[int] = []
+        self._reported = asyncio.Event()
+        heartbeat.reporters.append(self._report)
+        heartbeat.on_report.append(self._on_report)
+        context.acceptance.on_report = heartbeat.report_now
+        if context.durable is not None:
+            context.durable.checks += (self._check_change,)
+
+    async def wait(
+        self,
+        generation: int,
+        seconds: float,
+        earlier: Collection[int] = (),
+        tenants: Collection[str | None] = (),
+    ) -> GatewayAnswers:
+        """Wait until all gateways have answered a generation, for at most `seconds`.
+
+        Args:
+            earlier: see `answers_to`.
+            tenants: whose records the change affects, if known. Remote gateways of other tenants
+                are not awaited.
+        """
+        acceptance = self._context.acceptance
+
+        def so_far() -> GatewayAnswers:
+            concerned = (pair for pair in self._heartbeat.sharing() if pair[0].gets(tenants))
+            return answers_to(generation, acceptance.desired.lift, concerned, earlier)
+
+        requested = generation <= max(self._awaited, default=0)
+        self._awaited.append(generation)
+        try:
+            if not requested:
+                acceptance.hurry(generation)
+                self._heartbeat.report_now()
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(seconds):
+                    while not so_far().final:
+                        await self._reported.wait()
+        finally:
+            self._awaited.remove(generation)
+        return so_far()
+
+    def _check_change(self, desired: Desired, change: StateChange) -> None:
+        reports = self._heartbeat.sharing
+        check_readable(desired, change, reports())
+        check_not_lost(desired, change, reports(), self._context.settings.state.bucket)
+
+    def _report(self) -> dict[str, object]:
+        return {
+            "reads": readable_forms(),
+            "state": self._context.acceptance.report,
+            "awaits": max(self._awaited, default=0),
+        }
+
+    def _on_report(self, report: GatewayReport) -> None:
+        if report.name != self._heartbeat.name and self._heartbeat.shares_state(report):
+            self._context.acceptance.hurry(report.awaits)
+            if report.state is not None and self._context.durable is not None:
+                self._context.durable.lift(report.state.lift)
+        self._reported.set()
+        self._reported = asyncio.Event()

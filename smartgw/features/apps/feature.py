@@ -1,19 +1,24 @@
 """Connects the apps feature to the gateway."""
 
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from functools import partial
 
+from smartgw.base.telemetry.problem import PartFault
 from smartgw.control.api.operations import Bound
 from smartgw.control.context import Context
 from smartgw.control.feature import Feature
 from smartgw.features.apps.api.apps import Control
 from smartgw.features.apps.api.explain import Explain
+from smartgw.features.apps.api.metrics import AppMetricsApi
 from smartgw.features.apps.api.rules import RulesApi
 from smartgw.features.apps.kinds import KINDS
-from smartgw.features.apps.problems import CATALOG_BYPASSED
+from smartgw.features.apps.lookup import RegisteredApps
+from smartgw.features.apps.monitor import AppMonitor
+from smartgw.features.apps.problems import CATALOG_BYPASSED, CHANGE_FAILING
 from smartgw.features.apps.queries import changed_apps, linked_apps, routing_update
 from smartgw.features.dns.records import changed_zones
 from smartgw.features.hosts.feature import HostsFeature
+from smartgw.proxy.worker import topics
 from smartgw.state.desired import Desired, StateDifference
 
 
@@ -22,10 +27,12 @@ class AppsFeature(Feature):
 
     kinds = KINDS
 
-    problems = (CATALOG_BYPASSED,)
+    problems = (CATALOG_BYPASSED, CHANGE_FAILING)
 
     def __init__(self, context: Context) -> None:
         super().__init__(context)
+        context.apps = self.lookup = RegisteredApps(context)
+        self._monitor = AppMonitor(context, self.lookup)
         self.deletion_checks: list[Callable[[str], Awaitable[None]]] = []
         """Each is called with the id of an app, and raises ApiError if it must not be deleted."""
         self.deletion_hooks: list[Callable[[str], Awaitable[None]]] = []
@@ -46,6 +53,7 @@ class AppsFeature(Feature):
             lambda: context.durable, context.audit, lambda: context.settings.plugins.dir
         ).bounds
         yield from Explain(context, context.api.relay, self.explain_hostname).bounds
+        yield from AppMetricsApi(self._monitor.counts).bounds
 
     def apply(self, state: Desired, changed: StateDifference) -> None:
         # An empty change counts too: the data plane serves no app before the first call.
@@ -56,6 +64,15 @@ class AppsFeature(Feature):
                 changed_apps(changed),
                 linked_apps(changed),
             )
+        self._monitor.follow(state, changed)
+
+    async def check(self, now: float) -> Sequence[PartFault]:
+        # Apps that are not public close if the state is too old to know who may call them (14.21).
+        context = self.context
+        age = None if context.shared is None else context.shared.source.age
+        stale = age is not None and age > context.settings.access.stale
+        context.data_plane.publish(topics.ACCESS_STALE, stale)
+        return await self._monitor.check(now)
 
     async def _before_deletion(self, app_id: str) -> None:
         for hook in (*self.deletion_checks, *self.deletion_hooks):

@@ -9,3 +9,11 @@ CATALOG_BYPASSED = ProblemType(
     effect="Callers can use the model without the catalog's keys or budgets.",
     next="{next}",
 )
+CHANGE_FAILING = ProblemType(
+    id="change_failing",
+    severity=Severity.CRITICAL,
+    message="Requests to {app} began to fail with the change of generation {generation}{author}: "
+    "{failed:,} of {requests:,} in the last minute.",
+    effect="Clients get {status} {reason} from the gateway.",
+    next="{later}To undo the change: smartgw rollback {generation}",
+)

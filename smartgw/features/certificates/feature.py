@@ -3,10 +3,13 @@
 from collections.abc import Iterable, Mapping
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
+from smartgw.base.telemetry.metrics import Family
+from smartgw.base.telemetry.problem import PartFault
 from smartgw.base.vault import make_vault
 from smartgw.control.api.operations import Bound
+from smartgw.control.context import Context
 from smartgw.control.feature import Feature
 from smartgw.features.certificates.api import CertificateControl
 from smartgw.features.certificates.data.extension import ORDERS, RECORDS_FILE
@@ -15,6 +18,7 @@ from smartgw.features.certificates.problems import CERTIFICATE_MISSING
 from smartgw.features.certificates.settings import CertsConfig
 from smartgw.features.dns.feature import DnsFeature
 from smartgw.features.probes.feature import ProbesFeature
+from smartgw.state.bus import bucket_faults
 from smartgw.state.desired import Desired, StateDifference
 
 if TYPE_CHECKING:
@@ -30,6 +34,11 @@ class CertificatesFeature(Feature):
 
     service: "OrderedCertificates | None" = None
     """None unless the settings name an ACME directory and an HTTPS listener."""
+
+    def __init__(self, context: Context) -> None:
+        super().__init__(context)
+        if self._enabled:
+            context.nats.buckets.append(f"{context.settings.state.bucket}-certs")
 
     def routes(self) -> Iterable[Bound]:
         return CertificateControl(lambda: self.service, self.context.audit).bounds
@@ -67,6 +76,16 @@ class CertificatesFeature(Feature):
         self.service = None
         if service is not None:
             await service.stop()
+
+    def faults(self) -> Iterable[PartFault]:
+        service = self.service
+        return () if service is None else bucket_faults(self.context.bus, service.faults())
+
+    async def status(self) -> Mapping[str, Any]:
+        return {"certificates": None if self.service is None else self.service.status()}
+
+    def metrics(self) -> Iterable[Family]:
+        return () if self.service is None else self.service.families()
 
     @property
     def _enabled(self) -> bool:

@@ -2,6 +2,7 @@
 
 from collections.abc import Iterable
 
+from smartgw.base.telemetry.metrics import Family
 from smartgw.control.api.operations import Bound
 from smartgw.control.context import Context
 from smartgw.control.feature import Feature
@@ -35,3 +36,6 @@ class ChangesFeature(Feature):
             rollouts=context.feature(RolloutsFeature).api,
         )
         return (*ChangesApi(context).bounds, *apply.bounds, *self.gateways.bounds)
+
+    def metrics(self) -> Iterable[Family]:
+        return self.gateways.families()

@@ -1,15 +1,19 @@
 """Connects the clusters feature to the gateway."""
 
-from collections.abc import Iterable, Mapping
+import asyncio
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
 from smartgw.base.identity import identity_of
+from smartgw.base.telemetry.metrics import Family
+from smartgw.base.telemetry.problem import PartFault
 from smartgw.control.api.operations import Bound
 from smartgw.control.context import Context
 from smartgw.control.feature import Feature
 from smartgw.control.workers.handover import HandoverFailed, Taking
 from smartgw.features.clusters.api import ClustersApi
 from smartgw.features.clusters.directory import DirectoryFollower
+from smartgw.features.clusters.monitor import ClusterMonitor
 from smartgw.features.clusters.problems import (
     CLUSTER_UNREACHABLE,
     DIRECTORY_DOWN,
@@ -17,6 +21,8 @@ from smartgw.features.clusters.problems import (
 )
 from smartgw.proxy.worker import topics
 from smartgw.routing.clusters.view import ClusterView
+from smartgw.transport.upstream.peer_reach import PeerReach
+from smartgw_hosts.tasks import end
 
 
 class ClustersFeature(Feature):
@@ -31,6 +37,8 @@ class ClustersFeature(Feature):
         key = None if identity is None else identity.public_key
         self.directory = DirectoryFollower(settings.cluster, key, settings.peers, self._publish)
         context.view = self.directory.view
+        self._monitor = ClusterMonitor(context)
+        self._probing: asyncio.Task[None] | None = None
 
     def routes(self) -> Iterable[Bound]:
         return ClustersApi(self.directory).bounds
@@ -41,10 +49,16 @@ class ClustersFeature(Feature):
         self._publish(self.directory.view)
         await self.directory.start()
 
+    def started(self) -> None:
+        reach = PeerReach(self.context.data_plane.local.links, lambda: self.context.view)
+        self.context.heartbeat.unreachable = reach.unreachable
+        self._probing = asyncio.create_task(reach.run(), name="reach of peers")
+
     async def reload(self) -> None:
         self.directory.configure(self.context.settings.peers)
 
     async def stop(self) -> None:
+        await end(self._probing)
         await self.directory.stop()
 
     def handover_state(self) -> Mapping[str, Any]:
@@ -63,6 +77,18 @@ class ClustersFeature(Feature):
                     f"the directory of clusters cannot be read ({fault.facts['why']}). The running "
                     "gateway continues to serve; fix the directory and start again",
                 )
+
+    def faults(self) -> Iterable[PartFault]:
+        return self.directory.faults()
+
+    async def check(self, now: float) -> Sequence[PartFault]:
+        return await self._monitor.check()
+
+    async def status(self) -> Mapping[str, Any]:
+        return {"peers": self.directory.status()}
+
+    def metrics(self) -> Iterable[Family]:
+        return self.directory.families()
 
     def _publish(self, view: ClusterView) -> None:
         self.context.view = view

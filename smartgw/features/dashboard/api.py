@@ -233,7 +233,7 @@ class OverviewApi(Endpoints, tag="gateway"):
         """
         asked: TablePart = call.query
         gateway, wrong = self._gateway, dict[str, Severity]()
-        for one in gateway.watch.problems():
+        for one in gateway.heartbeat.problems():
             problem = one.problem
             if problem.kind == SubjectKind.APP and problem.ended is None:
                 # The most urgent ones come first.
@@ -241,8 +241,8 @@ class OverviewApi(Endpoints, tag="gateway"):
         table = AppTable(
             desired=desired_of(gateway),
             owner=gateway.view.owner,
-            hosts=gateway.watch.hosts,
-            traffic=gateway.watch.traffic,
+            hosts=gateway.feature(HostsFeature).monitor,
+            traffic=gateway.monitor.traffic,
             wrong=wrong,
         )
         return Reply(
@@ -261,7 +261,7 @@ class OverviewApi(Endpoints, tag="gateway"):
         The hosts of this cluster, with the requests of the last minute.
         """
         asked: HostTablePart = call.query
-        table = HostTable(self._gateway.watch.traffic)
+        table = HostTable(self._gateway.monitor.traffic)
         feature = self._gateway.feature(HostsFeature)
         hosts = (one for one in feature.known.all() if asked.app in ("", *one.apps))
         now, dialled = time.monotonic(), feature.dialled
@@ -281,8 +281,10 @@ class OverviewApi(Endpoints, tag="gateway"):
         Their states and versions, and who forwards how much to whom.
         """
         gateway = self._gateway
-        watch, readiness = gateway.watch, gateway.readiness.check()
-        reports = watch.gateways()
+        heartbeat = gateway.heartbeat
+        hosts = gateway.feature(HostsFeature).monitor
+        readiness = gateway.readiness.check()
+        reports = heartbeat.gateways()
         own = reports[0][0]
         listed = () if gateway.view.clusters is None else gateway.view.clusters.clusters
         gateways = [
@@ -301,7 +303,7 @@ class OverviewApi(Endpoints, tag="gateway"):
                 "cluster": cluster.id,
                 "state": cluster.state.value,
                 "addresses": [each.url for each in cluster.gateways],
-                "unreachable": dict(watch.unreachable.get(cluster.id, {})),
+                "unreachable": dict(heartbeat.unreachable.get(cluster.id, {})),
             }
             for cluster in listed
         ]
@@ -313,8 +315,8 @@ class OverviewApi(Endpoints, tag="gateway"):
                 "missing": list(readiness.missing),
                 "clusters": clusters,
                 "gateways": gateways,
-                "healthy": watch.hosts.healthy,
-                "hosts": watch.hosts.total,
+                "healthy": hosts.healthy,
+                "hosts": hosts.total,
             }
         )
 

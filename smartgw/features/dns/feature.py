@@ -1,9 +1,12 @@
 """Connects the dns feature to the gateway."""
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Any
 
 from smartgw.base.identity import identity_of
 from smartgw.base.settings.load import Settings
+from smartgw.base.telemetry.metrics import Family
+from smartgw.base.telemetry.problem import PartFault
 from smartgw.control.api.operations import Bound
 from smartgw.control.context import Context
 from smartgw.control.feature import Feature
@@ -21,6 +24,7 @@ from smartgw.features.dns.problems import (
 from smartgw.features.dns.records import KINDS, changed_zones
 from smartgw.features.dns.service import Nameserver
 from smartgw.features.dns.settings import DnsConfig
+from smartgw.features.dns.shadows import ShadowMonitor
 from smartgw.state.desired import Desired, StateDifference
 
 
@@ -47,6 +51,8 @@ class DnsFeature(Feature):
         self.zones_api = ZonesApi(
             lambda: self.nameserver, context.audit, lambda: context.settings.base_domains
         )
+        self._shadows = ShadowMonitor()
+        context.heartbeat.reporters.append(lambda: {"dns": self.nameserver.report()})
 
     @classmethod
     def addresses(cls, settings: Settings) -> Sequence[str]:
@@ -73,3 +79,20 @@ class DnsFeature(Feature):
 
     async def stop(self) -> None:
         await self.nameserver.stop()
+
+    def faults(self) -> Iterable[PartFault]:
+        return self.nameserver.faults()
+
+    async def check(self, now: float) -> Sequence[PartFault]:
+        context = self.context
+        await self._shadows.scan(self.nameserver.zones.catalog, context.settings.base_domains)
+        self.nameserver.hear(
+            report for report, recent in context.heartbeat.book.last(now) if recent
+        )
+        return list(self._shadows.faults(context.apps.holder))
+
+    async def status(self) -> Mapping[str, Any]:
+        return {"dns": self.nameserver.status()}
+
+    def metrics(self) -> Iterable[Family]:
+        return self.nameserver.families()

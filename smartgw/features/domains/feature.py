@@ -1,10 +1,11 @@
 """Connects the domains feature to the gateway."""
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from functools import partial
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from smartgw.base.settings.load import split_host_port
+from smartgw.base.telemetry.problem import PartFault
 from smartgw.control.api.operations import Bound
 from smartgw.control.context import Context
 from smartgw.control.feature import Feature
@@ -82,3 +83,10 @@ class DomainsFeature(Feature):
                 context.durable, prober, settings.cluster, settings.gateway, quorum
             )
         return self.running_watcher
+
+    def faults(self) -> Iterable[PartFault]:
+        watcher = self.running_watcher
+        return () if watcher is None else watcher.faults(self.context.settings.base_domains[0])
+
+    async def status(self) -> Mapping[str, Any]:
+        return {"domains": None if self.running_watcher is None else self.running_watcher.status()}

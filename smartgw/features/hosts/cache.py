@@ -5,7 +5,6 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any
 
 from smartgw.base.settings.load import Settings
-from smartgw.base.telemetry.metrics import Family, gauge
 from smartgw.base.telemetry.problem import PartFault
 from smartgw.control.health.problems import GATEWAY_OVERLOADED
 from smartgw.features.hosts.cache_file import LastGood
@@ -117,15 +116,3 @@ def lagging(listener: Discovery | None, now: float) -> Iterator[PartFault]:
     recent = 0.0 if listener is None else listener.lag.recent(now)
     if recent >= LAGGING:
         yield PartFault(GATEWAY_OVERLOADED, {"late": round(recent * 1000)})
-
-
-def lag_families(listener: Discovery | None, now: float) -> Iterable[Family]:
-    """Return the metrics of the event loop's lag."""
-    if listener is not None:
-        recent, most = listener.lag.recent(now), listener.lag.most
-        yield gauge(
-            "smartgw_loop_lag_seconds", "Largest delay of the event loop in the last 10 s.", recent
-        )
-        yield gauge(
-            "smartgw_loop_lag_max_seconds", "Largest delay of the event loop since the start.", most
-        )

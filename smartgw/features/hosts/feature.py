@@ -1,16 +1,23 @@
 """Connects the hosts feature to the gateway."""
 
+import asyncio
 import time
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from typing import Any
 
 from smartgw.base.settings.load import Settings
+from smartgw.base.telemetry.metrics import Family, by_label
+from smartgw.base.telemetry.problem import PartFault
 from smartgw.control.api.operations import Bound
 from smartgw.control.context import Context
 from smartgw.control.feature import Feature
+from smartgw.control.health.events import named
+from smartgw.control.health.rising import Rising
 from smartgw.features.hosts.api.drain import DrainApi
 from smartgw.features.hosts.api.hosts import HostsApi
-from smartgw.features.hosts.cache import DiscoveryState
+from smartgw.features.hosts.cache import DiscoveryState, lagging
 from smartgw.features.hosts.known_hosts import KnownHosts, host_update, pool_settings
+from smartgw.features.hosts.monitor import HostWatch
 from smartgw.features.hosts.problems import (
     APP_DOWN,
     CLOCK_SKEW,
@@ -25,14 +32,21 @@ from smartgw.features.hosts.problems import (
     HOSTS_UNHEARD,
 )
 from smartgw.features.hosts.records import DRAINS, KINDS, drained_hosts
+from smartgw.features.hosts.status import discovery_families, host_sections, hosts_by_state
 from smartgw.features.hosts.trust import Trust
 from smartgw.features.tunnels.dialled import TunnelledHosts
 from smartgw.proxy.worker import topics
 from smartgw.routing.table import HostUpdate
 from smartgw.routing.tunnels import RETURN_SECONDS
+from smartgw.state.bus import outage
 from smartgw.state.desired import Desired, StateDifference
+from smartgw_hosts.protocol.messages import MessageFault
 from smartgw_hosts.registry.discovery import Discovery
 from smartgw_hosts.registry.records import HostRecord, KnownHost
+
+_FORGED = (str(MessageFault.BAD_SIGNATURE), str(MessageFault.UNKNOWN_KEY))
+_SLICE_SECONDS = 0.002
+"""How long the search for faults may run before yielding to the event loop."""
 
 
 class HostsFeature(Feature):
@@ -66,6 +80,8 @@ class HostsFeature(Feature):
         self.trust: Trust | None = None
         """The enrollments, or None if hosts are trusted on first use."""
         self._cached: Iterable[KnownHost] = ()
+        self.monitor = HostWatch(settings.cluster, context.changes.events)
+        self._forged = Rising()
         context.readiness.hosts = self.state
 
     def routes(self) -> Iterable[Bound]:
@@ -113,6 +129,73 @@ class HostsFeature(Feature):
             await self.known.discovery.stop()
         await self.state.stop()
 
+    def faults(self) -> Iterable[PartFault]:
+        context = self.context
+        yield from outage(context.bus, self.monitor.healthy)
+        if unheard := self.state.pool.unheard():
+            yield PartFault(HOSTS_UNHEARD, {"hosts": named(unheard)})
+        if context.settings.trust.mode == "first-use":
+            yield PartFault(FIRST_USE)
+        if self.trust is not None:
+            yield from self.trust.faults()
+        yield from self.state.faults()
+        if not context.bus.connected:
+            yield from self.state.outage_faults()
+        yield from lagging(self.known.discovery, time.monotonic())
+
+    async def check(self, now: float) -> Sequence[PartFault]:
+        context = self.context
+        view = context.view
+        discovery = self.known.discovery
+        assert discovery is not None, "not loaded"
+        steps = self.monitor.faults(
+            now,
+            skewed=discovery.wrong_clocks.shown((), now),
+            owns=lambda app_id: view.owner(app_id) in (None, context.settings.cluster),
+            expected=context.apps.is_active,
+            peers=view.failover and bool(view.peers),
+            duplicates=discovery.duplicates.lasting(now),
+            missed=filter(context.apps.needs_hosts, context.monitor.traffic.missed()),
+            catalog_only=context.apps.is_catalog_only,
+        )
+        faults = []
+        since = time.monotonic()
+        for fault in steps:
+            if fault is not None:
+                faults.append(fault)
+            if time.monotonic() - since >= _SLICE_SECONDS:
+                await asyncio.sleep(0)
+                since = time.monotonic()
+        refused = self._refused()
+        if forged := self._forged.rise(sum(refused.get(reason, 0) for reason in _FORGED), now):
+            faults.append(PartFault(FORGED_MESSAGES, {"count": forged}))
+        return faults
+
+    async def status(self) -> Mapping[str, Any]:
+        return {
+            "gateway": {"drained_hosts": sorted(self.known.drained)},
+            "state": self.state.status(),
+            "discovery": {
+                "messages": self.context.bus.counters["messages"],
+                "refused": {reason: count for reason, count in self._refused().items() if count},
+            },
+            **await host_sections(self.known.all()),
+        }
+
+    def metrics(self) -> Iterable[Family]:
+        yield hosts_by_state(self.known.all())
+        yield by_label(
+            "smartgw_discovery_refused_total",
+            "Refused messages of the bus.",
+            "reason",
+            self._refused(),
+        )
+        if self.known.discovery is not None:
+            yield from discovery_families(self.known.discovery, time.monotonic())
+
+    def _refused(self) -> dict[str, int]:
+        return {str(reason): count for reason, count in self.state.pool.counters.items()}
+
     def _update(self, host: HostRecord) -> HostUpdate:
         return host_update(
             host, self.known.drained, self.context.data_plane.local.pools.dialler.hosts
@@ -122,4 +205,4 @@ class HostsFeature(Feature):
         self, records: Sequence[HostRecord], updates: Sequence[HostUpdate], removed: Sequence[str]
     ) -> None:
         self.context.data_plane.apply(updates, removed)
-        self.context.watch.hosts.follow(records, removed, time.monotonic())
+        self.monitor.follow(records, removed, time.monotonic())

@@ -1,16 +1,48 @@
 """Connects the metering feature to the gateway."""
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 
+from smartgw.base.telemetry.problem import PartFault
+from smartgw.base.telemetry.traffic_counts import TrafficCounts
 from smartgw.control.api.operations import Bound
+from smartgw.control.context import Context
 from smartgw.control.feature import Feature
+from smartgw.features.apps.feature import AppsFeature
 from smartgw.features.metering.api import UsageApi
+from smartgw.features.metering.ledger import UsageLedger
+from smartgw.state.buckets import BucketKind
 
 
 class MeteringFeature(Feature):
     """Model routing, token budgets and usage reports."""
 
     data = "smartgw.features.metering.data.extension"
+    stops_first = True
+
+    def __init__(self, context: Context) -> None:
+        super().__init__(context)
+        self.ledger = UsageLedger(context.settings, context.heartbeat.bus)
+        context.monitor.on_traffic.append(self._record)
+        context.nats.buckets.append(BucketKind.USAGE.bucket(context.settings.state.bucket))
 
     def routes(self) -> Iterable[Bound]:
-        return UsageApi(lambda: self.context.watch.usage).bounds
+        return UsageApi(lambda: self.ledger).bounds
+
+    def started(self) -> None:
+        self.ledger.start()
+
+    async def stop(self) -> None:
+        await self.context.monitor.flush()
+        await self.ledger.stop()
+
+    async def check(self, now: float) -> Sequence[PartFault]:
+        return list(self.ledger.faults())
+
+    def _record(self, traffic: TrafficCounts) -> None:
+        # Workers name the tenant only when there are several, but each row needs its owner.
+        apps = self.context.feature(AppsFeature).lookup
+        tenants = {
+            app_id: traffic.tenants.get(app_id) or apps.tenant_of(app_id)
+            for app_id, *_ in traffic.calls
+        }
+        self.ledger.add(traffic.calls, tenants)

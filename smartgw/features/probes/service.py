@@ -68,8 +68,8 @@ class Probes:
         self._names = ProbeQueue(MAX_NAMES)
         self._resolver = CachingResolver()
         self._task = asyncio.create_task(self._run(), name="probes")
-        gateway.watch.on_report.append(self._heard)
-        gateway.watch.reporters.append(lambda: {"nonce": self._nonce})
+        gateway.heartbeat.on_report.append(self._heard)
+        gateway.heartbeat.reporters.append(lambda: {"nonce": self._nonce})
 
     async def stop(self) -> None:
         """Stop probing."""
@@ -83,7 +83,7 @@ class Probes:
             chance = secrets.token_bytes(CHANCE_BYTES)
             self._nonce = make_nonce(now + _NONCE_SECONDS, chance, self._identity)
         self._publish(self._nonce)
-        self._gateway.watch.report_now()
+        self._gateway.heartbeat.report_now()
         await asyncio.sleep(_SPREAD_SECONDS)
         https = settings.listen.https
         port = split_host_port((https or settings.listen.http)[0])[1]

@@ -1,14 +1,15 @@
 """Connects the remote feature to the gateway."""
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING
 
+from smartgw.base.telemetry.problem import PartFault
 from smartgw.control.api.operations import Access, Bound, Operation
 from smartgw.control.context import Context
 from smartgw.control.feature import Feature
 from smartgw.features.remote.api.bundles import BundlesApi
 from smartgw.features.remote.api.gateways import RegistrationsApi
-from smartgw.features.remote.records import KINDS
+from smartgw.features.remote.records import KINDS, gateway_key
 
 if TYPE_CHECKING:
     from smartgw.features.remote.state import ApartState
@@ -47,4 +48,13 @@ class RemoteFeature(Feature):
 
     async def load(self) -> None:
         if self._state is not None:
-            self.context.watch.on_report.append(self._state.report)
+            self.context.heartbeat.on_report.append(self._state.report)
+
+    async def check(self, now: float) -> Sequence[PartFault]:
+        """Forget the remote gateways that are no longer registered."""
+        heartbeat = self.context.heartbeat
+        state = self.context.desired
+        for report in [one for one, _ in heartbeat.book.last(now) if one.tenants]:
+            if state is not None and gateway_key(report.gateway) not in state.records:
+                heartbeat.forget(report)
+        return ()

@@ -136,7 +136,7 @@ class RolloutsApi(Endpoints, tag="changes"):
         """
         need(call.service.rights, Right.ROLLOUT)
         durable, rollouts = self._parts()
-        self._gateway.watch.report_now()  # it may not have told yet that it is drained
+        self._gateway.heartbeat.report_now()  # it may not have told yet that it is drained
         least = max(strategy.approvals, self._gateway.settings.section(RolloutsConfig).approvals)
         strategy = strategy.model_copy(update={"approvals": least})
         limited_to = call.service.rights.tenants

@@ -2,6 +2,8 @@
 
 from collections.abc import Iterable
 
+from smartgw.base.telemetry.metrics import Family
+from smartgw.base.telemetry.problem import PartFault
 from smartgw.control.api.operations import Bound
 from smartgw.control.context import Context
 from smartgw.control.feature import Feature
@@ -48,3 +50,9 @@ class RolloutsFeature(Feature):
     async def stop(self) -> None:
         if self.service is not None:
             await self.service.stop()
+
+    def faults(self) -> Iterable[PartFault]:
+        return () if self.service is None else self.service.faults()
+
+    def metrics(self) -> Iterable[Family]:
+        return () if self.service is None else self.service.families()

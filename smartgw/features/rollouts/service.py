@@ -59,14 +59,14 @@ class Rollouts:
         store: Store | None,
         audit: Callable[[str, Mapping[str, Any]], None],
     ) -> None:
-        settings, watch = gateway.settings, gateway.watch
+        settings = gateway.settings
         self._gateway = gateway
         self._audit = audit
         self._name = f"{settings.cluster}/{settings.gateway}"
         self.hearing = Hearing(self._name, time.monotonic())
         self.lease: LeaderLease | None = None
         self._participant = Participant(
-            self._name, gateway.acceptance, plane, watch.traffic.history
+            self._name, gateway.acceptance, plane, gateway.monitor.traffic.history
         )
         self._known: dict[str, Rollout] = {}
         self._apps: frozenset[str] = frozenset()
@@ -76,9 +76,9 @@ class Rollouts:
         self._following = asyncio.Lock()
         self._warn = RateLimitedLogger(60.0, _log)
         self._tasks = [asyncio.create_task(self._take_part(), name="rollouts")]
-        watch.on_report.append(self._heard)
-        watch.on_traffic.append(self._participant.count)
-        watch.reporters.append(self._reported)
+        gateway.heartbeat.on_report.append(self._heard)
+        gateway.monitor.on_traffic.append(self._participant.count)
+        gateway.heartbeat.reporters.append(self._reported)
         if store is not None:
             state = settings.state
             self.lease = LeaderLease(store.requests, state.bucket, state.replicas, self._name)
@@ -136,12 +136,12 @@ class Rollouts:
 
     def _note(self, before: Rollout | None, rollout: Rollout | None) -> None:
         if rollout is not None and (before is None or _stage(before) != _stage(rollout)):
-            self._gateway.watch.events.note(EventKind.ROLLOUT, rollout.id, _stage(rollout))
+            self._gateway.changes.events.note(EventKind.ROLLOUT, rollout.id, _stage(rollout))
 
     # ---- every gateway ----
 
     def _heard(self, report: GatewayReport) -> None:
-        if self._gateway.watch.shares_state(report):
+        if self._gateway.heartbeat.shares_state(report):
             self.hearing.take(report, time.monotonic())
 
     def _reported(self) -> dict[str, Any]:
@@ -166,7 +166,7 @@ class Rollouts:
                 _log.exception("a rollout could not be put in force")
             # After a handover, the next process speaks for this gateway.
             if not self._gateway.leaving.final:
-                self._gateway.watch.report_now()
+                self._gateway.heartbeat.report_now()
 
     # ---- the leader ----
 
@@ -175,7 +175,7 @@ class Rollouts:
             await self._active.wait()
             slept_at = time.monotonic()
             await asyncio.sleep(LOOK_SECONDS)
-            hears = store.live and self._gateway.watch.connected
+            hears = store.live and self._gateway.heartbeat.connected
             if not hears or time.monotonic() > slept_at + _STALLED_SECONDS:
                 self.hearing.interrupt(time.monotonic())
                 continue
@@ -230,7 +230,7 @@ class Rollouts:
                 generation=rollout.stored_as,
                 note=rollout.note,
             )
-            self._gateway.watch.changes.note(change)
+            self._gateway.changes.note(change)
 
     def _tell(self, machine: RolloutMachine, rollout: Rollout) -> None:
         self.hearing.tell(machine, rollout, time.monotonic())

@@ -5,6 +5,7 @@ import contextlib
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
+from smartgw.base.telemetry.problem import PartFault
 from smartgw.control.api.operations import Bound
 from smartgw.control.context import Context
 from smartgw.control.feature import Feature
@@ -35,6 +36,8 @@ class TunnelsFeature(Feature):
             context, self._hosts.state, self._hosts.dialled, on_hosts=self._hosts.known.dialled
         )
         self._hosts.tunnel_address = self.service.address_of
+        self._reported_places: tuple[tuple[str, str], ...] = ()
+        context.heartbeat.reporters.append(self._report)
         context.handover.on_sync = self._sync
 
     def routes(self) -> Iterable[Bound]:
@@ -85,3 +88,33 @@ class TunnelsFeature(Feature):
                     await asyncio.sleep(0.05)
                     await plane.refresh()
         plane.broadcast(HANDOVER_BEGAN, None)
+
+    def faults(self) -> Iterable[PartFault]:
+        return self.service.faults()
+
+    async def check(self, now: float) -> Sequence[PartFault]:
+        # The other gateways send hosts to the reported places, so a change must not wait.
+        places = tuple((one.place_id, one.url) for one in self.service.own_places)
+        if places != self._reported_places:
+            self._reported_places = places
+            self.context.heartbeat.report_soon()
+        return ()
+
+    async def status(self) -> Mapping[str, Any]:
+        counters = self.context.data_plane.counters()
+        return {
+            "tunnels": {
+                "open": counters.tunnels,
+                "ended": {str(why): count for why, count in counters.tunnel_ends.items() if count},
+                "refused": {
+                    str(why): count for why, count in counters.openings_refused.items() if count
+                },
+            }
+        }
+
+    def _report(self) -> Mapping[str, Any]:
+        return {
+            "places": self._reported_places,
+            "tunnelled": self.service.hosts.served,
+            "idle": tuple(self.service.idle()),
+        }

@@ -43,6 +43,7 @@ from smartgw.features.tunnels.joining import JoinRequest, JoinWriter, app_url
 from smartgw.features.tunnels.key_rotation import HostPins, PinState, pin_state
 from smartgw.features.tunnels.problems import CLUSTER_KEY_PENDING, TUNNELS_MISSING
 from smartgw.features.tunnels.settings import TunnelsConfig
+from smartgw.features.tunnels.siblings import Siblings
 from smartgw.features.tunnels.verified_hosts import HostClaim
 from smartgw.features.tunnels.verifier import HostVerifier
 from smartgw.proxy.worker.topics import WORKER_EXITED, Handlers
@@ -142,6 +143,7 @@ class HostTunnels:
         self._state = state
         self._pool = state.pool
         self.hosts = hosts
+        self.siblings = Siblings(gateway)
         self._on_hosts = on_hosts
         self._strangers = StrangerLimit(
             settings.section(TunnelsConfig).openings, settings.section(TunnelsConfig).failures
@@ -198,7 +200,7 @@ class HostTunnels:
 
     def _expected(self) -> int:
         """Return how many hosts had tunnels before a restart, or have them elsewhere."""
-        elsewhere = (report.tunnelled for report in self._gateway.watch.siblings())
+        elsewhere = (report.tunnelled for report in self.siblings.reports())
         return max(self._before(), *elsewhere, 0)
 
     def _counts(self) -> Mapping[str, int]:
@@ -509,9 +511,9 @@ class HostTunnels:
 
     async def _end_enrolments(self) -> None:
         """End the enrolments of ephemeral hosts that have no tunnel to any gateway."""
-        if not self._gateway.watch.hears_all:
+        if not self.siblings.all_reporting:
             return  # who is silent may have their tunnels, and no token brings such a host back
-        reports = self._gateway.watch.siblings()
+        reports = self.siblings.reports()
         gone = {one for one in self.idle() if all(one in report.idle for report in reports)}
         for token in list(self._tokens.values()) if gone else ():
             left = token.end(gone)
@@ -574,10 +576,10 @@ class HostTunnels:
 
     def _tell(self) -> None:
         gateway, own = self._gateway, self.own_places
-        others = (TunnelPlace(*one) for report in gateway.watch.siblings() for one in report.places)
+        others = (TunnelPlace(*one) for report in self.siblings.reports() for one in report.places)
         # Later they may be gone again, and hosts would keep looking for them.
         successors = self._successors if time.monotonic() < self._successors_until else ()
-        places = (*own, *successors, *others, *gateway.watch.unknown_places())
+        places = (*own, *successors, *others, *self.siblings.unknown_places())
         if places != self._places:
             self._places = places
             gateway.data_plane.publish(PLACES, places)

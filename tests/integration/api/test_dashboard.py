@@ -21,6 +21,7 @@ from smartgw.control.api.operator import Operator
 from smartgw.control.api.sign_in import CODE_SECONDS, MAX_CODES, TOKEN_SECONDS, PageSignIn
 from smartgw.control.health.events import EventKind
 from smartgw.features.dashboard import api as page
+from smartgw.features.hosts.feature import HostsFeature
 from smartgw.proxy.auth.jwt import Caller, Role
 from smartgw_hosts.registry.records import HostRecord
 from tests.support.api.fakes import FakeGateway, FakeHost, api_of
@@ -69,7 +70,7 @@ class Visitor:
 
     def change(self, what: str) -> None:
         """Add an event to those of the gateway."""
-        events = self.gateway.watch.events
+        events = self.gateway.changes.events
         events.note(EventKind.HOST, "shop-1", what)
         events.flush(0.0)
 
@@ -300,10 +301,10 @@ async def test_tables_begin_with_what_is_wrong(visitor: Visitor) -> None:
         *(FakeHost("shop-1"), FakeHost("shop-2"), FakeHost("shop-3", state="drained")),
         FakeHost("bank-1", state="unhealthy", apps=("bank",)),
     ]
-    gateway.watch.hosts.follow(cast(list[HostRecord], hosts), [], 0.0)
+    gateway.feature(HostsFeature).monitor.follow(cast(list[HostRecord], hosts), [], 0.0)
     counts = TrafficCounts()
     counts.count("shop", "shop-2", 500, 0.1)
-    gateway.watch.traffic.add(counts, 0.0)
+    gateway.monitor.traffic.add(counts, 0.0)
 
     async def told(kind: str, query: str = "") -> tuple[list[str], int, int]:
         path = f"/api/v3/overview/{kind}?{query}"
@@ -332,12 +333,13 @@ async def test_what_serves_nobody_is_seen_at_once(visitor: Visitor) -> None:
     app is first in the list, and is not called fine (Traefik 6599). The others can be left out
     (HAProxy 1250).
     """
-    gateway, watch = visitor.gateway, visitor.gateway.watch
+    gateway = visitor.gateway
+    host_monitor = gateway.feature(HostsFeature).monitor
     records = [host("shop-1"), replace(host("bank-1", "lease_expired"), apps=("bank",))]
     gateway.all_hosts = cast(list[FakeHost], records)
-    watch.hosts.follow(records, [], 0.0)
+    host_monitor.follow(records, [], 0.0)
     for now in (1.0, 2.0):
-        watch.history.follow(problems(watch.hosts), now)
+        gateway.monitor.history.follow(problems(host_monitor), now)
     _, found = await visitor.ask("GET", "/api/v3/problems", visitor.operator)
     assert "1 of 2 hosts of east are lost: bank-1" in found["problems"][0]["message"]
     _, found = await visitor.ask("GET", "/api/v3/overview/apps", visitor.operator)

@@ -49,10 +49,10 @@ async def test_thousands_of_hosts_arrive_in_bounded_messages(tmp_path: Path) -> 
     # Random text does not compress, so that a full page does not fit into a message.
     hosts = [FakeHost(f"h{n:04d}", detail=secrets.token_hex(150)) for n in range(2000)]
     gateway = FakeGateway()
-    gateway.watch.queries, sizes = connect(api_of(FakeGateway(all_hosts=hosts))[0])
+    gateway.heartbeat.queries, sizes = connect(api_of(FakeGateway(all_hosts=hosts))[0])
     changes = {"cluster": "west", "gateway": "w1", "answers_queries": True}
-    report: GatewayReport = gateway.watch.gateways()[0][0].model_copy(update=changes)
-    gateway.watch.others = [Presence(report, 1.0, silent=False)]
+    report: GatewayReport = gateway.heartbeat.gateways()[0][0].model_copy(update=changes)
+    gateway.heartbeat.others = [Presence(report, 1.0, silent=False)]
     api, credentials = api_of(gateway)
     async with serving(api.internal("localhost")) as address:
         credentials.operator.write([tmp_path], address)

@@ -41,9 +41,6 @@ class Gateway(FakeGateway):
         self.questions.append(question)
         return await super().explain(question)
 
-    def status(self) -> dict[str, Any]:
-        return {"gateway": {"id": "g1", "cluster": "east"}}
-
 
 @pytest.fixture(autouse=True)
 def bare(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -338,9 +335,9 @@ async def test_what_went_wrong_is_shown_with_the_app(run: Run, gateway: Gateway)
     for host, status in (("h1", 200), ("h1", 500), ("", 503)):
         counts.count("shop", host, status, 0.01, answered=bool(host))
     counts.fail("shop", "no_upstream")
-    gateway.watch.traffic.add(counts, 0.0)
+    gateway.monitor.traffic.add(counts, 0.0)
     asked = ("203.0.113.7", "GET", "shop.smart-app.test", "/")
-    gateway.watch.requests.add(
+    gateway.monitor.requests.add(
         [WrongRequest("app_error", "4be1-2a", 1.0, 0.25, *asked, 500, "shop", "h1", "east", "", 1)]
     )
     code, out, _ = await run("apps", "show", "shop")
@@ -376,7 +373,7 @@ async def test_what_explains_the_answer_is_shown(run: Run, gateway: Gateway) -> 
     """17.9: what any gateway knows to be wrong with the app or the clusters that would answer."""
     for ago in (9, 8):
         found = judge([LIMITED, BUS], GATEWAY)
-        gateway.watch.history.follow(found, time.time() - ago)
+        gateway.monitor.history.follow(found, time.time() - ago)
     lines = (await run("explain", "shop.smart-app.test"))[1].splitlines()
     assert lines[0] == "g1 of cluster east: 503 no_upstream"
     assert [line for line in lines if line.startswith(("critical", "info"))] == [
@@ -467,12 +464,12 @@ async def test_an_id_is_looked_up(run: Run, gateway: Gateway) -> None:
     assert (code, out.splitlines()[0]) == (0, "g1 of cluster east: host h2 is unhealthy: left")
     assert await run("explain", "east") == (0, "g1 of cluster east is ready\n", "")
     for ago in (9, 8):
-        gateway.watch.history.follow(judge([BUS], GATEWAY), time.time() - ago)
+        gateway.monitor.history.follow(judge([BUS], GATEWAY), time.time() - ago)
     # It has not answered itself, but another one knows what is wrong with it.
     code, out, _ = await run("explain", "gw-1")
     assert (code, out.splitlines()[0]) == (0, f"critical  {judge([BUS], GATEWAY)[0].message}")
     asked = ("203.0.113.7", "GET", "shop.smart-app.test", "/cart")
-    gateway.watch.requests.add(
+    gateway.monitor.requests.add(
         [
             WrongRequest("no_upstream", "4be1-2a", 1.0, 0.25, *asked, 503, "shop", "", "", "", 1),
             WrongRequest("no_upstream", "4be1-2b", 2.0, 0.25, *asked, 503, "shop", "", "", "", 1),

@@ -19,7 +19,7 @@ from smartgw.control.api.audit import Audit
 from smartgw.control.api.authentication import Credentials
 from smartgw.control.api.operator import Operator
 from smartgw.control.health.root_cause import judge
-from tests.support.api.fakes import FakeGateway, FakeHost, FakeWatch
+from tests.support.api.fakes import FakeGateway, FakeHost
 from tests.support.api.server import serving
 from tests.support.problems.samples import BUS, STATE
 from tests.support.reported_errors import GATEWAY
@@ -42,18 +42,17 @@ SHOWN: Mapping[str, Any] = {
 
 def gateway() -> FakeGateway:
     """One with many hosts, and with something to worry about."""
-    watch = FakeWatch()
-    for ago in (125, 124):
-        watch.history.follow(judge([BUS, STATE], GATEWAY), time.time() - ago)
-    return FakeGateway(
+    fake = FakeGateway(
         all_hosts=[
             FakeHost("h1"),
             FakeHost("h2", state="unhealthy", reason="verification: \x1b[31mtimeout", detail="2 s"),
             *(FakeHost(f"n{n:04d}") for n in range(1500)),
         ],
-        watch=watch,
         shown=SHOWN,
     )
+    for ago in (125, 124):
+        fake.monitor.history.follow(judge([BUS, STATE], GATEWAY), time.time() - ago)
+    return fake
 
 
 @pytest.fixture

@@ -93,7 +93,7 @@ async def test_the_monitor_names_a_killed_server_without_its_permission(
             await until(lambda: states() == {"a": "up", "b": "up"})
             assert not monitor.degraded()
             b.kill()
-            await until(lambda: "connection refused" in str(list(monitor.faults([]))))
+            await until(lambda: "connection refused" in str(list(monitor.faults())))
             assert states() == {"a": "up", "b": "unreachable"}
             assert monitor.degraded()
         finally:

@@ -1,29 +1,33 @@
 """A gateway that is a plain object, for tests of its API alone."""
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from types import SimpleNamespace
 from typing import Any, cast
+from unittest.mock import AsyncMock
 
 from smartgw.app import feature_classes
 from smartgw.base.readiness import Phase
 from smartgw.base.settings.core import AuthConfig, Settings
 from smartgw.base.settings.limits import RatesConfig
 from smartgw.base.telemetry.counters import Counters
-from smartgw.base.telemetry.failed_requests import RequestBook
 from smartgw.base.telemetry.metrics import Family, counter
 from smartgw.control.api.application import Api
 from smartgw.control.api.audit import Audit
 from smartgw.control.api.authentication import Credentials
 from smartgw.control.api.operator import Operator
 from smartgw.control.context import Context, F
-from smartgw.control.health.app_counts import AppCounts
 from smartgw.control.health.changes import ChangeLog
-from smartgw.control.health.events import EventLog
-from smartgw.control.health.heartbeat import GatewayReport, Presence, ReportedProblem, SharedProblem
-from smartgw.control.health.history import Course, ProblemHistory
+from smartgw.control.health.heartbeat import (
+    GatewayReport,
+    Presence,
+    ReportBook,
+    ReportedProblem,
+    SharedProblem,
+)
+from smartgw.control.health.history import Course
+from smartgw.control.health.monitor import HealthMonitor
 from smartgw.control.health.queries import GatewayQueries
-from smartgw.control.health.traffic import TrafficWatch
 from smartgw.control.sync.acks import GatewayAnswers
 from smartgw.features.changes.feature import ChangesFeature
 from smartgw.features.dns.feature import DnsFeature
@@ -31,14 +35,14 @@ from smartgw.features.dns.service import Nameserver
 from smartgw.features.domains.feature import DomainsFeature
 from smartgw.features.domains.service import DomainWatcher
 from smartgw.features.hosts.feature import HostsFeature
-from smartgw.features.hosts.monitor import HostWatch
-from smartgw.features.metering.ledger import UsageLedger
+from smartgw.features.hosts.status import host_sections, hosts_by_state
 from smartgw.proxy.explain import Question
 from smartgw.proxy.limits.meter import Meter
 from smartgw.proxy.limits.span import Span
 from smartgw.proxy.limits.table import Table
+from smartgw.state.desired import Desired
 from smartgw.state.interface import DurableState
-from smartgw_hosts.registry.records import HostState
+from smartgw_hosts.registry.records import HostRecord, HostState
 
 
 @dataclass(frozen=True, slots=True)
@@ -131,43 +135,26 @@ def memory_meter() -> Meter:
 
 
 @dataclass(slots=True)
-class FakeWatch:
-    """What is wrong at a gateway, and what has changed."""
+class FakeHeartbeat:
+    """The reports of a gateway that is alone, unless a test adds `others`."""
 
-    history: ProblemHistory = field(default_factory=ProblemHistory)
-    changes: ChangeLog = field(default_factory=ChangeLog)
-    requests: RequestBook = field(default_factory=RequestBook)
-    traffic: TrafficWatch = field(default_factory=lambda: TrafficWatch(0.0))
-    apps: AppCounts = field(default_factory=AppCounts)
-    hosts: HostWatch = field(default_factory=lambda: HostWatch("east", EventLog()))
+    problems_of: Callable[[], Sequence[Course]]
     connected: bool = True
     others: list[Presence] = field(default_factory=list)
     queries: GatewayQueries | None = None
     unreachable: Mapping[str, Mapping[str, str]] = field(default_factory=dict)
-    usage: UsageLedger = field(default_factory=lambda: UsageLedger(SETTINGS, None))
-
-    @property
-    def events(self) -> EventLog:
-        return self.changes.events
-
-    @property
-    def courses(self) -> Sequence[Course]:
-        return self.history.courses
+    reporters: list[object] = field(default_factory=list)
+    book: ReportBook = field(default_factory=ReportBook)
+    bus: None = None
 
     def problems(self) -> list[SharedProblem]:
-        return [SharedProblem(ReportedProblem.of(one), ("east/g1",)) for one in self.courses]
+        return [SharedProblem(ReportedProblem.of(one), ("east/g1",)) for one in self.problems_of()]
 
     def presence(self) -> list[Presence]:
         return self.others
 
     def sharing(self) -> list[tuple[GatewayReport, bool]]:
         return self.gateways()
-
-    def is_outdated(self, report: GatewayReport) -> bool:
-        return False
-
-    async def answers(self, *_: object) -> GatewayAnswers:
-        return GatewayAnswers(["east/g1"])
 
     def gateways(self) -> list[tuple[GatewayReport, bool]]:
         facts = {"gateway": "g1", "cluster": "east", "version": "1", "revision": None}
@@ -179,7 +166,7 @@ class FakeWatch:
 class FakeGateway:
     """The context of the real features, whose services are replaced by these fields."""
 
-    watch: FakeWatch = field(default_factory=FakeWatch)
+    changes: ChangeLog = field(default_factory=ChangeLog)
     leaving: FakeLeaving = field(default_factory=FakeLeaving)
     refreshed: int = 0
     all_hosts: list[FakeHost] = field(default_factory=list)
@@ -193,6 +180,10 @@ class FakeGateway:
     meter: Meter = field(default_factory=lambda: memory_meter())
     dns: Nameserver = field(default_factory=lambda: Nameserver(SETTINGS, (), None, None))
     shown: Mapping[str, Any] = field(default_factory=lambda: SHOWN)
+
+    def __post_init__(self) -> None:
+        self.heartbeat = FakeHeartbeat(lambda: self.monitor.history.courses)
+        self.monitor: HealthMonitor = HealthMonitor(cast(Context, self))
 
     def __setattr__(self, name: str, value: Any) -> None:
         """Pass on the fields that tests change while the API runs."""
@@ -216,6 +207,10 @@ class FakeGateway:
         self.readiness = SimpleNamespace(check=lambda: self.now_ready)
         self.handover = SimpleNamespace()
         self.listeners = SimpleNamespace(dns=())
+        self.nats = SimpleNamespace(buckets=[])
+        self.acks = SimpleNamespace(wait=AsyncMock(return_value=GatewayAnswers(["east/g1"])))
+        self.acceptance = SimpleNamespace(desired=Desired())
+        self.desired = None
         self.api = Api(context)
         self.features = [self.feature(cls) for cls in feature_classes()]
         self.feature(HostsFeature).known = cast(Any, FakeKnownHosts(self))
@@ -224,13 +219,14 @@ class FakeGateway:
         self.api.collect_routes()
         return self.api
 
-    def status(self) -> Mapping[str, Any]:
+    async def status(self) -> Mapping[str, Any]:
         if self.broken:
             raise RuntimeError("secret detail")
-        return self.shown
+        return {**self.shown, **await host_sections(self._records)}
 
-    def hosts(self) -> Sequence[FakeHost]:
-        return self.all_hosts
+    @property
+    def _records(self) -> Sequence[HostRecord]:
+        return cast("Sequence[HostRecord]", self.all_hosts)
 
     async def refresh(self) -> None:
         self.refreshed += 1
@@ -243,7 +239,8 @@ class FakeGateway:
 
     def metrics(self) -> Iterable[Family]:
         yield counter("smartgw_requests_total", "Requests.", 3)
-        yield from self.feature(ChangesFeature).gateways.families()
+        yield hosts_by_state(self._records)
+        yield from self.feature(ChangesFeature).metrics()
 
 
 @dataclass(slots=True)
@@ -263,5 +260,5 @@ class FakeKnownHosts:
 def api_of(gateway: FakeGateway, auth: AuthConfig | None = None) -> tuple[Api, Credentials]:
     """The API of a gateway, which knows its changes."""
     credentials = Credentials(auth or AuthConfig(), Operator())
-    audit = Audit("off", "g1", "east", on_change=gateway.watch.changes.note)
+    audit = Audit("off", "g1", "east", on_change=gateway.changes.note)
     return gateway.make_api(credentials, audit), credentials

@@ -7,7 +7,7 @@ from hypothesis import strategies as st
 from smartgw.base.clock import SECOND
 from smartgw.base.table_quota import TableQuota
 from smartgw.base.telemetry.traffic_counts import TrafficCounts
-from smartgw.control.health.app_counts import MAX_APPS, MAX_UPSTREAMS, OTHER, AppCounts
+from smartgw.features.apps.app_counts import MAX_APPS, MAX_UPSTREAMS, OTHER, AppCounts
 from smartgw.proxy.limits import budgets
 from smartgw.proxy.limits.budgets import Budget, Charged, MemoryBudgets, Unavailable
 from smartgw.proxy.limits.span import Span

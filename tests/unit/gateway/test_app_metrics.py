@@ -3,8 +3,8 @@
 from smartgw.base.errors import Reason
 from smartgw.base.telemetry.metrics import render
 from smartgw.base.telemetry.traffic_counts import TrafficCounts
-from smartgw.control.health.app_counts import MAX_APPS, OTHER, AppCounts
-from smartgw.control.health.status import app_families
+from smartgw.features.apps.api.metrics import app_families
+from smartgw.features.apps.app_counts import MAX_APPS, OTHER, AppCounts
 
 
 def counted(*app_ids: str) -> TrafficCounts:

@@ -5,8 +5,10 @@ from unittest.mock import MagicMock
 
 import pytest
 
+from smartgw.base.telemetry.counters import Counters
 from smartgw.base.telemetry.problem import PartFault, ProblemType
-from smartgw.control.health import gateway as health
+from smartgw.control.health.status import GatewayHealth
+from smartgw.state import bus
 from smartgw.state.problems import BUCKET_LOST, STATE_DOWN
 
 
@@ -21,17 +23,14 @@ from smartgw.state.problems import BUCKET_LOST, STATE_DOWN
 def test_a_lost_bucket_is_reported_as_soon_as_nats_is_back(
     monkeypatch: pytest.MonkeyPatch, connected: bool, back_since: float, expected: list[ProblemType]
 ) -> None:
-    monkeypatch.setattr(health, "_RETURN_SECONDS", 1e6)
-    monkeypatch.setattr(health, "outage", lambda *_: ())
-    monkeypatch.setattr(health, "lagging", lambda *_: ())
-    monkeypatch.setattr(health, "exhaustion_faults", lambda *_: ())
+    monkeypatch.setattr(bus, "_RECOVERY_SECONDS", 1e6)
     context = MagicMock()
+    context.data_plane.counters.return_value = Counters()
     context.bus.connected = connected
     context.bus.back_at = time.monotonic() - back_since
     context.shared.faults.return_value = [
         PartFault(BUCKET_LOST),
         PartFault(STATE_DOWN),
     ]
-    assert [
-        fault.type for fault in health.GatewayHealth(context, MagicMock(), MagicMock()).faults()
-    ] == expected
+    health = GatewayHealth(context, MagicMock(), MagicMock())
+    assert [fault.type for fault in health.faults()] == expected

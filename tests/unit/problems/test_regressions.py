@@ -6,16 +6,16 @@ from smartgw.base.errors import ANSWERS, Reason
 from smartgw.base.telemetry.failed_requests import WrongRequest
 from smartgw.base.telemetry.problem import Problem
 from smartgw.base.telemetry.traffic_counts import TrafficCounts, section_bit
-from smartgw.control.health.effects import app_change
-from smartgw.control.health.regressions import (
+from smartgw.control.health.root_cause import judge
+from smartgw.control.health.traffic import TrafficWatch
+from smartgw.features.apps.effects import app_change
+from smartgw.features.apps.records import App, app_key
+from smartgw.features.apps.regressions import (
     ONSET_SECONDS,
     WATCH_SECONDS,
     AppChange,
     RegressionWatch,
 )
-from smartgw.control.health.root_cause import judge
-from smartgw.control.health.traffic import TrafficWatch
-from smartgw.features.apps.records import App, app_key
 from smartgw.features.apps.rule_records import PLATFORM, rules_key
 from smartgw.features.apps.terms import read_terms
 from smartgw.state.desired import Desired

@@ -67,11 +67,13 @@ class Gateway:
         self.leaving = FakeLeaving()
         self.data_plane = Mock(places=[PLACE])
         self.siblings: list[GatewayReport] = []
-        self.watch = Mock(siblings=lambda: self.siblings, hears_all=True, unknown_places=list)
+        self.heartbeat = Mock()
         self.broken = False
         self.state = DiscoveryState(self.settings, pool_settings(self.settings))
         hosts = TunnelledHosts(RETURN_SECONDS, self.settings.discovery.unhealthy_ttl)
         self.tunnels = HostTunnels(cast(Context, self), self.state, hosts, self.dialled)
+        self.others = Mock(reports=lambda: self.siblings, all_reporting=True, unknown_places=list)
+        self.tunnels.siblings = self.others
 
     def dialled(self, updates: Sequence[HostRecord], removed: Sequence[str]) -> None:
         """Route nothing."""
@@ -195,10 +197,10 @@ async def test_an_ephemeral_enrolment_ends(tmp_path: Path, monkeypatch: pytest.M
     await until(lambda: HOST in gateway.tunnels.idle())
     assert hosts() == [HOST], "another gateway may have its tunnels"
     gateway.siblings = []
-    gateway.watch.hears_all = False
+    gateway.others.all_reporting = False
     await asyncio.sleep(0.1)
     assert hosts() == [HOST], "so may one that is silent"
-    gateway.watch.hears_all = True
+    gateway.others.all_reporting = True
     gateway.siblings = [sibling.model_copy(update={"idle": (HOST,)})]
     await until(lambda: not hosts())
     assert isinstance(await gateway.open("another", "join-1.secret"), AdmittedTunnel)

@@ -104,8 +104,8 @@ class GatewaysApi(Endpoints, tag="changes"):
         return (0, 0) if durable is None else (durable.desired.generation, durable.desired.lift)
 
     def _rows(self) -> list[dict[str, Any]]:
-        reports = sorted(self._gateway.watch.sharing(), key=lambda pair: pair[0].name)
-        seen = {one.report.name: one for one in self._gateway.watch.presence()}
+        reports = sorted(self._gateway.heartbeat.sharing(), key=lambda pair: pair[0].name)
+        seen = {one.report.name: one for one in self._gateway.heartbeat.presence()}
         return [self._row(report, current, seen.get(report.name)) for report, current in reports]
 
     def _row(self, report: GatewayReport, current: bool, seen: Presence | None) -> dict[str, Any]:
@@ -120,7 +120,7 @@ class GatewaysApi(Endpoints, tag="changes"):
         else:
             status = "pending" if generation is None or generation < wanted else "acked"
         late = status == "pending" and (
-            report.mode == "last_good" or self._gateway.watch.is_outdated(report)
+            report.mode == "last_good" or self._gateway.heartbeat.book.is_outdated(report)
         )
         return {
             "gateway": report.gateway,

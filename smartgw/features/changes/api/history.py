@@ -90,12 +90,12 @@ class ChangesApi(Endpoints, tag="gateway"):
             self._recalling = asyncio.create_task(self._recall(durable), name="past changes")
         if self._recalling is not None and not self._recalling.done():
             await asyncio.wait((self._recalling,), timeout=_RECALL_SECONDS)
-        changes, found = self._gateway.watch.changes.find(asked.match, asked.limit)
+        changes, found = self._gateway.changes.find(asked.match, asked.limit)
         return Reply({"changes": [*map(_listed, changes)], "found": found})
 
     async def _recall(self, durable: DurableState) -> None:
         with contextlib.suppress(StateUnavailable):
-            self._gateway.watch.changes.add_past(await last_changes(durable))
+            self._gateway.changes.add_past(await last_changes(durable))
 
     @endpoint("GET", "/api/v3/changes/{request_id}", ResponseSpec(200, "The changes.", FullChanges))
     async def read_change(self, call: Call) -> Reply:
@@ -104,7 +104,7 @@ class ChangesApi(Endpoints, tag="gateway"):
         It is kept in memory. The audit log has it for good.
         """
         request_id = call.path["request_id"]
-        changes = self._gateway.watch.changes.of_request(request_id)
+        changes = self._gateway.changes.of_request(request_id)
         if not changes:
             message = f"no change by the request {request_id} is kept; see the audit log"
             raise ApiError(404, "unknown_change", message, parameter="request_id")

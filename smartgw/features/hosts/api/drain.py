@@ -162,9 +162,10 @@ class DrainApi(Endpoints, tag="gateway"):
         """Wait for the gateways, and return those of the host's cluster that have not confirmed."""
         durable = self._gateway.durable
         assert durable is not None
-        watch = self._gateway.watch
-        answers = await watch.answers(durable.desired.generation, CONFIRM_SECONDS)
-        remote = {one.report.name for one in watch.presence() if one.report.tenants}
+        answers = await self._gateway.acks.wait(durable.desired.generation, CONFIRM_SECONDS)
+        remote = {
+            one.report.name for one in self._gateway.heartbeat.presence() if one.report.tenants
+        }
         waiting = {*answers.silent, *answers.refused} - remote
         return sorted(name for name in waiting if name.startswith(f"{drain.cluster}/"))
 

@@ -23,10 +23,10 @@ from smartgw.control.api.operations import (
 from smartgw.control.api.relay import ReadCall
 from smartgw.control.api.responses import ApiError, json_body, rfc3339
 from smartgw.control.context import Context
-from smartgw.control.health.api import HOSTS_AT_ONCE
 from smartgw.features.apps.queries import is_closed_app
 from smartgw.features.hosts.api.models import HostBriefs, HostFull, HostFulls
 from smartgw.features.hosts.known_hosts import KnownHosts
+from smartgw.features.hosts.status import HOSTS_AT_ONCE
 from smartgw.features.tunnels.dialled import TunnelledHosts
 from smartgw.state.desired import Desired
 from smartgw_hosts.registry.records import HostRecord

@@ -191,7 +191,7 @@ class BundlesApi(Endpoints, tag="bundles"):
         # Defaults and tenants make it longer, and NATS disconnects a sender above max_payload.
         if len(believed.as_json()) > MAX_BYTES:
             raise BadBody(("", f"must be at most {MAX_BYTES} bytes with all default values"))
-        self._gateway.watch.relay(believed)
+        self._gateway.heartbeat.relay(believed)
         return Reply(None, 204)
 
     def _caller(self, call: Call) -> GatewayApart:

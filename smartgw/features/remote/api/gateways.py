@@ -203,7 +203,7 @@ def signer(gateway: Context) -> Identity:
 
 def check_free(gateway: Context, name: str) -> None:
     """Raise ApiError if a gateway with the bucket has this id. Nobody may report in its name."""
-    if any(one.gateway == name and not one.tenants for one, _ in gateway.watch.sharing()):
+    if any(one.gateway == name and not one.tenants for one, _ in gateway.heartbeat.sharing()):
         message = f"{name} is the id of a gateway that does not stand apart; choose another one"
         raise ApiError(409, "name_taken", message)
 

@@ -4,9 +4,9 @@ from dataclasses import replace
 from typing import Final
 
 from smartgw.base.errors import Reason
-from smartgw.control.health.regressions import ROUTING_ERRORS, AppChange
 from smartgw.features.apps.queries import get_app, get_rules
 from smartgw.features.apps.records import App, app_of_key
+from smartgw.features.apps.regressions import ROUTING_ERRORS, AppChange
 from smartgw.features.apps.rule_records import PLATFORM, ruled_app
 from smartgw.routing.access_policy import AppTerms
 from smartgw.routing.model_catalogue import Catalogue

@@ -15,8 +15,8 @@ from smartgw.base.table_quota import TableQuota
 from smartgw.base.telemetry.failed_requests import WrongRequest
 from smartgw.base.telemetry.problem import PartFault, Subject, SubjectKind
 from smartgw.base.telemetry.traffic_counts import MAX_KEYS, TrafficCounts, section_bit
-from smartgw.control.health.problems import CHANGE_FAILING
 from smartgw.control.health.traffic import LEAST, STEP, STEPS, AppMinute
+from smartgw.features.apps.problems import CHANGE_FAILING
 
 MIN_ERRORS: Final = 10
 MIN_SHARE: Final = 0.1

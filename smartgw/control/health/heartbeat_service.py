@@ -1,0 +1,247 @@
+"""Sends this gateway's report to all other gateways, and receives theirs (contract 17.5)."""
+
+import time
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from importlib.metadata import version
+from typing import Any, Final
+
+from smartgw.base.settings.load import Settings
+from smartgw.base.telemetry.problem import PartFault
+from smartgw.control.health import changes as change_messages
+from smartgw.control.health.changes import ChangeLog
+from smartgw.control.health.heartbeat import (
+    HEARTBEAT_SECONDS,
+    REPORT_SECONDS,
+    REPORTS,
+    GatewayReport,
+    Presence,
+    ReportBook,
+    SharedProblem,
+    decode,
+    merged,
+    signed,
+    subject_of,
+)
+from smartgw.control.health.problems import REPORTS_REFUSED
+from smartgw.control.health.queries import GatewayQueries
+from smartgw.control.health.rising import Rising
+from smartgw.routing.clusters.view import ClusterView
+from smartgw_hosts.bus.client import Bus
+from smartgw_hosts.protocol.identity import Identity, PublicKey
+
+_MIN_REPLY_SECONDS: Final = 1.0
+"""Minimum time between the reports that answer new gateways, because many may start together."""
+
+
+class Heartbeat:
+    """Exchanges reports, change notices and queries with the other gateways.
+
+    Args:
+        make_bus: returns a NATS connection that calls its argument when it connects or
+            disconnects. None without a shared state.
+        view: returns the current clusters, whose keys authenticate the messages.
+        revision: returns the revision of the shared state, or None without a shared state.
+
+    Attributes:
+        bus: the connection, which features may share. They must subscribe before `start`.
+        book: the last report of each other gateway.
+        reporting: whether reports are sent. Both generations of a handover have the same name, so
+            the generation that does not serve stays silent, even when it stops.
+        reporters: each returns some fields of this gateway's `GatewayReport`.
+        on_report: each is called with every report, including this gateway's own.
+        unreachable: the clusters of which no gateway answers, with the errors by gateway URL.
+    """
+
+    def __init__(
+        self,
+        settings: Settings,
+        *,
+        identity: Identity | None,
+        make_bus: Callable[[Callable[[bool], None]], Bus] | None,
+        changes: ChangeLog,
+        view: Callable[[], ClusterView],
+        revision: Callable[[], int | None],
+    ) -> None:
+        self.version = version("smart-gateway")
+        self.name = f"{settings.cluster}/{settings.gateway}"
+        self.bus = None if make_bus is None else make_bus(self._on_bus)
+        self.book = ReportBook()
+        self.reporting = True
+        self.reporters: list[Callable[[], Mapping[str, Any]]] = []
+        self.on_report: list[Callable[[GatewayReport], None]] = []
+        self.unreachable: Mapping[str, Mapping[str, str]] = {}
+        self.queries = GatewayQueries(
+            cluster=settings.cluster,
+            gateway=settings.gateway,
+            bucket=settings.state.bucket,
+            identity=identity,
+            publish=self._publish_query,
+            keys_of=self._query_keys_of,
+        )
+        self._settings = settings
+        self._subject = subject_of(settings.cluster, settings.gateway)
+        self._identity = identity
+        self._changes = changes
+        self._view = view
+        self._revision = revision
+        self._errors = Rising()
+        self._due = self._reported_at = 0.0
+        changes.tell = self._publish_change
+
+    async def start(self) -> None:
+        """Connect to the other gateways, which answer the first report with their own."""
+        if self.bus is not None:
+            self.bus.subscribe(REPORTS, self._receive, limit=1000)
+            await self.bus.start()
+
+    async def stop(self) -> None:
+        """Tell the other gateways that this gateway is shutting down, and disconnect."""
+        await self.queries.stop()
+        if self._reported_at:
+            self.report_now(leaving=True)
+        if self.bus is not None:
+            await self.bus.stop()
+
+    # ---- all gateways ----
+
+    @property
+    def connected(self) -> bool:
+        """Whether reports can be received."""
+        return self.bus is not None and self.bus.connected
+
+    def problems(self) -> list[SharedProblem]:
+        """Return the problems of all gateways, the most urgent first."""
+        return merged(report for report, current in self.gateways() if current)
+
+    def gateways(self) -> list[tuple[GatewayReport, bool]]:
+        """Return the last report of each gateway, this one first, and whether it is up to date."""
+        others = (
+            (report, current and report.cluster not in self.unreachable)
+            for report, current in self.book.last(time.monotonic())
+        )
+        return [(self._report(), True), *others]
+
+    def sharing(self) -> Iterator[tuple[GatewayReport, bool]]:
+        """Yield the last report of each gateway of this shared state, and whether it is recent."""
+        for report, current in ((self._report(), True), *self.book.last(time.monotonic())):
+            if self.shares_state(report):
+                yield report, current
+
+    def presence(self) -> list[Presence]:
+        """Return the other gateways of this shared state, and when each last reported."""
+        listening = 0.0 if self.bus is None else self.bus.back_at or 0.0
+        found = self.book.presence(time.monotonic(), listening)
+        return [one for one in found if self.shares_state(one.report)]
+
+    def shares_state(self, report: GatewayReport) -> bool:
+        """Return whether a gateway has the same shared state. NATS may hold several states."""
+        return report.revision is not None and report.bucket in (None, self._settings.state.bucket)
+
+    def faults(self, now: float) -> Iterator[PartFault]:
+        """Yield the faults of silent and outdated gateways, and of refused reports."""
+        if (bus := self.bus) is None:
+            return
+        # A connection keeps its last fault, but every refused report counts as a new error.
+        lasting = self._errors.rise(bus.counters["errors"], now) or not bus.connected
+        if lasting and "permissions violation" in bus.fault:
+            yield PartFault(REPORTS_REFUSED, {"why": bus.fault})
+        if bus.connected:
+            yield from self.book.silent(now, bus.back_at or 0.0, self._settings.cluster)
+            yield from self.book.outdated(now)
+
+    # ---- sending ----
+
+    def tick(self, now: float) -> None:
+        """Send a report if one is due. The monitor calls this after each round of checks."""
+        if now >= self._due:
+            if self.bus is None:
+                self._due = now + REPORT_SECONDS
+            elif self.bus.connected:
+                self._due = now + HEARTBEAT_SECONDS
+            self.report_now()
+
+    def report_soon(self) -> None:
+        """Send a report on the next `tick`."""
+        self._due = 0.0
+
+    def report_now(self, *, leaving: bool = False) -> None:
+        """Send this gateway's report to all other gateways."""
+        if self.reporting:
+            self._reported_at = time.monotonic()
+            report = self._report()
+            if leaving:
+                report = report.model_copy(update={"leaving": True, "places": ()})
+            self._send(report)
+
+    def relay(self, report: GatewayReport) -> None:
+        """Record the report of a remote gateway, and send it to all other gateways."""
+        self.book.take(report, time.monotonic(), self._revision())
+        self._send(report)
+
+    def forget(self, report: GatewayReport) -> None:
+        """Treat the gateway of a report as if it had shut down gracefully."""
+        last = report.model_copy(update={"leaving": True})
+        self.book.take(last, time.monotonic())
+        self._notify(last)
+
+    def _report(self) -> GatewayReport:
+        return GatewayReport(
+            gateway=self._settings.gateway,
+            cluster=self._settings.cluster,
+            version=self.version,
+            revision=self._revision(),
+            leaving=False,
+            bucket=self._settings.state.bucket,
+            answers_queries=self.bus is not None,
+            **{name: value for reporter in self.reporters for name, value in reporter().items()},
+        )
+
+    def _on_bus(self, connected: bool) -> None:
+        if connected:
+            self.report_now()
+
+    def _send(self, report: GatewayReport) -> None:
+        if self.bus is not None:
+            self.bus.publish(self._subject, report.encode(self._identity))
+        self._notify(report)
+
+    def _notify(self, report: GatewayReport) -> None:
+        for listener in self.on_report:
+            listener(report)
+
+    def _publish_change(self, data: bytes) -> None:
+        if self.bus is not None:
+            self.bus.publish(self._subject, signed(change_messages.CONTEXT, data, self._identity))
+
+    def _publish_query(self, subject: str, payload: bytes) -> bool:
+        return self.bus is not None and self.reporting and self.bus.publish(subject, payload)
+
+    # ---- receiving ----
+
+    def _receive(self, subject: str, payload: bytes) -> None:
+        if subject == self._subject or self.queries.receive(subject, payload):
+            return
+        keys = self._keys_of(subject.split(".")[1])
+        if (report := decode(payload, subject, keys)) is not None:
+            now = time.monotonic()
+            if self.book.take(report, now, self._revision()):
+                # A new gateway is not ready until it knows which hosts should connect to it (13.6).
+                if now >= self._reported_at + _MIN_REPLY_SECONDS:
+                    self.report_now()
+                else:
+                    self.report_soon()
+            self._notify(report)
+        elif (change := change_messages.decode(payload, subject, keys)) is not None:
+            self._changes.heard(change, len(payload))
+
+    def _keys_of(self, cluster: str) -> Sequence[PublicKey]:
+        if cluster != self._settings.cluster:
+            return self._view().keys.get(cluster, ())
+        # During a key rotation, some gateways of this cluster sign with the other key.
+        return () if self._identity is None else (self._identity.public_key, *self._view().own_keys)
+
+    def _query_keys_of(self, cluster: str) -> Sequence[PublicKey] | None:
+        """Return the keys of a cluster, or None if the directory does not trust the cluster."""
+        keys = self._keys_of(cluster)
+        trusted = keys or cluster == self._settings.cluster or not self._view().keys
+        return keys if trusted else None

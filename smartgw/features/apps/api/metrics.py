@@ -1,0 +1,130 @@
+"""The API's operation that returns the metrics by app (contract 17.24)."""
+
+import asyncio
+from collections.abc import Iterator, Mapping
+from itertools import chain
+from typing import Final
+
+from aiohttp import web
+
+from smartgw.base.telemetry import metrics
+from smartgw.base.telemetry.gen_ai import gen_ai_families
+from smartgw.base.telemetry.histogram import Histogram
+from smartgw.base.telemetry.metrics import Family, Labels
+from smartgw.control.api.operations import (
+    Call,
+    Endpoints,
+    ResponseSpec,
+    endpoint,
+)
+from smartgw.features.apps.app_counts import AppCounts, AppTotals, CallLabels
+
+LINES_AT_ONCE: Final = 500
+
+
+class AppMetricsApi(Endpoints, tag="health"):
+    """Renders the metrics in steps, so that requests are served meanwhile."""
+
+    def __init__(self, counts: AppCounts) -> None:
+        self._counts = counts
+
+    @endpoint(
+        "GET",
+        "/metrics/apps",
+        ResponseSpec(200, "The metrics."),
+        media_type="text/plain",
+        internal=True,
+    )
+    async def app_metrics(self, call: Call) -> web.Response:
+        """Metrics by app.
+
+        Prometheus text of the first 1,000 registered apps, counted since somebody first asked.
+        """
+        apps = self._counts
+        lines = []
+        families = chain(
+            app_families(apps.read()),
+            call_families(*apps.read_calls()),
+            gen_ai_families(apps.models.series),
+        )
+        for number, line in enumerate(metrics.lines(families), 1):
+            lines.append(f"{line}\n")
+            if number % LINES_AT_ONCE == 0:
+                await asyncio.sleep(0)
+        return web.Response(
+            body="".join(lines).encode("utf-8"), headers={"Content-Type": metrics.CONTENT_TYPE}
+        )
+
+
+_APP_BOUNDS: Final = tuple(4**step / 1000 for step in range(8))
+"""In seconds. Few, since each app has them all."""
+
+
+def app_families(apps: Mapping[str, AppTotals]) -> Iterator[Family]:
+    """Yield the metrics by app (contract 17.24)."""
+    yield Family(
+        "smartgw_app_requests_total",
+        "Finished requests for an app by class of status; 0xx: the client disconnected.",
+        "counter",
+        {
+            (("app", app_id), ("class", f"{digit}xx")): count
+            for app_id, app in apps.items()
+            for digit, count in enumerate(app.requests.statuses)
+            if count
+        },
+    )
+    yield Family(
+        "smartgw_app_errors_total",
+        "Error responses of the gateway itself to requests for an app.",
+        "counter",
+        {
+            (("app", app_id), ("reason", reason)): count
+            for app_id, app in apps.items()
+            for reason, count in app.errors.items()
+        },
+    )
+    yield Family(
+        "smartgw_upstream_requests_total",
+        "Finished requests for an app by route and upstream, and for a catalogue by model and "
+        "deployment.",
+        "counter",
+        {
+            (("app", app_id), ("route", route), ("upstream", upstream)): count
+            for app_id, app in apps.items()
+            for (route, upstream), count in app.upstreams.items()
+        },
+    )
+    yield Family(
+        "smartgw_app_duration_seconds",
+        "Duration of requests that hosts of this cluster answered.",
+        "histogram",
+        {(("app", app_id),): _durations(app) for app_id, app in apps.items()},
+    )
+
+
+def call_families(
+    requests: Mapping[CallLabels, int], units: Mapping[CallLabels, int]
+) -> Iterator[Family]:
+    """Yield the metrics by app and caller (contract 14.22)."""
+    for name, help_text, counts in (
+        (
+            "requests",
+            "Requests by caller, for apps that ask for callers or have budgets.",
+            requests,
+        ),
+        ("units", "Units that these requests cost.", units),
+    ):
+        samples: dict[Labels, float | Histogram] = {
+            (("app", app_id), ("caller", caller), ("status", str(status))): count
+            for (app_id, caller, status), count in counts.items()
+        }
+        yield Family(f"smartgw_caller_{name}_total", help_text, "counter", samples)
+
+
+def _durations(app: AppTotals) -> Histogram:
+    made = Histogram(_APP_BOUNDS)
+    made.total = app.requests.seconds
+    for bucket, count in app.requests.times.items():
+        # Its milliseconds are below the square root of 2**bucket, and the bound is 4**step.
+        made.counts[min(-(-bucket // 4), len(_APP_BOUNDS))] += count
+    return made

@@ -1,0 +1,58 @@
+"""Finds DNS records that hide an app's hostname from the wildcard of a base domain."""
+
+import asyncio
+from collections.abc import Callable, Iterable, Iterator
+from typing import Final
+
+from smartgw.base.telemetry.problem import PartFault, Subject, SubjectKind
+from smartgw.features.dns.problems import HOSTNAME_SHADOWED
+from smartgw_dns.zones.catalog import Catalog
+from smartgw_dns.zones.shadows import Shadow, shadows
+from smartgw_dns.zones.zone import Zone
+
+NAMES_AT_ONCE: Final = 1000
+"""Names of a zone that are scanned before yielding to the event loop."""
+MAX_SHADOWS: Final = 100
+
+
+class ShadowMonitor:
+    """Scans the zone of each base domain whenever that zone has changed."""
+
+    def __init__(self) -> None:
+        self._zones: dict[str, Zone | None] = {}
+        self._shadows: dict[str, list[Shadow]] = {}
+
+    async def scan(self, catalog: Catalog, base_domains: Iterable[str]) -> None:
+        """Find the names that hide a wildcard in the zones that changed since the last scan."""
+        for base in base_domains:
+            key = b"".join(bytes((len(part),)) + part for part in base.encode().split(b".")) + b"\0"
+            zone = catalog.find(key, 0)
+            if zone is self._zones.get(base):
+                continue
+            found: list[Shadow] = []
+            for number, shadow in enumerate(() if zone is None else shadows(zone, key)):
+                if shadow is not None and len(found) < MAX_SHADOWS:
+                    found.append(shadow)
+                if number % NAMES_AT_ONCE == NAMES_AT_ONCE - 1:
+                    await asyncio.sleep(0)
+            self._zones[base] = zone
+            self._shadows[base] = found
+
+    def faults(self, holder: Callable[[str], str | None]) -> Iterator[PartFault]:
+        """Yield a fault for each hidden name that belongs to an app, according to `holder`."""
+        for base, found in self._shadows.items():
+            for label, types in found:
+                app_id = holder(label)
+                if app_id is None:
+                    continue
+                hostname = f"{label}.{base}"
+                facts = {
+                    "hostname": hostname,
+                    "record": f"its {', '.join(types)} record" if types else "a name below it",
+                    "zone": base,
+                    "app": app_id,
+                    "next": f"smartgw zones delete {base} {label} {types[0]}"
+                    if types
+                    else f"smartgw zones show {base}",
+                }
+                yield PartFault(HOSTNAME_SHADOWED, facts, Subject(SubjectKind.DOMAIN, hostname))

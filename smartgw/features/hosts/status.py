@@ -1,0 +1,62 @@
+"""The status sections and metrics of hosts and their discovery (contract 11.3)."""
+
+import asyncio
+import heapq
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from typing import Any, Final
+
+from smartgw.base.telemetry.metrics import Family, by_label, counter, gauge
+from smartgw_hosts.registry.discovery import Discovery
+from smartgw_hosts.registry.records import HostRecord
+
+MAX_APPS_IN_STATUS: Final = 1000
+HOSTS_AT_ONCE: Final = 256
+"""Hosts that a loop over all hosts visits before yielding to the event loop."""
+
+
+async def host_sections(hosts: Sequence[HostRecord]) -> dict[str, Any]:
+    """Return the sections `hosts` and `apps`, which count hosts by state."""
+    states: Counter[str] = Counter()
+    apps: dict[str, Counter[str]] = {}
+    for number, host in enumerate(hosts):
+        states[str(host.state)] += 1
+        for app_id in host.apps:
+            apps.setdefault(app_id, Counter())[str(host.state)] += 1
+        if number % HOSTS_AT_ONCE == HOSTS_AT_ONCE - 1:
+            await asyncio.sleep(0)
+    shown = heapq.nsmallest(MAX_APPS_IN_STATUS, apps)
+    return {
+        "hosts": {"total": len(hosts), "by_state": dict(states)},
+        "apps": {
+            "total": len(apps),
+            "shown": [{"app_id": app, "hosts": dict(apps[app])} for app in shown],
+        },
+    }
+
+
+def hosts_by_state(hosts: Sequence[HostRecord]) -> Family:
+    """Return the metric that counts hosts by state."""
+    states = {"provisional": 0, "healthy": 0, "unhealthy": 0, "drained": 0}
+    for host in hosts:
+        states[str(host.state)] += 1
+    return by_label("smartgw_hosts", "Hosts by state.", "state", states, kind="gauge")
+
+
+def discovery_families(discovery: Discovery, now: float) -> Iterator[Family]:
+    """Yield the metrics of host verification and of the event loop's lag."""
+    counts = discovery.counters
+    lag = discovery.lag
+    yield counter("smartgw_proofs_total", "Verifications of hosts.", counts["proofs"])
+    yield counter(
+        "smartgw_proofs_failed_total", "Failed verifications of hosts.", counts["proofs_failed"]
+    )
+    yield counter("smartgw_stalls_total", "How often this process was suspended.", counts["stalls"])
+    yield gauge(
+        "smartgw_loop_lag_seconds",
+        "Largest delay of the event loop in the last 10 s.",
+        lag.recent(now),
+    )
+    yield gauge(
+        "smartgw_loop_lag_max_seconds", "Largest delay of the event loop since the start.", lag.most
+    )
