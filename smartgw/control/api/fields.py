@@ -1,7 +1,7 @@
 """The parts that the API's models share: numbers, times, pages and stored objects."""
 
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from dataclasses import MISSING, fields
 from datetime import datetime
 from typing import Annotated, Any
@@ -33,15 +33,21 @@ class Writable:
         self.schema = schema
 
 
-def request_model(record_type: type) -> Any:
-    """Return a base class for a request body, with the `Writable` fields of a dataclass."""
+def request_model(record_type: type, types: Mapping[str, Any] | None = None) -> Any:
+    """Return a base class for a request body, with the `Writable` fields of a dataclass.
+
+    Args:
+        record_type: The dataclass.
+        types: Replacements for its annotations, as for `Codec`.
+    """
     definitions: dict[str, Any] = {}
     for field in fields(record_type):
-        for marker in getattr(field.type, "__metadata__", ()):
+        annotation = (types or {}).get(field.name, field.type)
+        for marker in getattr(annotation, "__metadata__", ()):
             if isinstance(marker, Writable):
                 schema = {} if field.default is MISSING else {"default": field.default}
                 info = Field(**schema | marker.schema)
-                definitions[field.name] = (marker.request_type or field.type, info)
+                definitions[field.name] = (marker.request_type or annotation, info)
     return create_model(f"{record_type.__name__}Fields", __base__=Model, **definitions)
 
 
@@ -88,6 +94,7 @@ AppId = Annotated[str, Field(min_length=1, max_length=256), judged(check_app_id)
 Time = Annotated[
     str, Field(json_schema_extra={"format": "date-time"}, examples=["2027-01-31T12:00:00.000Z"])
 ]
+RequestTime = Annotated[str, Field(max_length=40), judged(unix_of)]
 Cursor = Annotated[
     str,
     Field(

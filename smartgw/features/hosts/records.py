@@ -12,7 +12,7 @@ from typing import Annotated, Any, Final, Literal
 from pydantic import Field
 
 from smartgw.base.codec import OPTIONAL, Codec, UnixSeconds, as_tuple, stored_as
-from smartgw.control.api.fields import AppId, Id, judged
+from smartgw.control.api.fields import AppId, Id, RequestTime, Writable, judged
 from smartgw.features.hosts.tokens import MAX_USES, EnrolmentToken, check_digest
 from smartgw.state.desired import Desired
 from smartgw.state.kinds import Kind
@@ -24,8 +24,15 @@ TOKENS: Final = "tokens"
 
 AppPatterns = Annotated[list[AppId], judged(lambda apps: check_patterns(tuple(apps)))]
 Digest = Annotated[str, judged(check_digest)]
-TokenUses = Annotated[int, Field(ge=1, le=MAX_USES)]
-HostPrefix = Id | Literal[""]
+OptionalExpiry = Annotated[
+    UnixSeconds | None,
+    Writable(
+        RequestTime | None,
+        examples=["2027-01-31T12:00:00Z"],
+        json_schema_extra={"format": "date-time"},
+        description="When it ends, with an offset; null for never.",
+    ),
+]
 _PublicKey = Annotated[PublicKey, stored_as(str, load=PublicKey.parse, dump=str)]
 
 
@@ -34,23 +41,52 @@ def token_key(cluster: str, token_id: str) -> str:
     return f"{TOKENS}.{cluster}.{token_id}"
 
 
+TOKEN_FIELDS: Final = {
+    "token_id": Id,
+    "cluster": Id,
+    "digest": Annotated[
+        Digest,
+        Writable(
+            json_schema_extra={"pattern": "^[0-9a-f]{64}$"},
+            description="SHA-256 of the secret, as hex digits.",
+        ),
+    ],
+    "apps": Annotated[
+        tuple[str, ...],
+        as_tuple(AppPatterns),
+        Writable(
+            AppPatterns,
+            min_length=1,
+            max_length=100,
+            examples=[["shop"]],
+            description="Apps that its hosts may serve; `*` stands for any characters.",
+        ),
+    ],
+    "uses": Annotated[
+        int,
+        Field(ge=1, le=MAX_USES),
+        Writable(default=1, description="Number of hosts that it may have enrolled at once."),
+    ],
+    "expires": Annotated[
+        UnixSeconds,
+        Writable(
+            RequestTime,
+            examples=["2027-01-31T12:00:00Z"],
+            json_schema_extra={"format": "date-time"},
+            description="When it ends, with an offset. Its hosts stay enrolled.",
+        ),
+    ],
+    "prefix": Annotated[Id | Literal[""], Writable(description="The beginning of its hosts' ids.")],
+    "hosts": Annotated[
+        Any, stored_as(dict[Id, _PublicKey], load=lambda hosts: (*hosts.items(),), dump=dict)
+    ],
+    "ephemeral": Annotated[
+        bool, Writable(description="A host's enrolment ends five minutes after its last tunnel.")
+    ],
+    "ended": Annotated[int, Field(ge=0), OPTIONAL],
+}
 _TOKEN: Final = Codec(
-    EnrolmentToken,
-    first=("token_id", "cluster"),
-    exclude=("ephemeral",),
-    types={
-        "token_id": Id,
-        "cluster": Id,
-        "digest": Digest,
-        "apps": Annotated[tuple[str, ...], as_tuple(AppPatterns)],
-        "uses": TokenUses,
-        "expires": UnixSeconds,
-        "prefix": HostPrefix,
-        "hosts": Annotated[
-            Any, stored_as(dict[Id, _PublicKey], load=lambda hosts: (*hosts.items(),), dump=dict)
-        ],
-        "ended": Annotated[int, Field(ge=0), OPTIONAL],
-    },
+    EnrolmentToken, types=TOKEN_FIELDS, first=("token_id", "cluster"), exclude=("ephemeral",)
 )
 
 
@@ -91,18 +127,32 @@ def enrolment_key(cluster: str, host_id: str) -> str:
     return f"{ENROLMENTS}.{cluster}.{host_id}"
 
 
-_ENROLMENT: Final = Codec(
-    Enrolment,
-    types={
-        "host_id": Id,
-        "key": _PublicKey,
-        "cluster": Id,
-        "apps": Annotated[
-            tuple[str, ...], as_tuple(Annotated[AppPatterns, Field(max_length=MAX_PATTERNS)])
-        ],
-        "expires": UnixSeconds | None,
-    },
-)
+_EnrolledApps = Annotated[AppPatterns, Field(max_length=MAX_PATTERNS)]
+ENROLMENT_FIELDS: Final = {
+    "host_id": Id,
+    "key": Annotated[
+        _PublicKey,
+        Writable(
+            Annotated[str, judged(PublicKey.parse)],
+            max_length=100,
+            json_schema_extra={"pattern": "^(ed25519:[A-Za-z0-9_-]{43}|[0-9A-Fa-f]{64})$"},
+            examples=["ed25519:11qYAYKxCrfVS_7TyWQHOg7hcvPapiMlrwIaaPcHURo"],
+            description="Its public key, as `smartgw keygen` prints it.",
+        ),
+    ],
+    "cluster": Id,
+    "apps": Annotated[
+        tuple[str, ...],
+        as_tuple(_EnrolledApps),
+        Writable(
+            _EnrolledApps,
+            examples=[["shop", "shop-*"]],
+            description="Apps that it may serve; `*` stands for any characters.",
+        ),
+    ],
+    "expires": OptionalExpiry,
+}
+_ENROLMENT: Final = Codec(Enrolment, types=ENROLMENT_FIELDS)
 _DRAIN: Final = Codec(HostDrain)
 
 

@@ -15,39 +15,28 @@ from pydantic import Field
 from smartgw.base.rights import DEFAULT_TENANT
 from smartgw.control.api.audit import Audit
 from smartgw.control.api.fields import (
-    Id,
     Model,
     Page,
     StoredObject,
     StoredPage,
     Time,
-    judged,
+    request_model,
     unix_of,
 )
 from smartgw.control.api.models import Error
-from smartgw.control.api.operations import (
-    About,
-    Call,
-    Endpoints,
-    Reply,
-    ResponseSpec,
-    endpoint,
-)
+from smartgw.control.api.operations import About, Call, Endpoints, Reply, ResponseSpec, endpoint
 from smartgw.control.api.resources import DurableSource, Records, etag_of, first_rows, updated_at
 from smartgw.control.api.responses import ApiError, parameter, rfc3339
 from smartgw.control.api.rights import tenant_named, unknown
-from smartgw.features.apps.records import Labels
-from smartgw.features.apps.terms import Units
 from smartgw.features.keys.records import (
+    KEY_CODEC,
+    KEY_FIELDS,
     KEYS,
-    MAX_GROUPS,
-    KeyPatterns,
-    Scopes,
+    KeyBudget,
     check_key_id,
     key_key,
 )
 from smartgw.proxy.auth.api_keys import ALPHABET, ID_ALPHABET, ApiKey, digest_of, make_text
-from smartgw.routing.access_policy import UnitBudgets
 from smartgw.state.desired import Desired, Stored
 from smartgw.state.interface import Conflict, StateUnavailable
 from smartgw.state.kinds import Record
@@ -63,49 +52,8 @@ _SCAN_SECONDS: Final = 600.0
 _KeyId = Annotated[str, Field(examples=["k3v9x0q2m7ab"])]
 
 
-class KeyBudget(Model):
-    """Budgets of a key at each app, which replace those of the app for each caller."""
-
-    caller: Units | None = Field(default=None, description="Units that refill in 60 s.")
-    day: Units | None = Field(default=None, description="Units in a day (UTC).")
-
-
-class KeyWrite(Model):
+class KeyWrite(request_model(ApiKey, KEY_FIELDS)):  # type: ignore[misc]
     """What an API key opens."""
-
-    apps: KeyPatterns = Field(
-        min_length=1,
-        examples=[["chat", "team-*"]],
-        description="Apps that it opens; `*` stands for any characters.",
-    )
-    scopes: Scopes = Field(
-        default=["* /*"],
-        min_length=1,
-        examples=[["GET,POST /v1/*"]],
-        description="Methods and paths that it may use; `/x/*` is all below `/x/`.",
-    )
-    models: KeyPatterns = Field(
-        default=["*"],
-        examples=[["small-*"]],
-        description="Models that it may ask for.",
-    )
-    groups: list[Annotated[str, Field(min_length=1, max_length=256)]] = Field(
-        default=[],
-        max_length=MAX_GROUPS,
-        examples=[["staff"]],
-        description="Groups, which the plugin `consumers` asks for.",
-    )
-    budget: KeyBudget | None = Field(default=None, examples=[{"caller": 1000}])
-    expires: Annotated[str, Field(max_length=40), judged(unix_of)] | None = Field(
-        default=None,
-        examples=["2027-01-31T12:00:00Z"],
-        json_schema_extra={"format": "date-time"},
-        description="When it ends, with an offset; null for never.",
-    )
-    labels: Labels = Field(default={}, examples=[{"team": "blue"}])
-    tenant: Id = Field(
-        default=DEFAULT_TENANT, description="It opens apps of this tenant only.", examples=["acme"]
-    )
 
 
 class KeyResource(StoredObject):
@@ -352,20 +300,11 @@ def _with_text(reply: Reply, text: str) -> Reply:
 def _written(key: ApiKey, call: Call) -> ApiKey:
     wanted: KeyWrite = call.body
     named = wanted.tenant if "tenant" in wanted.model_fields_set else None
-    budget = wanted.budget
-    return replace(
-        key,
-        apps=tuple(wanted.apps),
-        scopes=tuple(wanted.scopes),
-        models=tuple(wanted.models),
-        groups=tuple(wanted.groups),
-        budget=None
-        if budget is None
-        else UnitBudgets(app=None, caller=budget.caller, day=budget.day),
-        expires=None if wanted.expires is None else unix_of(wanted.expires),
-        labels=tuple(sorted(wanted.labels.items())),
-        tenant=tenant_named(call.service.rights, named) or DEFAULT_TENANT,
-    )
+    converted = {
+        "expires": None if wanted.expires is None else unix_of(wanted.expires),
+        "tenant": tenant_named(call.service.rights, named) or DEFAULT_TENANT,
+    }
+    return KEY_CODEC.load(KEY_CODEC.dump(key) | wanted.model_dump() | converted)
 
 
 def _key_json(desired: Desired, stored: Stored) -> dict[str, Any]:

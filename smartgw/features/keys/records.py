@@ -5,9 +5,10 @@ from typing import Annotated, Any, Final
 from pydantic import Field
 
 from smartgw.base.codec import Codec, UnixSeconds, as_tuple, sorted_pairs, stored_as
-from smartgw.control.api.fields import Id, Model, judged
-from smartgw.features.apps.terms import BudgetForm, write_budget
-from smartgw.features.hosts.records import AppPatterns, Digest
+from smartgw.control.api.fields import Id, Model, Writable, judged
+from smartgw.features.apps.records import Labels
+from smartgw.features.apps.terms import BudgetForm, Units, write_budget
+from smartgw.features.hosts.records import AppPatterns, Digest, OptionalExpiry
 from smartgw.proxy.auth.api_keys import ID_ALPHABET, ApiKey
 from smartgw.proxy.auth.scopes import MAX_SCOPE, read_scope
 from smartgw.routing.access_policy import UnitBudgets
@@ -34,6 +35,13 @@ def check_key_id(value: object) -> str:
     raise ValueError(f"key_id: must be {_ID_LENGTH} characters of 0-9 and a-z")
 
 
+class KeyBudget(Model):
+    """Budgets of a key at each app, which replace those of the app for each caller."""
+
+    caller: Units | None = Field(default=None, description="Units that refill in 60 s.")
+    day: Units | None = Field(default=None, description="Units in a day (UTC).")
+
+
 class _PreviousDigest(Model):
     """The digest of a key's text before the last rotation, and when that text expires."""
 
@@ -41,12 +49,11 @@ class _PreviousDigest(Model):
     until: UnixSeconds
 
 
-KeyPatterns = Annotated[AppPatterns, Field(max_length=MAX_APPS)]
-Scopes = Annotated[
+_Patterns = Annotated[AppPatterns, Field(max_length=MAX_APPS)]
+_Scopes = Annotated[
     list[Annotated[str, Field(max_length=MAX_SCOPE), judged(read_scope)]],
     Field(max_length=MAX_SCOPES),
 ]
-_Groups = Annotated[tuple[Annotated[str, Field(min_length=1)], ...], Field(max_length=MAX_GROUPS)]
 _Budget = Annotated[
     UnitBudgets,
     stored_as(
@@ -63,23 +70,63 @@ _Previous = Annotated[
         dump=lambda pair: _PreviousDigest.model_construct(digest=pair[0], until=pair[1]),
     ),
 ]
-_KEY: Final = Codec(
-    ApiKey,
-    types={
-        "key_id": Annotated[str, judged(check_key_id)],
-        "digest": Digest,
-        "apps": Annotated[tuple[str, ...], as_tuple(KeyPatterns)],
-        "scopes": Annotated[tuple[str, ...], as_tuple(Scopes)],
-        "models": Annotated[tuple[str, ...], as_tuple(KeyPatterns)],
-        "groups": _Groups,
-        "budget": _Budget | None,
-        "expires": UnixSeconds | None,
-        "labels": Annotated[Any, sorted_pairs(dict[str, str])],
-        "tenant": Id,
-        "before": _Previous | None,
-        "revoked": UnixSeconds | None,
-    },
-)
+KEY_FIELDS: Final = {
+    "key_id": Annotated[str, judged(check_key_id)],
+    "digest": Digest,
+    "apps": Annotated[
+        tuple[str, ...],
+        as_tuple(_Patterns),
+        Writable(
+            _Patterns,
+            min_length=1,
+            examples=[["chat", "team-*"]],
+            description="Apps that it opens; `*` stands for any characters.",
+        ),
+    ],
+    "scopes": Annotated[
+        tuple[str, ...],
+        as_tuple(_Scopes),
+        Writable(
+            _Scopes,
+            default=["* /*"],
+            min_length=1,
+            examples=[["GET,POST /v1/*"]],
+            description="Methods and paths that it may use; `/x/*` is all below `/x/`.",
+        ),
+    ],
+    "models": Annotated[
+        tuple[str, ...],
+        as_tuple(_Patterns),
+        Writable(
+            _Patterns,
+            default=["*"],
+            examples=[["small-*"]],
+            description="Models that it may ask for.",
+        ),
+    ],
+    "groups": Annotated[
+        tuple[Annotated[str, Field(min_length=1)], ...],
+        Field(max_length=MAX_GROUPS),
+        Writable(
+            list[Annotated[str, Field(min_length=1, max_length=256)]],
+            default=[],
+            max_length=MAX_GROUPS,
+            examples=[["staff"]],
+            description="Groups, which the plugin `consumers` asks for.",
+        ),
+    ],
+    "budget": Annotated[_Budget | None, Writable(KeyBudget | None, examples=[{"caller": 1000}])],
+    "expires": OptionalExpiry,
+    "labels": Annotated[
+        Any, sorted_pairs(dict[str, str]), Writable(Labels, default={}, examples=[{"team": "blue"}])
+    ],
+    "tenant": Annotated[
+        Id, Writable(description="It opens apps of this tenant only.", examples=["acme"])
+    ],
+    "before": _Previous | None,
+    "revoked": UnixSeconds | None,
+}
+KEY_CODEC: Final = Codec(ApiKey, types=KEY_FIELDS)
 
 
 def get_api_key(desired: Desired, key_id: str) -> ApiKey | None:
@@ -97,8 +144,8 @@ KINDS: Final = (
         prefix=KEYS,
         model=ApiKey,
         key=lambda key: key_key(key.key_id),
-        read=_KEY.load,
-        write=_KEY.dump,
+        read=KEY_CODEC.load,
+        write=KEY_CODEC.dump,
         describe="API key {}".format,
         tenants=lambda key: (key.tenant,),
         frees_quota=lambda key: key is None or key.revoked is not None,

@@ -129,8 +129,7 @@ def test_registered_apps_come_in_parts() -> None:
             origins=["https://a.example"],
             own_cors=True,
             limit=7,
-            head=300,
-            gap=20,
+            deadlines={"head": 300, "gap": 20},
             sticky={"cookie": "sid"},
         )
     )

@@ -1,6 +1,6 @@
 """Request and response bodies of the host API."""
 
-from typing import Annotated, Literal
+from typing import Literal
 
 from pydantic import Field
 
@@ -12,11 +12,11 @@ from smartgw.control.api.fields import (
     StoredObject,
     StoredPage,
     Time,
-    judged,
-    unix_of,
+    request_model,
 )
-from smartgw.features.hosts.records import MAX_PATTERNS, AppPatterns, Digest, HostPrefix, TokenUses
-from smartgw_hosts.protocol.identity import PublicKey
+from smartgw.features.hosts.records import ENROLMENT_FIELDS, TOKEN_FIELDS
+from smartgw.features.hosts.tokens import EnrolmentToken
+from smartgw_hosts.protocol.enrolment import Enrolment
 
 
 class HostBrief(Model):
@@ -83,26 +83,8 @@ class HostFulls(Model):
     next_cursor: NextCursor
 
 
-class EnrolmentWrite(Model):
+class EnrolmentWrite(request_model(Enrolment, ENROLMENT_FIELDS)):  # type: ignore[misc]
     """The key and the permissions of a host."""
-
-    key: Annotated[str, judged(PublicKey.parse)] = Field(
-        max_length=100,
-        json_schema_extra={"pattern": "^(ed25519:[A-Za-z0-9_-]{43}|[0-9A-Fa-f]{64})$"},
-        examples=["ed25519:11qYAYKxCrfVS_7TyWQHOg7hcvPapiMlrwIaaPcHURo"],
-        description="Its public key, as `smartgw keygen` prints it.",
-    )
-    apps: AppPatterns = Field(
-        max_length=MAX_PATTERNS,
-        examples=[["shop", "shop-*"]],
-        description="Apps that it may serve; `*` stands for any characters.",
-    )
-    expires: Annotated[str, Field(max_length=40), judged(unix_of)] | None = Field(
-        default=None,
-        examples=["2027-01-31T12:00:00Z"],
-        json_schema_extra={"format": "date-time"},
-        description="When it ends, with an offset; null for never.",
-    )
 
 
 class EnrolmentResource(StoredObject):
@@ -130,32 +112,8 @@ class EnrolmentsPage(Page):
     )
 
 
-class TokenWrite(Model):
+class TokenWrite(request_model(EnrolmentToken, TOKEN_FIELDS)):  # type: ignore[misc]
     """An enrolment token. Its secret stays with the caller."""
-
-    digest: Digest = Field(
-        json_schema_extra={"pattern": "^[0-9a-f]{64}$"},
-        description="SHA-256 of the secret, as hex digits.",
-    )
-    apps: AppPatterns = Field(
-        min_length=1,
-        max_length=100,
-        examples=[["shop"]],
-        description="Apps that its hosts may serve; `*` stands for any characters.",
-    )
-    uses: TokenUses = Field(
-        default=1,
-        description="Number of hosts that it may have enrolled at once.",
-    )
-    expires: Annotated[str, Field(max_length=40), judged(unix_of)] = Field(
-        examples=["2027-01-31T12:00:00Z"],
-        json_schema_extra={"format": "date-time"},
-        description="When it ends, with an offset. Its hosts stay enrolled.",
-    )
-    prefix: HostPrefix = Field(default="", description="The beginning of its hosts' ids.")
-    ephemeral: bool = Field(
-        default=False, description="A host's enrolment ends five minutes after its last tunnel."
-    )
 
 
 class TokenResource(StoredObject):
