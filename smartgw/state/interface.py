@@ -11,7 +11,7 @@ from typing import Final, Protocol
 
 from smartgw.base.rights import UNBOUNDED, ServiceRights
 from smartgw.state.desired import Desired, StateChange, Stored
-from smartgw.state.kinds import Record
+from smartgw.state.kinds import Record, kind_at
 
 MAX_CHANGE: Final = 1_000
 """Records that NATS stores as one."""
@@ -144,9 +144,12 @@ class NameTaken(Exception):
     """Another app has a name, which is a label or a hostname (contract 3.3).
 
     `holder` is that app, or None if the name is reserved or lies below the base domain `base`.
+    `key` is that of a record of the holder. It decides which tenants may learn who the holder is.
     """
 
-    def __init__(self, name: str, holder: str | None, *, base: str | None = None) -> None:
+    def __init__(
+        self, name: str, holder: str | None, *, base: str | None = None, key: str = ""
+    ) -> None:
         if base is not None:
             why = f"below the base domain {base}: give what stands before that as label"
         else:
@@ -154,6 +157,12 @@ class NameTaken(Exception):
         super().__init__(f"{name} is {why}")
         self.name = name
         self.holder = holder
+        self.key = key
+
+    @classmethod
+    def by(cls, name: str, key: str) -> "NameTaken":
+        """Return the error for a name that the record under a key claims."""
+        return cls(name, kind_at(key).claimant(key), key=key)
 
 
 class DurableState(Protocol):

@@ -81,6 +81,9 @@ class Kind(Generic[R]):
             raises ValueError, the key is shown.
         tenants: Returns the tenants that own a record, or none for the platform.
         parent: Returns the key of the record whose tenants own the record under a key, or None.
+        quota: The name of the tenant quota that the records count against, or None.
+        path: Returns the name of the record under a key in change documents. None stands for the
+            key with slashes.
         references: Returns the keys of the records that a record needs.
         listed: Returns whether `Desired.listed` includes a record. List the few records that writes
             look for, so that no write has to scan the whole state.
@@ -113,6 +116,8 @@ class Kind(Generic[R]):
     describe: Callable[[str], str] | None = None
     tenants: Callable[[R], tuple[str, ...]] = lambda _: ()
     parent: Callable[[str], str | None] = lambda _: None
+    quota: str | None = None
+    path: Callable[[str], str | None] = lambda _: None
     references: "Callable[[Desired, R], Iterable[str]]" = lambda *_: ()
     listed: Callable[[R], bool] | None = None
     index: "Callable[[Draft, str, Entry | None, Entry | None], None] | None" = None
@@ -207,6 +212,11 @@ def subject_of(key: str) -> str:
         with suppress(ValueError):
             return describe(key.partition(".")[2])
     return key
+
+
+def path_of(key: str) -> str:
+    """Return the name of a record in change documents, such as `apps/shop`."""
+    return kind_at(key).path(key) or key.replace(".", "/")
 
 
 def encode(record: Record) -> bytes:

@@ -460,7 +460,7 @@ class Store:
             alone |= record is None or self._claims(record, found, change) or found is None
             for name in claims_of(record):
                 if claimed.setdefault(name, key) != key:
-                    raise _name_taken(name, claimed[name])
+                    raise NameTaken.by(name, claimed[name])
         self._check(desired, change)
         return alone
 
@@ -606,7 +606,7 @@ class Store:
         for name in claims:
             for holder in self._view.claimants(name):
                 if holder != key and holder not in replaced:
-                    raise _name_taken(name, holder)
+                    raise NameTaken.by(name, holder)
         new = any(name not in had for name in claims)
         if new and (newer := self.desired.newer):
             raise StateUnavailable(
@@ -614,10 +614,6 @@ class Store:
                 f"names they have ({newer}): upgrade it"
             )
         return new
-
-
-def _name_taken(name: str, holder: str) -> NameTaken:
-    return NameTaken(name, kind_at(holder).claimant(holder))
 
 
 def _implied(desired: Desired, change: StateChange) -> StateChange:

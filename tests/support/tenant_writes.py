@@ -15,11 +15,11 @@ from smartgw.base.rights import UNBOUNDED, Right, ServiceRights
 from smartgw.control.api.audit import Audit
 from smartgw.control.api.operations import Call
 from smartgw.control.api.responses import REQUEST_ID, ApiError
-from smartgw.control.sync.models import ChangeWrite, RollbackWrite
 from smartgw.features.apps.queries import changed_apps, get_app, routing_update
 from smartgw.features.changes.api.apply import ApplyApi
 from smartgw.features.changes.api.deletions import Deletions
 from smartgw.features.changes.api.document import read_document
+from smartgw.features.changes.api.models import ChangeWrite, RollbackWrite
 from smartgw.features.domains.lifecycle import ClaimState
 from smartgw.features.domains.prober import Seen
 from smartgw.features.domains.proofs import (
@@ -40,7 +40,7 @@ from smartgw.features.rollouts.participant import trial_of
 from smartgw.features.rollouts.progress import WaveAnswer
 from smartgw.features.rollouts.reports import Hearing
 from smartgw.features.rollouts.rollout import Rollout, under_way
-from smartgw.features.rollouts.writes import check_pins
+from smartgw.features.rollouts.writes import check_pins, pending_changes
 from smartgw.features.tenants.checks import tenant_checks
 from smartgw.proxy.auth.jwt import Caller, Role
 from smartgw.routing.policy import AppState
@@ -85,7 +85,10 @@ class TenantWrites:
         self._table = RoutingTable(self._proxy.settings.base_domains, ())
         self._trust = Trust(None, "c1", lambda _: None)
         gateway.follow = self._follow
-        self.store.checks += (*tenant_checks(lambda: (), self._trust, lambda _: True), check_pins)
+        self.store.checks += (
+            *tenant_checks(lambda: (), self._trust, lambda _: True, pending_changes),
+            check_pins,
+        )
         view: Any = SimpleNamespace(
             durable=self.store,
             settings=self._proxy.settings,

@@ -1,5 +1,7 @@
 """The body of the API's error responses (contract 10.3)."""
 
+from typing import Final
+
 from pydantic import ConfigDict, Field
 
 from smartgw.control.api.fields import DEFAULT_PAGE as DEFAULT_PAGE
@@ -57,3 +59,26 @@ class Error(Model):
     """The form of all error responses."""
 
     error: ErrorBody
+
+
+MAX_WAIT: Final = 60
+"""Seconds for which a write may wait for the gateways."""
+
+
+class RefusingGateway(Model):
+    """A gateway that does not acknowledge a change."""
+
+    gateway: str = Field(examples=["eu-1/gw-2"])
+    reason: str = Field(examples=["missing_plugin"])
+    detail: str = Field(examples=["rules of app shop: no such file in plugins.dir"])
+
+
+class AwaitedWrite(Model):
+    """The answer to a write with `wait`: its usual members, and these."""
+
+    model_config = ConfigDict(frozen=True, extra="allow")
+
+    generation: int = Field(examples=[42])
+    acked: list[str] = Field(examples=[["eu-1/gw-1"]], description="It is on disk and in force.")
+    refused: list[RefusingGateway]
+    silent: list[str] = Field(examples=[[]], description="They have not answered in time.")

@@ -8,9 +8,8 @@ from typing import Any, Final
 from pydantic import BaseModel
 from pydantic.json_schema import models_json_schema
 
-from smartgw.control.api.models import Error
+from smartgw.control.api.models import MAX_WAIT, AwaitedWrite, Error
 from smartgw.control.api.operations import MAX_BODY, About, Access, Operation, ResponseSpec
-from smartgw.control.sync.models import MAX_WAIT, AwaitedWrite
 
 _JSON: Final = "application/json"
 _REF: Final = "#/components/schemas/{model}"

@@ -29,7 +29,6 @@ from smartgw.control.api.responses import (
     unchanged,
 )
 from smartgw.control.api.rights import unknown
-from smartgw.features.apps.queries import app_tenant
 from smartgw.state.desired import Desired, Skipped, StateChange, Stored, is_newer
 from smartgw.state.interface import (
     ChangePlan,
@@ -39,7 +38,7 @@ from smartgw.state.interface import (
     StateUnavailable,
     note_standing,
 )
-from smartgw.state.kinds import MAX_BYTES, Record, encode, key_of
+from smartgw.state.kinds import MAX_BYTES, Record, encode, key_of, kind_at
 
 _ATTEMPTS: Final = 6
 _CATCH_UP: Final = 0.05
@@ -468,7 +467,8 @@ def tags_of(call: Call, name: str) -> Tags | None:
 
 def name_taken(call: Call, desired: Desired, error: NameTaken, place: str) -> ApiError:
     """Return the error for a name that is not free. `place` is its JSON pointer."""
-    seen = error.holder is not None and call.sees(app_tenant(desired, error.holder))
+    owner = desired.record(kind_at(error.key).parent(error.key) or error.key)
+    seen = error.holder is not None and sees(call, desired, owner)
     holder = {"holder": error.holder} if seen else {}
     more = {"name": error.name, **holder}
     return ApiError(409, "name_taken", f"{place}: {error}", pointer=place, more=more)

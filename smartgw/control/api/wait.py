@@ -10,10 +10,10 @@ from aiohttp import web
 from pydantic import BaseModel
 
 from smartgw.control.api.audit import Audit
+from smartgw.control.api.models import MAX_WAIT
 from smartgw.control.api.operations import Bound, Call, Reply
 from smartgw.control.api.responses import ApiError
 from smartgw.control.context import Context
-from smartgw.control.sync.models import MAX_WAIT
 from smartgw.state.disk.bundle import GENERATION_FIELD
 from smartgw.state.interface import AUTHORSHIP, Authorship
 

@@ -15,7 +15,7 @@ from smartgw.features.apps.kinds import KINDS
 from smartgw.features.apps.lookup import RegisteredApps
 from smartgw.features.apps.monitor import AppMonitor
 from smartgw.features.apps.problems import CATALOG_BYPASSED, CHANGE_FAILING
-from smartgw.features.apps.queries import changed_apps, linked_apps, routing_update
+from smartgw.features.apps.queries import changed_apps, is_closed_app, linked_apps, routing_update
 from smartgw.features.dns.records import changed_zones
 from smartgw.features.hosts.feature import HostsFeature
 from smartgw.proxy.worker import topics
@@ -39,6 +39,7 @@ class AppsFeature(Feature):
         """Each removes what belongs to an app, after all checks have allowed its deletion."""
         self.explain_hostname: Callable[[str], list[dict[str, str]]] = lambda hostname: []
         """Returns further steps for the explanation of a hostname that no app serves."""
+        context.feature(HostsFeature).is_app_closed = self._is_closed
 
     def routes(self) -> Iterable[Bound]:
         context = self.context
@@ -73,6 +74,10 @@ class AppsFeature(Feature):
         stale = age is not None and age > context.settings.access.stale
         context.data_plane.publish(topics.ACCESS_STALE, stale)
         return await self._monitor.check(now)
+
+    def _is_closed(self, app_id: str) -> bool:
+        durable = self.context.durable
+        return durable is not None and is_closed_app(durable.desired, app_id)
 
     async def _before_deletion(self, app_id: str) -> None:
         for hook in (*self.deletion_checks, *self.deletion_hooks):

@@ -125,6 +125,11 @@ def _app_key_of_rules(key: str) -> str:
     return f"{APPS}.{key.split('.')[1]}"
 
 
+def _rules_path(key: str) -> str | None:
+    app_id = ruled_app(key)
+    return "plugins" if app_id == PLATFORM else app_id and f"rules/{app_id}"
+
+
 KINDS: Final = (
     Kind(
         prefix=APPS,
@@ -152,6 +157,8 @@ KINDS: Final = (
             with_narrower_facts=with_narrower_facts,
             with_later_facts=with_later_facts,
         ),
+        quota="apps",
+        path=lambda key: (app_id := app_of_key(key)) and f"apps/{app_id}",
     ),
     Kind(
         prefix=RULES,
@@ -168,6 +175,8 @@ KINDS: Final = (
         parts=lambda head: (rules_part_key(head.app_id, name) for name in head.parts),
         history="kept",
         staging=Staging(missing_file=_missing_file, locked=locked_secrets),
+        quota="rules_bytes",
+        path=_rules_path,
     ),
     Kind(
         prefix=RULE_PARTS,

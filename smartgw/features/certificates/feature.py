@@ -39,6 +39,8 @@ class CertificatesFeature(Feature):
         super().__init__(context)
         if self._enabled:
             context.nats.buckets.append(f"{context.settings.state.bucket}-certs")
+        probes = context.feature(ProbesFeature)
+        probes.https_port = lambda: context.settings.section(CertsConfig).redirect_port
 
     def routes(self) -> Iterable[Bound]:
         return CertificateControl(lambda: self.service, self.context.audit).bounds

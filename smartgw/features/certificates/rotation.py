@@ -12,9 +12,9 @@ from typing import Final
 
 from smartgw.base.vault import Locked, Vault
 from smartgw.features.certificates.acme.propagation import Witnesses
+from smartgw.features.certificates.bucket import RecordBucket
 from smartgw.features.certificates.data.records import decode, encode
 from smartgw.state.interface import Conflict, StateUnavailable
-from smartgw.state.side_bucket import RecordBucket
 from smartgw_hosts.tasks import end
 
 _EVERY: Final = 5.0

@@ -42,7 +42,7 @@ from smartgw.control.api.sign_in import CODE_SECONDS, READER, PageSignIn
 from smartgw.control.context import Context
 from smartgw.features.apps.records import AppStateName
 from smartgw.features.dashboard.tables import AppTable, Column, HostTable, SortableTable
-from smartgw.features.hosts.api.hosts import desired_of, host_json
+from smartgw.features.hosts.api.hosts import host_json
 from smartgw.features.hosts.api.models import HostFull
 from smartgw.features.hosts.feature import HostsFeature
 from smartgw_hosts.registry.records import HostRecord
@@ -239,7 +239,7 @@ class OverviewApi(Endpoints, tag="gateway"):
                 # The most urgent ones come first.
                 wrong.setdefault(problem.name, problem.severity)
         table = AppTable(
-            desired=desired_of(gateway),
+            desired=None if gateway.durable is None else gateway.durable.desired,
             owner=gateway.view.owner,
             hosts=gateway.feature(HostsFeature).monitor,
             traffic=gateway.monitor.traffic,
@@ -265,10 +265,11 @@ class OverviewApi(Endpoints, tag="gateway"):
         feature = self._gateway.feature(HostsFeature)
         hosts = (one for one in feature.known.all() if asked.app in ("", *one.apps))
         now, dialled = time.monotonic(), feature.dialled
-        offset, desired = time.time() - now, desired_of(self._gateway)
+        offset = time.time() - now
+        is_closed = self._gateway.feature(HostsFeature).is_app_closed
 
         def row(host: HostRecord) -> dict[str, Any]:
-            return host_json(host, now, offset, dialled, desired) | table.counts(host)
+            return host_json(host, now, offset, dialled, is_closed) | table.counts(host)
 
         return Reply(await _first(name="hosts", rows=hosts, table=table, asked=asked, make=row))
 

@@ -201,6 +201,11 @@ def _index_zone(draft: Draft, key: str, old: Entry | None, new: Entry | None) ->
         draft.mark(_ORIGINS, origin.hex())
 
 
+def _path(key: str) -> str | None:
+    origin = origin_of_key(key)
+    return None if origin is None else f"zones/{text_of(origin).removesuffix('.') or '.'}"
+
+
 KINDS: Final = (
     Kind(
         prefix=HEADS,
@@ -213,6 +218,7 @@ KINDS: Final = (
         describe=_describe,
         index=_index_zone,
         baseline=True,
+        path=_path,
     ),
     Kind(
         prefix=PARTS,
@@ -225,5 +231,6 @@ KINDS: Final = (
         is_part=True,
         index=_index_zone,
         baseline=True,
+        path=_path,
     ),
 )

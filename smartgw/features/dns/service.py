@@ -18,6 +18,7 @@ from smartgw.base.os import descriptors
 from smartgw.base.os.executor import BackgroundExecutor
 from smartgw.base.os.listeners import DNS_TCP, DNS_UDP, ListeningSocket
 from smartgw.base.settings.load import Settings, split_host_port
+from smartgw.base.settings.values import Networks
 from smartgw.base.telemetry.metrics import Family, by_label, counter, gauge
 from smartgw.base.telemetry.problem import PartFault
 from smartgw.base.vault import make_vault
@@ -26,7 +27,6 @@ from smartgw.features.dns.catalog import Zones
 from smartgw.features.dns.problems import GATEWAY_CLOCK, ZONE_REJECTED, ZONES_LOADING
 from smartgw.features.dns.settings import DnsConfig
 from smartgw.features.dns.store import ZoneStore
-from smartgw.features.domains.settings import DomainsConfig
 from smartgw.state.desired import Desired
 from smartgw.state.interface import DurableState
 from smartgw_dns.dns_answer import DnsAnswer
@@ -69,7 +69,12 @@ class Nameserver:
         secondaries: serves and notifies them, None if there are none.
         forwarder: asks other servers, None if that is off.
         resolved: the number of questions that the API answered, by the caller's role.
+        survey_resolvers: the resolvers that find the parent of a signed zone, or the system's.
+        survey_networks: the private networks in which the parent's name servers may be.
     """
+
+    survey_resolvers: Sequence[str] = ()
+    survey_networks: Networks = ()
 
     def __init__(
         self,
@@ -161,11 +166,10 @@ class Nameserver:
         from smartgw_dns.authority import Authority
 
         assert self.store is not None, "the settings name a bucket"
-        domains = self._settings.section(DomainsConfig)
         authority = Authority(
             lambda: self.zones.catalog,
-            [*map(split_host_port, domains.resolvers)],
-            partial(addresses.public, networks=domains.networks),
+            [*map(split_host_port, self.survey_resolvers)],
+            partial(addresses.public, networks=self.survey_networks),
         )
         asking = survey.ZoneSurvey(lambda: self.zones.catalog, authority, self.ask_secondaries)
         return keys.ZoneKeys(

@@ -33,10 +33,12 @@ class DomainsFeature(Feature):
     def __init__(self, context: Context) -> None:
         super().__init__(context)
         self.running_watcher: DomainWatcher | None = None
-        metering = (
-            context.api.metering if context.settings.section(DomainsConfig).sessions else None
-        )
+        settings = context.settings.section(DomainsConfig)
+        metering = context.api.metering if settings.sessions else None
         self._api = Domains(context, self.watcher, metering)
+        nameserver = context.feature(DnsFeature).nameserver
+        nameserver.survey_resolvers = settings.resolvers
+        nameserver.survey_networks = settings.networks
         apps = context.feature(AppsFeature)
         apps.deletion_hooks.append(self._api.app_deleted)
         apps.explain_hostname = self._api.explain

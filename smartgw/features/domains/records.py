@@ -187,6 +187,10 @@ KINDS: Final = (
         claims=lambda claim: claim.claims,
         claimant=app_of_claim,
         baseline=True,
+        quota="domains",
+        path=lambda key: (
+            None if (claim := claim_of_key(key)) is None else "domains/{1}/{0}".format(*claim)
+        ),
     ),
     Kind(
         prefix=PROBERS,

@@ -16,6 +16,7 @@ from smartgw.control.health.rising import Rising
 from smartgw.features.hosts.api.drain import DrainApi
 from smartgw.features.hosts.api.hosts import HostsApi
 from smartgw.features.hosts.cache import DiscoveryState, lagging
+from smartgw.features.hosts.dialled import TunnelledHosts
 from smartgw.features.hosts.known_hosts import KnownHosts, host_update, pool_settings
 from smartgw.features.hosts.monitor import HostWatch
 from smartgw.features.hosts.problems import (
@@ -34,7 +35,6 @@ from smartgw.features.hosts.problems import (
 from smartgw.features.hosts.records import DRAINS, KINDS, drained_hosts
 from smartgw.features.hosts.status import discovery_families, host_sections, hosts_by_state
 from smartgw.features.hosts.trust import Trust
-from smartgw.features.tunnels.dialled import TunnelledHosts
 from smartgw.proxy.worker import topics
 from smartgw.routing.table import HostUpdate
 from smartgw.routing.tunnels import RETURN_SECONDS
@@ -70,6 +70,8 @@ class HostsFeature(Feature):
 
     tunnel_address: Callable[[str], tuple[str | None, tuple[str, ...]]]
     """Returns the URL at which hosts dial a cluster, and the keys to pin. Set by tunnels."""
+    is_app_closed: Callable[[str], bool]
+    """Returns whether an app is internal or requires a credential. Set by apps."""
 
     def __init__(self, context: Context) -> None:
         super().__init__(context)
@@ -85,7 +87,7 @@ class HostsFeature(Feature):
         context.readiness.hosts = self.state
 
     def routes(self) -> Iterable[Bound]:
-        hosts = HostsApi(self.context, self.known, self.dialled)
+        hosts = HostsApi(self.context, self.known, self.dialled, self.is_app_closed)
         return (*hosts.bounds, *DrainApi(self.context, self.known).bounds)
 
     async def load(self) -> None:

@@ -6,7 +6,7 @@ from dataclasses import replace
 
 from smartgw.base.settings.load import Settings
 from smartgw.features.hosts.cache import DiscoveryState
-from smartgw.features.tunnels.dialled import TunnelledHosts
+from smartgw.features.hosts.dialled import TunnelledHosts
 from smartgw.routing.table import HostUpdate
 from smartgw.routing.tunnels import TUNNEL
 from smartgw_hosts.protocol.addresses import parse_address

@@ -149,5 +149,6 @@ KINDS: Final = (
         describe="API key {}".format,
         tenants=lambda key: (key.tenant,),
         frees_quota=lambda key: key is None or key.revoked is not None,
+        quota="api_keys",
     ),
 )

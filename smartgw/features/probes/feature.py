@@ -1,6 +1,6 @@
 """Connects the probes feature to the gateway."""
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 
 from smartgw.control.api.operations import Bound
 from smartgw.control.feature import Feature
@@ -17,12 +17,14 @@ class ProbesFeature(Feature):
     stops_first = True
     service: Probes | None = None
     """None before `load`."""
+    https_port: Callable[[], int | None]
+    """Returns the HTTPS port that clients use, if it is another one. Set by certificates."""
 
     def routes(self) -> Iterable[Bound]:
         return ProbesApi(lambda: self.service).bounds
 
     async def load(self) -> None:
-        self.service = Probes(self.context, self.context.data_plane)
+        self.service = Probes(self.context, self.context.data_plane, self.https_port)
 
     def apply(self, state: Desired, changed: StateDifference) -> None:
         if self.service is not None:

@@ -8,7 +8,7 @@ import logging
 import secrets
 import ssl
 import time
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from typing import Any, Final
 
 from smartgw.base.identity import identity_of
@@ -17,7 +17,6 @@ from smartgw.control.context import Context
 from smartgw.control.health.heartbeat import MAX_GATEWAYS, GatewayReport
 from smartgw.control.workers.data_plane import DataPlane
 from smartgw.features.apps.queries import app_tenant, changed_apps, get_app, name_holder
-from smartgw.features.certificates.settings import CertsConfig
 from smartgw.features.domains.settings import DomainsConfig
 from smartgw.features.probes.addresses import addresses_of
 from smartgw.features.probes.client import MAX_ADDRESSES, look
@@ -52,8 +51,11 @@ _log = logging.getLogger(__name__)
 class Probes:
     """Create it in its loop, let it `follow` the state in force, and `stop` it."""
 
-    def __init__(self, gateway: Context, plane: DataPlane) -> None:
+    def __init__(
+        self, gateway: Context, plane: DataPlane, https_port: Callable[[], int | None]
+    ) -> None:
         self._gateway = gateway
+        self._https_port = https_port
         self._plane = plane
         self._name = f"{gateway.settings.cluster}/{gateway.settings.gateway}"
         self._identity = identity_of(gateway.settings)
@@ -87,7 +89,7 @@ class Probes:
         await asyncio.sleep(_SPREAD_SECONDS)
         https = settings.listen.https
         port = split_host_port((https or settings.listen.http)[0])[1]
-        port = (settings.section(CertsConfig).redirect_port if https else None) or port
+        port = (self._https_port() if https else None) or port
         certificate = self._fingerprint(hostname)
         return ProbeTicket(hostname, self._nonce, generation, certificate, bool(https), port)
 

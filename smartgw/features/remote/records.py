@@ -82,5 +82,6 @@ KINDS: Final = (
         write=_GATEWAY.dump,
         describe="gateway {}".format,
         tenants=lambda gateway: gateway.tenants,
+        quota="remote_gateways",
     ),
 )

@@ -21,6 +21,7 @@ from smartgw.control.api.operations import (
     Reply,
     ResponseSpec,
     endpoint,
+    json_pointer,
 )
 from smartgw.control.api.resources import no_state, not_stored
 from smartgw.control.api.responses import ApiError, BadBody, rfc3339
@@ -30,7 +31,6 @@ from smartgw.control.health.events import named
 from smartgw.features.apps.queries import get_app
 from smartgw.features.apps.records import app_key
 from smartgw.features.apps.rule_records import RULE_PARTS
-from smartgw.features.changes.api.document import name_of, pointer_to
 from smartgw.features.dns.records import is_inventory
 from smartgw.features.domains.records import DomainClaim
 from smartgw.features.rollouts.leader import RolloutEvents, advance
@@ -59,7 +59,7 @@ from smartgw.features.rollouts.writes import (
 )
 from smartgw.state.desired import Desired, StateChange
 from smartgw.state.interface import ChangePlan, Committed, DurableState, StateUnavailable
-from smartgw.state.kinds import kind_of
+from smartgw.state.kinds import kind_of, path_of
 
 _NAMED: Final = 20
 """Records whose names a rollout keeps."""
@@ -195,7 +195,7 @@ class RolloutsApi(Endpoints, tag="changes"):
         """Return a line for each record of a change whose facts do not wait for its rollout."""
         facts, _ = self._split(committed.before, committed.change)
         return [
-            f"{name_of(key)}: its facts are in force at once; an abort leaves them"
+            f"{path_of(key)}: its facts are in force at once; an abort leaves them"
             for key in facts
             if not is_inventory(key)
         ]
@@ -347,7 +347,7 @@ def _summary(call: Call, rollout: Rollout, desired: Desired, hearing: Hearing) -
         "waves": progress.waves,
         "generation": rollout.stored_as or progress.generation,
         "why": why or hearing.why_not_promoted(rollout, time.time()),
-        "records": [*map(name_of, rollout.keys)],
+        "records": [*map(path_of, rollout.keys)],
         "record_count": rollout.records,
         "author": rollout.author,
         "note": rollout.note,
@@ -359,7 +359,7 @@ def _summary(call: Call, rollout: Rollout, desired: Desired, hearing: Hearing) -
 
 def _check_domains(desired: Desired, facts: StateChange) -> None:
     """Raise BadBody for a domain of an app that exists only once the rollout is complete."""
-    for key, claim in facts.items():
+    for claim in facts.values():
         if not isinstance(claim, DomainClaim):
             continue
         if facts.get(app_key(claim.app_id), get_app(desired, claim.app_id)) is None:
@@ -367,7 +367,7 @@ def _check_domains(desired: Desired, facts: StateChange) -> None:
                 f"domains are claimed at once, but app {claim.app_id} is not registered until the "
                 "rollout is complete; add the domain afterward, or apply without a rollout"
             )
-            raise BadBody((pointer_to(key), message))
+            raise BadBody((json_pointer(("domains", claim.domain)), message))
 
 
 def _check_waves(strategy: Strategy, gateways: list[str]) -> None:

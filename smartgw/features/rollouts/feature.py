@@ -11,6 +11,8 @@ from smartgw.features.rollouts.api import RolloutsApi
 from smartgw.features.rollouts.problems import ROLLOUT_STUCK
 from smartgw.features.rollouts.records import KINDS
 from smartgw.features.rollouts.service import Rollouts
+from smartgw.features.rollouts.writes import count_rollouts, pending_changes
+from smartgw.features.tenants.feature import TenantsFeature
 from smartgw.state.desired import Desired, StateDifference
 
 
@@ -28,6 +30,9 @@ class RolloutsFeature(Feature):
         self.service: Rollouts | None = None
         """None without a shared state."""
         self.api = RolloutsApi(context, lambda: self.service)
+        tenants = context.feature(TenantsFeature)
+        tenants.pending_changes = pending_changes
+        tenants.count_rollouts = count_rollouts
 
     def routes(self) -> Iterable[Bound]:
         return self.api.bounds

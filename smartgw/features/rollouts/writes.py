@@ -8,7 +8,7 @@ from typing import Final
 
 from smartgw.base.secrets import Secret
 from smartgw.features.apps.facts import is_fact, with_facts, with_narrower_facts
-from smartgw.features.apps.queries import app_of_claim, apps_named, secret_keys_of
+from smartgw.features.apps.queries import apps_named, secret_keys_of
 from smartgw.features.apps.records import App, app_key, app_of_key
 from smartgw.features.apps.rule_records import PLATFORM, ruled_app, rules_key
 from smartgw.features.rollouts.progress import RolloutState
@@ -135,7 +135,7 @@ def opening(desired: Desired, rollout: Rollout, change: StateChange) -> StateCha
             raise _in_rollout(app_key(app_id), other.id)
     for name in new.names:
         for holder in {*desired.claimants(name)} - change.keys():
-            raise NameTaken(name, app_of_claim(holder))
+            raise NameTaken.by(name, holder)
     oldest = [one.id for one in rollouts_in(desired)[MAX_KEPT - 1 :] if one.id not in others]
     return {
         **dict.fromkeys(piece_key(rollout_id, HEAD) for rollout_id in oldest),
@@ -166,7 +166,7 @@ def check_pins(desired: Desired, change: StateChange) -> None:
                 raise _in_rollout(key, rollout.id)
             for name in claims_of(record):
                 if (holder := pinned.names.get(name, key)) != key and key not in pinned.change:
-                    raise NameTaken(name, app_of_claim(holder))
+                    raise NameTaken.by(name, holder)
         if deleted := {app_of_key(key) for key, record in pinned.change.items() if record is None}:
             for app_id in deleted.intersection(_pointed_at(desired, change)):
                 raise _in_rollout(app_key(str(app_id)), rollout.id)

@@ -4,9 +4,8 @@ from collections.abc import Callable, Iterable, Iterator
 
 from smartgw.features.dns.records import is_inventory
 from smartgw.features.hosts.trust import Trust
-from smartgw.features.rollouts.writes import pending_changes
 from smartgw.features.tenants.api.self_service import SelfService
-from smartgw.features.tenants.entitlements import Entitlements
+from smartgw.features.tenants.entitlements import Entitlements, PendingChanges
 from smartgw.features.tenants.suspension import check_tenant_suspension
 from smartgw.state.desired import Desired, StateChange
 from smartgw.state.interface import ChangeCheck, authorship
@@ -15,7 +14,10 @@ from smartgw_hosts.registry.records import HostRecord
 
 
 def tenant_checks(
-    hosts: Callable[[], Iterable[HostRecord]], trust: Trust | None, has_file: HasFile
+    hosts: Callable[[], Iterable[HostRecord]],
+    trust: Trust | None,
+    has_file: HasFile,
+    pending: PendingChanges,
 ) -> tuple[ChangeCheck, ...]:
     """Return the checks. `trust` is None where hosts need no enrolment."""
 
@@ -28,7 +30,7 @@ def tenant_checks(
     return (
         check_tenant_suspension,
         SelfService(hosted, has_file).check,
-        Entitlements(pending_changes).check,
+        Entitlements(pending).check,
         note_tenants,
     )
 

@@ -53,10 +53,13 @@ class QuotaExceeded(ChangeRefused):
         )
 
 
+PendingChanges = Callable[[Desired, str], Iterable[StateChange]]
+
+
 class Entitlements:
     """`check` is a `durable.ChangeCheck`. `pending` yields the changes of a tenant's rollouts."""
 
-    def __init__(self, pending: Callable[[Desired, str], Iterable[StateChange]]) -> None:
+    def __init__(self, pending: PendingChanges) -> None:
         self._pending = pending
         self._ledger = Ledger()
 

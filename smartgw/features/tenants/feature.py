@@ -1,6 +1,6 @@
 """Connects the tenants feature to the gateway."""
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 
 from smartgw.control.api.operations import Bound
 from smartgw.control.feature import Feature
@@ -8,7 +8,9 @@ from smartgw.features.hosts.feature import HostsFeature
 from smartgw.features.tenants.api.secrets import SecretsApi
 from smartgw.features.tenants.api.tenants import TenantsApi
 from smartgw.features.tenants.checks import tenant_checks
+from smartgw.features.tenants.entitlements import PendingChanges
 from smartgw.features.tenants.records import KINDS
+from smartgw.state.desired import Desired
 
 
 class TenantsFeature(Feature):
@@ -16,15 +18,28 @@ class TenantsFeature(Feature):
 
     kinds = KINDS
 
+    count_rollouts: Callable[[Desired, str], int]
+    """Returns the number of a tenant's rollouts in progress. Set by rollouts."""
+    pending_changes: PendingChanges
+    """Returns the changes that a tenant's rollouts have yet to store. Set by rollouts."""
+
     def routes(self) -> Iterable[Bound]:
         context = self.context
-        tenants = TenantsApi(lambda: context.durable, context.audit, context.api.admission)
+        tenants = TenantsApi(
+            lambda: context.durable,
+            context.audit,
+            context.api.admission,
+            self.pending_changes,
+            self.count_rollouts,
+        )
         return (*tenants.bounds, *SecretsApi(context, context.audit).bounds)
 
     async def load(self) -> None:
         context = self.context
         if context.durable is not None:
             hosts = context.feature(HostsFeature)
-            checks = tenant_checks(hosts.known.all, hosts.trust, context.acceptance.has_file)
+            checks = tenant_checks(
+                hosts.known.all, hosts.trust, context.acceptance.has_file, self.pending_changes
+            )
             # These run first, so that a forbidden change is refused before it is examined further.
             context.durable.checks[:0] = checks

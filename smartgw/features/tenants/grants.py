@@ -123,7 +123,7 @@ def _check_claim(
     if not rights.sees(None) and (claim.state in OVER) == (claim.app_id == holder):
         raise _suspended(holder, claim.domain)
     if in_background and claim.served and claim.app_id != holder:
-        raise NameTaken(claim.domain, holder)
+        raise NameTaken.by(claim.domain, app_key(holder))
 
 
 def _check_hostnames(before: Desired, after: Desired, app: App, rights: ServiceRights) -> None:
@@ -135,7 +135,7 @@ def _check_hostnames(before: Desired, after: Desired, app: App, rights: ServiceR
             continue
         vouched = app.belongs_to == DEFAULT_TENANT and rights.sees(holder.belongs_to)
         if holder.belongs_to != app.belongs_to and not vouched:
-            raise NameTaken(name, holder.app_id)
+            raise NameTaken.by(name, app_key(holder.app_id))
         takes_over = name_holder(before, name) is None
         if takes_over and holder.state is AppState.SUSPENDED and not rights.sees(None):
             raise _suspended(holder.app_id, name)

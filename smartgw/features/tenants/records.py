@@ -189,5 +189,6 @@ KINDS: Final = (
         listed=lambda _: True,
         index=lambda draft, key, _old, _new: draft.mark_later(ROUTING, apps_using, key),
         history="none",
+        quota="secrets",
     ),
 )

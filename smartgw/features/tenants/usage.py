@@ -13,15 +13,14 @@ from typing import Any, Final, NamedTuple
 
 from smartgw.base.rights import DEFAULT_TENANT
 from smartgw.base.secrets import Secret, secrets_in
-from smartgw.features.apps.records import App, app_key
+from smartgw.features.apps.records import App
 from smartgw.features.apps.rule_records import RulesHead, RulesPart, rules_key, rules_part_key
 from smartgw.features.domains.records import DomainClaim
-from smartgw.features.remote.records import GatewayApart
 from smartgw.features.tenants.quotas import Quota
 from smartgw.proxy.auth.api_keys import ApiKey
 from smartgw.routing.policy import AppState
 from smartgw.state.desired import Desired, StateChange
-from smartgw.state.kinds import Record, encode
+from smartgw.state.kinds import Record, encode, kind_for
 
 _FLAT_BYTES: Final = 1_000
 """Charged for a domain claim or a remote gateway. The gateways update these records themselves."""
@@ -71,17 +70,10 @@ class _View:
         return self.change[key] if key in self.change else self.desired.record(key)
 
     def owners(self, record: Record | None) -> tuple[str, ...]:
-        match record:
-            case App():
-                return (record.belongs_to,)
-            case ApiKey() | Secret() if record.tenant is not None:
-                return (record.tenant,)
-            case GatewayApart():
-                return record.tenants
-            case RulesHead() | DomainClaim():
-                return self.owners(self.record(app_key(record.app_id)))
-            case _:
-                return ()
+        if record is None or (kind := kind_for(record)).quota is None:
+            return ()
+        parent = kind.parent(kind.key(record))
+        return kind.tenants(record) if parent is None else self.owners(self.record(parent))
 
     def document(self, head: RulesHead) -> bytes:
         parts = (self.record(rules_part_key(head.app_id, name)) for name in head.parts)
@@ -234,25 +226,19 @@ class _Accounts:
     def _cost(self, view: _View, record: Record | None) -> Account:
         """Suspending an app and revoking or rotating a key are free, so no quota blocks them."""
         cost: Account = Counter()
+        if isinstance(record, RulesHead):
+            return self._cached_rules_cost(record.app_id, view.document(record))
+        if record is not None and (quota := kind_for(record).quota) is not None:
+            cost[Quota(quota)] = 1
+            cost[Quota.STORED_BYTES] = _FLAT_BYTES
         match record:
             case App():
-                cost[Quota.APPS] = 1
                 cost[Quota.STORED_BYTES] = len(encode(replace(record, state=AppState.ACTIVE)))
             case ApiKey():
-                cost[Quota.API_KEYS] = 1
                 cost[Quota.STORED_BYTES] = len(encode(replace(record, before=None, revoked=None)))
             case Secret():
-                cost[Quota.SECRETS] = 1
                 cost[Quota.STORED_BYTES] = len(encode(record))
                 cost[_SecretSize(record.name)] = record.size
-            case DomainClaim():
-                cost[Quota.DOMAINS] = 1
-                cost[Quota.STORED_BYTES] = _FLAT_BYTES
-            case GatewayApart():
-                cost[Quota.REMOTE_GATEWAYS] = 1
-                cost[Quota.STORED_BYTES] = _FLAT_BYTES
-            case RulesHead():
-                return self._cached_rules_cost(record.app_id, view.document(record))
         return cost
 
     def _cached_rules_cost(self, app_id: str, document: bytes) -> Account:

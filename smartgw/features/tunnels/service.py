@@ -27,6 +27,7 @@ from smartgw.control.health.events import named
 from smartgw.control.health.heartbeat import MAX_IDLE, REPORT_SECONDS
 from smartgw.features.apps.queries import get_app
 from smartgw.features.hosts.cache import DiscoveryState
+from smartgw.features.hosts.dialled import TunnelledHosts
 from smartgw.features.hosts.records import token_key
 from smartgw.features.hosts.tokens import EnrolmentToken
 from smartgw.features.tunnels.admission import (
@@ -38,7 +39,6 @@ from smartgw.features.tunnels.admission import (
 )
 from smartgw.features.tunnels.anonymous_limit import StrangerLimit
 from smartgw.features.tunnels.data.extension import ADMIT, ENDED, PLACES, ROUND_TRIPS
-from smartgw.features.tunnels.dialled import TunnelledHosts
 from smartgw.features.tunnels.joining import JoinRequest, JoinWriter, app_url
 from smartgw.features.tunnels.key_rotation import HostPins, PinState, pin_state
 from smartgw.features.tunnels.problems import CLUSTER_KEY_PENDING, TUNNELS_MISSING

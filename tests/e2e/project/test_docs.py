@@ -30,11 +30,11 @@ from smartgw.base.telemetry.labels import TokenFault
 from smartgw.commands.config import settings_model
 from smartgw.commands.main import COMMANDS, _parser, main
 from smartgw.control.feature import problem_types
-from smartgw.control.sync.models import ChangeWrite
 from smartgw.control.workers.reload import fixed_settings
 from smartgw.features.changes.api.document import read_document
+from smartgw.features.changes.api.models import ChangeWrite
 from smartgw.features.hosts import cache_file as last_good
-from smartgw.features.tunnels import dialled
+from smartgw.features.hosts import dialled
 from smartgw.proxy import app_rules
 from smartgw.proxy.log_line import Formatter
 from smartgw.routing.clusters import view as clusters

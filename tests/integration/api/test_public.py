@@ -62,7 +62,8 @@ class Api:
 async def api(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Api]:
     api = Api()
     monkeypatch.setattr(hosts_api, "time", SimpleNamespace(monotonic=lambda: api.now))
-    hosts = HostsApi(Mock(), known=Mock(all=api.gateway.hosts), dialled=Mock())
+    context = Mock(**{"api.relay.extend": tuple})
+    hosts = HostsApi(context, known=Mock(all=api.gateway.hosts), dialled=Mock(), is_closed=Mock())
     discovery = [bound for bound in hosts.bounds if bound[0].access is Access.OPEN]
     services = ServiceRates(RatesConfig)
     guard = AccessGuard(Credentials(AuthConfig(), Operator()), services, internal=False)

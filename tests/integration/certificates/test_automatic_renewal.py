@@ -486,7 +486,7 @@ async def test_certificates_survive_an_emptied_bucket(
     fleet: Fleet, monkeypatch: pytest.MonkeyPatch, loss: str
 ) -> None:
     """11.9: the gateway keeps its certificate and its CA, and writes both back."""
-    monkeypatch.setattr("smartgw.state.side_bucket.TIDY_SECONDS", 0.05)
+    monkeypatch.setattr("smartgw.features.certificates.bucket.TIDY_SECONDS", 0.05)
     monkeypatch.setattr("smartgw.state.watcher.SOON", 0.1)
     gateway = await fleet.start(hostnames=[])
     before = await gateway.certificate(BASE_DOMAIN)

@@ -11,11 +11,11 @@ from pathlib import Path
 import nats
 import pytest
 
+from smartgw.features.certificates import bucket as bucket_module
+from smartgw.features.certificates.bucket import RecordBucket
 from smartgw.features.certificates.data.records import CertificateRecord, certificate_key
-from smartgw.state import side_bucket as bucket_module
 from smartgw.state import watcher as follow
 from smartgw.state.desired import FullSync, KeyValueEntry
-from smartgw.state.side_bucket import RecordBucket
 from smartgw.state.side_bucket_file import KeptRecords, RecordReader
 from smartgw_hosts.bus.client import Bus
 from tests.support.jetstream_api import back_up, put_back

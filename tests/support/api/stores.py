@@ -7,7 +7,7 @@ import asyncio
 import time
 
 from smartgw.features.apps.queries import name_holder
-from smartgw.features.apps.records import App
+from smartgw.features.apps.records import App, app_key
 from smartgw.state.desired import Desired, Draft, KeyValueEntry, Stored
 from smartgw.state.interface import (
     ChangeCheck,
@@ -16,6 +16,7 @@ from smartgw.state.interface import (
     Conflict,
     NameTaken,
     PastWrite,
+    Prerequisite,
     StateUnavailable,
 )
 from smartgw.state.kinds import Record, encode, key_of
@@ -30,6 +31,7 @@ class MemoryStore:
         self.bus_time: float | None = None
         self.away = False
         self.checks: list[ChangeCheck] = []
+        self.prerequisites: list[Prerequisite] = []
         self.reserved = {"verify": None}
         self.writes = self.looks = 0
 
@@ -51,7 +53,9 @@ class MemoryStore:
             for name in record.claims:
                 holder = name_holder(self.desired, name)
                 if name in self.reserved or holder not in (None, record.app_id):
-                    raise NameTaken(name, None if name in self.reserved else holder)
+                    raise NameTaken(
+                        name, None if name in self.reserved else holder, key=app_key(holder or "")
+                    )
         return self._take(key_of(record), encode(record))
 
     async def delete(self, key: str, expect: int | None = None) -> Stored | None:

@@ -5,10 +5,10 @@ import contextlib
 from typing import cast
 
 from smartgw.features.certificates.acme.order_lease import HeldOrder
+from smartgw.features.certificates.bucket import RecordBucket
 from smartgw.features.certificates.data.records import CertificateRecord
 from smartgw.state.desired import KeyValueEntry
 from smartgw.state.interface import Conflict, StateUnavailable
-from smartgw.state.side_bucket import RecordBucket
 
 
 class SlowBucket:

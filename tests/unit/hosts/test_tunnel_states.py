@@ -2,7 +2,7 @@
 
 from dataclasses import replace
 
-from smartgw.features.tunnels.dialled import TunnelledHosts
+from smartgw.features.hosts.dialled import TunnelledHosts
 from smartgw_hosts.protocol.enrolment import Enrolment
 from smartgw_hosts.protocol.identity import Identity, PublicKey
 from smartgw_hosts.protocol.messages import Description, Message, MessageFault, MessageKind

@@ -20,10 +20,10 @@ from smartgw.features.apps.queries import get_app
 from smartgw.features.apps.records import App, register
 from smartgw.features.apps.terms import read_terms
 from smartgw.features.hosts.cache import DiscoveryState
+from smartgw.features.hosts.dialled import TunnelledHosts
 from smartgw.features.hosts.known_hosts import pool_settings
 from smartgw.features.hosts.tokens import EnrolmentToken, digest_of
 from smartgw.features.tunnels import service as tunnel_control
-from smartgw.features.tunnels.dialled import TunnelledHosts
 from smartgw.features.tunnels.joining import app_url
 from smartgw.features.tunnels.service import HostTunnels
 from smartgw.features.tunnels.settings import TunnelsConfig

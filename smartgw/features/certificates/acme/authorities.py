@@ -13,11 +13,11 @@ from typing import Final
 from smartgw.base.settings.load import Settings
 from smartgw.base.vault import Locked, Vault
 from smartgw.features.certificates.acme.order_lease import in_thread
+from smartgw.features.certificates.bucket import RecordBucket
 from smartgw.features.certificates.data.records import ACCOUNT, decode, encode, root_key
 from smartgw.features.certificates.settings import CertsConfig
 from smartgw.features.domains.names import SPECIAL_USE
 from smartgw.state.interface import Conflict, StateUnavailable
-from smartgw.state.side_bucket import RecordBucket
 from smartgw_certs.account import Account, ExternalAccount, OrderFailed, new_account_key
 from smartgw_certs.local import LocalAuthority, new_authority, read_authority
 

@@ -7,10 +7,10 @@ from typing import Final
 
 from smartgw.base.rights import DEFAULT_TENANT
 from smartgw.features.apps.queries import get_app
+from smartgw.features.certificates.bucket import RecordBucket
 from smartgw.features.certificates.data.records import CertificateRecord, certificate_key
 from smartgw.features.certificates.sites import Site, TenantSites
 from smartgw.state.desired import Desired
-from smartgw.state.side_bucket import RecordBucket
 from smartgw_certs.admission import Obstacle
 from smartgw_certs.lease import LOST_AFTER
 

@@ -8,9 +8,9 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import Final, TypeVar
 
+from smartgw.features.certificates.bucket import RecordBucket
 from smartgw.features.certificates.data.records import CertificateRecord, certificate_key
 from smartgw.state.interface import Conflict, StateUnavailable
-from smartgw.state.side_bucket import RecordBucket
 from smartgw_certs.lease import EVERY, LOST_AFTER
 
 T = TypeVar("T")

@@ -14,9 +14,9 @@ from dataclasses import asdict, dataclass, field, replace
 from hashlib import blake2b
 from typing import Final
 
+from smartgw.features.certificates.bucket import RecordBucket
 from smartgw.features.certificates.data.records import decode, encode
 from smartgw.state.interface import Conflict, StateUnavailable
-from smartgw.state.side_bucket import RecordBucket
 from smartgw_hosts.tasks import end
 
 GATEWAYS: Final = "gateways"

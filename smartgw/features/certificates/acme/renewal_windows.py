@@ -15,9 +15,9 @@ from smartgw.base.vault import Locked
 from smartgw.features.certificates.acme.authorities import LOCAL, Authorities
 from smartgw.features.certificates.acme.order_lease import in_thread
 from smartgw.features.certificates.acme.propagation import Witnesses
+from smartgw.features.certificates.bucket import RecordBucket
 from smartgw.features.certificates.data.records import CertificateRecord, certificate_key
 from smartgw.state.interface import Conflict, StateUnavailable
-from smartgw.state.side_bucket import RecordBucket
 from smartgw_certs.account import OrderFailed
 from smartgw_certs.schedule import HOUR
 from smartgw_hosts.tasks import end

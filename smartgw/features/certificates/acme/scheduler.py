@@ -22,6 +22,7 @@ from smartgw.features.certificates.acme.inventory import (
 from smartgw.features.certificates.acme.orders import RECHECK_SECONDS, OrderRunner
 from smartgw.features.certificates.acme.propagation import GATEWAYS, Witnesses
 from smartgw.features.certificates.acme.renewal_windows import RenewalWindows
+from smartgw.features.certificates.bucket import TELL_SECONDS
 from smartgw.features.certificates.data.records import (
     ACCOUNT,
     CERTIFICATES,
@@ -37,7 +38,6 @@ from smartgw.features.domains.records import DOMAINS
 from smartgw.features.domains.scheduler import LookTurns
 from smartgw.state.desired import StateDifference
 from smartgw.state.interface import Conflict, StateUnavailable
-from smartgw.state.side_bucket import TELL_SECONDS
 from smartgw_certs.admission import Obstacle
 from smartgw_certs.pending import PendingOrder
 from smartgw_hosts.tasks import end, wait_at_most

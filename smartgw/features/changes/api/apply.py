@@ -23,7 +23,6 @@ from smartgw.control.api.responses import ApiError, BadBody
 from smartgw.control.api.tenant_admission import TenantExecutor
 from smartgw.control.context import Context
 from smartgw.control.health.events import named
-from smartgw.control.sync.models import AppliedChange, ChangeWrite, RollbackWrite
 from smartgw.features.apps.api.rules import advice_for, read_body
 from smartgw.features.apps.queries import is_closed_app
 from smartgw.features.apps.records import App
@@ -33,10 +32,10 @@ from smartgw.features.changes.api.document import (
     ChangeDocument,
     content_in,
     key_named,
-    name_of,
     pointer_to,
     read_document,
 )
+from smartgw.features.changes.api.models import AppliedChange, ChangeWrite, RollbackWrite
 from smartgw.features.changes.api.names import authorize_names
 from smartgw.features.changes.api.pruning import (
     assignments_for_apply,
@@ -67,7 +66,7 @@ from smartgw.state.interface import (
     authorship,
     note_standing,
 )
-from smartgw.state.kinds import encode
+from smartgw.state.kinds import encode, path_of
 from smartgw.state.service import reserved
 
 MAX_BYTES: Final = 8 << 20
@@ -346,7 +345,7 @@ class ApplyApi(Endpoints, tag="changes"):
                 "generation": committed.generation,
                 "changed": changed,
                 "unchanged": len(document.keys() - {key_named(one["record"]) for one in changed}),
-                "orphaned": [*map(name_of, outcome.planned.orphans)],
+                "orphaned": [*map(path_of, outcome.planned.orphans)],
                 "advice": advice,
                 "dry_run": dry_run,
                 **({} if rollout is None else {"rollout": rollout}),
@@ -357,7 +356,7 @@ class ApplyApi(Endpoints, tag="changes"):
         """Write a change that has only reassigned records to the audit log."""
         inventories = self._inventories.at(outcome.committed.before)
         records = [
-            {"record": name_of(key), "before": old and old.name, "after": new and new.name}
+            {"record": path_of(key), "before": old and old.name, "after": new and new.name}
             for key, new in outcome.planned.assignments.items()
             if (old := inventories.manager_of(key)) != new
         ]
@@ -371,14 +370,14 @@ class ApplyApi(Endpoints, tag="changes"):
                 if (watcher := self._gateway.feature(DomainsFeature).watcher()) is not None:
                     watcher.hurry(key)
                 advice.append(
-                    f"{name_of(key)} is not served until it is verified; for the DNS records to "
+                    f"{path_of(key)} is not served until it is verified; for the DNS records to "
                     f"add, run: smartgw domains show {shlex.quote(claim.domain)}"
                 )
         return advice
 
     def _advice(self, document: ChangeDocument) -> list[str]:
         return [
-            f"{name_of(rules_key(app_id))}: {advice['message']}"
+            f"{path_of(rules_key(app_id))}: {advice['message']}"
             for app_id, rules in document.rules.items()
             for advice in advice_for(app_id, rules, self._gateway.settings.plugins.dir)
         ]
@@ -420,7 +419,7 @@ def _declared(content: Content) -> object:
 def _check_since(desired: Desired, past: Sequence[PastRecord]) -> None:
     """Raise ApiError if a rollback would undo later changes too."""
     since = [
-        name_of(one.key)
+        path_of(one.key)
         for one in past
         if _declared(content_in(desired, one.key)) not in map(_declared, (one.after, one.before))
     ]
@@ -448,7 +447,7 @@ def _changed(document: ChangeDocument, committed: Committed, whole: bool) -> lis
     }
     return [
         {
-            "record": name_of(key),
+            "record": path_of(key),
             "action": _action(
                 key in before.unreadable or is_live(before.record(key)), content is not None
             ),
@@ -470,7 +469,7 @@ def _opened(committed: Committed) -> Iterator[str]:
         if not isinstance(before, App) or not isinstance(app, App):
             continue
         if is_closed_app(committed.before, app.app_id) and not is_closed_app(after(), app.app_id):
-            yield f"{name_of(key)}: this opens the app to everybody; see callers and exposure"
+            yield f"{path_of(key)}: this opens the app to everybody; see callers and exposure"
 
 
 def _action(was: bool, stays: bool) -> str:

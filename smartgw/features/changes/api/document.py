@@ -20,13 +20,12 @@ from smartgw.base.reserved_names import Reserved
 from smartgw.control.api.fields import Model
 from smartgw.control.api.operations import json_pointer, validated
 from smartgw.control.api.responses import BadBody, Fault
-from smartgw.control.sync.models import ChangeWrite
 from smartgw.features.apps.api.apps import app_of, enrolment_of
 from smartgw.features.apps.api.models import AppWrite
 from smartgw.features.apps.api.rules import canonical
 from smartgw.features.apps.facts import with_facts, with_later_facts
 from smartgw.features.apps.queries import get_app, get_rules, name_holder
-from smartgw.features.apps.records import App, app_key, app_of_key
+from smartgw.features.apps.records import App, app_key
 from smartgw.features.apps.rule_records import (
     PLATFORM,
     RulesHead,
@@ -37,6 +36,7 @@ from smartgw.features.apps.rule_records import (
     rules_part_key,
     upstream_apps,
 )
+from smartgw.features.changes.api.models import ChangeWrite
 from smartgw.features.changes.history import Content
 from smartgw.features.changes.managers import is_live
 from smartgw.features.dns.records import ID_BYTES, head_key, origin_of_key, part_name
@@ -53,7 +53,7 @@ from smartgw.proxy import app_rules
 from smartgw.routing.rules.document import Rules, RulesRefused
 from smartgw.state.desired import Desired, StateChange
 from smartgw.state.interface import MAX_CHANGE
-from smartgw.state.kinds import MAX_BYTES, Record, encode, key_of
+from smartgw.state.kinds import MAX_BYTES, Record, encode, key_of, path_of
 from smartgw_dns.zones.names import text_of
 from smartgw_dns.zones.records import absolute, read_name
 from smartgw_hosts.protocol.ids import check_app_id, check_id
@@ -350,25 +350,11 @@ def key_named(name: str) -> str:
     return enrolment_key(check_id("cluster id", cluster), check_id("host id", host_id))
 
 
-def name_of(key: str) -> str:
-    """Return the name of a record. See `key_named`."""
-    if (app_id := ruled_app(key)) is not None:
-        return f"rules/{app_id}" if app_id else PLUGINS
-    if (app_id := app_of_key(key)) is not None:
-        return f"apps/{app_id}"
-    if (claim := claim_of_key(key)) is not None:
-        domain, app_id = claim
-        return f"domains/{app_id}/{domain}"
-    if (origin := origin_of_key(key)) is not None:
-        return f"zones/{text_of(origin).removesuffix('.') or '.'}"
-    return key.replace(".", "/")
-
-
 def pointer_to(key: str) -> str:
     """Return the JSON pointer of a record in a document."""
     if (claim := claim_of_key(key)) is not None:
         return json_pointer(("domains", claim[0]))
-    return json_pointer(name_of(key).split("/", 1))
+    return json_pointer(path_of(key).split("/", 1))
 
 
 def content_in(desired: Desired, key: str) -> Content:

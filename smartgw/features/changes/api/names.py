@@ -5,9 +5,9 @@ import contextlib
 from smartgw.base.rights import Right
 from smartgw.control.api.operations import Call
 from smartgw.control.api.rights import need, unknown
-from smartgw.control.sync.models import ChangeWrite
 from smartgw.features.apps.queries import app_tenant
 from smartgw.features.apps.records import app_key
+from smartgw.features.changes.api.models import ChangeWrite
 from smartgw.state.desired import Desired
 from smartgw.state.interface import MAX_CHANGE, DurableState, StateUnavailable
 from smartgw_hosts.protocol.ids import check_app_id

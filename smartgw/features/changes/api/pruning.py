@@ -5,7 +5,7 @@ from itertools import islice
 from typing import Final
 
 from smartgw.control.health.events import named
-from smartgw.features.changes.api.document import ChangeDocument, name_of
+from smartgw.features.changes.api.document import ChangeDocument
 from smartgw.features.changes.history import PastRecord
 from smartgw.features.changes.managers import (
     Assignments,
@@ -19,6 +19,7 @@ from smartgw.features.dns.records import is_inventory, origin_of_key
 from smartgw.features.rollouts.rollout import under_way
 from smartgw.state.desired import Desired
 from smartgw.state.interface import ChangeRefused
+from smartgw.state.kinds import path_of
 
 _SMALL_PRUNE: Final = 10
 """This many records can be pruned even if they are the majority of a manager's records."""
@@ -41,12 +42,12 @@ def find_orphans(
         ChangeRefused: The guard has rejected the document.
     """
     mentioned = document.keys()
-    orphans = sorted((key for key in managed if key not in mentioned), key=name_of)
+    orphans = sorted((key for key in managed if key not in mentioned), key=path_of)
     kept = len(document.written_keys().intersection(managed))
     if guard and orphans and (not kept or len(orphans) > max(kept, _SMALL_PRUNE)):
         message = (
             f"Pruning would delete {len(orphans):,} of the {len(managed):,} records of manager "
-            f'"{manager.name}": {named(map(name_of, orphans))}. Check that you passed the right '
+            f'"{manager.name}": {named(map(path_of, orphans))}. Check that you passed the right '
             "files. If you did, repeat the command with --force."
         )
         raise ChangeRefused("unsafe_prune", message)
@@ -118,7 +119,7 @@ def takeover_advice(
         old = inventories.manager_of(key)
         if new is not None and old is not None and old != new and is_live(desired.record(key)):
             source = f'manager "{old.name}"' if old.tenants == new.tenants else "another manager"
-            taken.setdefault(source, []).append(name_of(key))
+            taken.setdefault(source, []).append(path_of(key))
     return [
         f'manager "{manager.name}" takes over from {source}: {named(names)}'
         for source, names in sorted(taken.items())

@@ -6,9 +6,10 @@ from typing import Any
 
 from smartgw.control.api.operations import Call
 from smartgw.control.api.responses import ApiError
-from smartgw.features.changes.api.document import ZoneFile, name_of
+from smartgw.features.changes.api.document import ZoneFile
 from smartgw.features.dns.api.zones import ZonesApi
 from smartgw.features.dns.records import head_key
+from smartgw.state.kinds import path_of
 
 
 @dataclass(slots=True)
@@ -48,7 +49,7 @@ async def apply_zones(
 
     for origin in sorted(zones, key=order):
         zone = zones[origin]
-        name = name_of(head_key(origin))
+        name = path_of(head_key(origin))
         existed = api.exists(origin)
         try:
             if zone.text is not None:

@@ -5,7 +5,7 @@ import heapq
 import json
 import time
 from bisect import bisect_right
-from collections.abc import Sequence
+from collections.abc import Callable
 from operator import itemgetter
 from typing import Any
 
@@ -23,12 +23,10 @@ from smartgw.control.api.operations import (
 from smartgw.control.api.relay import ReadCall
 from smartgw.control.api.responses import ApiError, json_body, rfc3339
 from smartgw.control.context import Context
-from smartgw.features.apps.queries import is_closed_app
 from smartgw.features.hosts.api.models import HostBriefs, HostFull, HostFulls
+from smartgw.features.hosts.dialled import TunnelledHosts
 from smartgw.features.hosts.known_hosts import KnownHosts
 from smartgw.features.hosts.status import HOSTS_AT_ONCE
-from smartgw.features.tunnels.dialled import TunnelledHosts
-from smartgw.state.desired import Desired
 from smartgw_hosts.registry.records import HostRecord
 
 KEPT_SECONDS = 1.0
@@ -38,7 +36,14 @@ KEPT_SECONDS = 1.0
 class HostsApi(Endpoints, tag="hosts"):
     """Lists hosts. The public list omits unverified hosts, which anyone on NATS could announce."""
 
-    def __init__(self, gateway: Context, known: KnownHosts, dialled: TunnelledHosts) -> None:
+    def __init__(
+        self,
+        gateway: Context,
+        known: KnownHosts,
+        dialled: TunnelledHosts,
+        is_closed: Callable[[str], bool],
+    ) -> None:
+        self._is_closed = is_closed
         relay = gateway.api.relay
         self._gateway = gateway
         self._known = known
@@ -66,10 +71,10 @@ class HostsApi(Endpoints, tag="hosts"):
         more = len(found) > page.limit
         found = found[: page.limit]
         now, dialled = time.monotonic(), self._dialled
-        offset, desired = time.time() - now, desired_of(self._gateway)
+        offset = time.time() - now
         return Reply(
             {
-                "hosts": [host_json(host, now, offset, dialled, desired) for host in found],
+                "hosts": [host_json(host, now, offset, dialled, self._is_closed) for host in found],
                 "next_cursor": found[-1].host_id if more else None,
             }
         )
@@ -86,8 +91,7 @@ class HostsApi(Endpoints, tag="hosts"):
         if host is None:
             raise unknown_host(call.path["host_id"])
         now, dialled = time.monotonic(), self._dialled
-        desired = desired_of(self._gateway)
-        return Reply(host_json(host, now, time.time() - now, dialled, desired))
+        return Reply(host_json(host, now, time.time() - now, dialled, self._is_closed))
 
     @endpoint(
         "GET",
@@ -150,25 +154,19 @@ def unknown_host(host_id: str) -> ApiError:
     return ApiError(404, "unknown_host", f"no host {host_id} is known", parameter="host_id")
 
 
-def desired_of(gateway: Context) -> Desired | None:
-    """Return the shared state, or None without a store."""
-    durable = gateway.durable
-    return None if durable is None else durable.desired
-
-
 def host_json(
     host: HostRecord,
     now: float,
     offset: float,
     dialled: TunnelledHosts | None = None,
-    desired: Desired | None = None,
+    is_closed: Callable[[str], bool] = lambda _: False,
 ) -> dict[str, Any]:
     """Return a host as JSON.
 
     Args:
         offset: converts monotonic times to Unix seconds.
         dialled: the hosts that have tunnels.
-        desired: the shared state, which knows the apps that are not for everybody.
+        is_closed: returns whether an app is not for everybody, yet open on the host's own port.
     """
     tunnels = {} if dialled is None else dialled.tunnels(host.host_id)
     verified = None if host.verified_at is None else rfc3339(host.verified_at + offset)
@@ -187,7 +185,7 @@ def host_json(
         "refused_apps": [
             {"app_id": app_id, "reason": reason} for app_id, reason in host.refused_apps
         ],
-        "open_port": [] if tunnels or desired is None else _closed(host.apps, desired),
+        "open_port": [] if tunnels else [*filter(is_closed, host.apps)],
         "key": host.key.text,
         "weight": host.weight,
         "region": host.region,
@@ -205,8 +203,3 @@ def host_json(
         ],
         "last_tunnel_end": (dialled and dialled.last_end(host.host_id)) or None,
     }
-
-
-def _closed(apps: Sequence[str], desired: Desired) -> list[str]:
-    """Return the apps that are not for everybody, but for whoever reaches the host's port."""
-    return [app_id for app_id in apps if is_closed_app(desired, app_id)]

@@ -1,5 +1,6 @@
 """The API's operations on the records of tenants (contract 16.16)."""
 
+from collections.abc import Callable
 from dataclasses import asdict, replace
 from functools import partial
 from typing import Any, Final
@@ -29,8 +30,7 @@ from smartgw.control.api.resources import (
 )
 from smartgw.control.api.responses import BadBody, parameter
 from smartgw.control.api.tenant_admission import TenantAdmission
-from smartgw.features.rollouts.writes import count_rollouts, pending_changes
-from smartgw.features.tenants.entitlements import tenant_in
+from smartgw.features.tenants.entitlements import PendingChanges, tenant_in
 from smartgw.features.tenants.quotas import QUOTAS, Quota
 from smartgw.features.tenants.records import TENANT_CODEC, TENANTS, Tenant, tenant_key
 from smartgw.features.tenants.usage import Ledger
@@ -77,7 +77,16 @@ class TenantList(StoredPage):
 class TenantsApi(Endpoints, tag="tenants"):
     """Tenants and their quotas. `durable` returns the store, or None without one."""
 
-    def __init__(self, durable: DurableSource, audit: Audit, admission: TenantAdmission) -> None:
+    def __init__(
+        self,
+        durable: DurableSource,
+        audit: Audit,
+        admission: TenantAdmission,
+        pending_changes: PendingChanges,
+        count_rollouts: Callable[[Desired, str], int],
+    ) -> None:
+        self._pending_changes = pending_changes
+        self._count_rollouts = count_rollouts
         self._durable = durable
         self._admission = admission
         self._ledger = Ledger()
@@ -134,9 +143,9 @@ class TenantsApi(Endpoints, tag="tenants"):
             raise unavailable("The shared state has not been loaded yet. Retry later.")
         desired = durable.desired
         tenant = tenant_in(desired, name)
-        usage = self._ledger.usage(desired, name, pending_changes(desired, name))
+        usage = self._ledger.usage(desired, name, self._pending_changes(desired, name))
         usage.update(self._admission.usage(name))
-        usage[Quota.ROLLOUTS] = count_rollouts(desired, name)
+        usage[Quota.ROLLOUTS] = self._count_rollouts(desired, name)
         quotas = [
             QuotaUsage(
                 name=quota,

@@ -1,38 +1,16 @@
-"""The forms of changes, and of the gateways' answers to them (contract 16.2, 16.4)."""
+"""The request and response bodies of changes and rollbacks (contract 16.2)."""
 
-from typing import Annotated, Any, Final, Literal
+from typing import Annotated, Any, Literal
 
-from pydantic import ConfigDict, Field
+from pydantic import Field
 
 from smartgw.control.api.fields import Model, judged
 from smartgw.features.rollouts.models import RolloutView, RolloutWrite
-
-MAX_WAIT: Final = 60
-"""Seconds for which a write may wait for the gateways."""
 
 Note = Annotated[
     str, Field(max_length=256, examples=["ticket 4711"], description="Why, for the audit log.")
 ]
 DryRun = Annotated[bool, Field(examples=[False], description="Check it all, and store nothing.")]
-
-
-class RefusingGateway(Model):
-    """A gateway that does not acknowledge a change."""
-
-    gateway: str = Field(examples=["eu-1/gw-2"])
-    reason: str = Field(examples=["missing_plugin"])
-    detail: str = Field(examples=["rules of app shop: no such file in plugins.dir"])
-
-
-class AwaitedWrite(Model):
-    """The answer to a write with `wait`: its usual members, and these."""
-
-    model_config = ConfigDict(frozen=True, extra="allow")
-
-    generation: int = Field(examples=[42])
-    acked: list[str] = Field(examples=[["eu-1/gw-1"]], description="It is on disk and in force.")
-    refused: list[RefusingGateway]
-    silent: list[str] = Field(examples=[[]], description="They have not answered in time.")
 
 
 def _check_manager(name: str) -> None:
