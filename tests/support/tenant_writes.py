@@ -13,7 +13,7 @@ from typing import Any, cast
 from smartgw.base.reserved_names import Reserved
 from smartgw.base.rights import UNBOUNDED, Right, ServiceRights
 from smartgw.control.api.audit import Audit
-from smartgw.control.api.operations import Call
+from smartgw.control.api.operations import Call, with_arguments
 from smartgw.control.api.responses import REQUEST_ID, ApiError
 from smartgw.features.apps.queries import changed_apps, get_app, routing_update
 from smartgw.features.changes.api.apply import ApplyApi
@@ -106,7 +106,7 @@ class TenantWrites:
             rollouts=RolloutsApi(view, lambda: rollouts),
         )
         self._apply = api.apply_change
-        self._roll_back = api.roll_back
+        self._roll_back = with_arguments(api.roll_back)
         self._watcher = DomainWatcher(
             self.store,
             cast("Any", SimpleNamespace(look=self._look_up)),

@@ -54,6 +54,7 @@ _ENCODED = re.compile("(?:[^%]|%[0-9A-Fa-f]{2})*")
 _STATELESS: Final = frozenset(("gateway", "hosts", "dns", "certificates"))
 """Tags of the operations that never write the shared state."""
 
+T = TypeVar("T")
 M = TypeVar("M", bound=BaseModel)
 F = TypeVar("F", bound=Callable[..., Awaitable[object]])
 
@@ -221,6 +222,18 @@ OnBytes = Callable[[int, int], None]
 """Gets the size of a chunk of a request body and the total so far. May raise ApiError."""
 
 
+def _models(handler: Callable[..., object]) -> dict[str, Any]:
+    """Return the models of the parameters `query` and `body`, as far as a handler has them."""
+    annotations = handler.__annotations__
+    return {name: annotations[name] for name in ("query", "body") if name in annotations}
+
+
+def with_arguments(handler: Callable[..., Awaitable[T]]) -> Callable[[Any], Awaitable[T]]:
+    """Return a function that takes a call, and passes its `query` and `body` on to a handler."""
+    names = tuple(_models(handler))
+    return lambda call: handler(call, **{name: getattr(call, name) for name in names})
+
+
 def endpoint(
     method: str,
     path: str,
@@ -234,7 +247,8 @@ def endpoint(
     """Declare a method of an `Endpoints` class as the handler of an API operation.
 
     The method's docstring is public: its first line is the OpenAPI summary, and the rest is the
-    description.
+    description. After `call`, the method may have the parameters `query` and `body`, whose
+    annotations are the models that validate them.
 
     Args:
         method: The HTTP method.
@@ -244,7 +258,7 @@ def endpoint(
         description: Replaces the description from the docstring, for texts with computed values.
         tag: Replaces the tag of the class.
         access: Who may call the operation.
-        **properties: Other attributes of `Operation`, such as `query` and `body`.
+        **properties: Other attributes of `Operation`, such as `versioned` and `about`.
     """
 
     def declare(handler: F) -> F:
@@ -259,6 +273,7 @@ def endpoint(
             access=access,
             outcomes=responses,
             **properties,
+            **_models(handler),
         )
         return handler
 
@@ -284,7 +299,9 @@ class Endpoints:
     @cached_property
     def bounds(self) -> tuple[Bound, ...]:
         """Each operation with its handler."""
-        return tuple((one, getattr(self, name)) for name, one in self.operations.items())
+        return tuple(
+            (one, with_arguments(getattr(self, name))) for name, one in self.operations.items()
+        )
 
 
 def _unmetered(chunk: int, total: int) -> None:

@@ -7,15 +7,25 @@ applied as a whole, or refused with 409, 412 or 503.
 import asyncio
 import time
 from bisect import insort
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable, Mapping
+from dataclasses import dataclass, field
+from functools import partial
 from itertools import islice
 from operator import itemgetter
+from types import GenericAlias
 from typing import Any, Final, Generic, TypeVar
 
+from pydantic import BaseModel, create_model
+
 from smartgw.control.api.audit import Audit
+from smartgw.control.api.fields import Page, StoredPage
 from smartgw.control.api.models import Error
 from smartgw.control.api.operations import (
+    About,
+    Access,
+    Bound,
     Call,
+    Operation,
     Reply,
     ResponseSpec,
 )
@@ -24,11 +34,13 @@ from smartgw.control.api.responses import (
     BadBody,
     Tags,
     holds,
+    parameter,
     rfc3339,
     tags,
     unchanged,
 )
 from smartgw.control.api.rights import unknown
+from smartgw.control.context import Context
 from smartgw.state.desired import Desired, Skipped, StateChange, Stored, is_newer
 from smartgw.state.interface import (
     ChangePlan,
@@ -38,7 +50,8 @@ from smartgw.state.interface import (
     StateUnavailable,
     note_standing,
 )
-from smartgw.state.kinds import MAX_BYTES, Record, encode, key_of, kind_at
+from smartgw.state.kinds import MAX_BYTES, Record, encode, key_of, kind_at, kind_for
+from smartgw_hosts.protocol.ids import check_id
 
 _ATTEMPTS: Final = 6
 _CATCH_UP: Final = 0.05
@@ -48,11 +61,22 @@ _SLICE: Final = 0.000_02
 """Seconds after which traffic has its turn. A request may wait for six of them."""
 T = TypeVar("T")
 _UNKNOWN: Final = "the state is not known yet, for the bus has not been there"
-Shown = Callable[[Desired, Stored], dict[str, Any]]
+Shown = Callable[[Desired, Any], Mapping[str, Any]]
+"""Returns the JSON of a record, without `etag` and `updated_at`."""
 Place = Callable[[str], str]
 DurableSource = Callable[[], DurableState | None]
 Make = Callable[[Record | None], Record]
 """Returns the record to write in place of the present one, None without any. May raise ApiError."""
+
+AWAY: Final = ResponseSpec(503, "The state is not known, or cannot be changed now.", Error)
+REFUSED: Final = ResponseSpec(
+    409, "It does not fit the state, or others changed it at once.", Error
+)
+UNAVAILABLE: Final = ResponseSpec(
+    503, "The state is not known, or the change cannot be stored now.", Error
+)
+CONFLICT: Final = ResponseSpec(409, "Others changed it at once.", Error)
+DELETED: Final = ResponseSpec(204, "It is deleted.")
 
 
 class Records:
@@ -63,6 +87,7 @@ class Records:
         kind: the prefix of the kind of record.
         name: the noun for errors and the audit log.
         shown: returns the JSON of a record.
+        with_etag: whether that JSON gets the field `etag`.
     """
 
     def __init__(
@@ -72,12 +97,23 @@ class Records:
         kind: str,
         name: str,
         shown: Shown,
+        *,
+        with_etag: bool = True,
     ) -> None:
         self._durable = durable
         self._audit = audit
         self._kind = kind
         self._name = name
         self._shown = shown
+        self._with_etag = with_etag
+
+    def json(self, desired: Desired, stored: Stored) -> dict[str, Any]:
+        """Return a record as responses and the audit log show it."""
+        return {
+            **self._shown(desired, stored.record),
+            **({"etag": etag_of(stored)} if self._with_etag else {}),
+            "updated_at": updated_at(stored),
+        }
 
     def read(self, call: Call, key: str, subject: str) -> Reply:
         """Return the record under a key, or 304 if the caller has the current version."""
@@ -90,18 +126,20 @@ class Records:
         fields = self._age(durable)
         if unchanged(tags_of(call, "If-None-Match"), etag):
             return Reply(body=None, status=304, etag=etag, fields=fields)
-        return Reply(self._shown(durable.desired, stored), 200, etag, fields)
+        return Reply(self.json(durable.desired, stored), 200, etag, fields)
 
     async def page(
-        self, call: Call, members: str, wanted: Callable[[Record], bool] = lambda _: True
+        self, call: Call, members: str, wanted: Callable[[Any], bool] | None = None
     ) -> Reply:
         """Return a page of records that `wanted` accepts, sorted by key.
 
-        `members` is the list's name. The query of the call is a `Page`.
+        `members` is the list's name. The query of the call is a `Page`. Without `wanted`, its
+        additional fields select the records whose attributes have the given values.
         """
         call.need()
         cursor, limit, durable = call.query.cursor, call.query.limit, self._known()
         desired = durable.desired
+        accepts = wanted or _filter(call.query)
         prefix = f"{self._kind}."
         after = f"{prefix}{cursor}"
 
@@ -111,7 +149,7 @@ class Records:
             return (
                 listed
                 and isinstance(stored, Stored)
-                and wanted(stored.record)
+                and accepts(stored.record)
                 and sees(call, desired, stored.record)
             )
 
@@ -120,7 +158,7 @@ class Records:
         found = found[:limit]
         body = {
             members: [
-                self._shown(desired, stored) for _, stored in found if isinstance(stored, Stored)
+                self.json(desired, stored) for _, stored in found if isinstance(stored, Stored)
             ],
             "next_cursor": found[-1][0].partition(".")[2] if more else None,
             "age_seconds": round(durable.age or 0.0, 3),
@@ -323,7 +361,7 @@ class Records:
             await asyncio.sleep(_CATCH_UP / 5)
 
     def _written(self, durable: DurableState, stored: Stored, status: int) -> Reply:
-        return Reply(self._shown(durable.desired, stored), status, etag_of(stored))
+        return Reply(self.json(durable.desired, stored), status, etag_of(stored))
 
     async def _note(
         self,
@@ -334,10 +372,10 @@ class Records:
         before: Stored | Skipped | None,
         after: Stored | None,
     ) -> None:
-        new = None if after is None else self._shown(desired, after)
+        new = None if after is None else self.json(desired, after)
         old: dict[str, Any] | None = None
         if isinstance(before, Stored):
-            old = self._shown(desired, before)
+            old = self.json(desired, before)
         elif before is not None:
             old = {"unreadable": before.reason}
         await self._audit.note(call.service, call.request_id, action, subject, old, new)
@@ -351,6 +389,110 @@ class Records:
 
     def _age(self, durable: DurableState) -> dict[str, str]:
         return {"Age": str(int(durable.age or 0))}
+
+
+@dataclass(frozen=True, kw_only=True)
+class Resource:
+    """Serves one kind of record with the standard operations: list, read, put and delete.
+
+    Return `routes(context)` from `Feature.routes`. For anything else, write `Endpoints` that use
+    `Records`.
+
+    Attributes:
+        kind: The prefix of the kind of record. It also names the list in a page.
+        name: The singular noun for operation ids, errors and the audit log.
+        path: The path of one record. The list is at the part before the first parameter.
+        tag: The OpenAPI tag.
+        key: Gets the path's parameters in order, and returns the record's key.
+        make: Gets the path's parameters and then the request body, and returns the record.
+        body: The model of the request body.
+        model: The model of a record in responses, a subclass of `StoredObject`.
+        shown: Returns the JSON of a record. By default these are the stored fields.
+        checks: Validates path parameters by name, raising ValueError. The default is `check_id`.
+        query: The query of the list. See `Records.page` for filters.
+        page: The model of a page. By default it is derived from `model`.
+        about: `About.TENANTS` gives tenants access to their own records (`Kind.tenants`).
+        docs: The OpenAPI summary and description of "list", "read", "put" and "delete".
+        created: The OpenAPI description of status 201.
+    """
+
+    kind: str
+    name: str
+    path: str
+    tag: str
+    key: Callable[..., str]
+    make: Callable[..., Record]
+    body: type[BaseModel]
+    model: type[BaseModel]
+    shown: Shown = lambda _, record: kind_for(record).write(record)
+    checks: Mapping[str, Callable[[str], str]] = field(default_factory=dict)
+    query: type[Page] = Page
+    page: type[BaseModel] | None = None
+    about: About = About.PLATFORM
+    docs: Mapping[str, tuple[str, str]] = field(default_factory=dict)
+    created: str = "Created."
+
+    def routes(self, context: Context) -> tuple[Bound, ...]:
+        """Return the four operations with their handlers."""
+        records = Records(lambda: context.durable, context.audit, self.kind, self.name, self.shown)
+
+        async def read(call: Call) -> Reply:
+            ids = [*self._ids(call).values()]
+            return records.read(call, self.key(*ids), ids[-1])
+
+        async def put(call: Call) -> Reply:
+            ids = self._ids(call)
+            return await records.put(call, self.make(*ids.values(), call.body), ids)
+
+        async def delete(call: Call) -> Reply:
+            ids = self._ids(call)
+            # Errors name the first value of the subject, so the record's own id comes first.
+            return await records.delete(call, self.key(*ids.values()), dict(reversed(ids.items())))
+
+        items: dict[str, Any] = {self.kind: (GenericAlias(list, self.model), ...)}
+        page = self.page or create_model(f"{self.model.__name__}Page", __base__=StoredPage, **items)
+        listed = ResponseSpec(200, f"A page of {self.kind}.", page)
+        found = ResponseSpec(200, f"The {self.name}.", self.model)
+        replaced = ResponseSpec(200, "Replaced, or the same as before.", self.model)
+        created = ResponseSpec(201, self.created, self.model)
+        return (
+            (self._operation("list", "GET", listed), partial(records.page, members=self.kind)),
+            (self._operation("read", "GET", found), read),
+            (self._operation("put", "PUT", replaced, created, CONFLICT), put),
+            (self._operation("delete", "DELETE", DELETED, CONFLICT), delete),
+        )
+
+    def _ids(self, call: Call) -> dict[str, str]:
+        """Return the validated parameters of a call's path. Raises ApiError."""
+        return {
+            name: parameter(self.checks.get(name, partial(check_id, name)), value, name)
+            for name, value in call.path.items()
+        }
+
+    def _operation(self, verb: str, method: str, *responses: ResponseSpec) -> Operation:
+        is_list = verb == "list"
+        noun = self.kind if is_list else self.name
+        summary, description = self.docs.get(verb, (f"{verb.capitalize()} {noun}", ""))
+        return Operation(
+            name=f"{verb}_{noun}",
+            method=method,
+            path=self.path.partition("/{")[0] if is_list else self.path,
+            summary=summary,
+            text=description,
+            tag=self.tag,
+            access=Access.SERVICE,
+            outcomes=(*responses, UNAVAILABLE),
+            query=self.query if is_list else None,
+            body=self.body if verb == "put" else None,
+            versioned=not is_list,
+            about=self.about,
+        )
+
+
+def _filter(query: Page) -> Callable[[Any], bool]:
+    """Return whether a record has the values of the fields that a query adds to `Page`."""
+    values = query.model_dump(exclude=set(Page.model_fields), exclude_none=True)
+    return lambda record: all(getattr(record, name) == value for name, value in values.items())
 
 
 async def _delete(durable: DurableState, key: str, expect: int, along: ChangePlan) -> Stored | None:
@@ -506,9 +648,3 @@ def clash() -> ApiError:
     """Return the error for a change that conflicted with others repeatedly."""
     message = "others changed it at the same time, again and again; nothing of yours is stored"
     return ApiError(409, "conflict", message)
-
-
-AWAY: Final = ResponseSpec(503, "The state is not known, or cannot be changed now.", Error)
-REFUSED: Final = ResponseSpec(
-    409, "It does not fit the state, or others changed it at once.", Error
-)

@@ -180,17 +180,15 @@ class ProblemsApi(Endpoints, tag="gateway"):
         "GET",
         "/api/v3/events",
         ResponseSpec(200, "The events, the oldest first.", models.EventList),
-        query=models.EventsAfter,
     )
-    async def list_events(self, call: Call) -> Reply:
+    async def list_events(self, call: Call, query: models.EventsAfter) -> Reply:
         """What has changed.
 
         The last events of this gateway: its hosts, problems, reloads, and changes with their
         author.
         """
-        asked: models.EventsAfter = call.query
-        text = asked.match.lower()
-        after = self._gateway.changes.events.after(asked.after)
+        text = query.match.lower()
+        after = self._gateway.changes.events.after(query.after)
         found = [event for event in after if text in event.text.lower()]
         return Reply(
             {
@@ -201,7 +199,7 @@ class ProblemsApi(Endpoints, tag="gateway"):
                         "kind": event.kind.value,
                         "text": event.text,
                     }
-                    for event in found[-asked.last :]
+                    for event in found[-query.last :]
                 ],
                 "found": len(found),
             }
@@ -259,18 +257,16 @@ class ProblemsApi(Endpoints, tag="gateway"):
         "GET",
         "/api/v3/requests",
         ResponseSpec(200, "The requests, the newest first.", models.WrongRequestList),
-        query=models.WrongRequests,
         relayed=True,
     )
-    async def list_wrong_requests(self, call: ReadCall) -> Reply:
+    async def list_wrong_requests(self, call: ReadCall, query: models.WrongRequests) -> Reply:
         """The last requests that went wrong.
 
         They failed, were refused or took over a second. This gateway keeps the last 1,000 of each
         reason in memory.
         """
-        asked: models.WrongRequests = call.query
         found = self._gateway.monitor.requests.find(
-            asked.limit, request_id=asked.id, app_id=asked.app, host_id=asked.host
+            query.limit, request_id=query.id, app_id=query.app, host_id=query.host
         )
         offset = time.time() - time.monotonic()
         return Reply({"requests": [_request_json(one, offset) for one in found]})

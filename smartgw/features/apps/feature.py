@@ -7,7 +7,7 @@ from smartgw.base.telemetry.problem import PartFault
 from smartgw.control.api.operations import Bound
 from smartgw.control.context import Context
 from smartgw.control.feature import Feature
-from smartgw.features.apps.api.apps import Control
+from smartgw.features.apps.api.apps import AppsApi
 from smartgw.features.apps.api.explain import Explain
 from smartgw.features.apps.api.metrics import AppMetricsApi
 from smartgw.features.apps.api.rules import RulesApi
@@ -43,13 +43,7 @@ class AppsFeature(Feature):
 
     def routes(self) -> Iterable[Bound]:
         context = self.context
-        yield from Control(
-            durable=lambda: context.durable,
-            audit=context.audit,
-            base_domains=lambda: context.settings.base_domains,
-            before_deletion=self._before_deletion,
-            dialled=context.feature(HostsFeature).tunnel_address,
-        ).bounds
+        yield from AppsApi(context, self._before_deletion).bounds
         yield from RulesApi(
             lambda: context.durable, context.audit, lambda: context.settings.plugins.dir
         ).bounds

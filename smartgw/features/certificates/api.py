@@ -116,15 +116,13 @@ class CertificateControl(Endpoints, tag="certificates"):
         "/api/v3/certificates",
         ResponseSpec(200, "The certificates.", CertificateList),
         ResponseSpec(404, "No authority is named in the settings.", models.Error),
-        query=RootOf,
     )
-    async def list_certificates(self, call: Call) -> Reply:
+    async def list_certificates(self, call: Call, query: RootOf) -> Reply:
         """Certificates that the gateways share.
 
         Those of `certs.files` are not among them.
         """
         orders = self._orders()
-        query: RootOf = call.query
         signed = query.root_of and parameter(canonical_hostname, query.root_of, "root_of")
         found = [
             dict(one)
@@ -173,9 +171,8 @@ class CertificateControl(Endpoints, tag="certificates"):
         ResponseSpec(400, "It has a fault, which `fault` names.", models.Error),
         ResponseSpec(409, "Another one was stored at the same moment.", models.Error),
         ResponseSpec(503, "The state is not there.", models.Error),
-        body=CertificateWrite,
     )
-    async def replace_certificate(self, call: Call) -> Reply:
+    async def replace_certificate(self, call: Call, body: CertificateWrite) -> Reply:
         """Bring a certificate of your own.
 
         All gateways serve it within seconds, also for a hostname whose traffic comes later. They
@@ -185,10 +182,9 @@ class CertificateControl(Endpoints, tag="certificates"):
         from smartgw_certs.checks import REMEDIES, CertificateRefused
 
         name = parameter(canonical_hostname, call.path["hostname"], "hostname")
-        wanted: CertificateWrite = call.body
         try:
             before, after = await self._orders().runner.upload(
-                name, wanted.certificate.encode(), wanted.key.encode()
+                name, body.certificate.encode(), body.key.encode()
             )
         except CertificateRefused as refused:
             message = f"{refused}; {REMEDIES[refused.fault]}"

@@ -112,14 +112,12 @@ class ClustersApi(Endpoints, tag="discovery"):
         "/api/v3/discovery/owner",
         ResponseSpec(200, "The owner, null when it is unknown.", Owner),
         access=Access.OPEN,
-        query=OwnerOf,
     )
-    async def discover_owner(self, call: Call) -> Reply:
+    async def discover_owner(self, call: Call, query: OwnerOf) -> Reply:
         """The owner of an app.
 
         The cluster that answers for an app when it can; any other passes requests on to it.
         """
-        query: OwnerOf = call.query
         app_id = parameter(check_app_id, query.app, "app")
         view = self._directory.view
         return Reply(

@@ -224,14 +224,12 @@ class OverviewApi(Endpoints, tag="gateway"):
         "GET",
         f"{_BASE}overview/apps",
         ResponseSpec(200, "The first rows.", AppRows),
-        query=TablePart,
     )
-    async def overview_apps(self, call: Call) -> Reply:
+    async def overview_apps(self, call: Call, query: TablePart) -> Reply:
         """Apps, what is wrong first.
 
         Registered apps and announced ones, with their hosts and the requests of the last minute.
         """
-        asked: TablePart = call.query
         gateway, wrong = self._gateway, dict[str, Severity]()
         for one in gateway.heartbeat.problems():
             problem = one.problem
@@ -246,24 +244,22 @@ class OverviewApi(Endpoints, tag="gateway"):
             wrong=wrong,
         )
         return Reply(
-            await _first(name="apps", rows=table.all(), table=table, asked=asked, make=table.row)
+            await _first(name="apps", rows=table.all(), table=table, asked=query, make=table.row)
         )
 
     @endpoint(
         "GET",
         f"{_BASE}overview/hosts",
         ResponseSpec(200, "The first rows.", HostRows),
-        query=HostTablePart,
     )
-    async def overview_hosts(self, call: Call) -> Reply:
+    async def overview_hosts(self, call: Call, query: HostTablePart) -> Reply:
         """Hosts, what is wrong first.
 
         The hosts of this cluster, with the requests of the last minute.
         """
-        asked: HostTablePart = call.query
         table = HostTable(self._gateway.monitor.traffic)
         feature = self._gateway.feature(HostsFeature)
-        hosts = (one for one in feature.known.all() if asked.app in ("", *one.apps))
+        hosts = (one for one in feature.known.all() if query.app in ("", *one.apps))
         now, dialled = time.monotonic(), feature.dialled
         offset = time.time() - now
         is_closed = self._gateway.feature(HostsFeature).is_app_closed
@@ -271,7 +267,7 @@ class OverviewApi(Endpoints, tag="gateway"):
         def row(host: HostRecord) -> dict[str, Any]:
             return host_json(host, now, offset, dialled, is_closed) | table.counts(host)
 
-        return Reply(await _first(name="hosts", rows=hosts, table=table, asked=asked, make=row))
+        return Reply(await _first(name="hosts", rows=hosts, table=table, asked=query, make=row))
 
     @endpoint(
         "GET", f"{_BASE}overview/clusters", ResponseSpec(200, "The clusters.", ClusterOverview)

@@ -29,13 +29,13 @@ from smartgw.control.api.operations import (
 )
 from smartgw.control.api.quotas import Metering
 from smartgw.control.api.resources import (
+    UNAVAILABLE,
     Records,
     clash,
     etag_of,
     no_state,
     not_stored,
     unavailable,
-    updated_at,
 )
 from smartgw.control.api.responses import ApiError, rfc3339
 from smartgw.control.context import Context
@@ -62,7 +62,7 @@ from smartgw.features.domains.records import (
     get_claim,
 )
 from smartgw.proxy.auth.jwt import Role
-from smartgw.state.desired import Desired, Stored
+from smartgw.state.desired import Desired
 from smartgw.state.interface import Conflict, DurableState, NameTaken, StateUnavailable
 from smartgw.state.kinds import Record
 from smartgw.state.service import reserved
@@ -76,9 +76,6 @@ _MOST_CLAIMS: Final = 1_000
 """Claims of one app, whatever their state, from which on sessions can add none."""
 _EXPLAINED: Final = 5
 """Maximum number of claims that `explain` shows."""
-_AWAY = ResponseSpec(
-    503, "The state is not known, or the change cannot be stored now.", models.Error
-)
 _UNKNOWN = ResponseSpec(404, "The app has no such domain.", models.Error)
 _PATH: Final = "/api/v3/apps/{app_id}/domains/{domain}"
 
@@ -103,9 +100,11 @@ class Domains(Endpoints, tag="domains"):
             shown=self._json,
         )
         if metering is not None:
-            shared = (self.read_domain, self.put_domain, self.check_domain)
+            shared = ("read_domain", "put_domain", "check_domain")
             self.bounds = tuple(
-                _for_sessions(operation, do, metering) if do in shared else (operation, do)
+                _for_sessions(operation, do, metering)
+                if operation.name in shared
+                else (operation, do)
                 for operation, do in self.bounds
             )
 
@@ -113,29 +112,32 @@ class Domains(Endpoints, tag="domains"):
         "GET",
         "/api/v3/domains",
         ResponseSpec(200, "A page of domains.", DomainList),
-        _AWAY,
-        query=DomainsPage,
+        UNAVAILABLE,
         about=About.TENANTS,
     )
-    async def list_domains(self, call: Call) -> Reply:
+    async def list_domains(self, call: Call, query: DomainsPage) -> Reply:
         """Domains that apps have claimed.
 
         By domain. Exact hostnames that a service wrote into an app are not among them.
         """
-        page: DomainsPage = call.query
         await _read_suffixes()
 
         def wanted(record: Record) -> bool:
             return (
                 isinstance(record, DomainClaim)
-                and page.app_id in (None, record.app_id)
-                and page.state in (None, record.state)
+                and query.app_id in (None, record.app_id)
+                and query.state in (None, record.state)
             )
 
         return await self._records.page(call, "domains", wanted)
 
     @endpoint(
-        "GET", _PATH, ResponseSpec(200, "The domain.", Domain), _UNKNOWN, _AWAY, versioned=True
+        "GET",
+        _PATH,
+        ResponseSpec(200, "The domain.", Domain),
+        _UNKNOWN,
+        UNAVAILABLE,
+        versioned=True,
     )
     async def read_domain(self, call: Call) -> Reply:
         """One domain of an app.
@@ -153,22 +155,20 @@ class Domains(Endpoints, tag="domains"):
         ResponseSpec(403, "A session asks for what only services may.", models.Error),
         ResponseSpec(404, "The app is not registered.", models.Error),
         ResponseSpec(409, "Another app has the domain, and its proof still stands.", models.Error),
-        _AWAY,
-        body=DomainWrite,
+        UNAVAILABLE,
     )
-    async def put_domain(self, call: Call) -> Reply:
+    async def put_domain(self, call: Call, body: DomainWrite) -> Reply:
         """Claim a domain for an app.
 
         It is served at every gateway within two seconds of its proof. Safe to repeat: the records
         stay the same. A domain that another app has moves once this app has proven it by DNS.
         """
         app_id, domain = await self._subject(call)
-        wanted: DomainWrite = call.body
         watcher, durable = self._known()
         key = domain_key(domain, app_id)
         if call.service.role is Role.SESSION:
             known = get_claim(durable.desired, domain, app_id) is not None
-            _check_session(wanted, 0 if known else watcher.of_app(app_id))
+            _check_session(body, 0 if known else watcher.of_app(app_id))
         for _ in range(_ATTEMPTS):
             try:
                 if get_app(durable.desired, app_id) is None:
@@ -177,18 +177,18 @@ class Domains(Endpoints, tag="domains"):
                 if get_app(desired, app_id) is None:
                     message = f"no app {app_id} is registered; register it first"
                     raise ApiError(404, "unknown_app", message)
-                if wanted.source is not None and name_holder(desired, domain) != app_id:
-                    await self._transfer(call, durable, domain, wanted.source, app_id)
+                if body.source is not None and name_holder(desired, domain) != app_id:
+                    await self._transfer(call, durable, domain, body.source, app_id)
                     desired = durable.desired
                 stored = desired.stored(key)
                 before = None if stored is None else stored.record
                 assert before is None or isinstance(before, DomainClaim)
                 if name_holder(desired, domain) == app_id and (before is None or not before.served):
                     raise _taken(f"{domain} is one of the app's hostnames, which need no proof")
-                await self._contest(watcher, before, mapped=wanted.mapped)
-                claim = requested_claim(before, domain, app_id, mapped=wanted.mapped)
+                await self._contest(watcher, before, mapped=body.mapped)
+                claim = requested_claim(before, domain, app_id, mapped=body.mapped)
                 if stored is not None and claim == before:
-                    return Reply(self._json(desired, stored), 200, etag_of(stored))
+                    return Reply(self._records.json(desired, stored), 200, etag_of(stored))
                 after = await durable.write(claim, 0 if stored is None else stored.revision)
             except Conflict:
                 await self._look(durable)
@@ -198,8 +198,8 @@ class Domains(Endpoints, tag="domains"):
             except StateUnavailable as error:
                 raise not_stored(error) from None
             watcher.hurry(key)
-            old = None if stored is None else self._json(desired, stored)
-            new = self._json(durable.desired, after)
+            old = None if stored is None else self._records.json(desired, stored)
+            new = self._records.json(durable.desired, after)
             subject = {"app_id": app_id, "domain": domain}
             await self._audit.note(call.service, call.request_id, "domain.put", subject, old, new)
             return Reply(new, 201 if stored is None else 200, etag_of(after))
@@ -245,7 +245,7 @@ class Domains(Endpoints, tag="domains"):
         ResponseSpec(200, "What was seen.", Domain),
         _UNKNOWN,
         ResponseSpec(429, "It was looked at less than 10 s ago.", models.Error),
-        _AWAY,
+        UNAVAILABLE,
     )
     async def check_domain(self, call: Call) -> Reply:
         """Look at the proof of a domain now.
@@ -274,7 +274,7 @@ class Domains(Endpoints, tag="domains"):
             raise not_stored(error) from None
         return self._records.read(call, key, domain)
 
-    @endpoint("DELETE", _PATH, ResponseSpec(204, "It is released."), _UNKNOWN, _AWAY)
+    @endpoint("DELETE", _PATH, ResponseSpec(204, "It is released."), _UNKNOWN, UNAVAILABLE)
     async def delete_domain(self, call: Call) -> Reply:
         """Release a domain.
 
@@ -292,7 +292,7 @@ class Domains(Endpoints, tag="domains"):
             gone = released_claim(claim)
             if gone == claim:
                 return Reply(None, 204)
-            old = self._json(durable.desired, stored)
+            old = self._records.json(durable.desired, stored)
             try:
                 await durable.write(gone, stored.revision)
             except Conflict:
@@ -327,7 +327,7 @@ class Domains(Endpoints, tag="domains"):
             for key in watcher.claims(domain)[:_EXPLAINED]:
                 stored = durable.desired.stored(key)
                 if stored is not None:
-                    claim = self._json(durable.desired, stored)
+                    claim = self._records.json(durable.desired, stored)
                     result = f"{domain} is claimed by {claim['app_id']}, {claim['state']}"
                     result += f": {claim['hint']}" if claim["hint"] else ""
                     found.append({"step": "domain", "result": result})
@@ -365,9 +365,7 @@ class Domains(Endpoints, tag="domains"):
             raise ApiError(400, "bad_domain", str(refused), parameter="domain", more=more) from None
         return app_id, domain
 
-    def _json(self, desired: Desired, stored: Stored) -> dict[str, Any]:
-        claim = stored.record
-        assert isinstance(claim, DomainClaim)
+    def _json(self, desired: Desired, claim: DomainClaim) -> dict[str, Any]:
         watcher = self._watcher()
         zone = claim.zone or registered(proven_at(claim.domain))
         base = self._gateway.settings.base_domains[0]
@@ -418,8 +416,6 @@ class Domains(Endpoints, tag="domains"):
             "reason": finding.reason and finding.reason.value,
             "hint": self._hint(claim, proof, finding, records),
             "next_check_at": None if due is None else rfc3339(due),
-            "etag": etag_of(stored),
-            "updated_at": updated_at(stored),
         }
 
     def _hint(

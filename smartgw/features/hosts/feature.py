@@ -14,6 +14,7 @@ from smartgw.control.feature import Feature
 from smartgw.control.health.events import named
 from smartgw.control.health.rising import Rising
 from smartgw.features.hosts.api.drain import DrainApi
+from smartgw.features.hosts.api.enrollments import ENROLLMENTS_API, TokensApi
 from smartgw.features.hosts.api.hosts import HostsApi
 from smartgw.features.hosts.cache import DiscoveryState, lagging
 from smartgw.features.hosts.dialled import TunnelledHosts
@@ -87,8 +88,12 @@ class HostsFeature(Feature):
         context.readiness.hosts = self.state
 
     def routes(self) -> Iterable[Bound]:
-        hosts = HostsApi(self.context, self.known, self.dialled, self.is_app_closed)
-        return (*hosts.bounds, *DrainApi(self.context, self.known).bounds)
+        return (
+            *HostsApi(self.context, self.known, self.dialled, self.is_app_closed).bounds,
+            *DrainApi(self.context, self.known).bounds,
+            *ENROLLMENTS_API.routes(self.context),
+            *TokensApi(self.context, self.tunnel_address).bounds,
+        )
 
     async def load(self) -> None:
         context = self.context

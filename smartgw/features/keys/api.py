@@ -25,7 +25,12 @@ from smartgw.control.api.fields import (
 )
 from smartgw.control.api.models import Error
 from smartgw.control.api.operations import About, Call, Endpoints, Reply, ResponseSpec, endpoint
-from smartgw.control.api.resources import DurableSource, Records, etag_of, first_rows, updated_at
+from smartgw.control.api.resources import (
+    UNAVAILABLE,
+    DurableSource,
+    Records,
+    first_rows,
+)
 from smartgw.control.api.responses import ApiError, parameter, rfc3339
 from smartgw.control.api.rights import tenant_named, unknown
 from smartgw.features.keys.records import (
@@ -98,7 +103,6 @@ class RotationForm(Model):
     )
 
 
-_AWAY = ResponseSpec(503, "The state is not known, or the change cannot be stored now.", Error)
 _CLASH = ResponseSpec(409, "It is revoked, or others changed it at once.", Error)
 
 
@@ -114,7 +118,7 @@ class KeysApi(Endpoints, tag="keys"):
         "GET",
         "/api/v3/keys",
         ResponseSpec(200, "A page of keys.", KeyList),
-        _AWAY,
+        UNAVAILABLE,
         query=Page,
         about=About.TENANTS,
     )
@@ -130,7 +134,7 @@ class KeysApi(Endpoints, tag="keys"):
         "GET",
         "/api/v3/keys/{key_id}",
         ResponseSpec(200, "The key.", KeyResource),
-        _AWAY,
+        UNAVAILABLE,
         versioned=True,
         about=About.TENANTS,
     )
@@ -147,7 +151,7 @@ class KeysApi(Endpoints, tag="keys"):
         "/api/v3/keys",
         ResponseSpec(201, "The key, with its text.", KeyMade),
         _CLASH,
-        _AWAY,
+        UNAVAILABLE,
         body=KeyWrite,
         about=About.TENANTS,
     )
@@ -170,7 +174,7 @@ class KeysApi(Endpoints, tag="keys"):
         "/api/v3/keys/{key_id}",
         ResponseSpec(200, "The key.", KeyResource),
         _CLASH,
-        _AWAY,
+        UNAVAILABLE,
         body=KeyWrite,
         versioned=True,
         about=About.TENANTS,
@@ -187,19 +191,17 @@ class KeysApi(Endpoints, tag="keys"):
         "/api/v3/keys/{key_id}/rotate",
         ResponseSpec(200, "The key, with its new text.", KeyMade),
         _CLASH,
-        _AWAY,
-        body=RotationForm,
+        UNAVAILABLE,
         versioned=True,
         about=About.TENANTS,
     )
-    async def rotate_key(self, call: Call) -> Reply:
+    async def rotate_key(self, call: Call, body: RotationForm) -> Reply:
         """Give an API key another text.
 
         The text before counts for some time more, so that callers can change it one by one.
         """
-        wanted: RotationForm = call.body
         text = _new_text(_key_id(call))
-        until = time.time() + wanted.overlap
+        until = time.time() + body.overlap
 
         def rotated(key: ApiKey) -> ApiKey:
             return replace(key, digest=digest_of(text), before=(key.digest, until))
@@ -211,7 +213,7 @@ class KeysApi(Endpoints, tag="keys"):
         "/api/v3/keys/{key_id}",
         ResponseSpec(204, "It is revoked."),
         _CLASH,
-        _AWAY,
+        UNAVAILABLE,
         versioned=True,
         about=About.TENANTS,
     )
@@ -307,9 +309,7 @@ def _written(key: ApiKey, call: Call) -> ApiKey:
     return KEY_CODEC.load(KEY_CODEC.dump(key) | wanted.model_dump() | converted)
 
 
-def _key_json(desired: Desired, stored: Stored) -> dict[str, Any]:
-    key = stored.record
-    assert isinstance(key, ApiKey)
+def _key_json(desired: Desired, key: ApiKey) -> dict[str, Any]:
     budget = key.budget
     return {
         "id": key.key_id,
@@ -323,6 +323,4 @@ def _key_json(desired: Desired, stored: Stored) -> dict[str, Any]:
         "tenant": key.tenant,
         "rotating_until": None if key.before is None else rfc3339(key.before[1]),
         "revoked_at": None if key.revoked is None else rfc3339(key.revoked),
-        "etag": etag_of(stored),
-        "updated_at": updated_at(stored),
     }

@@ -229,7 +229,7 @@ class Explain(Endpoints, tag="gateway"):
     ) -> None:
         self._gateway = gateway
         self._claimed = claimed
-        operation, self._relayed = relay.bind(self.operations["explain"], self.explain)
+        operation, self._relayed = relay.extend(self.bounds)[0]
         self.bounds = ((operation, self._with_client),)
 
     async def _with_client(self, call: Call) -> Reply | web.StreamResponse:
@@ -242,28 +242,27 @@ class Explain(Endpoints, tag="gateway"):
         "/api/v3/explain",
         ResponseSpec(200, "What would be done.", Explained),
         ResponseSpec(503, "No process carries traffic now.", models.Error),
-        query=ExplainOf,
+        relayed=True,
     )
-    async def explain(self, call: ReadCall) -> Reply:
+    async def explain(self, call: ReadCall, query: ExplainOf) -> Reply:
         """What would be done with a request, and why.
 
         By the same decisions as a request meets, with nothing sent, counted or charged.
         """
-        asked: ExplainOf = call.query
         question = Question(
-            host=asked.host,
-            method=asked.method,
-            client=asked.client,
-            target=asked.path,
-            origin=asked.origin,
-            header=asked.header,
-            key=asked.key,
+            host=query.host,
+            method=query.method,
+            client=query.client,
+            target=query.path,
+            origin=query.origin,
+            header=query.header,
+            key=query.key,
         )
         found = await self._gateway.data_plane.explain(question)
         if found is None:
             message = "no worker answers; ask again"
             raise ApiError(503, "not_ready", message, fields={"Retry-After": "1"})
-        if found["reason"] == "unknown_host" and (name := hostname_of(asked.host.encode())):
+        if found["reason"] == "unknown_host" and (name := hostname_of(query.host.encode())):
             found = {**found, "steps": [*found["steps"], *self._claimed(name.decode())]}
         app_id = found["app_id"]
         local = any(attempt["place"] == "local" for attempt in found["attempts"])

@@ -30,7 +30,12 @@ from smartgw.control.api.operations import (
     ResponseSpec,
     endpoint,
 )
-from smartgw.control.api.resources import Records, not_stored, unavailable, updated_at
+from smartgw.control.api.resources import (
+    UNAVAILABLE,
+    Records,
+    not_stored,
+    unavailable,
+)
 from smartgw.control.api.responses import ApiError, BadBody, parameter
 from smartgw.control.api.tenant_admission import TenantExecutor
 from smartgw.features.apps.queries import get_app, get_rules
@@ -53,7 +58,7 @@ from smartgw.routing.rules.describe import match_text, target_text, upstream_tex
 from smartgw.routing.rules.document import OtherApp, Rules, RulesFault, RulesRefused
 from smartgw.routing.rules.reader import MAX_BYTES
 from smartgw.routing.rules.table import RouteTable
-from smartgw.state.desired import Desired, Stored
+from smartgw.state.desired import Desired
 from smartgw.state.interface import ChangeRefused, Conflict, DurableState, StateUnavailable
 from smartgw_hosts.protocol.ids import check_app_id
 from smartgw_hosts.protocol.strict_json import parse_object
@@ -113,16 +118,13 @@ class ShownRules(Model):
     plugins: list[str] = Field(examples=[["headers"]], description="Those of all requests.")
 
 
-_AWAY = ResponseSpec(
-    503, "The state is not known, or the change cannot be stored now.", models.Error
-)
 _CLASH = ResponseSpec(409, "Others changed it at once.", models.Error)
 _UNKNOWN = ResponseSpec(404, "The app is not registered.", models.Error)
 _WRITTEN = (
     ResponseSpec(200, "Replaced, or the same as before.", RulesWritten),
     ResponseSpec(201, "In force.", RulesWritten),
     _CLASH,
-    _AWAY,
+    UNAVAILABLE,
 )
 _JSON: Final = "application/json"
 _TOML: Final = "application/toml"
@@ -149,10 +151,12 @@ class RulesApi(Endpoints, tag="apps"):
     ) -> None:
         self._durable = durable
         self._plugins = plugins
-        self._records = Records(durable, audit, kind=RULES, name="rules", shown=_summary)
+        self._records = Records(
+            durable, audit, kind=RULES, name="rules", shown=_summary, with_etag=False
+        )
         self._aside = TenantExecutor()
 
-    @endpoint("GET", _RULES, ResponseSpec(200, "The document."), _AWAY, versioned=True)
+    @endpoint("GET", _RULES, ResponseSpec(200, "The document."), UNAVAILABLE, versioned=True)
     async def read_rules(self, call: Call) -> Reply:
         """The rules of an app.
 
@@ -170,23 +174,21 @@ class RulesApi(Endpoints, tag="apps"):
         "GET",
         "/api/v3/apps/{app_id}/routes",
         ResponseSpec(200, "The routes.", ShownRules),
-        _AWAY,
-        query=RoutesPart,
+        UNAVAILABLE,
     )
-    async def read_routes(self, call: Call) -> Reply:
+    async def read_routes(self, call: Call, query: RoutesPart) -> Reply:
         """Where the requests of an app go.
 
         Its routes in the order that counts, as short texts without secrets.
         """
         app_id, durable = _app_id(call), self._durable()
         document = None if durable is None else get_rules(durable.desired, app_id)
-        asked: RoutesPart = call.query
         try:
             shown = await self._aside.run(call.tenants, _in_short, app_id, document or b"{}")
         except ValueError as error:
             # Another version wrote them.
             raise unavailable(f"the rules cannot be read: {error}") from None
-        return Reply({**shown, "routes": shown["routes"][: asked.limit]})
+        return Reply({**shown, "routes": shown["routes"][: query.limit]})
 
     @endpoint(
         "PUT", _RULES, *_WRITTEN, _UNKNOWN, versioned=True, takes=(_JSON, _TOML), most=MAX_BYTES
@@ -205,7 +207,7 @@ class RulesApi(Endpoints, tag="apps"):
             _check_apps(durable.desired, app_id, rules)
         return await self._put(call, app_id, value, rules)
 
-    @endpoint("GET", _PLUGINS, ResponseSpec(200, "The document."), _AWAY, versioned=True)
+    @endpoint("GET", _PLUGINS, ResponseSpec(200, "The document."), UNAVAILABLE, versioned=True)
     async def read_plugins(self, call: Call) -> Reply:
         """The plugins for all apps.
 
@@ -258,7 +260,12 @@ class RulesApi(Endpoints, tag="apps"):
         return reply
 
     @endpoint(
-        "DELETE", _RULES, ResponseSpec(204, "They are removed."), _CLASH, _AWAY, versioned=True
+        "DELETE",
+        _RULES,
+        ResponseSpec(204, "They are removed."),
+        _CLASH,
+        UNAVAILABLE,
+        versioned=True,
     )
     async def delete_rules(self, call: Call) -> Reply:
         """Remove the rules of an app.
@@ -381,15 +388,12 @@ def _in_short(app_id: str, document: bytes) -> dict[str, Any]:
     }
 
 
-def _summary(_: Desired, stored: Stored) -> dict[str, Any]:
+def _summary(_: Desired, head: RulesHead) -> dict[str, Any]:
     """Return what the audit log and a successful write say of rules, which have secrets."""
-    head = stored.record
-    assert isinstance(head, RulesHead)
     return {
         "app_id": head.app_id or None,
         "digest": sha256(head.content + "".join(head.parts).encode()).hexdigest()[:16],
         "advice": [],
-        "updated_at": updated_at(stored),
     }
 
 

@@ -203,17 +203,15 @@ class ApplyApi(Endpoints, tag="changes"):
         ResponseSpec(404, "No such change is kept.", models.Error),
         _REFUSED,
         _AWAY,
-        body=RollbackWrite,
         about=About.TENANTS,
         dry_runs=True,
     )
-    async def roll_back(self, call: Call) -> Reply:
+    async def roll_back(self, call: Call, body: RollbackWrite) -> Reply:
         """Undo a change.
 
         Its records become what they were before it, in a new change. If one of them was changed
         since, this is 409 `changed_since`, unless `force` is set.
         """
-        body: RollbackWrite = call.body
         try:
             past = await past_change(self._durable(), body.generation)
             if past and not await sees_past(call, past, self._durable(), body.generation):

@@ -20,7 +20,7 @@ from smartgw.base.reserved_names import Reserved
 from smartgw.control.api.fields import Model
 from smartgw.control.api.operations import json_pointer, validated
 from smartgw.control.api.responses import BadBody, Fault
-from smartgw.features.apps.api.apps import app_of, enrolment_of
+from smartgw.features.apps.api.apps import app_of
 from smartgw.features.apps.api.models import AppWrite
 from smartgw.features.apps.api.rules import canonical
 from smartgw.features.apps.facts import with_facts, with_later_facts
@@ -45,6 +45,7 @@ from smartgw.features.domains.models import DomainWrite
 from smartgw.features.domains.names import canonical_domain
 from smartgw.features.domains.public_suffixes import is_public_suffix
 from smartgw.features.domains.records import DomainClaim, claim_of_key, domain_key, get_claim
+from smartgw.features.hosts.api.enrollments import enrolment_of
 from smartgw.features.hosts.api.models import EnrolmentWrite
 from smartgw.features.hosts.records import enrolment_key
 from smartgw.features.tenants.api.tenants import TenantWrite, tenant_of

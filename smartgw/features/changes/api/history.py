@@ -76,21 +76,19 @@ class ChangesApi(Endpoints, tag="gateway"):
         "GET",
         "/api/v3/changes",
         ResponseSpec(200, "The newest first.", ListedChanges),
-        query=ChangesAsked,
     )
-    async def list_changes(self, call: Call) -> Reply:
+    async def list_changes(self, call: Call, query: ChangesAsked) -> Reply:
         """Who changed what.
 
         The last 1,000 changes at all gateways. Those from before the start of this one are read
         from the history of the bucket.
         """
-        asked: ChangesAsked = call.query
         durable = self._gateway.durable
         if self._recalling is None and durable is not None and durable.age == 0:
             self._recalling = asyncio.create_task(self._recall(durable), name="past changes")
         if self._recalling is not None and not self._recalling.done():
             await asyncio.wait((self._recalling,), timeout=_RECALL_SECONDS)
-        changes, found = self._gateway.changes.find(asked.match, asked.limit)
+        changes, found = self._gateway.changes.find(query.match, query.limit)
         return Reply({"changes": [*map(_listed, changes)], "found": found})
 
     async def _recall(self, durable: DurableState) -> None:

@@ -143,13 +143,11 @@ class Resolve(Endpoints, tag="dns"):
         _AWAY,
         description=f"{_TEXT} Costs one query.",
         access=Access.SIGNED_IN,
-        query=ResolveQuery,
         metered=True,
     )
-    async def resolve(self, call: Call) -> Reply:
+    async def resolve(self, call: Call, query: ResolveQuery) -> Reply:
         """Answer a question about DNS."""
-        asked: ResolveQuery = call.query
-        qname, rdtype = _question(asked, parameters=True)
+        qname, rdtype = _question(query, parameters=True)
         dns, forwarder = await self._paid(call, 1)
         shown = await _answer(dns, forwarder, qname, rdtype)
         return Reply(shown, fields=_cached([kept_seconds(shown)]))
@@ -161,14 +159,12 @@ class Resolve(Endpoints, tag="dns"):
         _AWAY,
         description=f"{_TEXT} Costs as many queries as it has, all or nothing.",
         access=Access.SIGNED_IN,
-        body=Batch,
         metered=True,
     )
-    async def resolve_batch(self, call: Call) -> Reply:
+    async def resolve_batch(self, call: Call, body: Batch) -> Reply:
         """Answer up to ten questions about DNS."""
-        asked: Batch = call.body
         faults, questions = Faults(), []
-        for number, query in enumerate(asked.queries):
+        for number, query in enumerate(body.queries):
             with faults:
                 questions.append(_question(query, pointer=f"/queries/{number}"))
         faults.tell()
@@ -183,15 +179,13 @@ class Resolve(Endpoints, tag="dns"):
         _AWAY,
         description=f"RFC 8484. {_TEXT} Costs one query.",
         access=Access.SIGNED_IN,
-        query=WireQuery,
         media_type=WIRE,
         metered=True,
     )
-    async def dns_query_get(self, call: Call) -> web.Response:
+    async def dns_query_get(self, call: Call, query: WireQuery) -> web.Response:
         """Answer a DNS message in the address."""
-        asked: WireQuery = call.query
         try:
-            packet = base64.b64decode(asked.dns + "=" * (-len(asked.dns) % 4), "-_", validate=True)
+            packet = base64.b64decode(query.dns + "=" * (-len(query.dns) % 4), "-_", validate=True)
         except binascii.Error:
             message = "dns is not base64url without padding"
             raise ApiError(400, "bad_parameter", message, parameter="dns") from None

@@ -113,26 +113,24 @@ class ZonesApi(Endpoints, tag="zones"):
         "/api/v3/dns/zones",
         ResponseSpec(200, "A page of zones.", zone_forms.ZoneList),
         _AWAY,
-        query=models.Page,
     )
-    async def list_zones(self, call: Call) -> Reply:
+    async def list_zones(self, call: Call, query: models.Page) -> Reply:
         """Zones.
 
         By name.
         """
-        page: models.Page = call.query
         dns = self._writes.known()
         assert dns.store is not None
         durable = dns.store.durable
-        after = f"{HEADS}.{page.cursor}"
+        after = f"{HEADS}.{query.cursor}"
         heads = [(head_key(zone.origin), zone.origin) for zone in dns.zones.catalog if zone.known]
-        found = heapq.nsmallest(page.limit + 1, (head for head in heads if head[0] > after))
-        more = len(found) > page.limit
-        versions = (dns.zones.version(origin) for _, origin in found[: page.limit])
+        found = heapq.nsmallest(query.limit + 1, (head for head in heads if head[0] > after))
+        more = len(found) > query.limit
+        versions = (dns.zones.version(origin) for _, origin in found[: query.limit])
         return Reply(
             {
                 "zones": [brief(version, dns) for version in versions if version is not None],
-                "next_cursor": found[page.limit - 1][0].partition(".")[2] if more else None,
+                "next_cursor": found[query.limit - 1][0].partition(".")[2] if more else None,
                 "age_seconds": round(durable.age or 0.0, 3),
             },
             fields={"Age": str(int(durable.age or 0))},
@@ -198,16 +196,14 @@ class ZonesApi(Endpoints, tag="zones"):
         _AWAY,
         description="All of them or none: so an alias can take the place of addresses." + _RULES,
         query=zone_forms.DryRun,
-        body=zone_forms.Changes,
         versioned=True,
     )
-    async def change_zone(self, call: Call) -> Reply:
+    async def change_zone(self, call: Call, body: zone_forms.Changes) -> Reply:
         """Change several rrsets of a zone at once."""
         origin = origin_of(call)
-        wanted: zone_forms.Changes = call.body
         faults = Faults()
         changes: list[Change] = []
-        for number, each in enumerate(wanted.changes):
+        for number, each in enumerate(body.changes):
             with faults:
                 changes.append(change_of(each, f"/changes/{number}"))
         faults.tell()
@@ -260,18 +256,16 @@ class ZonesApi(Endpoints, tag="zones"):
         "/api/v3/dns/zones/{zone}/rrsets",
         ResponseSpec(200, "A page of rrsets.", zone_forms.RRsets),
         _AWAY,
-        query=zone_forms.RRsetsPage,
     )
-    async def list_rrsets(self, call: Call) -> Reply:
+    async def list_rrsets(self, call: Call, query: zone_forms.RRsetsPage) -> Reply:
         """Records of a zone.
 
         By name in canonical order, then by type.
         """
-        page: zone_forms.RRsetsPage = call.query
         version = self._version(origin_of(call))
-        name = None if page.name is None else parameter(read_name, absolute(page.name), "name")
-        rdtype = None if page.type is None else parameter(read_type, page.type, "type")
-        ask = (version.zone, name, rdtype, place_behind(page.cursor), page.limit)
+        name = None if query.name is None else parameter(read_name, absolute(query.name), "name")
+        rdtype = None if query.type is None else parameter(read_type, query.type, "type")
+        ask = (version.zone, name, rdtype, place_behind(query.cursor), query.limit)
         if version.zone.records > LARGE and name is None:
             found, more = await self._writes.known().aside.run(page_of, *ask)
         else:
@@ -324,19 +318,17 @@ class ZonesApi(Endpoints, tag="zones"):
         description="In the place of those that are there. Safe to repeat. If-Match takes the "
         "ETag of the zone, If-None-Match: * sets what is not there yet." + _RULES,
         query=zone_forms.DryRun,
-        body=zone_forms.RRsetWrite,
         versioned=True,
     )
-    async def put_rrset(self, call: Call) -> Reply:
+    async def put_rrset(self, call: Call, body: zone_forms.RRsetWrite) -> Reply:
         """Set the records of one type at a name."""
         origin = origin_of(call)
         owner, rdtype = place_of(call)
-        wanted: zone_forms.RRsetWrite = call.body
         change = rrset_of(
             name=text_of(owner),
             rdtype=type_text(rdtype),
-            ttl=wanted.ttl,
-            rdata=wanted.rdata,
+            ttl=body.ttl,
+            rdata=body.rdata,
             pointer="",
         )
         return await self._edit(
@@ -488,16 +480,14 @@ class ZonesApi(Endpoints, tag="zones"):
         "domains, to these addresses, in the zone that has it or in one that is made. "
         "Safe to repeat, and to be repeated when the gateways move." + _RULES,
         query=zone_forms.DryRun,
-        body=zone_forms.AppWildcards,
     )
-    async def put_app_wildcards(self, call: Call) -> Reply:
+    async def put_app_wildcards(self, call: Call, body: zone_forms.AppWildcards) -> Reply:
         """Have every app's hostname lead to the gateways."""
-        wanted: zone_forms.AppWildcards = call.body
         faults, given = Faults(), None
         with faults:
-            addresses = addresses_of(wanted.addresses)
+            addresses = addresses_of(body.addresses)
         with faults:
-            given = None if wanted.nameservers is None else servers_of(wanted.nameservers)
+            given = None if body.nameservers is None else servers_of(body.nameservers)
         faults.tell()
         written: list[dict[str, Any]] = []
         for base in self._base_domains():

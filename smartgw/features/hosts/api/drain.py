@@ -69,28 +69,26 @@ class DrainApi(Endpoints, tag="gateway"):
         ResponseSpec(404, "The host is not known.", models.Error),
         ResponseSpec(409, "The gateway is ending, or `cluster` is needed.", models.Error),
         ResponseSpec(503, "The drain of the host could not be stored.", models.Error),
-        body=DrainWrite,
     )
-    async def drain(self, call: Call) -> Reply:
+    async def drain(self, call: Call, body: DrainWrite) -> Reply:
         """Take this gateway, or a host, out of use and back.
 
         Safe to repeat. A restart ends the drain of a gateway. The drain of a host is stored in the
         shared state, and holds on every gateway until it is undone.
         """
-        asked: DrainWrite = call.body
-        if asked.host is not None:
-            drain = await self._locate(asked.host, asked.cluster, undo=asked.undo)
-            return await self._drain_host(call, drain, undo=asked.undo)
-        if asked.cluster is not None:
+        if body.host is not None:
+            drain = await self._locate(body.host, body.cluster, undo=body.undo)
+            return await self._drain_host(call, drain, undo=body.undo)
+        if body.cluster is not None:
             raise ApiError(400, "bad_parameter", "cluster: needs a host", pointer="/cluster")
         leaving = self._gateway.leaving
         before = {"phase": leaving.phase.value}
-        if not asked.undo:
+        if not body.undo:
             await leaving.begin()
         elif not await leaving.undo():
             raise ApiError(409, "ending", "the gateway is ending, which cannot be undone")
         done = {"phase": leaving.phase.value}
-        action = "drain.undo" if asked.undo else "drain"
+        action = "drain.undo" if body.undo else "drain"
         await self._gateway.audit.note(call.service, call.request_id, action, {}, before, done)
         return Reply(done)
 

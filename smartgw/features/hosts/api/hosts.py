@@ -57,19 +57,17 @@ class HostsApi(Endpoints, tag="hosts"):
         "GET",
         "/api/v3/hosts",
         ResponseSpec(200, "A page of hosts, by id.", HostFulls),
-        query=Page,
         relayed=True,
     )
-    async def list_hosts(self, call: ReadCall) -> Reply:
+    async def list_hosts(self, call: ReadCall, query: Page) -> Reply:
         """Hosts in full.
 
         Every host that this gateway knows, with its state, the reason and since when.
         """
-        page: Page = call.query
-        later = (host for host in self._known.all() if host.host_id > page.cursor)
-        found = heapq.nsmallest(page.limit + 1, later, key=lambda host: host.host_id)
-        more = len(found) > page.limit
-        found = found[: page.limit]
+        later = (host for host in self._known.all() if host.host_id > query.cursor)
+        found = heapq.nsmallest(query.limit + 1, later, key=lambda host: host.host_id)
+        more = len(found) > query.limit
+        found = found[: query.limit]
         now, dialled = time.monotonic(), self._dialled
         offset = time.time() - now
         return Reply(
@@ -99,22 +97,20 @@ class HostsApi(Endpoints, tag="hosts"):
         ResponseSpec(200, "A page of hosts, by id.", HostBriefs),
         tag="discovery",
         access=Access.OPEN,
-        query=Page,
     )
-    async def discover_hosts(self, call: Call) -> web.Response:
+    async def discover_hosts(self, call: Call, query: Page) -> web.Response:
         """Hosts in brief.
 
         The hosts of this cluster that were verified, up to a second old.
         """
-        asked: Page = call.query
         async with self._made:
             if time.monotonic() - self._made_at >= KEPT_SECONDS:
                 self._hosts = await self._make()
                 self._made_at = time.monotonic()
         hosts = self._hosts
-        start = bisect_right(hosts, asked.cursor, key=itemgetter(0))
-        page = hosts[start : start + asked.limit]
-        following = json.dumps(page[-1][0] if start + asked.limit < len(hosts) else None)
+        start = bisect_right(hosts, query.cursor, key=itemgetter(0))
+        page = hosts[start : start + query.limit]
+        following = json.dumps(page[-1][0] if start + query.limit < len(hosts) else None)
         found = ",".join(text for _, text in page)
         return json_body(f'{{"hosts":[{found}],"next_cursor":{following}}}\n')
 

@@ -23,12 +23,16 @@ from smartgw.control.api.operations import (
     ResponseSpec,
     endpoint,
 )
-from smartgw.control.api.resources import AWAY, REFUSED, Records, etag_of, updated_at
+from smartgw.control.api.resources import (
+    AWAY,
+    REFUSED,
+    Records,
+)
 from smartgw.control.api.responses import ApiError, parameter, rfc3339
 from smartgw.control.api.rights import unknown
 from smartgw.control.context import Context
 from smartgw.features.remote.records import GATEWAYS, GatewayApart, gateway_key, token_digest
-from smartgw.state.desired import Desired, Stored
+from smartgw.state.desired import Desired
 from smartgw.state.kinds import Record
 from smartgw_hosts.protocol.identity import Identity
 from smartgw_hosts.protocol.ids import check_id
@@ -212,14 +216,10 @@ def _name(call: Call) -> str:
     return parameter(partial(check_id, "gateway id"), call.path["gateway"], "gateway")
 
 
-def _json(_: Desired, stored: Stored) -> dict[str, Any]:
-    record = stored.record
-    assert isinstance(record, GatewayApart)
+def _json(_: Desired, record: GatewayApart) -> dict[str, Any]:
     return {
         "gateway": record.gateway,
         "tenants": list(record.tenants),
         "cert_sha256": record.cert_sha256,
         "rotating_until": rfc3339(record.until) if time.time() < record.until else None,
-        "etag": etag_of(stored),
-        "updated_at": updated_at(stored),
     }

@@ -20,11 +20,16 @@ from smartgw.control.api.operations import (
     ResponseSpec,
     endpoint,
 )
-from smartgw.control.api.resources import AWAY, REFUSED, Records, etag_of, updated_at
+from smartgw.control.api.resources import (
+    AWAY,
+    DELETED,
+    REFUSED,
+    Records,
+)
 from smartgw.control.api.responses import ApiError, parameter
 from smartgw.control.api.rights import unknown
 from smartgw.control.context import Context
-from smartgw.state.desired import Desired, Stored
+from smartgw.state.desired import Desired
 from smartgw.state.kinds import Record
 
 _PATH: Final = "/api/v3/secrets/{secret}"
@@ -162,7 +167,7 @@ class SecretsApi(Endpoints, tag="tenants"):
     @endpoint(
         "DELETE",
         _PATH,
-        ResponseSpec(204, "It is deleted."),
+        DELETED,
         REFUSED,
         AWAY,
         query=WhoseSecret,
@@ -199,13 +204,9 @@ def _named(call: Call) -> tuple[str | None, str]:
     return tenant, name
 
 
-def _json(_: Desired, stored: Stored) -> dict[str, Any]:
-    secret = stored.record
-    assert isinstance(secret, Secret)
+def _json(_: Desired, secret: Secret) -> dict[str, Any]:
     return {
         "name": secret.name,
         "tenant": secret.tenant,
         "sealed_by": sealed_by(secret.sealed),
-        "etag": etag_of(stored),
-        "updated_at": updated_at(stored),
     }

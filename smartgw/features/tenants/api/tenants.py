@@ -20,13 +20,12 @@ from smartgw.control.api.operations import (
 )
 from smartgw.control.api.resources import (
     AWAY,
+    DELETED,
     REFUSED,
     DurableSource,
     Records,
-    etag_of,
     no_state,
     unavailable,
-    updated_at,
 )
 from smartgw.control.api.responses import BadBody, parameter
 from smartgw.control.api.tenant_admission import TenantAdmission
@@ -34,7 +33,7 @@ from smartgw.features.tenants.entitlements import PendingChanges, tenant_in
 from smartgw.features.tenants.quotas import QUOTAS, Quota
 from smartgw.features.tenants.records import TENANT_CODEC, TENANTS, Tenant, tenant_key
 from smartgw.features.tenants.usage import Ledger
-from smartgw.state.desired import Desired, Stored
+from smartgw.state.desired import Desired
 from smartgw.state.kinds import Record
 from smartgw_hosts.protocol.ids import check_id
 
@@ -165,26 +164,24 @@ class TenantsApi(Endpoints, tag="tenants"):
         ResponseSpec(201, "Created.", TenantResource),
         REFUSED,
         AWAY,
-        body=TenantWrite,
         versioned=True,
     )
-    async def put_tenant(self, call: Call) -> Reply:
+    async def put_tenant(self, call: Call, body: TenantWrite) -> Reply:
         """Set the quotas and entitlements of a tenant.
 
         A write beyond these bounds is 403 `not_entitled`. What the tenant has already stays.
         """
-        wanted: TenantWrite = call.body
-        tenant = tenant_of(_name(call), wanted)
+        tenant = tenant_of(_name(call), body)
 
         def make(current: Record | None) -> Tenant:
-            suspended = wanted.suspended
+            suspended = body.suspended
             if suspended is None:
                 suspended = isinstance(current, Tenant) and current.suspended
             return replace(tenant, suspended=suspended)
 
         return await self._records.change(call, tenant.key, make, {"tenant": tenant.tenant})
 
-    @endpoint("DELETE", _PATH, ResponseSpec(204, "It is deleted."), REFUSED, AWAY, versioned=True)
+    @endpoint("DELETE", _PATH, DELETED, REFUSED, AWAY, versioned=True)
     async def delete_tenant(self, call: Call) -> Reply:
         """Delete the record of a tenant.
 
@@ -208,12 +205,8 @@ def _name(call: Call) -> str:
     return parameter(partial(check_id, "tenant"), call.path["tenant"], "tenant")
 
 
-def _json(_: Desired, stored: Stored) -> dict[str, Any]:
-    tenant = stored.record
-    assert isinstance(tenant, Tenant)
+def _json(_: Desired, tenant: Tenant) -> dict[str, Any]:
     return {
         **asdict(tenant),
         "quotas": dict(tenant.quotas),
-        "etag": etag_of(stored),
-        "updated_at": updated_at(stored),
     }
