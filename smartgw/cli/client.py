@@ -13,19 +13,22 @@ import secrets
 import socket
 import ssl
 import threading
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import Future
-from dataclasses import dataclass, field
+from contextlib import suppress
+from dataclasses import dataclass, field, replace
+from itertools import islice
 from pathlib import Path
 from typing import Any
-from urllib.parse import urlencode
+from urllib.parse import quote, urlencode
 
 from smartgw.cli import credentials, local_gateway, progress
 from smartgw.cli.credentials import TOKEN_FILE_VARIABLE, TOKEN_VARIABLE, Reached
 from smartgw.cli.errors import CommandError
 from smartgw.cli.operator_proof import NONCE_FIELD
-from smartgw.cli.output import complain
-from smartgw.cli.parser import Action, Argument, argument
+from smartgw.cli.output import complain, print_result
+from smartgw.cli.parser import JSON, Argument, Command, Handler, argument
+from smartgw.cli.suggest import did_you_mean
 
 DEFAULT_ENDPOINT = "127.0.0.1:9080"
 DEMO_FOLDER = Path(".demo")
@@ -37,6 +40,16 @@ MAX_ANSWER = 512 << 20
 PAGE = 1000
 MAX_CONCURRENT = 8
 """Gateways that a command queries at the same time."""
+MAX_NAMES = 20_000
+"""Names that are searched for a suggestion, which takes up to half a second."""
+_LISTS = {
+    "unknown_app": ("/api/v3/apps", "apps", "app_id"),
+    "unknown_host": ("/api/v3/hosts", "hosts", "host_id"),
+    "unknown_enrolment": ("/api/v3/enrolments", "enrolments", "host_id"),
+    "unknown_key": ("/api/v3/keys", "keys", "id"),
+    "unknown_zone": ("/api/v3/dns/zones", "zones", "zone"),
+}
+"""For the reason of a 404: the path, field and ID field of the list that has the valid names."""
 _RELAYED = re.compile(r"/api/v3/(?:status|explain|requests|hosts(?:/[^/?]+)?)(?:\?.*)?")
 """The operations that a gateway can run on another gateway."""
 _ADDRESS = re.compile(
@@ -124,16 +137,16 @@ GATEWAY = (
         type=Path,
         help=f"the folder of the demo (default: {DEMO_FOLDER})",
     ),
-    argument("--json", action="store_true", help="JSON instead of text"),
+    JSON,
 )
 """The options that name a gateway."""
 
 
-def action(text: str, *arguments: Argument) -> Action:
+def action(text: str, *arguments: Argument, run: Handler | None = None) -> Command:
     """Return an action of a command. The command's options are also allowed after its name."""
     # What stands before the name of the action counts, unless it is given again.
     again = (argument(*flags, **settings, default=argparse.SUPPRESS) for flags, settings in GATEWAY)
-    return Action(text, WHERE, (*arguments, *again))
+    return Command(help=text, epilog=WHERE, arguments=(*arguments, *again), run=run)
 
 
 def endpoints(
@@ -191,11 +204,7 @@ def ask(
     if endpoint.relay_to and _RELAYED.fullmatch(path):
         path += ("&" if "?" in path else "?") + urlencode({"gateway": endpoint.relay_to})
     answer, proven = _ask(endpoint, method, path, body, fields or {})
-    return (
-        answer
-        if proven is None
-        else _ask(endpoint=proven, method=method, path=path, body=body, fields=fields or {})[0]
-    )
+    return answer if proven is None else _ask(proven, method, path, body, fields or {})[0]
 
 
 def _ask(
@@ -314,68 +323,174 @@ def done(answer: ApiAnswer, expected: Sequence[int] = (200,)) -> Any:
 # ---- several gateways ----
 
 
-def ask_any(
-    gateways: Sequence[ApiEndpoint],
-    method: str,
-    path: str,
-    body: Body = None,
-    fields: Mapping[str, str] | None = None,
-) -> tuple[ApiEndpoint, ApiAnswer]:
-    """Ask the first gateway that responds, for facts that all gateways share.
+class ApiClient:
+    """Calls the API on the first of several gateways that responds.
 
-    Raises Unreachable if there is none, or if a connection ended during a change.
+    Methods that return a response body raise CommandError with the gateway's message unless the
+    request succeeds. Their `name` is the ID that the user typed: if it is unknown, the error
+    suggests a similar one.
+
+    Attributes:
+        gateways: The gateways, in the order in which they are tried.
+        responder: The gateway that sent the last response.
     """
-    *others, last = gateways
-    for gateway in others:
-        try:
-            return gateway, ask(gateway, method, path, body, fields)
-        except Unreachable as error:
-            if error.changed:
-                raise
-    return last, ask(last, method, path, body, fields)
+
+    def __init__(self, *gateways: ApiEndpoint) -> None:
+        self.gateways = gateways
+        self.responder = gateways[0]
+
+    def with_timeout(self, seconds: float) -> "ApiClient":
+        """Return a client for the same gateways with another timeout."""
+        return ApiClient(*(replace(gateway, timeout=seconds) for gateway in self.gateways))
+
+    def request(
+        self, method: str, path: str, body: Body = None, headers: Mapping[str, str] | None = None
+    ) -> ApiAnswer:
+        """Return the response, whatever its status.
+
+        Raises:
+            Unreachable: No gateway responds, or a connection ended during a write.
+        """
+        *others, last = self.gateways
+        for gateway in others:
+            self.responder = gateway
+            try:
+                return ask(gateway, method, path, body, headers)
+            except Unreachable as error:
+                if error.changed:
+                    raise
+        self.responder = last
+        return ask(last, method, path, body, headers)
+
+    def result(self, answer: ApiAnswer, *, name: str | None = None) -> Any:
+        """Return the body of a successful response."""
+        reason = answer.detail("reason")
+        if name is not None and answer.status == 404 and reason in _LISTS:
+            raise CommandError(answer.error + suggestion(name, self.names(reason)))
+        return done(answer, (200, 201, 204))
+
+    def get(
+        self, path: str, *, headers: Mapping[str, str] | None = None, name: str | None = None
+    ) -> Any:
+        return self.result(self.request("GET", path, headers=headers), name=name)
+
+    def post(self, path: str, body: Body = None, *, name: str | None = None) -> Any:
+        return self.result(self.request("POST", path, body), name=name)
+
+    def put(self, path: str, body: Body, *, name: str | None = None) -> Any:
+        return self.result(self.request("PUT", path, body), name=name)
+
+    def delete(self, path: str, *, name: str | None = None) -> Any:
+        return self.result(self.request("DELETE", path), name=name)
+
+    def create(self, path: str, body: Body) -> ApiAnswer:
+        """Write a resource unless it exists, in which case the status is 412."""
+        return self.request("PUT", path, body, {"If-None-Match": "*"})
+
+    def update(
+        self,
+        path: str,
+        change: Callable[[Mapping[str, Any]], Body],
+        *,
+        create: bool = False,
+        query: str = "",
+        name: str | None = None,
+    ) -> ApiAnswer:
+        """Read a resource and write it back, unless someone else has changed it in between.
+
+        Args:
+            path: The path of the resource.
+            change: Returns the new body, given the current one.
+            create: Whether to create a missing resource, for which `change` gets an empty body.
+            query: The query string of the write, including "?".
+            name: The ID that the user typed.
+        """
+        read = self.request("GET", path)
+        gateway = self.responder
+        if create and read.status == 404:
+            return ask(gateway, "PUT", path + query, change({}), {"If-None-Match": "*"})
+        body = change(self.result(read, name=name))
+        return ask(gateway, "PUT", path + query, body, {"If-Match": str(read.etag)})
+
+    def pages(
+        self, path: str, filters: Mapping[str, str] | None = None, *, name: str | None = None
+    ) -> Iterator[Any]:
+        """Yield the pages of a list."""
+        cursor: str | None = ""
+        while cursor is not None:
+            query = urlencode({"limit": PAGE, **(filters or {}), "cursor": cursor})
+            page = self.get(f"{path}?{query}", name=name)
+            yield page
+            cursor = page["next_cursor"]
+
+    def list_all(
+        self, path: str, key: str, filters: Mapping[str, str] | None = None
+    ) -> dict[str, Any]:
+        """Return the items of all pages under `key`, and the age of the last page."""
+        pages = list(self.pages(path, filters))
+        items = [item for page in pages for item in page[key]]
+        return {key: items, "age_seconds": pages[-1]["age_seconds"]}
+
+    def names(self, reason: str) -> Iterator[str]:
+        """Yield the valid names for a request that failed with 404 and this reason."""
+        path, key, id_field = _LISTS[reason]
+        return (str(item[id_field]) for page in self.pages(path) for item in page[key])
+
+    def app_hostnames(self) -> Iterator[tuple[str, list[str]]]:
+        """Yield all registered apps and the first thousand announced apps, with their hostnames.
+
+        Apps that the token may not list are left out.
+        """
+        registered = set()
+        with suppress(CommandError):
+            for page in self.pages("/api/v3/apps"):
+                for app in page["apps"]:
+                    registered.add(app["app_id"])
+                    yield app["app_id"], app["served"]
+        with suppress(CommandError):
+            status = self.get("/api/v3/status")
+            domains = status.get("gateway", {}).get("base_domains", ())
+            for app in status["apps"]["shown"]:
+                if app["app_id"] not in registered:
+                    yield app["app_id"], [f"{app['app_id']}.{domain}" for domain in domains]
+
+    def owner_of(self, app_id: str) -> str | None:
+        """Return the cluster that owns an app, or None if that is unknown."""
+        owner = self.get(f"/api/v3/discovery/owner?{urlencode({'app': app_id})}")["owner"]
+        return None if owner is None else str(owner)
+
+    def report_absent(self, command: str) -> int:
+        """Report the gateways that do not respond although one has. Return the exit code."""
+        if len(self.gateways) == 1:
+            return 0
+        return name_silent(
+            command, ask_each(self.gateways, lambda one: ApiClient(one).get("/healthz"))
+        )
 
 
-def owner_of(gateway: ApiEndpoint, app_id: str) -> str | None:
-    """Return the cluster that owns an app, None if that is unknown. Raises CommandError."""
-    found = done(ask(gateway, "GET", f"/api/v3/discovery/owner?{urlencode({'app': app_id})}"))
-    return None if found["owner"] is None else str(found["owner"])
+def connect(args: argparse.Namespace, role: str = "service", *, exact: bool = False) -> ApiClient:
+    """Return a client for the gateways that a command line names. See `endpoints`."""
+    return ApiClient(*endpoints(args, role, exact=exact))
 
 
-def pages(
-    gateways: Sequence[ApiEndpoint],
-    path: str,
-    wanted: Mapping[str, str] | None = None,
-    read: Callable[[ApiAnswer], Any] = done,
-) -> Iterator[Any]:
-    """Yield the pages of a list, converted by `read`. Raises CommandError."""
-    cursor: str | None = ""
-    while cursor is not None:
-        query = urlencode({"limit": PAGE, **(wanted or {}), "cursor": cursor})
-        page = read(ask_any(gateways, "GET", f"{path}?{query}")[1])
-        yield page
-        cursor = page["next_cursor"]
+def segment(text: str) -> str:
+    """Return `text` escaped as one segment of a URL path."""
+    return quote(text, safe="")
 
 
-def listed(
-    gateways: Sequence[ApiEndpoint],
-    path: str,
-    name: str,
-    wanted: Mapping[str, str] | None = None,
-) -> dict[str, Any]:
-    """Return a whole list of stored objects under its name, with its maximum age.
-
-    Raises CommandError.
-    """
-    found: list[Any] = []
-    for page in pages(gateways, path, wanted):
-        found += page[name]
-    return {name: found, "age_seconds": page["age_seconds"]}
+def suggestion(typed: str, names: Iterable[str]) -> str:
+    """Return the end of an error about `typed`, or "" if the names cannot be fetched."""
+    try:
+        return did_you_mean(typed, islice(names, MAX_NAMES))
+    except CommandError:
+        return ""
 
 
-def outdated(found: Mapping[str, Any]) -> list[str]:
-    """Return a warning if a list from `listed` may be outdated."""
+def print_list(args: argparse.Namespace, found: Mapping[str, Any], lines: Iterable[str]) -> int:
+    """Print a result of `list_all`, after a warning if it may be outdated. Return 0."""
     age = found["age_seconds"]
-    return [f"the bus is away; this is as of {age:.0f} s ago"] if age >= 1 else []
+    warning = [f"the bus is away; this is as of {age:.0f} s ago"] if age >= 1 else []
+    return print_result(args, found, [*warning, *lines])
 
 
 def ask_each(
@@ -418,13 +533,3 @@ def name_silent(command: str, found: Sequence[Mapping[str, Any]]) -> int:
         address, error = gateway["endpoint"], gateway["error"].partition("; ")[0]
         complain(f"smartgw {command}", error if address in error else f"{address}: {error}")
     return 1 if failed else 0
-
-
-def name_absent(command: str, gateways: Sequence[ApiEndpoint]) -> int:
-    """Report the other gateways that do not respond, after one has answered.
-
-    Return the exit code.
-    """
-    if len(gateways) == 1:
-        return 0
-    return name_silent(command, ask_each(gateways, lambda one: done(ask(one, "GET", "/healthz"))))

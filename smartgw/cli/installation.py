@@ -4,7 +4,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
-from smartgw.cli import output as layout
+from smartgw.cli import output
 from smartgw.cli.client import ApiEndpoint, ask, ask_each, done
 
 CLUSTER_HEADS = ("CLUSTER", "STATE", "GATEWAYS", "HOSTS", "APPS", "REQUESTS", "5XX")
@@ -94,7 +94,7 @@ def everywhere(
 def warn_of_missing(command: str, clusters: Sequence[str]) -> None:
     """Print a warning that the output does not cover these clusters."""
     if clusters:
-        layout.complain(
+        output.complain(
             f"smartgw {command}",
             f"the output does not cover {', '.join(clusters)}, where no gateway responds over "
             "NATS; see smartgw status",
@@ -178,14 +178,14 @@ def gateways_table(overview: Overview) -> Iterable[str]:
         (
             name_of(one),
             one["state"].replace("_", " ") + (" (remote)" if one["remote"] else ""),
-            "now" if one["figures"] else f"{layout.duration(one['last_seen_seconds'])} ago",
+            "now" if one["figures"] else f"{output.duration(one['last_seen_seconds'])} ago",
             one["release"] or "-",
             _redis(one["figures"] and one["figures"]["redis"]),
         )
         for one in gateways
     ]
     nothing = "This gateway is too old to list the gateways; upgrade it."
-    return layout.listing(GATEWAY_HEADS, rows, nothing, MAX_ROWS)
+    return output.listing(GATEWAY_HEADS, rows, nothing, MAX_ROWS)
 
 
 def _redis(redis: Mapping[str, Any] | None) -> str:

@@ -1,13 +1,14 @@
 """Formats output to the width of the terminal, and escapes control characters (12.4)."""
 
+import argparse
 import json
 import os
 import re
 import sys
 import textwrap
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import zip_longest
-from typing import TextIO
+from typing import Any, TextIO
 
 WIDTH = 80
 """Columns of the output to a pipe or file."""
@@ -53,12 +54,24 @@ def redraw(lines: Iterable[str], below: int) -> None:
     print("\x1b[2J\x1b[H" + "\n".join(found))
 
 
-def tell(found: object, lines: Iterable[str], *, as_json: bool) -> None:
-    """Print a result as JSON or as lines."""
-    if as_json:
-        print(json.dumps(found))
+def print_result(
+    args: argparse.Namespace, value: object, text: str | Iterable[str], *, failed: object = False
+) -> int:
+    """Print the result of a command, and return its exit code.
+
+    Args:
+        args: The command line.
+        value: What `--json` prints.
+        text: What is printed otherwise. Lines are escaped and wrapped, a string is printed as is.
+        failed: If true, the exit code is 1.
+    """
+    if args.json:
+        print(json.dumps(value))
+    elif isinstance(text, str):
+        print(text)
     else:
-        show(lines)
+        show(text)
+    return 1 if failed else 0
 
 
 def complain(program: str, text: str) -> None:
@@ -234,3 +247,20 @@ def duration(seconds: float) -> str:
         if whole >= size:
             return f"{whole // size} {unit} {whole % size // below} {below_unit}"
     return f"{whole // 60} m {whole % 60} s" if whole >= 60 else f"{whole} s"
+
+
+def abbreviate(values: Sequence[str], limit: int) -> str:
+    """Join the first `limit` values, followed by "..." if there are more."""
+    return ", ".join(values[:limit]) + (", ..." if len(values) > limit else "")
+
+
+def field_lines(record: Mapping[str, Any], name_width: int) -> Iterator[str]:
+    """Yield each field of a JSON object as its name, padded to `name_width`, and its value."""
+    for name, value in record.items():
+        if isinstance(value, dict):
+            value = ", ".join(f"{key}={text}" for key, text in value.items() if text is not None)
+        elif isinstance(value, list):
+            value = ", ".join(value)
+        elif isinstance(value, bool):
+            value = "yes" if value else "no"
+        yield from beside(f"{name:<{name_width}} ", "-" if value in (None, "") else str(value))

@@ -10,7 +10,7 @@ import shutil
 import sys
 import textwrap
 from collections import defaultdict
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from itertools import groupby
@@ -35,12 +35,26 @@ Argument = tuple[tuple[str, ...], dict[str, Any]]
 """The arguments for `add_argument`."""
 
 
-class Action(NamedTuple):
-    """A command, or an action of one, as the parser needs it."""
+Handler = Callable[[argparse.Namespace], int]
+"""Runs a command or action and returns its exit code. Raises CommandError."""
+
+
+class Command(NamedTuple):
+    """A command, or one of its actions.
+
+    Attributes:
+        help: One line for the list of commands.
+        epilog: The explanation and examples at the end of `--help`.
+        arguments: The positional arguments and options.
+        run: The handler. An action without a handler uses its command's.
+        actions: The subcommands. If there is one named "list", it is the default.
+    """
 
     help: str
-    examples: str
+    epilog: str
     arguments: Sequence[Argument]
+    run: Handler | None = None
+    actions: Mapping[str, "Command"] = {}
 
 
 def argument(*flags: str, **settings: Any) -> Argument:
@@ -49,6 +63,9 @@ def argument(*flags: str, **settings: Any) -> Argument:
     Of the arguments with the same `one_of`, only one may be given.
     """
     return flags, settings
+
+
+JSON = argument("--json", action="store_true", help="JSON instead of text")
 
 
 def checked(check: Callable[[str], T]) -> Callable[[str], T]:

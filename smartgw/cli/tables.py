@@ -5,8 +5,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
 from smartgw.base.telemetry.problem import Severity, same_problems, urgency
-from smartgw.cli import output as layout
-from smartgw.cli.output import clean, duration
+from smartgw.cli.output import abbreviate, beside, clean, duration, table, width
 
 MAX_ROWS = 60
 MAX_PROBLEMS = 10
@@ -34,20 +33,20 @@ def problems_list(told: Iterable[Sequence[Mapping[str, Any]]]) -> Iterable[str]:
     if not ordered:
         yield "Nothing is wrong."
         return
-    columns = layout.width()
+    columns = width()
     counts = Counter(problem["id"] for problem in ordered)
     for problem in ordered[:MAX_PROBLEMS]:
         message = problem["message"]
         if counts[problem["id"]] > 1 and problem["subject"]["kind"] == "gateway":
             # Most messages do not name their gateway, and would look like duplicates.
             message = f"{problem['subject']['name']}: {message}"
-        yield from layout.beside(f"{problem['severity']:<9} ", clean(message), columns)
+        yield from beside(f"{problem['severity']:<9} ", clean(message), columns)
         since = f"Since {problem['since'][11:16]} UTC, for {duration(problem['seconds'])}."
         more = f" It has occurred {problem['times']} times." if problem["times"] > 1 else ""
         effect = f"{since}{more} {clean(problem['effect'])}"
         lines = (effect, *_next(clean(problem["next"]), columns), f"More: {problem['runbook']}")
         for text in lines:
-            yield from layout.beside(" " * 10, text, columns)
+            yield from beside(" " * 10, text, columns)
     if len(ordered) > MAX_PROBLEMS:
         yield f"... and {len(ordered) - MAX_PROBLEMS} more (--json shows all)"
 
@@ -73,18 +72,17 @@ def hosts_table(hosts: Sequence[Mapping[str, Any]], total: int) -> Iterable[str]
         address = "-" if host.get("tunnels") else host["address"].removeprefix("http://")
         if host.get("pending_address"):
             address += f" -> {host['pending_address']}"
-        apps = ", ".join(host["apps"][:4]) + (", ..." if len(host["apps"]) > 4 else "")
         rows.append(
             (
                 host["host_id"],
                 host["state"],
                 " ".join(duration(host["since_seconds"]).split()[:2]),
                 address,
-                apps or "-",
+                abbreviate(host["apps"], 4) or "-",
                 _reason(host),
             )
         )
-    yield from layout.table(rows)
+    yield from table(rows)
     if total > len(rows) - 1:
         yield f"... and {total - len(rows) + 1} more (--json shows all)"
 

@@ -3,9 +3,9 @@
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, Final
-from urllib.parse import quote, urlencode
+from urllib.parse import urlencode
 
-from smartgw.cli.client import ApiEndpoint, ask, ask_each, done
+from smartgw.cli.client import ApiClient, ApiEndpoint, ask, ask_each, done, segment
 from smartgw.cli.output import beside, table
 
 MAX_ROWS: Final = 20
@@ -16,7 +16,7 @@ def traffic_of(gateways: Sequence[ApiEndpoint], app_id: str) -> list[dict[str, A
     """Return what each gateway knows of the traffic of an app, or the error."""
 
     def asked(gateway: ApiEndpoint) -> dict[str, Any]:
-        traffic = done(ask(gateway, "GET", f"/api/v3/traffic/{quote(app_id, safe='')}"))
+        traffic = ApiClient(gateway).get(f"/api/v3/traffic/{segment(app_id)}")
         return {**traffic, "wrong": wrong_requests(gateway, app=app_id)}
 
     return ask_each(gateways, asked)
@@ -28,8 +28,7 @@ def wrong_requests(gateway: ApiEndpoint, **of: str) -> list[dict[str, Any]]:
     answer = ask(gateway, "GET", f"/api/v3/requests?{query}")
     if answer.status == 403:
         return []  # A tenant can read its app's traffic, but not the gateway's request list.
-    found: list[dict[str, Any]] = done(answer)["requests"]
-    return found
+    return list(done(answer)["requests"])
 
 
 def described(found: Sequence[Mapping[str, Any]]) -> Iterator[str]:

@@ -2,11 +2,10 @@
 
 import argparse
 from collections.abc import Iterable, Iterator, Mapping
-from dataclasses import replace
 from typing import Any, Final
 
-from smartgw.cli.client import ApiEndpoint, endpoints
-from smartgw.cli.output import beside, plural, tell
+from smartgw.cli.client import TIMEOUT, ApiClient, connect
+from smartgw.cli.output import beside, plural, print_result
 from smartgw.cli.parser import argument
 
 _USUAL: Final = 15
@@ -25,17 +24,20 @@ WAIT = (
 )
 
 
-def patient(args: argparse.Namespace) -> tuple[list[ApiEndpoint], str]:
-    """Return the gateways with enough time for a write, and the query to add to its path."""
+def patient(args: argparse.Namespace) -> tuple[ApiClient, str]:
+    """Return a client with enough time for a write, and the query to add to its path."""
     seconds = args.timeout or (_USUAL if args.wait else 0)
-    gateways = [replace(one, timeout=one.timeout + seconds) for one in endpoints(args)]
-    return gateways, f"?wait={seconds}" if seconds else ""
+    return connect(args).with_timeout(TIMEOUT + seconds), f"?wait={seconds}" if seconds else ""
 
 
 def conclude(args: argparse.Namespace, written: Mapping[str, Any], lines: Iterable[str]) -> int:
     """Print the result of a write and the gateways' answers, if any. Return the exit code."""
-    tell(written, (*lines, *_answers(written)), as_json=args.json)
-    return 1 if written.get("refused") or written.get("silent") else 0
+    return print_result(
+        args,
+        written,
+        (*lines, *_answers(written)),
+        failed=written.get("refused") or written.get("silent"),
+    )
 
 
 def _answers(written: Mapping[str, Any]) -> Iterator[str]:

@@ -2,23 +2,23 @@
 
 import argparse
 import asyncio
-import json
 import logging
 import os
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterator
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import TYPE_CHECKING, TypeVar
 
 from smartgw.cli.errors import CommandError
-from smartgw.cli.parser import argument
+from smartgw.cli.output import print_result
+from smartgw.cli.parser import JSON, Command, argument
 
 if TYPE_CHECKING:
     from smartgw.base.settings.load import Settings
     from smartgw.features.backup.archive import Backup
     from smartgw.features.backup.client import BucketClient
 
-HELP = "back up the shared state, certificates and usage"
+
 EXAMPLES = """\
 Run it on a gateway's machine. It connects to NATS with the gateway's own
 settings, and gateways keep running. FILE gets mode 0600 and is replaced only
@@ -32,60 +32,52 @@ examples:
 CONFIG = argument(
     "--config", metavar="FILE", type=Path, help="the gateway's TOML file (default: $SMARTGW_CONFIG)"
 )
-JSON = argument("--json", action="store_true", help="JSON instead of text")
-ARGUMENTS = (
-    argument("file", metavar="FILE", type=Path, help="the backup file"),
-    CONFIG,
-    argument("--verify", action="store_true", help="check and describe FILE instead of writing it"),
-    JSON,
-)
+
 
 T = TypeVar("T")
 
 
 def run(args: argparse.Namespace) -> int:
     from smartgw.app import load_kinds
-    from smartgw.features.backup.archive import BackupError, read_backup, write_backup
+    from smartgw.features.backup.archive import read_backup, write_backup
     from smartgw.features.backup.sources import from_nats
 
     load_kinds()
     keys = None
-    try:
-        if args.verify:
-            backup = read_backup(args.file)
-        else:
-            settings = load_settings(args)
-            keys = local_keys(settings)
-            backup = with_nats(settings, lambda client: from_nats(client, settings))
-            write_backup(args.file, backup)
-    except BackupError as error:
-        raise CommandError(str(error)) from None
-    if args.json:
-        summary = {
-            "file": str(args.file),
-            "created": backup.created,
-            "records": {kind.label: len(one.records) for kind, one in backup.buckets.items()},
-            "encryption_keys": sorted(backup.required_keys()),
-        }
-        print(json.dumps(summary))
-        return 0
+    if args.verify:
+        backup = read_backup(args.file)
+    else:
+        settings = load_settings(args)
+        keys = local_keys(settings)
+        backup = with_nats(settings, lambda client: from_nats(client, settings))
+        write_backup(args.file, backup)
+    summary = {
+        "file": str(args.file),
+        "created": backup.created,
+        "records": {kind.label: len(one.records) for kind, one in backup.buckets.items()},
+        "encryption_keys": sorted(backup.required_keys()),
+    }
     created = f"{datetime.fromtimestamp(backup.created, UTC):%Y-%m-%d %H:%M:%S} UTC"
-    print(f"{'Verified' if args.verify else 'Wrote and verified'} {args.file}, taken {created}.")
-    for kind, snapshot in backup.buckets.items():
-        print(f"  {kind.label:<6} {len(snapshot.records):,} records")
-    _print_keys(backup, keys)
-    return 0
+    lines = [
+        f"{'Verified' if args.verify else 'Wrote and verified'} {args.file}, taken {created}.",
+        *(
+            f"  {kind.label:<6} {len(one.records):,} records"
+            for kind, one in backup.buckets.items()
+        ),
+        *_key_lines(backup, keys),
+    ]
+    return print_result(args, summary, "\n".join(lines))
 
 
-def _print_keys(backup: "Backup", local: dict[str, Path] | None) -> None:
+def _key_lines(backup: "Backup", local: dict[str, Path] | None) -> Iterator[str]:
     required = backup.required_keys()
     if not required:
-        print("No encryption key is needed to restore it.")
+        yield "No encryption key is needed to restore it."
         return
-    print("Restoring it requires these encryption keys, which are not in the backup:")
+    yield "Restoring it requires these encryption keys, which are not in the backup:"
     for key_id, count in sorted(required.items()):
         place = "" if local is None else f", {local.get(key_id, 'NOT on this gateway')}"
-        print(f"  {key_id} ({count:,} {'secret' if count == 1 else 'secrets'}{place})")
+        yield f"  {key_id} ({count:,} {'secret' if count == 1 else 'secrets'}{place})"
 
 
 def load_settings(args: argparse.Namespace) -> "Settings":
@@ -118,7 +110,6 @@ def local_keys(settings: "Settings") -> dict[str, Path]:
 
 def with_nats(settings: "Settings", action: "Callable[[BucketClient], Awaitable[T]]") -> T:
     """Run an action with a connection to NATS. Raises CommandError."""
-    from smartgw.features.backup.archive import BackupError
     from smartgw.features.backup.client import connect
 
     async def connected() -> T:
@@ -129,7 +120,20 @@ def with_nats(settings: "Settings", action: "Callable[[BucketClient], Awaitable[
     logging.disable(logging.WARNING)
     try:
         return asyncio.run(connected())
-    except BackupError as error:
-        raise CommandError(str(error)) from None
     finally:
         logging.disable(logging.NOTSET)
+
+
+COMMAND = Command(
+    help="back up the shared state, certificates and usage",
+    epilog=EXAMPLES,
+    arguments=(
+        argument("file", metavar="FILE", type=Path, help="the backup file"),
+        CONFIG,
+        argument(
+            "--verify", action="store_true", help="check and describe FILE instead of writing it"
+        ),
+        JSON,
+    ),
+    run=run,
+)

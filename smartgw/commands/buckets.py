@@ -1,17 +1,17 @@
 """`smartgw buckets`: lists the buckets in NATS and changes their replica count (contract 11.9)."""
 
 import argparse
-import json
 from typing import TYPE_CHECKING
 
-from smartgw.cli.parser import argument
-from smartgw.commands.backup import CONFIG, JSON, load_settings, with_nats
+from smartgw.cli.output import print_result
+from smartgw.cli.parser import JSON, Command, argument
+from smartgw.commands.backup import CONFIG, load_settings, with_nats
 from smartgw.state.buckets import BucketKind
 
 if TYPE_CHECKING:
     from smartgw.features.backup.client import BucketClient
 
-HELP = "list the buckets in NATS, or change their replica count"
+
 EXAMPLES = """\
 Run it on a gateway's machine. It connects to NATS with the gateway's own
 settings. Some buckets are only created when they are first needed.
@@ -20,11 +20,6 @@ examples:
   smartgw buckets --config /etc/smartgw/smartgw.toml
   smartgw buckets --replicas 3
 """
-ARGUMENTS = (
-    CONFIG,
-    argument("--replicas", type=int, choices=(1, 3, 5), help="store them on this many servers"),
-    JSON,
-)
 
 
 def run(args: argparse.Namespace) -> int:
@@ -43,12 +38,22 @@ def run(args: argparse.Namespace) -> int:
         return buckets
 
     buckets = with_nats(load_settings(args), describe)
-    if args.json:
-        print(json.dumps({"buckets": buckets}))
-        return 0
-    for name, facts in buckets.items():
-        if facts is None:
-            print(f"{name}: does not exist")
-        else:
-            print(f"{name}: revision {facts['revision']:,}, replicas: {facts['replicas']}")
-    return 0
+    lines = (
+        f"{name}: does not exist"
+        if facts is None
+        else f"{name}: revision {facts['revision']:,}, replicas: {facts['replicas']}"
+        for name, facts in buckets.items()
+    )
+    return print_result(args, {"buckets": buckets}, "\n".join(lines))
+
+
+COMMAND = Command(
+    help="list the buckets in NATS, or change their replica count",
+    epilog=EXAMPLES,
+    arguments=(
+        CONFIG,
+        argument("--replicas", type=int, choices=(1, 3, 5), help="store them on this many servers"),
+        JSON,
+    ),
+    run=run,
+)

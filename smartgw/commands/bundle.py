@@ -8,10 +8,10 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import urlencode
 
-from smartgw.cli.client import GATEWAY, WHERE, action, ask_any, done, endpoints
+from smartgw.cli.client import GATEWAY, WHERE, action, connect
 from smartgw.cli.errors import CommandError
-from smartgw.cli.output import beside, plural, tell
-from smartgw.cli.parser import argument, between, checked
+from smartgw.cli.output import beside, plural, print_result
+from smartgw.cli.parser import Command, argument, between, checked
 from smartgw.features.apps.queries import changed_apps
 from smartgw.features.changes.cli.files import differing
 from smartgw.state.disk.bundle import (
@@ -27,7 +27,6 @@ from smartgw.state.disk.checksums import Checksums
 from smartgw.state.disk.signed import COUNTS, FileFault, SnapshotRefused
 from smartgw_hosts.protocol.identity import PublicKey
 
-HELP = "export the state as one signed file; check and compare such files"
 EXAMPLES = f"""\
 A bundle is a copy of the state. The same records have the same version, whoever makes it. check
 needs no gateway, and neither does diff with two files.
@@ -40,11 +39,6 @@ examples:
   smartgw bundle diff monday.bundle              what has changed since
   smartgw bundle diff monday.bundle friday.bundle
 """
-ARGUMENTS = GATEWAY
-
-
-def run(args: argparse.Namespace) -> int:
-    return {"make": _make, "check": _check, "diff": _diff}[args.action](args)
 
 
 def _make(args: argparse.Namespace) -> int:
@@ -61,8 +55,7 @@ def _make(args: argparse.Namespace) -> int:
             fresh.replace(args.file)
     except OSError as error:
         raise CommandError(f"{args.file}: cannot be written ({error.strerror})") from None
-    tell(head.members(), [f"{args.file}: {len(data):,} bytes", *_facts(head)], as_json=args.json)
-    return 0
+    return print_result(args, head.members(), [f"{args.file}: {len(data):,} bytes", *_facts(head)])
 
 
 def _check(args: argparse.Namespace) -> int:
@@ -83,16 +76,14 @@ def _check(args: argparse.Namespace) -> int:
                 raise SnapshotRefused(FileFault.MISSING_PLUGIN, f"no {file} in {args.plugins}")
     except SnapshotRefused as refused:
         found = {"verdict": "nack", "reason": refused.fault, "detail": refused.detail}
-        tell(found, [f"{args.file}: refused, {refused}"], as_json=args.json)
-        return 1
+        return print_result(args, found, [f"{args.file}: refused, {refused}"], failed=True)
     assert taken.head is not None
     signed = "signed by this key" if args.key else "but its signature is NOT checked without --key"
-    tell(
+    return print_result(
+        args,
         {"verdict": "ack" if args.key else "unverified", "reason": None, **taken.head.members()},
         [f"{args.file}: valid, {signed}", *_facts(taken.head)],
-        as_json=args.json,
     )
-    return 0
 
 
 def _diff(args: argparse.Namespace) -> int:
@@ -112,8 +103,7 @@ def _diff(args: argparse.Namespace) -> int:
     versions = " to ".join(dict.fromkeys((old.head.version, new.head.version)))
     lines.append(f"{plural(len(changed), 'differences')}, version {versions}")
     found = {"before": old.head.members(), "after": new.head.members(), "changed": changed}
-    tell(found, lines, as_json=args.json)
-    return 1 if args.exit_code and changed else 0
+    return print_result(args, found, lines, failed=args.exit_code and changed)
 
 
 def _changed(keys: list[str], old: Bundle, new: Bundle) -> Iterator[dict[str, Any]]:
@@ -155,17 +145,7 @@ def _lines(changed: Mapping[str, Any]) -> Iterator[str]:
 
 def _fetch(args: argparse.Namespace, gateway: str | None) -> bytes:
     path = f"/api/v3/bundle?{urlencode({'gateway': gateway} if gateway else {})}"
-    return bytes(
-        done(
-            ask_any(
-                gateways=endpoints(args),
-                method="GET",
-                path=path,
-                body=None,
-                fields={"Accept": MEDIA_TYPE},
-            )[1]
-        )
-    )
+    return bytes(connect(args).get(path, headers={"Accept": MEDIA_TYPE}))
 
 
 def _read(path: Path) -> bytes:
@@ -197,38 +177,50 @@ def _facts(head: BundleHead) -> Iterator[str]:
 
 
 _FILE = argument("file", metavar="FILE", type=Path, help="the bundle")
-ACTIONS = {
-    "make": action(
-        "write the present state to a file",
-        _FILE,
-        argument("--gateway", metavar="ID", help="only what this gateway apart gets"),
-    ),
-    "check": action(
-        "make the checks of a gateway; exit with 1 if it would refuse the file",
-        _FILE,
-        argument(
-            "--key",
-            metavar="KEY",
-            action="append",
-            type=checked(PublicKey.parse),
-            help="the cluster's public key, ed25519:...; may be given again",
+
+
+COMMAND = Command(
+    help="export the state as one signed file; check and compare such files",
+    epilog=EXAMPLES,
+    arguments=GATEWAY,
+    actions={
+        "make": action(
+            "write the present state to a file",
+            _FILE,
+            argument("--gateway", metavar="ID", help="only what this gateway apart gets"),
+            run=_make,
         ),
-        argument("--cluster", metavar="ID", help="the cluster that it must be for"),
-        argument("--gateway", metavar="ID", help="the gateway that it must be for"),
-        argument(
-            "--seen",
-            metavar="N",
-            type=between(0, COUNTS[-1]),
-            default=0,
-            help="the highest generation that the gateway has had",
+        "check": action(
+            "make the checks of a gateway; exit with 1 if it would refuse the file",
+            _FILE,
+            argument(
+                "--key",
+                metavar="KEY",
+                action="append",
+                type=checked(PublicKey.parse),
+                help="the cluster's public key, ed25519:...; may be given again",
+            ),
+            argument("--cluster", metavar="ID", help="the cluster that it must be for"),
+            argument("--gateway", metavar="ID", help="the gateway that it must be for"),
+            argument(
+                "--seen",
+                metavar="N",
+                type=between(0, COUNTS[-1]),
+                default=0,
+                help="the highest generation that the gateway has had",
+            ),
+            argument("--seen-version", metavar="VERSION", help="the version of that generation"),
+            argument("--plugins", metavar="DIR", type=Path, help="the gateway's plugins.dir"),
+            run=_check,
         ),
-        argument("--seen-version", metavar="VERSION", help="the version of that generation"),
-        argument("--plugins", metavar="DIR", type=Path, help="the gateway's plugins.dir"),
-    ),
-    "diff": action(
-        "show the records that differ: + new, ~ changed, - deleted",
-        _FILE,
-        argument("other", metavar="LATER", type=Path, nargs="?", help="default: the present state"),
-        argument("--exit-code", action="store_true", help="exit with 1 if any record differs"),
-    ),
-}
+        "diff": action(
+            "show the records that differ: + new, ~ changed, - deleted",
+            _FILE,
+            argument(
+                "other", metavar="LATER", type=Path, nargs="?", help="default: the present state"
+            ),
+            argument("--exit-code", action="store_true", help="exit with 1 if any record differs"),
+            run=_diff,
+        ),
+    },
+)

@@ -16,12 +16,12 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from smartgw.cli.output import WIDTH, packed, report
-from smartgw.cli.parser import argument
+from smartgw.cli.parser import JSON, Command, argument
 
 if TYPE_CHECKING:
     from smartgw.base.settings.load import ConfigProblem, Settings
 
-HELP = "tell what is wrong with a configuration"
+
 EXAMPLES = """\
 Reads what `smartgw serve` would read: the file, then SMARTGW_* variables over it
 (SMARTGW_DEADLINES__HEAD=5 is head under [deadlines]; lists as a,b,c). Prints each fault as
@@ -31,14 +31,6 @@ examples:
   smartgw check --config /etc/smartgw/smartgw.toml
   SMARTGW_CONFIG=smartgw.toml smartgw check --json
 """
-
-
-ARGUMENTS = (
-    argument(
-        "--config", metavar="FILE", type=Path, help="the TOML file (default: $SMARTGW_CONFIG)"
-    ),
-    argument("--json", action="store_true", help="JSON instead of text"),
-)
 
 
 def run(args: argparse.Namespace) -> int:
@@ -207,3 +199,16 @@ def _without_credentials(url: str) -> str:
 
 def _beside(name: str, values: Iterable[object]) -> Iterator[str]:
     return packed(f"  {name:<10} ", map(str, values), ", ", WIDTH)
+
+
+COMMAND = Command(
+    help="tell what is wrong with a configuration",
+    epilog=EXAMPLES,
+    arguments=(
+        argument(
+            "--config", metavar="FILE", type=Path, help="the TOML file (default: $SMARTGW_CONFIG)"
+        ),
+        JSON,
+    ),
+    run=run,
+)

@@ -1,7 +1,6 @@
 """`smartgw compile`: compiles the data path and discovery to machine code."""
 
 import argparse
-import json
 import shutil
 import sys
 from pathlib import Path
@@ -10,9 +9,9 @@ from smartgw.base.build import compiler, native
 from smartgw.base.os.scratch import PREFIX, ScratchFolder
 from smartgw.cli import progress
 from smartgw.cli.errors import CommandError
-from smartgw.cli.parser import argument
+from smartgw.cli.output import print_result
+from smartgw.cli.parser import Command, argument
 
-HELP = "translate the data path and discovery to machine code"
 EXAMPLES = """\
 The gateway is Python and runs as such. Compiled, its data path does the same with about half
 the CPU, and the messages of hosts take a third less. What is compiled lies in the environment
@@ -27,11 +26,6 @@ examples:
   SMARTGW_NATIVE=off smartgw serve --config smartgw.toml     run the Python source all the same
 """
 
-ARGUMENTS = (
-    argument("--check", action="store_true", help="compile nothing; say what is in use"),
-    argument("--json", action="store_true", help="print JSON"),
-)
-
 
 def run(args: argparse.Namespace) -> int:
     folder = native.place()
@@ -42,13 +36,10 @@ def run(args: argparse.Namespace) -> int:
         _make(folder)
         made = True
     there = folder.is_dir()
-    if args.json:
-        print(json.dumps({"compiled": there, "folder": str(folder), "made": made}))
-    elif there:
-        print(f"the data path is compiled: {folder}")
-    else:
-        print("the data path is not compiled, or not from this source; run: smartgw compile")
-    return 0 if there else 1
+    missing = "not compiled, or not from this source; run: smartgw compile"
+    text = f"the data path is {f'compiled: {folder}' if there else missing}"
+    facts = {"compiled": there, "folder": str(folder), "made": made}
+    return print_result(args, facts, text, failed=not there)
 
 
 def _make(folder: Path) -> None:
@@ -75,3 +66,14 @@ def _make(folder: Path) -> None:
             if folder.is_dir():
                 return  # another run was faster
             raise CommandError(f"{folder}: {error.strerror or error}") from None
+
+
+COMMAND = Command(
+    help="translate the data path and discovery to machine code",
+    epilog=EXAMPLES,
+    arguments=(
+        argument("--check", action="store_true", help="compile nothing; say what is in use"),
+        argument("--json", action="store_true", help="print JSON"),
+    ),
+    run=run,
+)

@@ -1,19 +1,25 @@
 """`smartgw completion`: prints the script with which a shell completes by Tab (contract 17.23)."""
 
 import argparse
-import json
 import re
 from collections.abc import Iterator
 from dataclasses import replace
 from itertools import islice
 from typing import Any, Final
 
-from smartgw.cli import names as known
-from smartgw.cli.client import GATEWAY, WHERE, ApiEndpoint, ask_each, endpoints
-from smartgw.cli.parser import argument
-from smartgw.commands import main as cli
+from smartgw.cli.client import (
+    GATEWAY,
+    MAX_NAMES,
+    WHERE,
+    ApiClient,
+    ApiEndpoint,
+    ask_each,
+    endpoints,
+)
+from smartgw.cli.output import print_result
+from smartgw.cli.parser import Command, argument
+from smartgw.commands.main import COMMANDS, is_installed, make_parser
 
-HELP = "complete commands, options and ids by Tab, in bash, zsh and fish"
 EXAMPLES = f"""\
 Prints a script for the shell. It completes the ids of apps and hosts too, and asks the gateway for
 them at that moment: `smartgw completion ids` prints both.
@@ -31,31 +37,20 @@ _PLAIN: Final = re.compile(r"\w[\w.-]*")
 """Hosts choose the ids of apps, and a shell would run what some of them hold."""
 _KINDS: Final = {"APP": "apps", "HOST": "hosts", "URL|ID": "ids"}
 
-ARGUMENTS = (
-    argument(
-        "wanted",
-        metavar="SHELL",
-        choices=(*SHELLS, *_KINDS.values()),
-        help="bash, zsh or fish; or apps, hosts or ids, for the ids themselves",
-    ),
-    *GATEWAY,
-)
-
 
 def run(args: argparse.Namespace) -> int:
     if args.wanted in SHELLS:
         lines = script(args.wanted).splitlines()
     else:
         lines = _ids(endpoints(args), args.wanted)
-    print(json.dumps({args.wanted: lines}) if args.json else "\n".join(lines))
-    return 0
+    return print_result(args, {args.wanted: lines}, "\n".join(lines))
 
 
 def script(shell: str) -> str:
     """Return the script for a shell. Commands whose extras are missing have no options in it."""
     import shtab
 
-    parser = cli.make_parser([name for name in cli.COMMANDS if cli.is_installed(name)])
+    parser = make_parser([name for name in COMMANDS if is_installed(name)])
     ways = {metavar: _asking(kind) for metavar, kind in _KINDS.items()}
     ways |= {"FILE": shtab.FILE, "PATH": shtab.FILE, "DIR": shtab.DIRECTORY}
     for action in _arguments(parser):
@@ -92,11 +87,27 @@ def _ids(gateways: list[ApiEndpoint], kind: str) -> list[str]:
     """Return the ids that a shell leaves as they are. A silent gateway adds none."""
 
     def asked(gateway: ApiEndpoint) -> dict[str, Any]:
-        apps = (app_id for app_id, _ in known.apps(gateway))
-        hosts = known.names([gateway], "unknown_host")
+        apps = (app_id for app_id, _ in ApiClient(gateway).app_hostnames())
+        hosts = ApiClient(gateway).names("unknown_host")
         wanted = {"apps": (apps,), "hosts": (hosts,), "ids": (apps, hosts)}[kind]
-        return {"ids": [one for names in wanted for one in islice(names, known.MAX_NAMES)]}
+        return {"ids": [one for names in wanted for one in islice(names, MAX_NAMES)]}
 
     found = ask_each([replace(gateway, timeout=SECONDS) for gateway in gateways], asked)
     ids = {one for gateway in found for one in gateway.get("ids", ())}
     return sorted(filter(_PLAIN.fullmatch, ids))
+
+
+COMMAND = Command(
+    help="complete commands, options and ids by Tab, in bash, zsh and fish",
+    epilog=EXAMPLES,
+    arguments=(
+        argument(
+            "wanted",
+            metavar="SHELL",
+            choices=(*SHELLS, *_KINDS.values()),
+            help="bash, zsh or fish; or apps, hosts or ids, for the ids themselves",
+        ),
+        *GATEWAY,
+    ),
+    run=run,
+)

@@ -10,17 +10,15 @@ from typing import Any
 from smartgw.cli.client import (
     GATEWAY,
     WHERE,
+    ApiClient,
     ApiEndpoint,
-    ask,
     ask_each,
-    done,
     endpoints,
     name_silent,
 )
 from smartgw.cli.output import beside, clean, width
-from smartgw.cli.parser import argument
+from smartgw.cli.parser import Command, argument
 
-HELP = "show what has changed: hosts, problems, reloads, and who changed what"
 EXAMPLES = f"""\
 Each gateway keeps its last 1,000 events. With several gateways all are asked.
 
@@ -30,11 +28,6 @@ examples:
   smartgw events --follow
 """
 FOLLOW_SECONDS = 1.0
-
-ARGUMENTS = (
-    argument("--follow", action="store_true", help="go on with new events, until Ctrl-C"),
-    *GATEWAY,
-)
 
 
 def run(args: argparse.Namespace) -> int:
@@ -56,9 +49,7 @@ def _show(
     """Print the events after the `last` ones, and update these."""
 
     def asked(gateway: ApiEndpoint) -> dict[str, Any]:
-        after = last.get(gateway.address, 0)
-        found: dict[str, Any] = done(ask(gateway, "GET", f"/api/v3/events?after={after}"))
-        return found
+        return dict(ApiClient(gateway).get(f"/api/v3/events?after={last.get(gateway.address, 0)}"))
 
     found = ask_each(gateways, asked)
     events = []
@@ -78,3 +69,14 @@ def _show(
             print(line)
     sys.stdout.flush()
     return 0 if again else name_silent("events", found)
+
+
+COMMAND = Command(
+    help="show what has changed: hosts, problems, reloads, and who changed what",
+    epilog=EXAMPLES,
+    arguments=(
+        argument("--follow", action="store_true", help="go on with new events, until Ctrl-C"),
+        *GATEWAY,
+    ),
+    run=run,
+)

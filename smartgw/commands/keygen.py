@@ -9,13 +9,13 @@ import shlex
 from pathlib import Path
 
 from smartgw.cli.errors import CommandError
-from smartgw.cli.parser import argument, check_cluster, check_host, checked
+from smartgw.cli.output import print_result
+from smartgw.cli.parser import JSON, Command, argument, check_cluster, check_host, checked
 from smartgw_hosts import keyfile
 from smartgw_hosts.protocol.enrolment import enrolment_entry
 from smartgw_hosts.protocol.identity import PublicKey
 from smartgw_hosts.protocol.ids import check_app_id
 
-HELP = "make the key of a host or of a cluster, and print its public key"
 EXAMPLES = """\
 The file holds the private key: it stays where it is made, readable by its owner only. The public
 key of a host goes into the gateway's enrolment file; with --host, --app and --cluster the entry is
@@ -42,16 +42,19 @@ def run(args: argparse.Namespace) -> int:
     entry = None
     if args.host and args.apps and args.cluster:
         entry = enrolment_entry(args.host, key, args.cluster, args.apps)
-    if args.json:
-        facts = {"file": str(args.path), "public_key": key.text, "key_id": key.key_id}
-        print(json.dumps(facts | {"enrolment": entry}))
-        return 0
-    print(f"file        {args.path}\npublic key  {key.text}\nkey id      {key.key_id}\n")
-    if entry:
-        print(f"To enrol this host, add to the gateway's enrolment file:\n\n{entry}", end="")
-    else:
-        print(_hint(args, key), end="")
-    return 0
+    facts = {
+        "file": str(args.path),
+        "public_key": key.text,
+        "key_id": key.key_id,
+        "enrolment": entry,
+    }
+    hint = (
+        f"To enrol this host, add to the gateway's enrolment file:\n\n{entry}"
+        if entry
+        else _hint(args, key)
+    )
+    text = f"file        {args.path}\npublic key  {key.text}\nkey id      {key.key_id}\n\n{hint}"
+    return print_result(args, facts, text.removesuffix("\n"))
 
 
 def _hint(args: argparse.Namespace, key: PublicKey) -> str:
@@ -80,23 +83,31 @@ def _hint(args: argparse.Namespace, key: PublicKey) -> str:
     )
 
 
-ARGUMENTS = (
-    argument(
-        "path", metavar="PATH", type=Path, help="the file, never overwritten; its folder is made"
+COMMAND = Command(
+    help="make the key of a host or of a cluster, and print its public key",
+    epilog=EXAMPLES,
+    arguments=(
+        argument(
+            "path",
+            metavar="PATH",
+            type=Path,
+            help="the file, never overwritten; its folder is made",
+        ),
+        argument("--host", metavar="ID", type=checked(check_host), help="the host's id"),
+        argument(
+            "--app",
+            metavar="APP",
+            action="append",
+            dest="apps",
+            type=checked(check_app_id),
+            help="an app id or pattern that the host may serve; may be given again",
+        ),
+        argument("--cluster", metavar="ID", type=checked(check_cluster), help="the cluster's id"),
+        argument(
+            "--vault", action="store_true", help="tell where a key goes that seals shared secrets"
+        ),
+        argument("--show", action="store_true", help="read the file instead of making it"),
+        JSON,
     ),
-    argument("--host", metavar="ID", type=checked(check_host), help="the host's id"),
-    argument(
-        "--app",
-        metavar="APP",
-        action="append",
-        dest="apps",
-        type=checked(check_app_id),
-        help="an app id or pattern that the host may serve; may be given again",
-    ),
-    argument("--cluster", metavar="ID", type=checked(check_cluster), help="the cluster's id"),
-    argument(
-        "--vault", action="store_true", help="tell where a key goes that seals shared secrets"
-    ),
-    argument("--show", action="store_true", help="read the file instead of making it"),
-    argument("--json", action="store_true", help="JSON instead of text"),
+    run=run,
 )

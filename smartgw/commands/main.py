@@ -1,27 +1,27 @@
 """The command line `smartgw` (contract 12.4): the list of commands, and their exit codes.
 
-Exit codes: 0 success, 1 refused or failed, 2 wrong usage. Each command is a module with HELP,
-EXAMPLES, ARGUMENTS and run(args). Only the requested one is imported. Put heavy imports into run().
+Exit codes: 0 success, 1 refused or failed, 2 wrong usage. Only the requested command is imported,
+but `smartgw --help` imports all of them, so put heavy imports into the handlers.
 """
 
-import argparse
 import importlib
 import os
 import sys
-from collections.abc import Callable, Collection, Sequence
-from typing import TYPE_CHECKING, Any, Protocol, cast
+from collections.abc import Collection, Sequence
+from typing import TYPE_CHECKING, Any, cast
 
 from smartgw.base.build.extras import install_command
 from smartgw.cli.errors import CommandError
 from smartgw.cli.output import complain
-from smartgw.cli.parser import Action, Argument, Parser
+from smartgw.cli.parser import Command, Handler, Parser
 
 if TYPE_CHECKING:
     from pathlib import Path
 
     from smartgw.base.settings.core import Settings
 
-# Each command's module, and the extras of the distribution that it needs beyond a plain install.
+# Where each command is declared, as MODULE (for its `COMMAND`) or MODULE:NAME, and the extras of
+# the distribution that it needs beyond a plain install.
 COMMANDS = {
     "serve": ("smartgw.commands.serve", "gateway"),
     "check": ("smartgw.commands.check", "gateway"),
@@ -43,19 +43,19 @@ COMMANDS = {
     "restore": ("smartgw.commands.restore", "gateway"),
     "buckets": ("smartgw.commands.buckets", "gateway"),
     "rules": ("smartgw.features.apps.cli.rules", "gateway"),
-    "apply": ("smartgw.features.changes.cli.apply", ""),
-    "diff": ("smartgw.features.changes.cli.diff", ""),
-    "changes": ("smartgw.features.changes.cli.changes", ""),
-    "rollback": ("smartgw.features.changes.cli.rollback", ""),
+    "apply": ("smartgw.features.changes.cli.commands:APPLY", ""),
+    "diff": ("smartgw.features.changes.cli.commands:DIFF", ""),
+    "changes": ("smartgw.features.changes.cli.commands:CHANGES", ""),
+    "rollback": ("smartgw.features.changes.cli.commands:ROLLBACK", ""),
     "rollout": ("smartgw.features.rollouts.cli", ""),
     "probe": ("smartgw.features.probes.cli", ""),
-    "gateways": ("smartgw.features.changes.cli.gateways", ""),
+    "gateways": ("smartgw.features.remote.cli", ""),
     "models": ("smartgw.features.metering.cli.models", ""),
     "hosts": ("smartgw.features.hosts.cli.hosts", ""),
     "usage": ("smartgw.features.metering.cli.usage", ""),
     "events": ("smartgw.commands.events", ""),
     "page": ("smartgw.features.dashboard.cli.page", ""),
-    "enrol": ("smartgw.features.hosts.cli.enrol", ""),
+    "enrol": ("smartgw.commands.host.enrol", ""),
     "explain": ("smartgw.features.apps.cli.explain", ""),
     "zones": ("smartgw.features.dns.cli.zones", "gateway"),
     "domains": ("smartgw.features.domains.cli", ""),
@@ -85,15 +85,6 @@ exit codes: 0 done, 1 refused or failed, 2 wrong usage
 """
 
 
-class Command(Protocol):
-    """The interface of each command's module. It may also have ACTIONS."""
-
-    HELP: str
-    EXAMPLES: str
-    ARGUMENTS: Sequence[Argument]
-    run: Callable[[argparse.Namespace], int]
-
-
 def main(argv: Sequence[str]) -> int:
     """Run a command and return its exit code. Usage errors and --help raise SystemExit."""
     if not argv:
@@ -104,7 +95,7 @@ def main(argv: Sequence[str]) -> int:
     wanted = next((argument for argument in argv if not argument.startswith("-")), None)
     try:
         args = _parser(wanted).parse_args(argv)
-        return _load(args.command).run(args)
+        return int(args.run(args))
     except ModuleNotFoundError as error:
         if not _foreign(error):
             raise
@@ -138,28 +129,29 @@ def make_parser(wanted: Collection[str]) -> Parser:
     commands = parser.add_subparsers(dest="command", metavar="COMMAND", required=True)
     for name in COMMANDS:
         if name in wanted:
-            module = _load(name)
-            command = _add(commands, name, Action(module.HELP, module.EXAMPLES, module.ARGUMENTS))
+            command = _add(commands, name, _load(name))
             command.set_defaults(usage_error=command.error, load_config=_load_config)
-            if listed := getattr(module, "ACTIONS", None):
-                actions = command.add_subparsers(dest="action", metavar="ACTION")
-                added = {action: _add(actions, action, each) for action, each in listed.items()}
-                # Without an action, the command lists.
-                actions.required = "list" not in added
-                if not actions.required:
-                    command.set_defaults(action="list", **vars(added["list"].parse_args([])))
         else:
             commands.add_parser(name, help=None if wanted else _help(name))
     return parser
 
 
-def _add(parsers: Any, name: str, action: Action) -> Parser:
-    text = f"{action.help[:1].upper()}{action.help[1:]}."
+def _add(parsers: Any, name: str, command: Command, default: Handler | None = None) -> Parser:
+    text = f"{command.help[:1].upper()}{command.help[1:]}."
     parser: Parser = parsers.add_parser(
-        name, help=action.help, description=text, epilog=action.examples
+        name, help=command.help, description=text, epilog=command.epilog
     )
-    for flags, settings in action.arguments:
+    parser.set_defaults(run=command.run or default)
+    for flags, settings in command.arguments:
         parser.add_argument(*flags, **settings)
+    if command.actions:
+        actions = parser.add_subparsers(dest="action", metavar="ACTION")
+        added = {
+            key: _add(actions, key, each, command.run) for key, each in command.actions.items()
+        }
+        actions.required = "list" not in added
+        if not actions.required:
+            parser.set_defaults(action="list", **vars(added["list"].parse_args([])))
     return parser
 
 
@@ -171,7 +163,8 @@ def _load_config(path: "Path | None") -> "Settings":
 
 
 def _load(name: str) -> Command:
-    return cast(Command, importlib.import_module(COMMANDS[name][0]))
+    module, _, attribute = COMMANDS[name][0].partition(":")
+    return cast(Command, getattr(importlib.import_module(module), attribute or "COMMAND"))
 
 
 def is_installed(name: str) -> bool:
@@ -186,12 +179,7 @@ def is_installed(name: str) -> bool:
 
 
 def _help(name: str) -> str:
-    try:
-        return _load(name).HELP
-    except ModuleNotFoundError as error:
-        if not _foreign(error):
-            raise
-        return f"needs the extra [{_extras(name)}]"
+    return _load(name).help if is_installed(name) else f"needs the extra [{_extras(name)}]"
 
 
 def _foreign(error: ModuleNotFoundError) -> bool:

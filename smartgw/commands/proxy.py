@@ -23,10 +23,10 @@ from smartgw.base.os.scratch import ScratchFolder, write_private
 from smartgw.base.settings.load import split_host_port
 from smartgw.base.settings.values import is_email
 from smartgw.cli import progress
-from smartgw.cli.client import ApiEndpoint, Unreachable, ask, done
+from smartgw.cli.client import ApiClient, ApiEndpoint, Unreachable, ask, done
 from smartgw.cli.errors import CommandError
 from smartgw.cli.output import report
-from smartgw.cli.parser import app_address, argument, between, checked
+from smartgw.cli.parser import Command, app_address, argument, between, checked
 from smartgw.commands.demo.children import Child, Died, ProcessGuard, end, wait_for
 from smartgw.commands.demo.main import Interrupted, Signals
 from smartgw.commands.host.join import LIMIT
@@ -34,7 +34,6 @@ from smartgw.commands.proxy_files import APP, HOST, SiteFiles, every_address, pl
 from smartgw.features.apps.cli.options import MEMBERS
 from smartgw.features.certificates.cli import root_path
 
-HELP = "serve one app at its domain, with HTTPS, from nothing"
 EXAMPLES = """\
 The domain's DNS must lead to this machine. The certificate is ordered from Let's Encrypt, whose
 terms you accept by running this. Names below .localhost and .test get one of your own authority.
@@ -149,19 +148,11 @@ def _registered(gateway: ApiEndpoint, names: Sequence[str], signals: Signals) ->
     path = f"/api/v3/apps/{APP}"
     wanted: dict[str, Any] = {"hostnames": sorted(set(names)), "limit": LIMIT}
     try:
-        answer = ask(
-            endpoint=gateway, method="PUT", path=path, body=wanted, fields={"If-None-Match": "*"}
-        )
+        answer = ApiClient(gateway).create(path, wanted)
         if answer.status == 412:
             # Kept in a folder: what else was decided about it stays.
-            answer = ask(gateway, "GET", path)
-            wanted = {name: done(answer)[name] for name in MEMBERS} | wanted
-            answer = ask(
-                endpoint=gateway,
-                method="PUT",
-                path=path,
-                body=wanted,
-                fields={"If-Match": str(answer.etag)},
+            answer = ApiClient(gateway).update(
+                path, lambda app: {name: app[name] for name in MEMBERS} | wanted
             )
     except Unreachable:
         return False
@@ -187,7 +178,7 @@ class _Site:
         roots: dict[str, str] = {}
         with contextlib.suppress(Unreachable):
             for name in self._names:
-                roots |= done(ask(self._gateway, "GET", root_path(name)))["roots"]
+                roots |= ApiClient(self._gateway).get(root_path(name))["roots"]
         if not roots:
             return []
         write_private(self._roots, "".join(roots.values()))
@@ -203,7 +194,7 @@ class _Site:
         except OSError:
             return f"nothing listens at {self._to}: start your app"
         try:
-            found = done(ask(self._gateway, "GET", "/api/v3/certificates"))["certificates"]
+            found = ApiClient(self._gateway).get("/api/v3/certificates")["certificates"]
             for one in found:
                 if one["name"] in self._names and one["state"] in ("missing", "ordering"):
                     parts = filter(None, (one["reason"], one["hint"]))
@@ -245,40 +236,52 @@ def _email(text: str) -> str:
     return text
 
 
-ARGUMENTS = (
-    argument(
-        "--from",
-        dest="names",
-        metavar="HOSTNAME",
-        type=checked(canonical_hostname),
-        action="append",
-        required=True,
-        help="the domain; give the option again for further ones",
+COMMAND = Command(
+    help="serve one app at its domain, with HTTPS, from nothing",
+    epilog=EXAMPLES,
+    arguments=(
+        argument(
+            "--from",
+            dest="names",
+            metavar="HOSTNAME",
+            type=checked(canonical_hostname),
+            action="append",
+            required=True,
+            help="the domain; give the option again for further ones",
+        ),
+        argument(
+            "--to", metavar="URL", type=checked(app_address), required=True, help="where the app is"
+        ),
+        argument("--save", metavar="DIR", type=Path, help="keep everything in this folder"),
+        argument(
+            "--http-port", metavar="PORT", type=between(1, 65_535), default=80, help="default: 80"
+        ),
+        argument(
+            "--https-port",
+            metavar="PORT",
+            type=between(1, 65_535),
+            default=443,
+            help="default: 443",
+        ),
+        argument(
+            "--authority",
+            metavar="URL",
+            default="letsencrypt",
+            help="another authority's ACME directory, or `local` for one of your own",
+        ),
+        argument(
+            "--authority-ca",
+            metavar="FILE",
+            type=Path,
+            help="PEM file with the root of its own HTTPS",
+        ),
+        argument(
+            "--email",
+            metavar="ADDRESS",
+            type=checked(_email),
+            help="contact address for the ACME account; some CAs require one",
+        ),
+        argument("--json", action="store_true", help="print the URLs as JSON"),
     ),
-    argument(
-        "--to", metavar="URL", type=checked(app_address), required=True, help="where the app is"
-    ),
-    argument("--save", metavar="DIR", type=Path, help="keep everything in this folder"),
-    argument(
-        "--http-port", metavar="PORT", type=between(1, 65_535), default=80, help="default: 80"
-    ),
-    argument(
-        "--https-port", metavar="PORT", type=between(1, 65_535), default=443, help="default: 443"
-    ),
-    argument(
-        "--authority",
-        metavar="URL",
-        default="letsencrypt",
-        help="another authority's ACME directory, or `local` for one of your own",
-    ),
-    argument(
-        "--authority-ca", metavar="FILE", type=Path, help="PEM file with the root of its own HTTPS"
-    ),
-    argument(
-        "--email",
-        metavar="ADDRESS",
-        type=checked(_email),
-        help="contact address for the ACME account; some CAs require one",
-    ),
-    argument("--json", action="store_true", help="print the URLs as JSON"),
+    run=run,
 )

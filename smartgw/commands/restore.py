@@ -1,14 +1,14 @@
 """`smartgw restore`: refills the buckets from a backup or a gateway's copies (contract 11.9)."""
 
 import argparse
-import json
 import time
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 from smartgw.cli.errors import CommandError
-from smartgw.cli.parser import argument
-from smartgw.commands.backup import CONFIG, JSON, load_settings, local_keys, with_nats
+from smartgw.cli.output import print_result
+from smartgw.cli.parser import JSON, Command, argument
+from smartgw.commands.backup import CONFIG, load_settings, local_keys, with_nats
 from smartgw.state.buckets import DURABLE, RESTORE_KEY, BucketKind
 
 if TYPE_CHECKING:
@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from smartgw.features.backup.archive import Backup, BucketSnapshot
     from smartgw.features.backup.client import BucketClient
 
-HELP = "restore the buckets from a backup or from a gateway's copy"
+
 EXAMPLES = """\
 Run it on a gateway's machine, and keep the gateways running: they switch to
 the restored state in one step. Nothing is written unless the whole file is
@@ -30,54 +30,21 @@ examples:
   smartgw restore --dry-run monday.backup  show what would change
   smartgw restore --force monday.backup    go back to Monday's state
 """
-ARGUMENTS = (
-    argument("file", metavar="FILE", type=Path, nargs="?", help="a file from `smartgw backup`"),
-    CONFIG,
-    argument(
-        "--from-gateway", action="store_true", help="refill lost buckets from this gateway's copy"
-    ),
-    argument("--empty", action="store_true", help="give up the data of lost buckets"),
-    argument(
-        "--only",
-        action="append",
-        choices=[kind.label for kind in DURABLE],
-        help="restore only this bucket; can be repeated",
-    ),
-    argument("--force", action="store_true", help="overwrite and delete live records"),
-    argument("--dry-run", action="store_true", help="show what would change, and write nothing"),
-    argument(
-        "--replicas",
-        type=int,
-        choices=(1, 3, 5),
-        help="replicas of new buckets (default: as in the backup, and at least state.replicas)",
-    ),
-    argument(
-        "--ignore-missing-keys",
-        action="store_true",
-        help="restore even if this gateway cannot decrypt some secrets",
-    ),
-    JSON,
-)
 
 
 def run(args: argparse.Namespace) -> int:
     from smartgw.app import load_kinds
-    from smartgw.features.backup.archive import BackupError, read_backup
+    from smartgw.features.backup.archive import read_backup
 
     load_kinds()
     if [args.file is not None, args.from_gateway, args.empty].count(True) != 1:
         args.usage_error("give exactly one of FILE, --from-gateway and --empty")
     if args.force and args.file is None:
         args.usage_error("--force needs FILE; the other sources only refill lost buckets")
-    try:
-        backup = None if args.file is None else read_backup(args.file)
-    except BackupError as error:
-        raise CommandError(str(error)) from None
+    backup = None if args.file is None else read_backup(args.file)
     settings = load_settings(args)
     report = with_nats(settings, lambda client: _restore(client, settings, backup, args))
-    if args.json:
-        print(json.dumps(report))
-    return 0
+    return print_result(args, report, ())
 
 
 async def _restore(
@@ -203,3 +170,42 @@ def _check_keys(backup: "Backup", settings: "Settings") -> None:
             f"{', '.join(map(ascii, missing))}. Set vault.key_file or vault.second_key_file to "
             "that key on all gateways, or pass --ignore-missing-keys to do without its secrets"
         )
+
+
+COMMAND = Command(
+    help="restore the buckets from a backup or from a gateway's copy",
+    epilog=EXAMPLES,
+    arguments=(
+        argument("file", metavar="FILE", type=Path, nargs="?", help="a file from `smartgw backup`"),
+        CONFIG,
+        argument(
+            "--from-gateway",
+            action="store_true",
+            help="refill lost buckets from this gateway's copy",
+        ),
+        argument("--empty", action="store_true", help="give up the data of lost buckets"),
+        argument(
+            "--only",
+            action="append",
+            choices=[kind.label for kind in DURABLE],
+            help="restore only this bucket; can be repeated",
+        ),
+        argument("--force", action="store_true", help="overwrite and delete live records"),
+        argument(
+            "--dry-run", action="store_true", help="show what would change, and write nothing"
+        ),
+        argument(
+            "--replicas",
+            type=int,
+            choices=(1, 3, 5),
+            help="replicas of new buckets (default: as in the backup, and at least state.replicas)",
+        ),
+        argument(
+            "--ignore-missing-keys",
+            action="store_true",
+            help="restore even if this gateway cannot decrypt some secrets",
+        ),
+        JSON,
+    ),
+    run=run,
+)

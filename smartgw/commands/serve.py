@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from smartgw.cli.errors import CommandError
-from smartgw.cli.parser import argument
+from smartgw.cli.parser import Command, argument
 from smartgw.cli.process import (
     cancel_on_signal,
     log_to_stderr,
@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from smartgw.base.os.listeners import ListeningSocket
     from smartgw.base.settings.load import Settings
 
-HELP = "run a gateway"
+
 EXAMPLES = """\
 Settings come from the file, then from SMARTGW_* variables over it; `smartgw check` tells what
 is wrong with them and docs/configuration.md lists them. The gateway tells about itself on
@@ -40,15 +40,6 @@ examples:
 """
 
 _log = logging.getLogger("smartgw")
-
-
-ARGUMENTS = (
-    argument(
-        "--config", metavar="FILE", type=Path, help="the TOML file (default: $SMARTGW_CONFIG)"
-    ),
-    argument("--workers", metavar="N", help="processes that carry traffic (processes.workers)"),
-    argument("--json", action="store_true", help="write stderr as JSON lines"),
-)
 
 
 def run(args: argparse.Namespace) -> int:
@@ -168,3 +159,17 @@ async def _reload(gateway: "SmartGateway", read: Callable[[], "Settings"]) -> No
     except (ConfigError, EnrolmentError, OSError) as error:
         _log.error("the configuration in force stays, for the new one is refused:\n%s", error)
         gateway.core.reloads.reject(str(error))
+
+
+COMMAND = Command(
+    help="run a gateway",
+    epilog=EXAMPLES,
+    arguments=(
+        argument(
+            "--config", metavar="FILE", type=Path, help="the TOML file (default: $SMARTGW_CONFIG)"
+        ),
+        argument("--workers", metavar="N", help="processes that carry traffic (processes.workers)"),
+        argument("--json", action="store_true", help="write stderr as JSON lines"),
+    ),
+    run=run,
+)

@@ -9,30 +9,17 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import islice
 from typing import Any
 
-from smartgw.cli import client as gateways
-from smartgw.cli import installation
-from smartgw.cli import output as layout
-from smartgw.cli.client import WHERE, ApiEndpoint, Unreachable
-from smartgw.cli.output import clean, duration, plural
-from smartgw.cli.parser import argument
+from smartgw.cli import client, installation
+from smartgw.cli.client import WHERE, ApiClient, ApiEndpoint, Unreachable
+from smartgw.cli.output import clean, duration, packed, plural, redraw, show, table, width
+from smartgw.cli.parser import Command, argument
 from smartgw.cli.tables import MAX_PROBLEMS, MAX_ROWS, hosts_table, present_problems, problems_list
-
-HELP = "show what is wrong and what to do, then every cluster and gateway"
 
 WATCH_INTERVAL = 2.0
 
-EXAMPLES = WHERE
-ARGUMENTS = (
-    argument("--gateways", action="store_true", help="also each gateway and its parts"),
-    argument("--hosts", action="store_true", help="also the hosts, with their states and why"),
-    argument("--apps", action="store_true", help="also the announced apps, with their hosts"),
-    argument("--watch", action="store_true", help="again every 2 s, until Ctrl-C"),
-    *gateways.GATEWAY,
-)
-
 
 def run(args: argparse.Namespace) -> int:
-    endpoints = gateways.endpoints(args)
+    endpoints = client.endpoints(args)
     try:
         while True:
             code = _show(endpoints, args)
@@ -46,13 +33,13 @@ def run(args: argparse.Namespace) -> int:
 def _show(endpoints: Sequence[ApiEndpoint], args: argparse.Namespace) -> int:
     def details(endpoint: ApiEndpoint) -> dict[str, Any]:
         status = ask(endpoint)
-        pages = gateways.pages([endpoint], "/api/v3/hosts")
+        pages = ApiClient(endpoint).pages("/api/v3/hosts")
         most = None if args.json else int(args.hosts)
         hosts = [host for page in islice(pages, most) for host in page["hosts"]]
-        problems = gateways.done(gateways.ask(endpoint, "GET", "/api/v3/problems"))["problems"]
+        problems = ApiClient(endpoint).get("/api/v3/problems")["problems"]
         return {"status": status, "hosts": hosts, "problems": problems}
 
-    found = gateways.ask_each(
+    found = client.ask_each(
         endpoints, lambda one: {**details(one), "installation": installation.read(one)}
     )
     answered = [
@@ -63,7 +50,7 @@ def _show(endpoints: Sequence[ApiEndpoint], args: argparse.Namespace) -> int:
     overview = installation.merge([overview for _, overview in answered])
     if args.gateways or args.hosts or args.apps or args.json:
         relayed, _ = installation.others(answered, every_gateway=args.gateways)
-        found += gateways.ask_each(relayed, details)
+        found += client.ask_each(relayed, details)
     if args.json:
         print(json.dumps({"gateways": found, "installation": overview}), flush=True)
     else:
@@ -71,11 +58,11 @@ def _show(endpoints: Sequence[ApiEndpoint], args: argparse.Namespace) -> int:
         silent = len(found) - len(told)
         if args.watch and sys.stdout.isatty():
             # Those that do not answer are named below, in up to two lines each.
-            layout.redraw(_lines(told, overview, silent, args), 2 * silent)
+            redraw(_lines(told, overview, silent, args), 2 * silent)
         else:
-            layout.show(_lines(told, overview, silent, args))
+            show(_lines(told, overview, silent, args))
         sys.stdout.flush()
-    return gateways.name_silent("status", found)
+    return client.name_silent("status", found)
 
 
 def _lines(
@@ -95,7 +82,7 @@ def _lines(
             yield from problems_list(problems)
         yield from warnings
         clusters = installation.clusters_rows(overview, present)
-        yield from ("", *layout.table([installation.CLUSTER_HEADS, *clusters]))
+        yield from ("", *table([installation.CLUSTER_HEADS, *clusters]))
         yield from ("", *installation.gateways_table(overview))
         if nats := list(nats_lines(told[0]["status"])):
             yield from ("", *nats)
@@ -115,14 +102,13 @@ def ask(endpoint: ApiEndpoint) -> dict[str, Any]:
 
     Raises Unreachable without a response, and CommandError for a refusal, both with a remedy.
     """
-    answer = gateways.ask(endpoint, "GET", "/api/v3/status")
+    answer = client.ask(endpoint, "GET", "/api/v3/status")
     if answer.status == 404:
         raise Unreachable(
             f"{endpoint.address} answered /api/v3/status with 404; "
             "name the internal listener of a gateway with --endpoint HOST:PORT"
         )
-    found: dict[str, Any] = gateways.done(answer)
-    return found
+    return dict(client.done(answer))
 
 
 def _of(status: Mapping[str, Any]) -> Iterable[str]:
@@ -287,7 +273,7 @@ def apps_table(status: Mapping[str, Any]) -> Iterable[str]:
         hostname = app.get("hostname") or (f"{app['app_id']}.{domains[0]}" if domains else "-")
         rows.append((app["app_id"], hostname, ", ".join(_counts(hosts)) or "none"))
     if len(rows) > 1:
-        yield from layout.table(rows)
+        yield from table(rows)
     if (more := apps.get("total", 0) - len(rows) + 1) > 0:
         yield f"... and {more} more (--json shows more)"
 
@@ -298,4 +284,18 @@ def _counts(counts: Mapping[str, int]) -> list[str]:
 
 def _fact(name: str, facts: Iterable[object]) -> Iterable[str]:
     parts = [clean(str(fact)) for fact in facts]
-    return layout.packed(f"{name:<9} ", parts, " · ", layout.width())
+    return packed(f"{name:<9} ", parts, " · ", width())
+
+
+COMMAND = Command(
+    help="show what is wrong and what to do, then every cluster and gateway",
+    epilog=WHERE,
+    arguments=(
+        argument("--gateways", action="store_true", help="also each gateway and its parts"),
+        argument("--hosts", action="store_true", help="also the hosts, with their states and why"),
+        argument("--apps", action="store_true", help="also the announced apps, with their hosts"),
+        argument("--watch", action="store_true", help="again every 2 s, until Ctrl-C"),
+        *client.GATEWAY,
+    ),
+    run=run,
+)

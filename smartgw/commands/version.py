@@ -1,15 +1,14 @@
 """`smartgw version`: shows version, source and build, and verifies the installed files."""
 
 import argparse
-import json
 import platform
 from importlib.metadata import version
 
 from smartgw.base.build import native, record
 from smartgw.cli.errors import CommandError
-from smartgw.cli.parser import argument
+from smartgw.cli.output import print_result
+from smartgw.cli.parser import Command, argument
 
-HELP = "show version, source and build, and verify the files"
 EXAMPLES = """\
 `source` is a hash of all source files. A wheel, an image and a clone of the same source show the
 same one.
@@ -18,10 +17,6 @@ examples:
   smartgw version               the same as smartgw --version
   smartgw version --verify      name each file that has changed since the build
 """
-ARGUMENTS = (
-    argument("--verify", action="store_true", help="compare the files with the build record"),
-    argument("--json", action="store_true", help="print JSON"),
-)
 
 
 def run(args: argparse.Namespace) -> int:
@@ -42,20 +37,30 @@ def run(args: argparse.Namespace) -> int:
         "compiled": native.active(),
         "differences": differences,
     }
-    if args.json:
-        print(json.dumps(facts))
-    else:
-        tools = ", ".join(f"{name} {number}" for name, number in shown.tools.items())
-        compiled = "compiled" if native.active() else "not compiled"
-        print(f"smartgw {facts['version']}")
-        print(f"commit  {shown.commit or 'unknown'}")
-        print(f"source  {shown.digest}")
-        print(f"build   {tools or 'none, it runs from the source'}")
-        print(f"python  {facts['python']} on {platform.machine()}, data path {compiled}")
-        for name, how in (differences or {}).items():
-            print(f"{how:<7} {name}")
-        if differences == {}:
-            print(f"all {len(shown.sources) + len(shown.compiled)} files are as they were built")
+    tools = ", ".join(f"{name} {number}" for name, number in shown.tools.items())
+    compiled = "compiled" if native.active() else "not compiled"
+    lines = [
+        f"smartgw {facts['version']}",
+        f"commit  {shown.commit or 'unknown'}",
+        f"source  {shown.digest}",
+        f"build   {tools or 'none, it runs from the source'}",
+        f"python  {facts['python']} on {platform.machine()}, data path {compiled}",
+        *(f"{how:<7} {name}" for name, how in (differences or {}).items()),
+    ]
+    if differences == {}:
+        lines.append(f"all {len(shown.sources) + len(shown.compiled)} files are as they were built")
+    print_result(args, facts, "\n".join(lines))
     if differences:
         raise CommandError("the files are not as they were built; install the wheel again")
     return 0
+
+
+COMMAND = Command(
+    help="show version, source and build, and verify the files",
+    epilog=EXAMPLES,
+    arguments=(
+        argument("--verify", action="store_true", help="compare the files with the build record"),
+        argument("--json", action="store_true", help="print JSON"),
+    ),
+    run=run,
+)

@@ -8,7 +8,7 @@ import logging
 import socket
 
 from smartgw.cli.errors import CommandError
-from smartgw.cli.parser import argument
+from smartgw.cli.parser import Command, argument
 from smartgw.cli.process import log_to_stderr, open_many_files, quiet_loop
 
 LISTENERS = {
@@ -18,17 +18,6 @@ LISTENERS = {
     "edge": "for requests from an edge proxy",
     "trusted": "for callers inside the platform",
 }
-HELP = "carry traffic for `smartgw serve`, which starts it by itself"
-EXAMPLES = "Nobody else needs it."
-ARGUMENTS = (
-    argument("--channel", type=int, required=True, help="descriptor to the parent"),
-    argument("--parent", type=int, required=True, help="the parent's process id"),
-    *(
-        argument(f"--{name}", type=int, action="append", default=[], help=f"descriptor {text}")
-        for name, text in LISTENERS.items()
-    ),
-    argument("--json", action="store_true", help="write stderr as JSON lines"),
-)
 
 
 def run(args: argparse.Namespace) -> int:
@@ -53,3 +42,19 @@ def run(args: argparse.Namespace) -> int:
 
     uvloop.run(work())
     return 0
+
+
+COMMAND = Command(
+    help="carry traffic for `smartgw serve`, which starts it by itself",
+    epilog="Nobody else needs it.",
+    arguments=(
+        argument("--channel", type=int, required=True, help="descriptor to the parent"),
+        argument("--parent", type=int, required=True, help="the parent's process id"),
+        *(
+            argument(f"--{name}", type=int, action="append", default=[], help=f"descriptor {text}")
+            for name, text in LISTENERS.items()
+        ),
+        argument("--json", action="store_true", help="write stderr as JSON lines"),
+    ),
+    run=run,
+)

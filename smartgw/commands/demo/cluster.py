@@ -7,6 +7,7 @@ import shutil
 import socket
 import sys
 import sysconfig
+import time
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime
@@ -17,7 +18,7 @@ from smartgw.base.build.extras import install_command
 from smartgw.base.os.scratch import write_private
 from smartgw.commands.demo.model import MIRROR, MODEL
 from smartgw.control.workers import embedded_valkey as own_store
-from smartgw.proxy.auth.jwt import AUDIENCE, ISSUER
+from smartgw.proxy.auth.jwt import AUDIENCE, ISSUER, Role, key_set, mint
 from smartgw_hosts import keyfile
 from smartgw_hosts.protocol.enrolment import enrolment_entry, parse
 from smartgw_hosts.protocol.identity import PublicKey
@@ -52,6 +53,8 @@ INTERNAL_PORT = 9080
 NATS_PORT = 4222
 DNS_PORT = 5300
 VALKEY_PORT = 6379
+TOKEN_TTL = 30 * 86_400.0
+"""Seconds; as long as a demo may be left running."""
 HEARTBEAT = 1.0
 """Seconds; also how soon after its start the gateway is ready, so that nobody waits for it."""
 
@@ -445,3 +448,16 @@ def toml(values: Mapping[str, object]) -> str:
     return "".join(
         f"{key} = {json.dumps(value, ensure_ascii=False)}\n" for key, value in values.items()
     )
+
+
+def write_issuer(folder: Path) -> dict[str, str]:
+    """Write a new key and its public key set. Return tokens for demo.json."""
+    seed = folder / "issuer.seed"
+    fresh_key(seed)
+    identity = keyfile.load(seed)
+    write_private(issuer_keys(folder), key_set([identity.public_key]))
+    now = time.time()
+    return {
+        role.value: mint(identity, role, f"demo-{role.value}", now=now, ttl=TOKEN_TTL)
+        for role in Role
+    }

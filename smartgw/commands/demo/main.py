@@ -12,6 +12,7 @@ import shlex
 import signal
 import socket
 import sys
+import threading
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from importlib import resources
@@ -22,9 +23,9 @@ from typing import Any
 from smartgw.base.os.scratch import write_private
 from smartgw.base.settings.values import split_host_port
 from smartgw.cli import progress
-from smartgw.cli.client import ApiEndpoint, Unreachable, ask
+from smartgw.cli.client import ApiClient, ApiEndpoint, Unreachable, ask
 from smartgw.cli.errors import CommandError
-from smartgw.cli.parser import argument, between
+from smartgw.cli.parser import Command, argument, between
 from smartgw.commands.demo.authority import root_certificate, write_certificates
 from smartgw.commands.demo.children import Child, Died, ProcessGuard, end, wait_for
 from smartgw.commands.demo.cluster import (
@@ -43,16 +44,14 @@ from smartgw.commands.demo.cluster import (
     fresh_key,
     plan,
     write_directory,
+    write_issuer,
 )
-from smartgw.commands.demo.domain import add_own_domain
 from smartgw.commands.demo.faults import FAULTS, cause
 from smartgw.commands.demo.introduction import introduction
-from smartgw.commands.demo.issuer import write_issuer
 from smartgw.commands.host.join import STARTED_AS
 from smartgw.proxy.auth.api_keys import id_in
 from smartgw_hosts.ownership.formula import owner
 
-HELP = "run clusters of gateway, bus and hosts on this machine, to try them"
 EXAMPLES = """\
 Everything listens on loopback only. Ctrl-C ends it and leaves no process and no port behind;
 keys, configurations, logs and demo.json are in the folder.
@@ -63,6 +62,9 @@ examples:
   smartgw demo --fault bus_down            beside a running demo
 """
 
+DOMAIN = "shop.example.test"
+"""The custom domain of the demo, which has a zone on the demo's DNS server."""
+_ZONE = "/api/v3/dns/zones/example.test"
 MAX_HOSTS = 50
 START_SECONDS = 120.0
 ATTEMPTS = 3
@@ -169,7 +171,7 @@ class Running:
             ask(gateway, "PUT", path, enrolled)
             command = cluster.laptop_command()
             self.programs[LAPTOP] = self._child(cluster, LAPTOP, command, imported=True)
-        add_own_domain(gateway, APPS[0])
+        _add_own_domain(gateway, APPS[0])
         return True
 
     def _serves(self) -> bool:
@@ -201,13 +203,7 @@ class Running:
         wanted = {"apps": [CHAT], "labels": {"of": "demo"}}
         try:
             made = [
-                ask(
-                    endpoint=gateway,
-                    method="PUT",
-                    path=f"/api/v3/apps/{app_id}",
-                    body=record,
-                    fields={"If-None-Match": "*"},
-                )
+                ApiClient(gateway).create(f"/api/v3/apps/{app_id}", record)
                 for app_id, record in ((CHAT, CHAT_RECORD), (CATALOGUE, CATALOGUE_RECORD))
             ]
             key = ask(gateway, "POST", "/api/v3/keys", wanted)
@@ -328,24 +324,9 @@ def _registered(cluster: ClusterLayout, token: str) -> bool:
         known = all(ask(gateway, "GET", f"/api/v3/apps/{app_id}").status == 200 for app_id in APPS)
         if known and _resolves(cluster):
             return True
-        answers = [
-            ask(
-                endpoint=gateway,
-                method="PUT",
-                path=f"/api/v3/apps/{app_id}",
-                body=decided,
-                fields={"If-None-Match": "*"},
-            )
-            for app_id in APPS
-        ]
+        answers = [ApiClient(gateway).create(f"/api/v3/apps/{app_id}", decided) for app_id in APPS]
         if all(answer.status == 201 for answer in answers):
-            ask(
-                endpoint=gateway,
-                method="PUT",
-                path="/api/v3/apps/blog/rules",
-                body=BLOG_RULES,
-                fields={"If-None-Match": "*"},
-            )
+            ApiClient(gateway).create("/api/v3/apps/blog/rules", BLOG_RULES)
         there = {"addresses": ["127.0.0.1"]}
         named = ask(gateway, "PUT", "/api/v3/dns/app-wildcards", there)
     except Unreachable:
@@ -515,30 +496,59 @@ def _where(args: argparse.Namespace) -> str:
     return "" if args.dir == Path(".demo") else f" --dir {shlex.quote(str(args.dir))}"
 
 
-ARGUMENTS = (
-    argument(
-        "--clusters",
-        type=between(1, len(CLUSTER_IDS)),
-        default=3,
-        help="how many clusters, each with its own bus and gateway: 1 to "
-        f"{len(CLUSTER_IDS)} (default: 3)",
+def _add_own_domain(gateway: ApiEndpoint, app_id: str) -> None:
+    """Claim the domain and set its record, after the demo is ready."""
+    threading.Thread(target=_add_domain, args=(gateway, app_id), daemon=True).start()
+
+
+def _add_domain(gateway: ApiEndpoint, app_id: str) -> None:
+    path = f"/api/v3/apps/{app_id}/domains/{DOMAIN}"
+    # A demo that ends at this moment, or in which somebody has stopped a part, goes without.
+    with contextlib.suppress(CommandError):
+        claim = ApiClient(gateway).put(path, {})
+        if claim["served"]:
+            return
+        record = next(one for one in claim["expected"] if one["proof"] == "cname")
+        ApiClient(gateway).put(_ZONE, {"nameservers": ["ns1.example.test."]})
+        rrset = f"{_ZONE}/rrsets/{record['name']}./CNAME"
+        wanted = {"ttl": 60, "rdata": [f"{record['value']}."]}
+        ApiClient(gateway).put(rrset, wanted)
+        ApiClient(gateway).post(f"{path}/check")
+
+
+COMMAND = Command(
+    help="run clusters of gateway, bus and hosts on this machine, to try them",
+    epilog=EXAMPLES,
+    arguments=(
+        argument(
+            "--clusters",
+            type=between(1, len(CLUSTER_IDS)),
+            default=3,
+            help="how many clusters, each with its own bus and gateway: 1 to "
+            f"{len(CLUSTER_IDS)} (default: 3)",
+        ),
+        argument(
+            "--hosts", type=between(1, MAX_HOSTS), default=2, help="hosts a cluster (default: 2)"
+        ),
+        argument(
+            "--port",
+            type=between(0, 65535),
+            default=8080,
+            help="HTTP port of the first gateway; further gateways count up from it. HTTPS moves "
+            "with it: 21080 gives 21443. A port in use is replaced by a free one; 0 picks free "
+            "ports for everything (default: 8080)",
+        ),
+        argument(
+            "--dir", type=Path, default=Path(".demo"), help="the demo's folder (default: .demo)"
+        ),
+        argument(
+            "--fault",
+            choices=sorted(FAULTS),
+            metavar="ID",
+            help="cause a fault in the running demo until Ctrl-C, to see what `smartgw status` "
+            f"says: {', '.join(sorted(FAULTS))}",
+        ),
+        argument("--json", action="store_true", help="print demo.json, then READY"),
     ),
-    argument("--hosts", type=between(1, MAX_HOSTS), default=2, help="hosts a cluster (default: 2)"),
-    argument(
-        "--port",
-        type=between(0, 65535),
-        default=8080,
-        help="HTTP port of the first gateway; further gateways count up from it. HTTPS moves with "
-        "it: 21080 gives 21443. A port in use is replaced by a free one; 0 picks free ports for "
-        "everything (default: 8080)",
-    ),
-    argument("--dir", type=Path, default=Path(".demo"), help="the demo's folder (default: .demo)"),
-    argument(
-        "--fault",
-        choices=sorted(FAULTS),
-        metavar="ID",
-        help="cause a fault in the running demo until Ctrl-C, to see what `smartgw status` says: "
-        f"{', '.join(sorted(FAULTS))}",
-    ),
-    argument("--json", action="store_true", help="print demo.json, then READY"),
+    run=run,
 )

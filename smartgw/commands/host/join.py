@@ -15,10 +15,10 @@ from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
-from urllib.parse import quote, urlencode
+from urllib.parse import urlencode
 
 from smartgw.base.reserved_names import default_label
-from smartgw.cli.client import DEMO_FOLDER, ApiEndpoint, Unreachable, ask, ask_any, done, owner_of
+from smartgw.cli.client import DEMO_FOLDER, ApiClient, ApiEndpoint, Unreachable, ask, done, segment
 from smartgw.cli.credentials import MAX_DEMO, read_own
 from smartgw.cli.errors import CommandError
 from smartgw.features.apps.cli.options import MEMBERS
@@ -202,7 +202,7 @@ class Member:
     def is_internal(self) -> bool:
         """Return whether the app is internal, as it is when it serves a deployment."""
         try:
-            app = ask(self.cluster.gateway, "GET", f"/api/v3/apps/{quote(self.apps[0], safe='')}")
+            app = ask(self.cluster.gateway, "GET", f"/api/v3/apps/{segment(self.apps[0])}")
         except Unreachable:
             return False
         return app.status == 200 and bool(app.body.get("internal"))
@@ -251,7 +251,9 @@ def _join(
     host_id: str | None,
     key: Path | None,
 ) -> Member:
-    gateway, _ = ask_any([one.gateway for one in demo.clusters], "GET", "/healthz")
+    api = ApiClient(*(one.gateway for one in demo.clusters))
+    api.request("GET", "/healthz")
+    gateway = api.responder
     claims = _Claims(demo.folder)
     if apps:
         registered = [_register(gateway, demo, app) for app in apps]
@@ -263,7 +265,7 @@ def _join(
         apps, own_id = [name], host_id or f"{name}_1"
     if own_id is None:
         raise CommandError(f"{MOST_NAMES - 1} hosts of {apps[0]} run already")
-    owners = {app: owner_of(gateway, app) for app in apps}
+    owners = {app: ApiClient(gateway).owner_of(app) for app in apps}
     cluster, notes = _home(demo, cluster_id, owners)
     path = key or claims.folder / f"{own_id}.seed"
     if key is None:
@@ -309,12 +311,10 @@ def _register(gateway: ApiEndpoint, demo: Demo, app_id: str) -> Mapping[str, Any
 
     Raises CommandError, Unreachable.
     """
-    path = f"/api/v3/apps/{quote(app_id, safe='')}"
+    path = f"/api/v3/apps/{segment(app_id)}"
     label = None if default_label(app_id) else label_of(app_id) or "app"
     wanted: dict[str, Any] = {"label": label, "limit": LIMIT}
-    answer = ask(
-        endpoint=gateway, method="PUT", path=path, body=wanted, fields={"If-None-Match": "*"}
-    )
+    answer = ApiClient(gateway).create(path, wanted)
     if answer.status == 412:
         answer = ask(gateway, "GET", path)
         app = done(answer)
@@ -389,4 +389,4 @@ def _enrol(
     except keyfile.KeyFileError as error:
         raise CommandError(str(error)) from None
     where = f"/api/v3/enrolments/{cluster.cluster_id}/{host_id}"
-    done(ask(gateway, "PUT", where, {"key": key, "apps": list(apps)}), (200, 201))
+    ApiClient(gateway).put(where, {"key": key, "apps": list(apps)})

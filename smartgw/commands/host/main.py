@@ -17,7 +17,7 @@ from typing import TypeVar
 
 from smartgw.cli.client import DEMO_FOLDER
 from smartgw.cli.errors import CommandError
-from smartgw.cli.parser import address, argument, checked
+from smartgw.cli.parser import Command, address, argument, checked
 from smartgw.cli.process import cancel_on_signal, log_to_stderr, open_many_files
 from smartgw.commands.host import join
 from smartgw.commands.host import tunnel as host_tunnel
@@ -44,7 +44,7 @@ from smartgw_hosts.sidecar.server import Sidecar
 
 _T = TypeVar("_T")
 
-HELP = "make an app on this machine reachable through the gateways"
+
 EXAMPLES = """\
 Beside a running demo the app's address is enough. The app is named after this
 folder (or --app), registered and enrolled, and its URL is printed:
@@ -608,33 +608,42 @@ _OPTIONS: tuple[tuple[str, str, Callable[[str], object], str | None, str], ...] 
         "which version runs here, for routes and status",
     ),
 )
-ARGUMENTS = (
-    argument(
-        "url",
-        metavar="URL",
-        nargs="?",
-        type=checked(_app_address),
-        help="where the app is, as http://127.0.0.1:3000; short for --to",
-    ),
-    *(
+
+
+COMMAND = Command(
+    help="make an app on this machine reachable through the gateways",
+    epilog=EXAMPLES,
+    arguments=(
         argument(
-            *((f"--{name}", "--host-id") if name == "id" else (f"--{name}",)),
-            dest=name.replace("-", "_"),
-            metavar=metavar,
-            type=read,
-            action="append" if name in _MANY else "store",
-            help=f"{text}; may be repeated" if name in _MANY else text,
-        )
-        for name, metavar, read, _, text in _OPTIONS
+            "url",
+            metavar="URL",
+            nargs="?",
+            type=checked(_app_address),
+            help="where the app is, as http://127.0.0.1:3000; short for --to",
+        ),
+        *(
+            argument(
+                *((f"--{name}", "--host-id") if name == "id" else (f"--{name}",)),
+                dest=name.replace("-", "_"),
+                metavar=metavar,
+                type=read,
+                action="append" if name in _MANY else "store",
+                help=f"{text}; may be repeated" if name in _MANY else text,
+            )
+            for name, metavar, read, _, text in _OPTIONS
+        ),
+        *(argument(f"--{name}", action="store_true", help=text) for name, text in _SWITCHES),
+        argument(
+            "--dir",
+            dest="demo",
+            metavar="DIR",
+            type=Path,
+            help=f"join the demo that runs in this folder (default: {DEMO_FOLDER}, if one does)",
+        ),
+        argument(
+            "--check", action="store_true", help="try each step in turn, say what fails, and end"
+        ),
+        argument("--json", action="store_true", help="write JSON lines"),
     ),
-    *(argument(f"--{name}", action="store_true", help=text) for name, text in _SWITCHES),
-    argument(
-        "--dir",
-        dest="demo",
-        metavar="DIR",
-        type=Path,
-        help=f"join the demo that runs in this folder (default: {DEMO_FOLDER}, if one does)",
-    ),
-    argument("--check", action="store_true", help="try each step in turn, say what fails, and end"),
-    argument("--json", action="store_true", help="write JSON lines"),
+    run=run,
 )

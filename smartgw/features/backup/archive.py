@@ -21,6 +21,7 @@ from typing import Any, Final
 
 from smartgw.base.secrets import SECRETS, Secret
 from smartgw.base.vault import sealed_by
+from smartgw.cli.errors import CommandError
 from smartgw.features.certificates.data import records as certificate_records
 from smartgw.features.dns.records import HEADS, ZoneHead
 from smartgw.state import jetstream
@@ -40,7 +41,7 @@ _ENCRYPTED_KINDS: Final = (SECRETS, HEADS)
 Records = Mapping[str, KeyValueEntry]
 
 
-class BackupError(Exception):
+class BackupError(CommandError):
     """A backup or restore failed. The message says why and what to do."""
 
 

@@ -4,15 +4,13 @@ import argparse
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
-from urllib.parse import quote
 
-from smartgw.cli.client import GATEWAY, WHERE, action, ask_any, done, endpoints
+from smartgw.cli.client import GATEWAY, WHERE, action, connect, segment
 from smartgw.cli.errors import CommandError
-from smartgw.cli.output import table, tell
-from smartgw.cli.parser import argument
+from smartgw.cli.output import print_result, table
+from smartgw.cli.parser import Command, argument
 from smartgw.cli.suggest import did_you_mean
 
-HELP = "certificates that the gateways order: list, show, renew, replace, root"
 EXAMPLES = f"""\
 Without an action the certificates are listed. Gateways order and renew them by themselves, from
 the authorities that certs.authorities names.
@@ -30,54 +28,33 @@ examples:
 _PATH = "/api/v3/certificates"
 
 
-ARGUMENTS = GATEWAY
 _NAME = argument("name", metavar="HOSTNAME")
-ACTIONS = {
-    "list": action("all certificates"),
-    "show": action("one certificate, and why there is no newer one", _NAME),
-    "renew": action("order a new one now", _NAME),
-    "replace": action(
-        "have all gateways serve one of your own",
-        _NAME,
-        argument(
-            "--certificate", metavar="FILE", type=Path, required=True, help="PEM, with its chain"
-        ),
-        argument("--key", metavar="FILE", type=Path, required=True, help="PEM"),
-    ),
-    "root": action(
-        "the root of your own authority, in PEM",
-        argument("name", metavar="HOSTNAME", nargs="?", help="default: the base domains"),
-    ),
-    "account": action("the accounts with authorities"),
-}
 
 
 def run(args: argparse.Namespace) -> int:
-    gateways = endpoints(args)
+    api = connect(args)
     if args.action in ("renew", "replace"):
-        path = f"{_PATH}/{quote(args.name, safe='')}"
+        path = f"{_PATH}/{segment(args.name)}"
         if args.action == "renew":
-            done(ask_any(gateways, "POST", f"{path}/renew")[1], (204,))
+            api.post(f"{path}/renew")
             text = f"a new certificate is ordered; smartgw certs show {args.name}"
         else:
             files = {"certificate": _text(args.certificate), "key": _text(args.key)}
-            done(ask_any(gateways, "PUT", path, files)[1], (204,))
+            api.put(path, files)
             text = f"all gateways serve this certificate for {args.name}"
-        tell({"name": args.name, "action": args.action}, [text], as_json=args.json)
-        return 0
+        return print_result(args, {"name": args.name, "action": args.action}, [text])
     path = root_path(args.name) if args.action == "root" and args.name else _PATH
-    found = done(ask_any(gateways, "GET", path)[1])
+    found = api.get(path)
     if args.action == "show":
         found = _one(found["certificates"], args.name)
     elif args.action == "root" and args.name and not found["roots"]:
         raise CommandError(f"no root of your own signs for {args.name}; see: smartgw certs")
-    tell(found, _lines(args.action, found), as_json=args.json)
-    return 0
+    return print_result(args, found, _lines(args.action, found))
 
 
 def root_path(name: str) -> str:
     """Return where the API has the private root that signs for a hostname."""
-    return f"{_PATH}?root_of={quote(name, safe='')}"
+    return f"{_PATH}?root_of={segment(name)}"
 
 
 def _text(path: Path) -> str:
@@ -133,3 +110,33 @@ def _told(one: Mapping[str, Any]) -> Iterator[str]:
     ):
         if value:
             yield f"{label:<12}{value}"
+
+
+COMMAND = Command(
+    help="certificates that the gateways order: list, show, renew, replace, root",
+    epilog=EXAMPLES,
+    arguments=GATEWAY,
+    run=run,
+    actions={
+        "list": action("all certificates"),
+        "show": action("one certificate, and why there is no newer one", _NAME),
+        "renew": action("order a new one now", _NAME),
+        "replace": action(
+            "have all gateways serve one of your own",
+            _NAME,
+            argument(
+                "--certificate",
+                metavar="FILE",
+                type=Path,
+                required=True,
+                help="PEM, with its chain",
+            ),
+            argument("--key", metavar="FILE", type=Path, required=True, help="PEM"),
+        ),
+        "root": action(
+            "the root of your own authority, in PEM",
+            argument("name", metavar="HOSTNAME", nargs="?", help="default: the base domains"),
+        ),
+        "account": action("the accounts with authorities"),
+    },
+)

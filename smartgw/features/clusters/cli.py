@@ -1,34 +1,28 @@
 """`smartgw owner`: shows owner clusters, and what a change of clusters would move (12.4, 4.1)."""
 
 import argparse
-import json
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
+from itertools import chain
 from pathlib import Path
-from typing import Any
-from urllib.parse import quote
 
-from smartgw.cli import names as known
 from smartgw.cli.client import (
     GATEWAY,
     WHERE,
+    ApiClient,
     ApiEndpoint,
     ask,
-    ask_any,
-    done,
-    endpoints,
-    name_absent,
+    connect,
+    segment,
 )
 from smartgw.cli.errors import CommandError
-from smartgw.cli.output import complain, listing, plural, show, table
-from smartgw.cli.parser import argument
+from smartgw.cli.output import abbreviate, complain, listing, plural, print_result, table
+from smartgw.cli.parser import Command, argument, check_cluster, checked
 from smartgw.cli.suggest import did_you_mean
 from smartgw.features.clusters.forecast import moves, share
 from smartgw_hosts.ownership.clusters import PATH
 from smartgw_hosts.ownership.formula import epoch, owner, sorted_ids
-from smartgw_hosts.protocol.ids import check_id
 
-HELP = "say which cluster owns an app, and what a change of clusters would move"
 EXAMPLES = f"""\
 The list of clusters is that of a running gateway; with --clusters it is what you write, and
 nobody is asked. A forecast says which share of all apps would get another owner, and names those
@@ -62,27 +56,36 @@ def run(args: argparse.Namespace) -> int:
     _check_usage(args)
     apps = [*args.apps, *_from_file(args.apps_file)]
     if args.clusters:
-        _tell(args, apps, CountedClusters(args.clusters, None))
-        return 0
-    gateways = endpoints(args)
+        return _tell(args, apps, CountedClusters(args.clusters, None))
+    api = connect(args)
     # The one that answers is asked all else, too.
-    gateway, clusters = _running(gateways)
+    gateway, clusters = _running(api)
     _tell(args, [*apps, *(_known(gateway) if args.forecast else [])], clusters)
     _doubt(args.apps, gateway)
-    return name_absent("owner", gateways)
+    return api.report_absent("owner")
 
 
-def _tell(args: argparse.Namespace, apps: Sequence[str], clusters: CountedClusters) -> None:
+def _tell(args: argparse.Namespace, apps: Sequence[str], clusters: CountedClusters) -> int:
     if args.forecast:
-        after = _changed(args, clusters)
-        _tell_forecast(list(dict.fromkeys(apps)), clusters.ids, after, as_json=args.json)
-    else:
-        _tell_owners(apps, clusters, as_json=args.json)
+        return _tell_forecast(
+            args, list(dict.fromkeys(apps)), clusters.ids, _changed(args, clusters)
+        )
+    owners = {app: owner(app, clusters.ids) for app in apps}
+    found = {
+        "epoch": epoch(clusters.ids),
+        "clusters": list(clusters.ids),
+        "mode": clusters.mode,
+        "owners": [{"app_id": app, "owner": cluster} for app, cluster in owners.items()],
+    }
+    mode = "" if clusters.mode in (None, "fresh") else f" ({clusters.mode})"
+    rows = table([("APP", "OWNER"), *owners.items()])
+    return print_result(args, found, chain([f"{_named(clusters.ids)}{mode}", ""], rows))
 
 
-def _running(gateways: Sequence[ApiEndpoint]) -> tuple[ApiEndpoint, CountedClusters]:
+def _running(api: ApiClient) -> tuple[ApiEndpoint, CountedClusters]:
     """Return the first gateway that responds, and its clusters."""
-    gateway, answer = ask_any(gateways, "GET", PATH)
+    answer = api.request("GET", PATH)
+    gateway = api.responder
     if answer.status != 200:
         raise CommandError(f"{gateway.address}: {answer.error}; or write the ids: --clusters a,b,c")
     ids = [each["id"] for each in answer.body["clusters"] if each["state"] != "gone"]
@@ -97,7 +100,7 @@ def _running(gateways: Sequence[ApiEndpoint]) -> tuple[ApiEndpoint, CountedClust
 def _known(gateway: ApiEndpoint) -> list[str]:
     """Return the first thousand apps of a gateway, or none without permission."""
     try:
-        status = done(ask(gateway, "GET", "/api/v3/status"))
+        status = ApiClient(gateway).get("/api/v3/status")
         return [app["app_id"] for app in status["apps"]["shown"]]
     except CommandError as error:
         complain("smartgw owner", f"without the gateway's apps: {error}")
@@ -107,9 +110,9 @@ def _known(gateway: ApiEndpoint) -> list[str]:
 def _doubt(apps: Sequence[str], gateway: ApiEndpoint) -> None:
     """Warn of unknown apps, which may be mistyped. The formula gives them an owner too."""
     for app in apps[:MAX_DOUBTED]:
-        if ask(gateway, "GET", f"/api/v3/apps/{quote(app, safe='')}").status != 404:
+        if ask(gateway, "GET", f"/api/v3/apps/{segment(app)}").status != 404:
             continue
-        there = {app for app, _ in known.apps(gateway)}
+        there = {app for app, _ in ApiClient(gateway).app_hostnames()}
         if app not in there and (meant := did_you_mean(app, there)):
             complain("smartgw owner", f"no app {app} is known{meant}")
 
@@ -117,51 +120,33 @@ def _doubt(apps: Sequence[str], gateway: ApiEndpoint) -> None:
 # ---- what is told ----
 
 
-def _tell_owners(apps: Iterable[str], clusters: CountedClusters, *, as_json: bool) -> None:
-    owners = {app: owner(app, clusters.ids) for app in apps}
-    if as_json:
-        print(
-            json.dumps(
-                {
-                    "epoch": epoch(clusters.ids),
-                    "clusters": list(clusters.ids),
-                    "mode": clusters.mode,
-                    "owners": [{"app_id": app, "owner": found} for app, found in owners.items()],
-                }
-            )
-        )
-        return
-    mode = "" if clusters.mode in (None, "fresh") else f" ({clusters.mode})"
-    show([f"{_named(clusters.ids)}{mode}", "", *table([("APP", "OWNER"), *owners.items()])])
-
-
 def _tell_forecast(
-    apps: Sequence[str], before: Sequence[str], after: Sequence[str], *, as_json: bool
-) -> None:
-    moving, of_all = moves(apps, before, after), share(before, after)
-    if as_json:
-        found: dict[str, Any] = {
-            "before": {"clusters": list(before), "epoch": epoch(before)},
-            "after": {"clusters": list(after), "epoch": epoch(after)},
-            "share": round(of_all, 6),
-            "known": len(apps),
-            "moves": [
-                {"app_id": m.app_id, "owner": m.owner, "next_owner": m.next_owner} for m in moving
-            ],
-        }
-        print(json.dumps(found))
-        return
-    counted = f"{len(moving)} of the {plural(len(apps), 'apps')} known"
-    show([f"now    {_named(before)}", f"then   {_named(after)}"])
-    show([f"moves  {of_all:.1%} of all apps; {counted}"])
+    args: argparse.Namespace, apps: Sequence[str], before: Sequence[str], after: Sequence[str]
+) -> int:
+    moving = moves(apps, before, after)
+    of_all = share(before, after)
+    found = {
+        "before": {"clusters": list(before), "epoch": epoch(before)},
+        "after": {"clusters": list(after), "epoch": epoch(after)},
+        "share": round(of_all, 6),
+        "known": len(apps),
+        "moves": [
+            {"app_id": m.app_id, "owner": m.owner, "next_owner": m.next_owner} for m in moving
+        ],
+    }
+    lines = [
+        f"now    {_named(before)}",
+        f"then   {_named(after)}",
+        f"moves  {of_all:.1%} of all apps; {len(moving)} of the {plural(len(apps), 'apps')} known",
+    ]
     if moving:
         rows = [(move.app_id, move.owner, move.next_owner) for move in moving]
-        show(["", *listing(("APP", "OWNER", "THEN"), rows, "", MAX_ROWS)])
+        lines += ["", *listing(("APP", "OWNER", "THEN"), rows, "", MAX_ROWS)]
+    return print_result(args, found, lines)
 
 
 def _named(ids: Sequence[str]) -> str:
-    shown = ", ".join(ids[:8]) + (", ..." if len(ids) > 8 else "")
-    return f"{plural(len(ids), 'clusters')}: {shown} · epoch {epoch(ids)}"
+    return f"{plural(len(ids), 'clusters')}: {abbreviate(ids, 8)} · epoch {epoch(ids)}"
 
 
 # ---- what is asked ----
@@ -217,28 +202,36 @@ def _text(value: str) -> str:
 
 
 def _ids(text: str) -> tuple[str, ...]:
-    try:
-        found = [check_id("cluster id", part.strip()) for part in text.split(",")]
-    except ValueError as error:
-        raise argparse.ArgumentTypeError(str(error)) from None
+    found = [check_cluster(part.strip()) for part in text.split(",")]
     if len(set(found)) < len(found):
-        raise argparse.ArgumentTypeError(f"{text!a} names a cluster twice")
+        raise ValueError(f"{text!a} names a cluster twice")
     return sorted_ids(found)
 
 
-ARGUMENTS = (
-    argument("apps", metavar="APP", nargs="*", type=_text, help="an app's id"),
-    argument(
-        "--clusters",
-        metavar="ID,ID",
-        type=_ids,
-        help="the ids that are active or draining, instead of a gateway's list",
+COMMAND = Command(
+    help="say which cluster owns an app, and what a change of clusters would move",
+    epilog=EXAMPLES,
+    arguments=(
+        argument("apps", metavar="APP", nargs="*", type=_text, help="an app's id"),
+        argument(
+            "--clusters",
+            metavar="ID,ID",
+            type=checked(_ids),
+            help="the ids that are active or draining, instead of a gateway's list",
+        ),
+        argument("--forecast", action="store_true", help="say what --add and --remove would move"),
+        argument(
+            "--add",
+            metavar="ID",
+            type=checked(_ids),
+            default=(),
+            help="clusters that would come: a or a,b",
+        ),
+        argument(
+            "--remove", metavar="ID", type=checked(_ids), default=(), help="clusters that would go"
+        ),
+        argument("--apps-file", metavar="FILE", type=Path, help="more app ids, one a line, UTF-8"),
+        *GATEWAY,
     ),
-    argument("--forecast", action="store_true", help="say what --add and --remove would move"),
-    argument(
-        "--add", metavar="ID", type=_ids, default=(), help="clusters that would come: a or a,b"
-    ),
-    argument("--remove", metavar="ID", type=_ids, default=(), help="clusters that would go"),
-    argument("--apps-file", metavar="FILE", type=Path, help="more app ids, one a line, UTF-8"),
-    *GATEWAY,
+    run=run,
 )

@@ -1,32 +1,26 @@
 """`smartgw domains`: adds, checks and removes custom domains."""
 
 import argparse
-import json
 import time
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import replace
 from typing import Any, Final
-from urllib.parse import quote
 
-from smartgw.cli import names as known
 from smartgw.cli.client import (
     GATEWAY,
     LONG_TIMEOUT,
     WHERE,
     ApiAnswer,
-    ApiEndpoint,
+    ApiClient,
     action,
-    ask_any,
+    connect,
     done,
-    endpoints,
-    name_absent,
-    pages,
+    segment,
+    suggestion,
 )
 from smartgw.cli.errors import CommandError
-from smartgw.cli.output import listing, show, tell
-from smartgw.cli.parser import argument
+from smartgw.cli.output import listing, print_result, show
+from smartgw.cli.parser import Command, argument
 
-HELP = "tenants' own domains: add, check, show, list, remove"
 EXAMPLES = f"""\
 Without an action the domains are listed. `add` prints the records to set at the DNS provider, waits
 for them, and says what it sees; the domain is served at every gateway within two seconds of its
@@ -48,60 +42,34 @@ _AGREED: Final = 6.0
 """Seconds within which all clusters have looked after one has found a proof."""
 
 
-ARGUMENTS = GATEWAY
 _DOMAINS = argument("domains", metavar="DOMAIN", nargs="+")
 _APP = argument("--app", metavar="APP", help="where several apps claim the domain")
-ACTIONS = {
-    "add": action(
-        "claim domains for an app, and wait until they are served",
-        argument("--app", metavar="APP", required=True, help="the app's id"),
-        argument(
-            "--from",
-            metavar="APP",
-            dest="source",
-            help="an app of the same tenant that has them now",
-        ),
-        argument("--no-wait", action="store_true", help="print the records and end"),
-        _DOMAINS,
-    ),
-    "check": action("look at the proof now, and say what is missing", _APP, _DOMAINS),
-    "show": action("the records to set, and what was seen", _APP, _DOMAINS),
-    "remove": action("serve them no more", _APP, _DOMAINS),
-    "list": action("all domains", argument("--app", metavar="APP", help="only those of this app")),
-}
 
 
 def run(args: argparse.Namespace) -> int:
-    gateways = endpoints(args)
-    if args.action == "list":
-        _list(gateways, args)
-        return name_absent("domains", gateways)
-    if args.action == "add":
-        return _add(gateways, args)
-    found = [_act(gateways, args, domain) for domain in args.domains]
-    if args.json:
-        print(json.dumps({"domains": found}))
-    return 0
+    """Run `check`, `show` or `remove`."""
+    api = connect(args)
+    found = [_act(api, args, domain) for domain in args.domains]
+    return print_result(args, {"domains": found}, ())
 
 
 # ---- one domain ----
 
 
 def _path(app: str, domain: str) -> str:
-    return f"/api/v3/apps/{quote(app, safe='')}/domains/{quote(domain, safe='')}"
+    return f"/api/v3/apps/{segment(app)}/domains/{segment(domain)}"
 
 
-def _act(gateways: Sequence[ApiEndpoint], args: argparse.Namespace, domain: str) -> dict[str, Any]:
-    path = _path(args.app or _app_of(gateways, domain), domain)
+def _act(api: ApiClient, args: argparse.Namespace, domain: str) -> dict[str, Any]:
+    path = _path(args.app or _app_of(api, domain), domain)
     if args.action == "remove":
-        done(ask_any(gateways, "DELETE", path)[1], (204,))
+        api.delete(path)
         if not args.json:
             show([f"{domain} is served no more; claimed again it has the same records"])
         return {"removed": domain}
-    if args.action == "check":
-        found = _look(gateways, path, quiet=args.json)
-    else:
-        found = done(ask_any(gateways, "GET", path)[1])
+    found: dict[str, Any] = (
+        _look(api, path, quiet=args.json) if args.action == "check" else api.get(path)
+    )
     if not args.json:
         if args.action == "show":
             show(_records([found], every=True))
@@ -109,20 +77,20 @@ def _act(gateways: Sequence[ApiEndpoint], args: argparse.Namespace, domain: str)
     return found
 
 
-def _look(gateways: Sequence[ApiEndpoint], path: str, *, quiet: bool) -> dict[str, Any]:
+def _look(api: ApiClient, path: str, *, quiet: bool) -> dict[str, Any]:
     """Have a domain checked now, and return what the clusters agree on."""
-    answer = _check(gateways, path)
+    answer = _check(api, path)
     if answer.status == 429:
         # The record may have been corrected since the last check.
         wait = min(_LOOK, float(answer.fields.get("retry-after", _LOOK)))
         if not quiet:
             show([f"checked a moment ago; the next check is in {wait:.0f} s"])
         time.sleep(wait)
-        answer = _check(gateways, path)
+        answer = _check(api, path)
     done(answer, (200, 429))
     until = time.monotonic() + _AGREED
     while True:
-        found: dict[str, Any] = done(ask_any(gateways, "GET", path)[1])
+        found: dict[str, Any] = api.get(path)
         if not _half_seen(found) or time.monotonic() > until:
             return found
         time.sleep(_EVERY)
@@ -134,17 +102,16 @@ def _half_seen(one: Mapping[str, Any]) -> bool:
     return found and one["state"] == "pending"
 
 
-def _check(gateways: Sequence[ApiEndpoint], path: str) -> ApiAnswer:
+def _check(api: ApiClient, path: str) -> ApiAnswer:
     """Have the gateways check a domain now."""
     # Name servers that do not answer take longer than a gateway may.
-    patient = [replace(gateway, timeout=LONG_TIMEOUT) for gateway in gateways]
-    return ask_any(patient, "POST", f"{path}/check")[1]
+    return api.with_timeout(LONG_TIMEOUT).request("POST", f"{path}/check")
 
 
-def _app_of(gateways: Sequence[ApiEndpoint], domain: str) -> str:
+def _app_of(api: ApiClient, domain: str) -> str:
     """Return the app that claims a domain, if there is exactly one."""
     name = domain.lower().removesuffix(".")
-    claims = [one for one in _all(gateways, None) if one["domain"] == name]
+    claims = [one for one in _all(api, None) if one["domain"] == name]
     live = [one for one in claims if one["state"] not in ("released", "expired")] or claims
     if not live:
         raise CommandError(f"no app claims {domain}; smartgw domains add {domain} --app APP")
@@ -157,45 +124,40 @@ def _app_of(gateways: Sequence[ApiEndpoint], domain: str) -> str:
 # ---- add ----
 
 
-def _add(gateways: Sequence[ApiEndpoint], args: argparse.Namespace) -> int:
-    _register(gateways, args.app)
-    found = [_claim(gateways, args.app, domain, args.source) for domain in args.domains]
+def _add(args: argparse.Namespace) -> int:
+    api = connect(args)
+    _register(api, args.app)
+    found = [_claim(api, args.app, domain, args.source) for domain in args.domains]
     waiting = [one for one in found if not one["served"]]
     if not args.json:
         show(_records(waiting, every=False))
     if not args.no_wait:
-        found = _wait(gateways, args, found)
-    if args.json:
-        print(json.dumps({"domains": found}))
-    return 0
+        found = _wait(api, args, found)
+    return print_result(args, {"domains": found}, ())
 
 
-def _claim(
-    gateways: Sequence[ApiEndpoint], app: str, domain: str, source: str | None = None
-) -> dict[str, Any]:
+def _claim(api: ApiClient, app: str, domain: str, source: str | None = None) -> dict[str, Any]:
     wanted = {"mapped": True} | ({} if source is None else {"from": source})
-    answer = ask_any(gateways, "PUT", _path(app, domain), wanted)[1]
-    claimed: dict[str, Any] = done(answer, (200, 201))
-    return claimed
+    return dict(api.put(_path(app, domain), wanted))
 
 
-def _register(gateways: Sequence[ApiEndpoint], app: str) -> None:
+def _register(api: ApiClient, app: str) -> None:
     """Register an app that is only announced, because only registered apps can have domains."""
-    path = f"/api/v3/apps/{quote(app, safe='')}"
-    if ask_any(gateways, "GET", path)[1].status != 404:
+    path = f"/api/v3/apps/{segment(app)}"
+    if api.request("GET", path).status != 404:
         return
-    announced = {app_id for app_id, _ in known.apps(gateways[0])}
+    announced = {app_id for app_id, _ in ApiClient(api.gateways[0]).app_hostnames()}
     if app not in announced:
         raise CommandError(
-            f"there is no app {app}{known.suggestion(app, announced)}; smartgw apps set {app}"
+            f"there is no app {app}{suggestion(app, announced)}; smartgw apps set {app}"
         )
-    answer = ask_any(gateways, method="PUT", path=path, body={}, fields={"If-None-Match": "*"})[1]
+    answer = api.create(path, {})
     if answer.status != 412:
         done(answer, (200, 201))
 
 
 def _wait(
-    gateways: Sequence[ApiEndpoint], args: argparse.Namespace, found: Sequence[dict[str, Any]]
+    api: ApiClient, args: argparse.Namespace, found: Sequence[dict[str, Any]]
 ) -> list[dict[str, Any]]:
     """Wait until all domains are served. Report each new result."""
     after = {one["domain"]: one for one in found}
@@ -204,8 +166,8 @@ def _wait(
         if one["seen"] and not one["served"]:
             # Claimed before: the record may have been set since the last look.
             path = _path(args.app, domain)
-            _check(gateways, path)
-            after[domain] = done(ask_any(gateways, "GET", path)[1])
+            _check(api, path)
+            after[domain] = api.get(path)
     looked = time.monotonic()
     while True:
         for domain, one in after.items():
@@ -224,11 +186,11 @@ def _wait(
             path = _path(args.app, domain)
             if after[domain]["state"] == "proven":
                 # Another app has it: this says what stands in the way, and ends the command.
-                after[domain] = _claim(gateways, args.app, domain)
+                after[domain] = _claim(api, args.app, domain)
                 continue
             if again:
-                _check(gateways, path)
-            after[domain] = done(ask_any(gateways, "GET", path)[1])
+                _check(api, path)
+            after[domain] = api.get(path)
 
 
 # ---- what is shown ----
@@ -284,14 +246,46 @@ def _seen(one: Mapping[str, Any]) -> Iterator[str]:
         yield f"{domain} is {state}, and nobody has looked yet"
 
 
-def _all(gateways: Sequence[ApiEndpoint], app: str | None) -> Iterator[dict[str, Any]]:
-    for page in pages(gateways, "/api/v3/domains", {"app_id": app} if app else None):
+def _all(api: ApiClient, app: str | None) -> Iterator[dict[str, Any]]:
+    for page in api.pages("/api/v3/domains", {"app_id": app} if app else None):
         yield from page["domains"]
 
 
-def _list(gateways: Sequence[ApiEndpoint], args: argparse.Namespace) -> None:
-    found = list(_all(gateways, args.app))
+def _list(args: argparse.Namespace) -> int:
+    api = connect(args)
+    found = list(_all(api, args.app))
     rows = [(one["domain"], one["app_id"], one["state"], one["hint"] or "-") for one in found]
     nothing = "no app has a domain of its own; smartgw domains add DOMAIN --app APP"
     lines = listing(("DOMAIN", "APP", "STATE", "MISSING"), rows, nothing)
-    tell({"domains": found}, lines, as_json=args.json)
+    return print_result(args, {"domains": found}, lines) or api.report_absent("domains")
+
+
+COMMAND = Command(
+    help="tenants' own domains: add, check, show, list, remove",
+    epilog=EXAMPLES,
+    arguments=GATEWAY,
+    run=run,
+    actions={
+        "add": action(
+            "claim domains for an app, and wait until they are served",
+            argument("--app", metavar="APP", required=True, help="the app's id"),
+            argument(
+                "--from",
+                metavar="APP",
+                dest="source",
+                help="an app of the same tenant that has them now",
+            ),
+            argument("--no-wait", action="store_true", help="print the records and end"),
+            _DOMAINS,
+            run=_add,
+        ),
+        "check": action("look at the proof now, and say what is missing", _APP, _DOMAINS),
+        "show": action("the records to set, and what was seen", _APP, _DOMAINS),
+        "remove": action("serve them no more", _APP, _DOMAINS),
+        "list": action(
+            "all domains",
+            argument("--app", metavar="APP", help="only those of this app"),
+            run=_list,
+        ),
+    },
+)

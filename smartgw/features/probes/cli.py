@@ -6,18 +6,17 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import fields, replace
 from ipaddress import ip_address
 from typing import Any, Final
-from urllib.parse import SplitResult, quote, urlsplit
+from urllib.parse import SplitResult, urlsplit
 
 from smartgw.cli import progress
-from smartgw.cli.client import GATEWAY, WHERE, ask_any, done, endpoints
-from smartgw.cli.output import beside, listing, tell
-from smartgw.cli.parser import argument, checked
+from smartgw.cli.client import GATEWAY, WHERE, connect, segment
+from smartgw.cli.output import beside, listing, print_result
+from smartgw.cli.parser import Command, argument, checked
 from smartgw.features.probes.addresses import resolver_error
 from smartgw.features.probes.client import MAX_ADDRESSES, look
 from smartgw.features.probes.findings import ProbeTicket, result_of
 from smartgw_hosts.resolver import system_lookup
 
-HELP = "look from outside at a hostname: DNS, certificate, gateway, generation"
 EXAMPLES = f"""\
 Asks each address of the hostname for a nonce that only your gateways answer. So it finds a wrong
 address, another certificate, a CDN in between, and a gateway with an old state. The exit code is 1
@@ -45,34 +44,19 @@ def _place(text: str) -> SplitResult:
     return place
 
 
-ARGUMENTS = (
-    *GATEWAY,
-    argument("place", metavar="HOSTNAME", nargs="?", type=checked(_place), help="or a URL"),
-    argument(
-        "--address",
-        metavar="IP",
-        action="append",
-        type=checked(lambda text: str(ip_address(text))),
-        help="ask this address in place of those in the DNS; may be given again",
-    ),
-)
-
-
 def run(args: argparse.Namespace) -> int:
-    gateways, place = endpoints(args), args.place
+    api, place = connect(args), args.place
     if place is None:
-        found = done(ask_any(gateways, "GET", _PATH)[1])
-        tell(found, _table(found["probes"]), as_json=args.json)
-        return 0
-    told = done(ask_any(gateways, "GET", f"{_PATH}/{quote(place.hostname, safe='')}/ticket")[1])
+        found = api.get(_PATH)
+        return print_result(args, found, _table(found["probes"]))
+    told = api.get(f"{_PATH}/{segment(place.hostname)}/ticket")
     ticket = ProbeTicket(*(told[one.name] for one in fields(ProbeTicket)))
     if place.scheme:
         ticket = replace(ticket, https=place.scheme == "https", port=_PORTS[place.scheme])
     ticket = replace(ticket, port=place.port or ticket.port)
     with progress.waiting(f"asking {ticket.hostname} ..."):
         result = asyncio.run(_probe(ticket, args.address))
-    tell(result, _lines(ticket, result), as_json=args.json)
-    return int(result["state"] != "verified")
+    return print_result(args, result, _lines(ticket, result), failed=result["state"] != "verified")
 
 
 async def _probe(ticket: ProbeTicket, addresses: Sequence[str] | None) -> dict[str, Any]:
@@ -123,3 +107,21 @@ def _table(results: Sequence[Mapping[str, Any]]) -> Iterator[str]:
     ]
     nothing = "no hostname has changed since this gateway started; smartgw probe HOSTNAME"
     return listing(("HOSTNAME", "STATE", "SEEN"), rows, nothing)
+
+
+COMMAND = Command(
+    help="look from outside at a hostname: DNS, certificate, gateway, generation",
+    epilog=EXAMPLES,
+    arguments=(
+        *GATEWAY,
+        argument("place", metavar="HOSTNAME", nargs="?", type=checked(_place), help="or a URL"),
+        argument(
+            "--address",
+            metavar="IP",
+            action="append",
+            type=checked(lambda text: str(ip_address(text))),
+            help="ask this address in place of those in the DNS; may be given again",
+        ),
+    ),
+    run=run,
+)

@@ -5,15 +5,19 @@ import sys
 import time
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any, Final
-from urllib.parse import quote
 
 from smartgw.cli import progress
-from smartgw.cli.client import GATEWAY, WHERE, ApiEndpoint, ask_any, done, endpoints
+from smartgw.cli.client import (
+    GATEWAY,
+    WHERE,
+    ApiClient,
+    connect,
+    segment,
+)
 from smartgw.cli.errors import CommandError
-from smartgw.cli.output import beside, duration, listing, plural, show, tell
-from smartgw.cli.parser import argument, between
+from smartgw.cli.output import beside, duration, listing, plural, print_result, show
+from smartgw.cli.parser import Command, argument, between
 
-HELP = "show changes on their way through the gateways; promote or abort one"
 EXAMPLES = f"""\
 `smartgw apply FILE --rollout canary` makes a rollout. It pauses after each wave, and rolls back by
 itself if a gateway refuses it or requests go wrong.
@@ -30,20 +34,8 @@ examples:
   smartgw rollout r-12 --watch     wait for its end
   smartgw rollout r-12 remove eu-1/gw-2
 """
-ARGUMENTS = (
-    *GATEWAY,
-    argument("id", metavar="ID", nargs="?", help="the rollout (default: list all)"),
-    argument(
-        "act",
-        metavar="ACT",
-        nargs="?",
-        choices=("start", "approve", "promote", "retry", "abort", "remove"),
-        help="start, approve, promote, retry, abort or remove",
-    ),
-    argument("gone", metavar="GATEWAY", nargs="?", help="to remove: one that will not come back"),
-    argument("--watch", action="store_true", help="wait until it is over, or has stopped"),
-)
-OPTIONS: Final = (
+
+ROLLOUT_OPTIONS: Final = (
     argument(
         "--rollout",
         metavar="STRATEGY",
@@ -78,24 +70,27 @@ Shown = Mapping[str, Any]
 
 
 def run(args: argparse.Namespace) -> int:
-    gateways = endpoints(args)
+    api = connect(args)
     if args.id is None:
-        found = done(ask_any(gateways, "GET", _PATH)[1])
-        tell(found, _table(found["rollouts"]), as_json=args.json)
-        return 0
+        found = api.get(_PATH)
+        return print_result(args, found, _table(found["rollouts"]))
     if (args.act == "remove") != (args.gone is not None):
         raise CommandError("only remove names a gateway: smartgw rollout ID remove CLUSTER/GATEWAY")
-    act = args.act if args.gone is None else f"remove?gateway={quote(args.gone, safe='')}"
-    rollout = _ask(gateways, args.id, act)
+    act = args.act if args.gone is None else f"remove?gateway={segment(args.gone)}"
+    rollout = _ask(api, args.id, act)
     waits = args.watch or args.act is not None
     if waits:
-        rollout = _follow(gateways, rollout, to_the_end=args.watch)
-    tell(rollout, _lines(rollout), as_json=args.json)
-    return int(waits and args.act != "abort" and _has_failed(rollout))
+        rollout = _follow(api, rollout, to_the_end=args.watch)
+    return print_result(
+        args,
+        rollout,
+        _lines(rollout),
+        failed=waits and args.act != "abort" and rollout["state"] in _FAILED,
+    )
 
 
-def asked(args: argparse.Namespace, written: object = None) -> dict[str, Any]:
-    """Return the member `rollout` of a change, if any: the `OPTIONS` over what a file has."""
+def requested_rollout(args: argparse.Namespace, written: object = None) -> dict[str, Any]:
+    """Return the member `rollout` of a change, if any: the options override what a file has."""
     has_options = args.no_start or args.min_requests or args.promote_after is not None
     if has_options and not (args.rollout or written):
         options = "--min-requests, --promote-after and --no-start"
@@ -111,34 +106,28 @@ def asked(args: argparse.Namespace, written: object = None) -> dict[str, Any]:
     return {"rollout": wanted} if wanted else {}
 
 
-def begin(args: argparse.Namespace, applied: Shown, described: Iterable[str]) -> int:
+def begin_rollout(args: argparse.Namespace, applied: Shown, described: Iterable[str]) -> int:
     """Start the rollout of a change unless it must wait. Print both, and return the exit code."""
-    gateways, rollout = endpoints(args), applied["rollout"]
+    api, rollout = connect(args), applied["rollout"]
     if not args.json:
         show((*described, ""))
     if not args.no_start and "start" in rollout["acts"]:
         by_itself = rollout["strategy"]["promote_after"] is not None
-        rollout = _ask(gateways, rollout["id"], "start")
-        rollout = _follow(gateways, rollout, args.timeout, to_the_end=by_itself)
-    tell({**applied, "rollout": rollout}, _lines(rollout), as_json=args.json)
-    return int(_has_failed(rollout))
+        rollout = _ask(api, rollout["id"], "start")
+        rollout = _follow(api, rollout, args.timeout, to_the_end=by_itself)
+    return print_result(
+        args, {**applied, "rollout": rollout}, _lines(rollout), failed=rollout["state"] in _FAILED
+    )
 
 
-def _has_failed(rollout: Shown) -> bool:
-    """Return whether a rollout has stopped, or goes back."""
-    return rollout["state"] in _FAILED
-
-
-def _ask(gateways: Sequence[ApiEndpoint], rollout_id: str, act: str | None = None) -> Any:
-    path = f"{_PATH}/{quote(rollout_id, safe='')}"
+def _ask(api: ApiClient, rollout_id: str, act: str | None = None) -> Any:
+    path = f"{_PATH}/{segment(rollout_id)}"
     if act is None:
-        return done(ask_any(gateways, "GET", path)[1])
-    return done(ask_any(gateways, "POST", f"{path}/{act}")[1])
+        return api.get(path)
+    return api.post(f"{path}/{act}")
 
 
-def _follow(
-    gateways: Sequence[ApiEndpoint], rollout: Shown, most: int | None = None, *, to_the_end: bool
-) -> Shown:
+def _follow(api: ApiClient, rollout: Shown, most: int | None = None, *, to_the_end: bool) -> Shown:
     """Wait for a rollout, at `most` some seconds. Raises CommandError."""
     begun = answered_at = time.monotonic()
     explained_wave = 0
@@ -158,7 +147,7 @@ def _follow(
             progress.show(f"{_title(rollout)}; {answers.count('acked')} of {len(answers)} acked")
             time.sleep(_POLL_SECONDS)
             try:
-                rollout, answered_at = _ask(gateways, rollout["id"]), time.monotonic()
+                rollout, answered_at = _ask(api, rollout["id"]), time.monotonic()
             except CommandError:
                 if time.monotonic() > answered_at + _AWAY_SECONDS:
                     raise
@@ -246,3 +235,25 @@ def _table(rollouts: Sequence[Shown]) -> Iterator[str]:
     ]
     nothing = "there is no rollout; smartgw apply FILE --rollout canary"
     return listing(("ROLLOUT", "STATE", "WAVE", "MADE (UTC)", "CHANGES"), rows, nothing)
+
+
+COMMAND = Command(
+    help="show changes on their way through the gateways; promote or abort one",
+    epilog=EXAMPLES,
+    arguments=(
+        *GATEWAY,
+        argument("id", metavar="ID", nargs="?", help="the rollout (default: list all)"),
+        argument(
+            "act",
+            metavar="ACT",
+            nargs="?",
+            choices=("start", "approve", "promote", "retry", "abort", "remove"),
+            help="start, approve, promote, retry, abort or remove",
+        ),
+        argument(
+            "gone", metavar="GATEWAY", nargs="?", help="to remove: one that will not come back"
+        ),
+        argument("--watch", action="store_true", help="wait until it is over, or has stopped"),
+    ),
+    run=run,
+)

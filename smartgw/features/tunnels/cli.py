@@ -4,10 +4,10 @@ import argparse
 from collections.abc import Iterator, Mapping
 from typing import Any
 
-from smartgw.cli.client import GATEWAY, WHERE, ask, done, endpoints
-from smartgw.cli.output import listing, tell
+from smartgw.cli.client import GATEWAY, WHERE, ApiClient, endpoints
+from smartgw.cli.output import listing, print_result
+from smartgw.cli.parser import Command
 
-HELP = "show the cluster's keys, and which tunnel hosts have not stored them"
 EXAMPLES = f"""\
 Run this on a gateway of the cluster during a key rotation (see docs/clusters.md). The exit code is
 1 while any host, connected or not, has not confirmed the cluster's current keys.
@@ -17,7 +17,7 @@ examples:
   smartgw cluster-keys
   smartgw cluster-keys --json
 """
-ARGUMENTS = GATEWAY
+
 
 _STATES = {
     "missing_key": "has not stored every listed key",
@@ -28,10 +28,11 @@ _STATES = {
 
 def run(args: argparse.Namespace) -> int:
     gateways = endpoints(args, exact=True)
-    reports = [done(ask(gateway, "GET", "/api/v3/cluster-keys")) for gateway in gateways]
+    reports = [ApiClient(gateway).get("/api/v3/cluster-keys") for gateway in gateways]
     lines = [line for report in reports for line in ("", *_lines(report))]
-    tell({"gateways": reports}, lines[1:], as_json=args.json)
-    return 1 if any(report["pending"] for report in reports) else 0
+    return print_result(
+        args, {"gateways": reports}, lines[1:], failed=any(report["pending"] for report in reports)
+    )
 
 
 def _lines(report: Mapping[str, Any]) -> Iterator[str]:
@@ -66,3 +67,11 @@ def _lines(report: Mapping[str, Any]) -> Iterator[str]:
             "string that was created before the new key was listed contains only the old key. "
             "Replace the string, or add --pin with the new key once the gateways use that key."
         )
+
+
+COMMAND = Command(
+    help="show the cluster's keys, and which tunnel hosts have not stored them",
+    epilog=EXAMPLES,
+    arguments=GATEWAY,
+    run=run,
+)

@@ -20,8 +20,8 @@ from typing import Any, Final
 
 from smartgw.cli.client import ApiEndpoint, ask, done
 from smartgw.cli.errors import CommandError
-from smartgw.commands.demo.domain import DOMAIN
 from smartgw.commands.demo.faults import FAULTS, BrokenDemo
+from smartgw.commands.demo.main import DOMAIN
 from tests.e2e.drills.other_faults import OTHERS, OTHERS_KNOWN_AFTER
 from tests.support.demo import Demo
 from tests.support.programs import SMARTGW, Program

@@ -22,8 +22,7 @@ from typing import Any
 import aiohttp
 
 from infra.release.artefacts import call, environment
-from smartgw.commands.demo.cluster import issuer_keys
-from smartgw.commands.demo.issuer import write_issuer
+from smartgw.commands.demo.cluster import issuer_keys, write_issuer
 from smartgw.proxy.auth.jwt import AUDIENCE, ISSUER
 from smartgw_hosts.ownership.formula import owner
 from tests.support.gateway import (

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from smartgw.cli.client import ApiEndpoint, pages
+from smartgw.cli.client import ApiClient, ApiEndpoint
 from smartgw.control.api.application import Api
 from smartgw.control.health.heartbeat import GatewayReport, Presence
 from smartgw.control.health.queries import GatewayQueries, GatewayQuery
@@ -57,7 +57,7 @@ async def test_thousands_of_hosts_arrive_in_bounded_messages(tmp_path: Path) -> 
     async with serving(api.internal("localhost")) as address:
         credentials.operator.write([tmp_path], address)
         endpoint = ApiEndpoint(address, timeout=60, relay_to="west/w1")
-        found = await asyncio.to_thread(list, pages([endpoint], "/api/v3/hosts"))
+        found = await asyncio.to_thread(list, ApiClient(endpoint).pages("/api/v3/hosts"))
     assert [host["host_id"] for page in found for host in page["hosts"]] == [
         host.host_id for host in hosts
     ]

@@ -8,10 +8,10 @@ import pytest
 from aiohttp import web
 
 from smartgw.cli.client import (
+    ApiClient,
     ApiEndpoint,
     Unreachable,
     ask,
-    ask_any,
     ask_each,
     endpoints,
     name_silent,
@@ -101,10 +101,10 @@ async def test_a_change_without_an_answer_may_be_made(tmp_path: Path) -> None:
         gateways = [ApiEndpoint(address), ApiEndpoint(address)]
         for method in ("PUT", "DELETE", "POST"):
             with pytest.raises(Unreachable, match="may be made all the same") as refused:
-                await asyncio.to_thread(ask_any, gateways, method, "/x", {})
+                await asyncio.to_thread(ApiClient(*gateways).request, method, "/x", {})
             assert refused.value.changed
         with pytest.raises(Unreachable, match="no gateway answers") as refused:
-            await asyncio.to_thread(ask_any, gateways, "GET", "/x")
+            await asyncio.to_thread(ApiClient(*gateways).request, "GET", "/x")
         assert not refused.value.changed
     assert asked == ["PUT", "DELETE", "POST", "GET", "GET"]
 

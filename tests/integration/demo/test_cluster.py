@@ -10,8 +10,7 @@ from smartgw.base.reserved_names import Reserved
 from smartgw.commands.config import load_config
 from smartgw.commands.demo.app import Counter
 from smartgw.commands.demo.authority import write_certificates
-from smartgw.commands.demo.cluster import APPS, CHAT, Ports, plan
-from smartgw.commands.demo.issuer import write_issuer
+from smartgw.commands.demo.cluster import APPS, CHAT, Ports, plan, write_issuer
 from smartgw_hosts import keyfile
 from smartgw_hosts.protocol import enrolment
 

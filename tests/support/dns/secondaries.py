@@ -22,7 +22,7 @@ import dns.message
 import dns.query
 import dns.tsig
 
-from smartgw.cli.client import ApiEndpoint, ask_any
+from smartgw.cli.client import ApiClient, ApiEndpoint
 from smartgw_dns.authority import serial_in
 from tests.support.dns.resolvers import Resolver
 from tests.support.dns.servers import Authoritative, Bind, Knot, Nsd, Pdns
@@ -250,7 +250,7 @@ class Primaries:
             fields = {"Accept": "text/dns"}
         sent = body.encode() if isinstance(body, str) else body
         for _ in range(10):
-            answer = ask_any([endpoint], method, f"/api/v3/dns/zones/{path}", sent, fields)[1]
+            answer = ApiClient(endpoint).request(method, f"/api/v3/dns/zones/{path}", sent, fields)
             if answer.status != 503:
                 break
             # A crowded machine can stall NATS. A client then repeats its call (contract 7.5).

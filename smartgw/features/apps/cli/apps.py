@@ -2,34 +2,30 @@
 
 import argparse
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from typing import Any
-from urllib.parse import quote
 
 from smartgw.base.rights import DEFAULT_TENANT
-from smartgw.cli import names as known
 from smartgw.cli import traffic
 from smartgw.cli.client import (
     GATEWAY,
     WHERE,
     ApiAnswer,
-    ApiEndpoint,
+    ApiClient,
     action,
-    ask_any,
+    connect,
     done,
-    endpoints,
-    listed,
-    name_absent,
     name_silent,
-    outdated,
+    print_list,
+    segment,
+    suggestion,
 )
 from smartgw.cli.errors import CommandError
-from smartgw.cli.output import beside, listing, plural, tell
-from smartgw.cli.parser import argument
+from smartgw.cli.output import beside, field_lines, listing, plural, print_result
+from smartgw.cli.parser import Command, argument
 from smartgw.cli.wait import WAIT, conclude, patient
 from smartgw.features.apps.cli.options import MEMBERS, OPTIONS, STATES, changed_fields
-from smartgw.features.tenants.cli.tenants import suspended_tenants
 
-HELP = "register apps; suspend, retire, list and change them"
 EXAMPLES = f"""\
 Without an action the registered apps are listed. `set` registers an app, or changes of it what is
 named and leaves the rest; a list that is given replaces the whole list, an empty one clears it.
@@ -54,52 +50,47 @@ examples:
 _STATES = {"suspend": "suspended", "resume": "active", "retire": "retired"}
 
 
-ARGUMENTS = GATEWAY
-
-
 def run(args: argparse.Namespace) -> int:
-    gateways = endpoints(args)
-    if args.action == "list":
-        _list(gateways, args)
-        return name_absent("apps", gateways)
-    path = f"/api/v3/apps/{quote(args.app, safe='')}"
+    api = connect(args)
+    path = f"/api/v3/apps/{segment(args.app)}"
     if args.action == "show":
-        app = known.found(gateways, args.app, ask_any(gateways, "GET", path)[1])
-        found = traffic.traffic_of(gateways, args.app)
-        ruled = ask_any(gateways, "GET", f"{path}/routes?limit=1")[1]
+        app = api.get(path, name=args.app)
+        found = traffic.traffic_of(api.gateways, args.app)
+        ruled = api.request("GET", f"{path}/routes?limit=1")
         lines = (
-            *_suspension_notes(gateways, app),
+            *_suspension_notes(api, app),
             *_members(app),
             *_rules(args.app, ruled),
             *traffic.described(found),
         )
-        tell({**app, "traffic": found}, lines, as_json=args.json)
+        print_result(args, {**app, "traffic": found}, lines)
         return name_silent("apps", found)
-    gateways, query = patient(args)
+    api, query = patient(args)
     if args.action == "delete":
-        answer = ask_any(gateways, "DELETE", path + query)[1]
-        answers = known.found(gateways, args.app, answer, (200, 204)) or {}
+        answers = api.delete(path + query, name=args.app) or {}
         return conclude(args, {"deleted": args.app, **answers}, [f"{args.app} is forgotten"])
-    return _change(gateways, query, args)
+    return _change(api, query, args)
 
 
-def _list(gateways: Sequence[ApiEndpoint], args: argparse.Namespace) -> None:
+def _list(args: argparse.Namespace) -> int:
+    api = connect(args)
     wanted = {"state": args.state} if args.state else None
-    found = listed(gateways, "/api/v3/apps", "apps", wanted)
-    suspended = _suspended_tenants(gateways, found["apps"])
-    tell(found, [*outdated(found), *_table(found["apps"], suspended)], as_json=args.json)
+    found = api.list_all("/api/v3/apps", "apps", wanted)
+    suspended = _suspended_tenants(api, found["apps"])
+    return print_list(args, found, _table(found["apps"], suspended)) or api.report_absent("apps")
 
 
-def _suspended_tenants(
-    gateways: Sequence[ApiEndpoint], apps: Sequence[Mapping[str, Any]]
-) -> set[str]:
+def _suspended_tenants(api: ApiClient, apps: Sequence[Mapping[str, Any]]) -> set[str]:
     """Return the suspended tenants of these apps. The apps' own `state` does not reflect that."""
     tenants = {app["tenant"] for app in apps if app.get("tenant")}
-    return tenants & suspended_tenants(gateways) if tenants else set()
+    with suppress(CommandError):  # The token may not be allowed to list tenants.
+        listed = api.list_all("/api/v3/tenants", "tenants")["tenants"] if tenants else []
+        return tenants & {tenant["tenant"] for tenant in listed if tenant.get("suspended")}
+    return set()
 
 
-def _suspension_notes(gateways: Sequence[ApiEndpoint], app: Mapping[str, Any]) -> Iterator[str]:
-    for tenant in _suspended_tenants(gateways, [app]):
+def _suspension_notes(api: ApiClient, app: Mapping[str, Any]) -> Iterator[str]:
+    for tenant in _suspended_tenants(api, [app]):
         yield f'Tenant "{tenant}" is suspended, so this app returns 503.'
 
 
@@ -126,16 +117,13 @@ def _short(values: Sequence[str]) -> str:
 
 
 def _members(app: Mapping[str, Any]) -> Iterator[str]:
-    for name, value in app.items():
-        if name == "catalogue" and value is not None:
-            value = list(value["models"])
-        if isinstance(value, dict):
-            value = ", ".join(f"{key}={text}" for key, text in value.items() if text is not None)
-        elif isinstance(value, list):
-            value = ", ".join(map(_caller_text, value))
-        elif isinstance(value, bool):
-            value = "yes" if value else "no"
-        yield from beside(f"{name:<10} ", "-" if value in (None, "") else str(value))
+    fields = {
+        name: [*map(_caller_text, value)] if isinstance(value, list) else value
+        for name, value in app.items()
+    }
+    if app.get("catalogue") is not None:
+        fields["catalogue"] = list(app["catalogue"]["models"])
+    return field_lines(fields, 10)
 
 
 def _rules(app_id: str, answer: ApiAnswer) -> Iterator[str]:
@@ -154,7 +142,7 @@ def _caller_text(value: str | Mapping[str, str]) -> str:
 
 
 def change(
-    gateways: Sequence[ApiEndpoint],
+    api: ApiClient,
     app_id: str,
     changed: Callable[[Mapping[str, Any]], Mapping[str, Any]],
     query: str = "",
@@ -163,22 +151,17 @@ def change(
 
     `changed` returns the members to change. It gets the app, which is empty if there is none.
     """
-    path = f"/api/v3/apps/{quote(app_id, safe='')}"
-    where, read = ask_any(gateways, "GET", path)
-    new = read.status == 404
-    before = {} if new else done(read)
-    wanted = {name: before[name] for name in MEMBERS if name in before}
-    wanted |= changed(before)
-    condition = {"If-None-Match": "*"} if new else {"If-Match": str(read.etag)}
-    return ask_any(
-        gateways=[where], method="PUT", path=path + query, body=wanted, fields=condition
-    )[1]
+
+    def body(before: Mapping[str, Any]) -> dict[str, Any]:
+        return {name: before[name] for name in MEMBERS if name in before} | dict(changed(before))
+
+    return api.update(f"/api/v3/apps/{segment(app_id)}", body, create=True, query=query)
 
 
-def _change(gateways: Sequence[ApiEndpoint], query: str, args: argparse.Namespace) -> int:
+def _change(api: ApiClient, query: str, args: argparse.Namespace) -> int:
     def changed(before: Mapping[str, Any]) -> Mapping[str, Any]:
         if not before and args.action != "set":
-            meant = known.suggestion(args.app, known.names(gateways, "unknown_app"))
+            meant = suggestion(args.app, api.names("unknown_app"))
             raise CommandError(
                 f"no app {args.app} is registered{meant or f'; smartgw apps set {args.app}'}"
             )
@@ -186,7 +169,7 @@ def _change(gateways: Sequence[ApiEndpoint], query: str, args: argparse.Namespac
             return changed_fields(OPTIONS, args, before)
         return {"state": _STATES[args.action]}
 
-    answer = change(gateways, args.app, changed, query)
+    answer = change(api, args.app, changed, query)
     if answer.status == 404 and answer.detail("reason") == "unknown_app":
         # The API treats another tenant's app as missing, even when it is written.
         raise CommandError(f'App ID "{args.app}" is taken by another tenant. Choose another ID.')
@@ -197,24 +180,33 @@ def _change(gateways: Sequence[ApiEndpoint], query: str, args: argparse.Namespac
     summary = f"{args.app} {what} {app['state']}, {where} {names}"
     if app.get("internal"):
         summary += " (internal: not reachable from outside)"
-    return conclude(args, app, [summary, *_suspension_notes(gateways, app)])
+    return conclude(args, app, [summary, *_suspension_notes(api, app)])
 
 
 _APP = argument("app", metavar="APP", help="the app's id")
-ACTIONS = {
-    "list": action(
-        "the registered apps",
-        argument("--state", choices=STATES, help="only those in it"),
-    ),
-    "show": action("one app, its traffic and what went wrong", _APP),
-    "suspend": action("answer 503 app_suspended for it", _APP, *WAIT),
-    "retire": action("answer 503 app_retired for it", _APP, *WAIT),
-    "resume": action("serve it again", _APP, *WAIT),
-    "delete": action("forget what was decided about it", _APP, *WAIT),
-    "set": action(
-        "register an app, or change it",
-        _APP,
-        *WAIT,
-        *(option.argument for option in OPTIONS),
-    ),
-}
+
+
+COMMAND = Command(
+    help="register apps; suspend, retire, list and change them",
+    epilog=EXAMPLES,
+    arguments=GATEWAY,
+    run=run,
+    actions={
+        "list": action(
+            "the registered apps",
+            argument("--state", choices=STATES, help="only those in it"),
+            run=_list,
+        ),
+        "show": action("one app, its traffic and what went wrong", _APP),
+        "suspend": action("answer 503 app_suspended for it", _APP, *WAIT),
+        "retire": action("answer 503 app_retired for it", _APP, *WAIT),
+        "resume": action("serve it again", _APP, *WAIT),
+        "delete": action("forget what was decided about it", _APP, *WAIT),
+        "set": action(
+            "register an app, or change it",
+            _APP,
+            *WAIT,
+            *(option.argument for option in OPTIONS),
+        ),
+    },
+)

@@ -1,33 +1,29 @@
 """`smartgw explain`: shows how a gateway would route a request, or what an id is (17.9)."""
 
 import argparse
-import json
 import re
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from itertools import chain
 from typing import Any
 from urllib.parse import quote, urlencode
 
 from smartgw.cli import installation
-from smartgw.cli import names as known
 from smartgw.cli.client import (
     GATEWAY,
     WHERE,
+    ApiClient,
     ApiEndpoint,
-    ask,
-    ask_any,
     ask_each,
-    done,
     endpoints,
     name_silent,
+    segment,
 )
 from smartgw.cli.errors import CommandError
-from smartgw.cli.output import beside, show, table, tell, width
-from smartgw.cli.parser import argument, key_id
+from smartgw.cli.output import beside, plural, print_result, table, width
+from smartgw.cli.parser import Command, argument, key_id
 from smartgw.cli.suggest import nearest
-from smartgw.cli.tables import problems_list
-from smartgw.features.apps.cli import things
+from smartgw.cli.tables import hosts_table, problems_list
 
-HELP = "say what a gateway would do with a request, and why"
 EXAMPLES = f"""\
 Takes what a browser's address bar gives, a hostname, or the id of an app, a host, a cluster, a
 gateway, or a request: that of an error page. Nothing is sent, counted or charged. One gateway of
@@ -44,6 +40,9 @@ examples:
   smartgw explain shop.smart-app.example --header 'Cookie: sid=31d4d96e; smartgw_host=kX2b'
   smartgw explain shop.smart-app.example --path /.well-known/smartgw/challenge --json
 """
+_MAX_ID = 64
+_KNOWN_BY = ("host", "requests", "listed", "itself", "problems")
+_SUBJECTS = ("cluster", "gateway", "host")
 _MORE = ("client", "origin", "header", "key")
 _NO_HOSTNAME = ("unknown_host", "bad_hostname")
 _ID = re.compile(r"[\w:-]+")
@@ -51,20 +50,6 @@ _ID = re.compile(r"[\w:-]+")
 _URL = re.compile(
     r"(?:(?:(?P<scheme>[A-Za-z][\w+.-]*):)?//)?(?P<authority>[^/\\?#]*)(?P<path>[^#]*)(?:#.*)?",
     re.DOTALL,
-)
-
-
-ARGUMENTS = (
-    argument("host", metavar="URL|ID", help="a URL, a hostname, or an id"),
-    argument("--method", default="GET", help="the method (default: GET)"),
-    argument("--client", metavar="IP", help="the client's address (default: yours)"),
-    argument("--path", help="path and query (default: the URL's)"),
-    argument("--origin", help="of the page that sends it; with OPTIONS it is a preflight"),
-    argument(
-        "--header", metavar="'NAME: VALUE'", help="one more header, such as the browser's Cookie"
-    ),
-    argument("--key", metavar="ID", type=key_id, help="the id of the caller's API key"),
-    *GATEWAY,
 )
 
 
@@ -80,25 +65,24 @@ def run(args: argparse.Namespace) -> int:
     meant = None
     if told and all(each["reason"] in _NO_HOSTNAME for each in told):
         there = gateways[found.index(told[0])]
-        apps = dict(known.apps(there))
+        apps = dict(ApiClient(there).app_hostnames())
         if served := apps.get(host):
             found = _explained(gateways, asked | {"host": served[0]})
         else:
             meant = nearest_hostname(host, [name for names in apps.values() for name in names])
-            code = _explain_id(direct, args.host.strip(), meant, as_json=args.json)
+            code = _explain_id(direct, args, meant)
             if code is not None:
                 return code
     told = [gateway for gateway in found if "error" not in gateway]
     problems = _problems([gateways[found.index(one)] for one in told], told)
-    if args.json:
-        print(json.dumps({"gateways": found, "problems": problems}))
-    else:
-        for number, gateway in enumerate(followed(told)):
-            show(["", *_text(gateway)] if number else _text(gateway))
-        if meant is not None:
-            show([f"did you mean {meant}?"])
-        if problems:
-            show(["", *problems_list([problems])])
+    sections: list[Iterable[str]] = [
+        chain([""] if number else [], _text(one)) for number, one in enumerate(followed(told))
+    ]
+    if meant is not None:
+        sections.append([f"did you mean {meant}?"])
+    if problems:
+        sections.append(chain([""], problems_list([problems])))
+    print_result(args, {"gateways": found, "problems": problems}, chain(*sections))
     return name_silent("explain", found)
 
 
@@ -114,7 +98,7 @@ def _problems(
         *(("cluster", one["owner"]) for one in told),
         *(("cluster", attempt["cluster"]) for one in told for attempt in one["attempts"]),
     }
-    found = done(ask_any(gateways, "GET", "/api/v3/problems")[1])["problems"]
+    found = ApiClient(*gateways).get("/api/v3/problems")["problems"]
     return [
         problem
         for problem in found
@@ -126,18 +110,20 @@ def _problems(
 
 
 def _explain_id(
-    gateways: Sequence[ApiEndpoint], text: str, meant: str | None, *, as_json: bool
+    gateways: Sequence[ApiEndpoint], args: argparse.Namespace, meant: str | None
 ) -> int | None:
     """Show what has this id. Return the exit code, or None for a hostname.
 
     Raises CommandError, with the hostname that may be `meant`, if nothing has it.
     """
+    text = args.host.strip()
     found = []
-    if len(text) <= things.MAX_ID:
+    if len(text) <= _MAX_ID:
         # Only the gateway that served a request knows its id.
-        found = things.look_up(installation.everywhere(gateways, every_gateway=True)[0], text)
-    if things.is_known(found):
-        tell({"gateways": found}, things.described(found, text), as_json=as_json)
+        everyone, _ = installation.everywhere(gateways, every_gateway=True)
+        found = ask_each(everyone, lambda gateway: _look_up(gateway, text))
+    if any(gateway.get(kind) for gateway in found for kind in _KNOWN_BY):
+        print_result(args, {"gateways": found}, _describe_id(found, text))
         return name_silent("explain", found)
     if not _ID.fullmatch(text):
         return None
@@ -194,7 +180,7 @@ def nearest_hostname(host: str, names: Sequence[str]) -> str | None:
 
 def _explained(gateways: Sequence[ApiEndpoint], asked: Mapping[str, str]) -> list[dict[str, Any]]:
     path = f"/api/v3/explain?{urlencode(asked)}"
-    return ask_each(gateways, lambda gateway: done(ask(gateway, "GET", path)))
+    return ask_each(gateways, lambda gateway: ApiClient(gateway).get(path))
 
 
 def followed(found: Sequence[Mapping[str, Any]]) -> list[Mapping[str, Any]]:
@@ -278,3 +264,94 @@ def _about(found: Mapping[str, Any]) -> str:
     if found["owner"] is not None:
         facts.append(f"owned by {found['owner']}")
     return f" ({', '.join(facts)})" if facts else ""
+
+
+def _look_up(gateway: ApiEndpoint, text: str) -> dict[str, Any]:
+    """Return what a gateway knows about an ID."""
+    api = ApiClient(gateway)
+    status = api.get("/api/v3/status")
+    own = status["gateway"]
+    host = api.request("GET", f"/api/v3/hosts/{segment(text)}")
+    requests = api.get(f"/api/v3/requests?{urlencode({'id': text})}")
+    problems = api.get("/api/v3/problems")["problems"]
+    clusters = status.get("peers", {}).get("clusters", [])
+    return {
+        "gateway": own["id"],
+        "cluster": own["cluster"],
+        "host": host.body if host.status == 200 else None,
+        "requests": requests["requests"],
+        "listed": next((cluster for cluster in clusters if cluster["id"] == text), None),
+        "itself": status["readiness"] if text in (own["id"], own["cluster"]) else None,
+        "problems": [one for one in problems if _is_about(one, text)],
+    }
+
+
+def _is_about(problem: Mapping[str, Any], text: str) -> bool:
+    subject = problem["subject"]
+    # A gateway is named by its cluster and its id.
+    named = subject["kind"] in _SUBJECTS and text in subject["name"].split("/")
+    return named and problem["resolved_at"] is None
+
+
+def _describe_id(found: Sequence[Mapping[str, Any]], text: str) -> Iterator[str]:
+    """Yield the lines about an id that is known. What is wrong with it comes first."""
+    told = [gateway for gateway in found if "error" not in gateway]
+    if any(gateway["problems"] for gateway in told):
+        yield from problems_list(gateway["problems"] for gateway in told)
+    # The gateway that the client asked comes before those that it forwarded the request to.
+    seen = [(gateway, request) for gateway in told for request in gateway["requests"]]
+    seen.sort(key=lambda one: one[1]["sender"] is not None)
+    for gateway, request in seen:
+        yield from _request(f"{gateway['gateway']} of cluster {gateway['cluster']}", request)
+    for _, request in seen[:1]:
+        url = f"{request['hostname']}{request['path']}"
+        yield f"See what happens now: smartgw explain {url} --method {request['method']}"
+    listed = next((gateway["listed"] for gateway in told if gateway["listed"]), None)
+    if listed is not None:
+        yield f"cluster {text} is {listed['state']}"
+        yield from beside("  gateways   ", ", ".join(listed["gateways"]))
+    for gateway in told:
+        name = f"{gateway['gateway']} of cluster {gateway['cluster']}"
+        if ready := gateway["itself"]:
+            missing = "; ".join(ready["missing"])
+            yield f"{name} is {'ready' if ready['ready'] else f'not ready: {missing}'}"
+        if host := gateway["host"]:
+            yield f"{name}: host {text} is {host['state']}: {host['reason']}"
+            yield from hosts_table([host], 1)
+
+
+def _request(name: str, request: Mapping[str, Any]) -> Iterator[str]:
+    yield f"{name}: {request['status'] or 'no answer'} {request['reason']}"
+    url = f"{request['hostname']}{request['path']}"
+    yield from beside("  why        ", request["message"])
+    yield from beside("  request    ", f"{request['method']} {url} of {request['client']}")
+    yield f"  when       {request['time']}, it took {request['seconds']} s"
+    ways = [
+        *([f"app {request['app_id']}"] if request["app_id"] else []),
+        *([f"host {request['host_id']}"] if request["host_id"] else []),
+        *([f"forwarded by {request['sender']}"] if request["sender"] else []),
+        *([f"answered by {request['cluster']}"] if request["cluster"] else []),
+        plural(request["attempts"], "attempts"),
+    ]
+    yield from beside("  way        ", ", ".join(ways))
+
+
+COMMAND = Command(
+    help="say what a gateway would do with a request, and why",
+    epilog=EXAMPLES,
+    arguments=(
+        argument("host", metavar="URL|ID", help="a URL, a hostname, or an id"),
+        argument("--method", default="GET", help="the method (default: GET)"),
+        argument("--client", metavar="IP", help="the client's address (default: yours)"),
+        argument("--path", help="path and query (default: the URL's)"),
+        argument("--origin", help="of the page that sends it; with OPTIONS it is a preflight"),
+        argument(
+            "--header",
+            metavar="'NAME: VALUE'",
+            help="one more header, such as the browser's Cookie",
+        ),
+        argument("--key", metavar="ID", type=key_id, help="the id of the caller's API key"),
+        *GATEWAY,
+    ),
+    run=run,
+)

@@ -6,10 +6,9 @@ import os
 import sys
 
 from smartgw.cli.errors import CommandError
-from smartgw.cli.output import tell
-from smartgw.cli.parser import argument
+from smartgw.cli.output import print_result
+from smartgw.cli.parser import JSON, Command
 
-HELP = "print the hash of a password, for the plugin basic_auth"
 EXAMPLES = """\
 Asks for the password, or reads it from a pipe. Only its hash goes into the rules of an app:
 {"basic_auth": {"users": {"anna": "$scrypt$..."}}}
@@ -18,7 +17,6 @@ examples:
   smartgw hash
   pass show door | smartgw hash
 """
-ARGUMENTS = (argument("--json", action="store_true", help="JSON instead of text"),)
 
 
 def run(args: argparse.Namespace) -> int:
@@ -33,5 +31,12 @@ def run(args: argparse.Namespace) -> int:
     if not password:
         raise CommandError("the password is empty")
     hashed = hash_password(password.encode(), os.urandom(SALT_BYTES))
-    tell({"hash": hashed}, [hashed], as_json=args.json)
-    return 0
+    return print_result(args, {"hash": hashed}, [hashed])
+
+
+COMMAND = Command(
+    help="print the hash of a password, for the plugin basic_auth",
+    epilog=EXAMPLES,
+    arguments=(JSON,),
+    run=run,
+)

@@ -3,25 +3,23 @@
 import argparse
 import json
 from collections import Counter
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import asdict
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
-from urllib.parse import quote
 
 from smartgw.base.source_lines import SourceLines
-from smartgw.cli import names as known
-from smartgw.cli.client import GATEWAY, WHERE, ApiEndpoint, ask_any, done
+from smartgw.cli.client import GATEWAY, WHERE, ApiClient, done, segment
 from smartgw.cli.errors import CommandError
-from smartgw.cli.output import listing, plural, tell
-from smartgw.cli.parser import argument
+from smartgw.cli.files import read_source
+from smartgw.cli.output import listing, plural, print_result
+from smartgw.cli.parser import Command, argument
 from smartgw.cli.wait import WAIT, conclude, patient
-from smartgw.features.changes.cli.files import SECTIONS, read_source
 
 if TYPE_CHECKING:
     from smartgw.routing.rules.table import RouteTable
 
-HELP = "where an app's requests go: routes, upstreams, plugins"
+
 EXAMPLES = f"""\
 Without FILE, all matches of the app are printed in their order: the first that fits a request wins.
 With FILE, its rules replace those of the app, at every gateway within two seconds. It is JSON, or
@@ -39,18 +37,23 @@ examples:
   smartgw rules shop --json > rules.json
   smartgw rules shop --remove
 """
+_SECTIONS: Final = frozenset(
+    (
+        "apps",
+        "rules",
+        "enrolments",
+        "domains",
+        "zones",
+        "tenants",
+        "delete",
+        "manager",
+        "note",
+        "rollout",
+    )
+)
+"""Top-level fields that a change can have, but the rules of an app cannot."""
 _MAX_ROWS: Final = 50
 """Kinds of requests that are listed. JSON has all."""
-
-ARGUMENTS = (
-    argument("app", metavar="APP", help="the app's id"),
-    argument("file", metavar="FILE", nargs="?", help="the rules to put in force"),
-    argument("--try", metavar="FILE", dest="trial", help="say what these rules would change"),
-    argument("--log", metavar="FILE", type=Path, help="the access log that --try looks at"),
-    argument("--remove", action="store_true", help="remove all rules of the app"),
-    *WAIT,
-    *GATEWAY,
-)
 
 
 def run(args: argparse.Namespace) -> int:
@@ -59,12 +62,11 @@ def run(args: argparse.Namespace) -> int:
     if args.log and not args.trial:
         args.usage_error("--log needs --try FILE")
     if args.trial:
-        _try(args, _trial_table(args.app, args.trial))
-        return 0
-    gateways, query = patient(args)
-    path = f"/api/v3/apps/{quote(args.app, safe='')}/rules"
+        return _try(args, _table(args.app, _RulesFile(args.trial, args.app)))
+    api, query = patient(args)
+    path = f"/api/v3/apps/{segment(args.app)}/rules"
     if args.remove:
-        answer = ask_any(gateways, "DELETE", path + query)[1]
+        answer = api.request("DELETE", path + query)
         answers = None if answer.status == 404 else done(answer, (200, 204))
         return conclude(
             args, {"removed": args.app, **(answers or {})}, [f"{args.app} has no rules"]
@@ -72,59 +74,44 @@ def run(args: argparse.Namespace) -> int:
     if args.file:
         file = _RulesFile(args.file, args.app)
         body = json.dumps(file.rules, default=str).encode()
-        answer = ask_any(
-            gateways,
-            method="PUT",
-            path=path + query,
-            body=body,
-            fields={"Content-Type": "application/json"},
-        )[1]
+        answer = api.request(
+            "PUT", path + query, body, headers={"Content-Type": "application/json"}
+        )
         if faults := answer.detail("faults"):
             raise file.invalid((one["pointer"], one["message"]) for one in faults)
         if pointer := answer.detail("pointer"):
             raise file.invalid([(pointer, answer.error.removeprefix(f"{pointer}: "))])
-        written = known.found(gateways, args.app, answer, (200, 201))
+        written = api.result(answer, name=args.app)
         advice = [f"note: {each['message']}" for each in written["advice"]]
         if file.unused:
             advice.append(f"note: only rules.{args.app} was used; for the rest, run smartgw apply")
         become = "stored" if query else "in force"
         return conclude(args, written, [f"the rules of {args.app} are {become}", *advice])
-    value = _current(gateways, path)
-    tell(value, _order(_table(args.app, value)), as_json=args.json)
-    return 0
+    value = _current(api, path)
+    return print_result(args, value, _order(_table(args.app, value)))
 
 
-def _current(gateways: Sequence[ApiEndpoint], path: str) -> dict[str, Any]:
+def _current(api: ApiClient, path: str) -> dict[str, Any]:
     """Return the rules in force. An app without any has an empty document."""
-    answer = ask_any(gateways, "GET", path)[1]
-    value: dict[str, Any] = {} if answer.status == 404 else done(answer)
-    return value
+    answer = api.request("GET", path)
+    return {} if answer.status == 404 else dict(done(answer))
 
 
-def _table(app: str, value: Any) -> "RouteTable":
-    """Return the table of a stored document. Raises CommandError with all faults."""
+def _table(app: str, source: "_RulesFile | Mapping[str, Any]") -> "RouteTable":
+    """Return the table of a file or a stored document. Raises CommandError with all faults."""
     from smartgw.proxy.app_rules import read
     from smartgw.routing.rules.document import RulesRefused
     from smartgw.routing.rules.table import RouteTable
 
     try:
-        return RouteTable(app, read(value, strict=False))
+        if isinstance(source, _RulesFile):
+            return RouteTable(app, read(source.rules))
+        return RouteTable(app, read(source, strict=False))
     except RulesRefused as refused:
+        if isinstance(source, _RulesFile):
+            raise source.invalid((one.pointer, one.message) for one in refused.faults) from None
         faults = "\n".join(f"{fault.pointer or '/'}: {fault.message}" for fault in refused.faults)
         raise CommandError(faults) from None
-
-
-def _trial_table(app: str, file: str) -> "RouteTable":
-    """Return the table of a rules file. Raises CommandError with all errors."""
-    from smartgw.proxy.app_rules import read
-    from smartgw.routing.rules.document import RulesRefused
-    from smartgw.routing.rules.table import RouteTable
-
-    source = _RulesFile(file, app)
-    try:
-        return RouteTable(app, read(source.rules))
-    except RulesRefused as refused:
-        raise source.invalid((one.pointer, one.message) for one in refused.faults) from None
 
 
 class _RulesFile:
@@ -141,7 +128,7 @@ class _RulesFile:
         self.rules: object = document
         self.unused = False
         self._prefix = ""
-        if SECTIONS.isdisjoint(document):
+        if _SECTIONS.isdisjoint(document):
             return
         by_app = document.get("rules")
         if not isinstance(by_app, dict) or app not in by_app:
@@ -185,7 +172,7 @@ def _order(table: "RouteTable") -> Iterator[str]:
 # ---- a trial ----
 
 
-def _try(args: argparse.Namespace, table: "RouteTable") -> None:
+def _try(args: argparse.Namespace, table: "RouteTable") -> int:
     """Print what other rules would change."""
     from smartgw.features.apps.shadows import advice_on
 
@@ -193,8 +180,7 @@ def _try(args: argparse.Namespace, table: "RouteTable") -> None:
     notes = [f"note: {each.message}" for each in advice]
     told = {"advice": [asdict(each) for each in advice]}
     if args.log is None:
-        tell(told, [*notes, *_order(table)], as_json=args.json)
-        return
+        return print_result(args, told, [*notes, *_order(table)])
     elsewhere, unsure, total = _replay(args, table)
     rows = [(str(count), *kind) for kind, count in elsewhere.most_common()]
     found = [
@@ -207,7 +193,7 @@ def _try(args: argparse.Namespace, table: "RouteTable") -> None:
     if unsure:
         lines.append(f"{unsure} more may, by headers, cookies or queries that no log has")
     result = {**told, "elsewhere": found, "unsure": unsure, "requests": total}
-    tell(result, lines, as_json=args.json)
+    return print_result(args, result, lines)
 
 
 def _replay(
@@ -238,3 +224,19 @@ def _replay(
     except (OSError, ValueError, KeyError) as error:
         raise CommandError(f"{args.log}: is no access log: {error}") from None
     return elsewhere, unsure, total
+
+
+COMMAND = Command(
+    help="where an app's requests go: routes, upstreams, plugins",
+    epilog=EXAMPLES,
+    arguments=(
+        argument("app", metavar="APP", help="the app's id"),
+        argument("file", metavar="FILE", nargs="?", help="the rules to put in force"),
+        argument("--try", metavar="FILE", dest="trial", help="say what these rules would change"),
+        argument("--log", metavar="FILE", type=Path, help="the access log that --try looks at"),
+        argument("--remove", action="store_true", help="remove all rules of the app"),
+        *WAIT,
+        *GATEWAY,
+    ),
+    run=run,
+)

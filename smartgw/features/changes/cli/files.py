@@ -4,19 +4,17 @@ import argparse
 import json
 import os
 import shlex
-import sys
-import tomllib
 from collections.abc import Iterator, Mapping, Sequence
 from difflib import SequenceMatcher
 from pathlib import Path
 from typing import Any, Final
 
 from smartgw.base.source_lines import SourceLines
-from smartgw.cli.client import ApiAnswer, ApiEndpoint, ask_any, done
+from smartgw.cli.client import ApiAnswer, ApiClient, done
 from smartgw.cli.errors import CommandError
+from smartgw.cli.files import read_source
 from smartgw.cli.output import plural
 from smartgw.cli.parser import argument
-from smartgw_hosts.protocol.strict_json import parse_object
 
 FILES = argument("files", metavar="FILE|DIR", nargs="+", help="JSON or TOML; - is JSON on stdin")
 NOTE = argument("--note", metavar="TEXT", help="why; the audit log keeps it")
@@ -37,38 +35,10 @@ PRUNING: Final = (
         "--force", action="store_true", help="prune even all or most of the manager's records"
     ),
 )
-SECTIONS: Final = frozenset(
-    (
-        "apps",
-        "rules",
-        "enrolments",
-        "domains",
-        "zones",
-        "tenants",
-        "delete",
-        "manager",
-        "note",
-        "rollout",
-    )
-)
-"""Top-level fields that a change can have, but the rules of an app cannot."""
+
 _SIGNS: Final = {"create": "+", "replace": "~", "delete": "-"}
 _LISTED: Final = 50
 """Records that are named after a change. JSON has all."""
-
-
-def read_file(name: str) -> dict[str, Any]:
-    """Return the object in a file: TOML by its ending, else JSON. Raises CommandError."""
-    return read_source(name)[0]
-
-
-def read_source(name: str) -> tuple[dict[str, Any], str]:
-    """Return what `read_file` does, and the text of the file."""
-    try:
-        text = sys.stdin.read() if name == "-" else Path(name).read_text()
-        return tomllib.loads(text) if name.endswith(".toml") else parse_object(text.encode()), text
-    except (OSError, ValueError, RecursionError) as error:
-        raise CommandError(f"{name}: {getattr(error, 'strerror', None) or error}") from None
 
 
 class ChangeFiles:
@@ -97,15 +67,15 @@ class ChangeFiles:
         """The member `rollout` of the files, or None."""
         return self._document.get("rollout")
 
-    def send(self, gateways: Sequence[ApiEndpoint], query: str = "", **more: object) -> Any:
+    def send(self, api: ApiClient, query: str = "", **more: object) -> Any:
         """Send the change with those of `more` that are set. Raises CommandError."""
         document = self._document | {name: value for name, value in more.items() if value}
         default = None if "manager" in document else _default_manager(self._names)
         if document.get("prune") and "manager" not in document:
             raise CommandError(_manager_required(default))
-        answer = _post(gateways, query, document | ({"manager": default} if default else {}))
+        answer = _post(api, query, document | ({"manager": default} if default else {}))
         if default and answer.detail("pointer") == "/manager":
-            answer = _post(gateways, query, document)  # the gateway is too old to have managers
+            answer = _post(api, query, document)  # the gateway is too old to have managers
         if faults := answer.detail("faults"):
             lines = [
                 self._at(one["pointer"], f"{one['pointer']}: {one['message']}") for one in faults
@@ -208,12 +178,10 @@ def _manager_required(default: str | None) -> str:
     )
 
 
-def _post(gateways: Sequence[ApiEndpoint], query: str, document: object) -> ApiAnswer:
+def _post(api: ApiClient, query: str, document: object) -> ApiAnswer:
     body = json.dumps(document, default=str, separators=(",", ":")).encode()
     headers = {"Content-Type": "application/json"}
-    return ask_any(
-        gateways, method="POST", path=f"/api/v3/changes{query}", body=body, fields=headers
-    )[1]
+    return api.request("POST", f"/api/v3/changes{query}", body, headers=headers)
 
 
 def _files(name: str) -> list[str]:

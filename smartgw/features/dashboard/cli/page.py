@@ -5,10 +5,9 @@ import json
 import os
 import sys
 
-from smartgw.cli.client import GATEWAY, WHERE, ask_any, done, endpoints
-from smartgw.cli.parser import argument
+from smartgw.cli.client import GATEWAY, WHERE, connect
+from smartgw.cli.parser import Command, argument
 
-HELP = "open the page with what is wrong, hosts, apps, domains and events"
 EXAMPLES = f"""\
 It prints a link, and opens it where there is a browser. The link works once, within 2 minutes. The
 page then stays signed in for 12 hours. It can only read, unless --write lets it do what you may.
@@ -23,18 +22,13 @@ examples:
   smartgw page --endpoint 10.0.0.7:9080
 """
 
-ARGUMENTS = (
-    argument("--write", action="store_true", help="with buttons for changes, in your name"),
-    argument("--wait", action="store_true", help="go on until Ctrl-C, for `ssh -L`"),
-    *GATEWAY,
-)
-
 
 def run(args: argparse.Namespace) -> int:
-    gateway, answer = ask_any(endpoints(args), "POST", f"/page/{'write' if args.write else 'code'}")
-    address = gateway.address.rstrip("/")
+    api = connect(args)
+    code = api.post(f"/page/{'write' if args.write else 'code'}")["code"]
+    address = api.responder.address.rstrip("/")
     origin = address if "://" in address else f"http://{address}"
-    link = f"{origin}/#code={done(answer)['code']}"
+    link = f"{origin}/#code={code}"
     print(json.dumps({"link": link}) if args.json else link, flush=True)
     if not args.json and sys.stdout.isatty() and _has_browser():
         # Late, for it looks through the whole PATH.
@@ -51,3 +45,15 @@ def _has_browser() -> bool:
     """Return whether a browser would have a window, and not take this terminal."""
     shown = os.environ.get("DISPLAY") or os.environ.get("WAYLAND_DISPLAY")
     return bool(shown) or sys.platform in ("darwin", "win32")
+
+
+COMMAND = Command(
+    help="open the page with what is wrong, hosts, apps, domains and events",
+    epilog=EXAMPLES,
+    arguments=(
+        argument("--write", action="store_true", help="with buttons for changes, in your name"),
+        argument("--wait", action="store_true", help="go on until Ctrl-C, for `ssh -L`"),
+        *GATEWAY,
+    ),
+    run=run,
+)

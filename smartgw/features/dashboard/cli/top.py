@@ -11,8 +11,8 @@ from smartgw.base.build.extras import install_command
 from smartgw.cli.client import GATEWAY, WHERE, endpoints
 from smartgw.cli.credentials import TOKEN_VARIABLE
 from smartgw.cli.errors import CommandError
+from smartgw.cli.parser import Command
 
-HELP = "show problems, apps, hosts and events live, on the whole terminal"
 EXAMPLES = f"""\
 The arrows choose a view and a row, Enter shows more, ? lists the keys. It changes nothing, and
 shows the command that would.
@@ -20,8 +20,6 @@ shows the command that would.
 {WHERE}"""
 SECONDS = 2.0
 """A gateway that takes longer is named as silent."""
-
-ARGUMENTS = GATEWAY
 
 
 def run(args: argparse.Namespace) -> int:
@@ -56,3 +54,11 @@ def _printed(words: Sequence[str], args: argparse.Namespace) -> str:
         text=True,
     )
     return done.stdout
+
+
+COMMAND = Command(
+    help="show problems, apps, hosts and events live, on the whole terminal",
+    epilog=EXAMPLES,
+    arguments=GATEWAY,
+    run=run,
+)

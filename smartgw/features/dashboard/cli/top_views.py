@@ -5,7 +5,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Final
 
-from smartgw.cli.client import ApiEndpoint, ask, ask_each, done
+from smartgw.cli.client import ApiClient, ApiEndpoint, ask_each
 from smartgw.cli.errors import CommandError
 from smartgw.cli.installation import CLUSTER_HEADS, clusters_rows, merge
 from smartgw.cli.output import clean, duration
@@ -76,12 +76,12 @@ def load(view: View, gateways: Sequence[ApiEndpoint]) -> Shown:
 
     def asked(gateway: ApiEndpoint) -> dict[str, Any]:
         found = {
-            "status": done(ask(gateway, "GET", "/api/v3/status")),
-            "problems": done(ask(gateway, "GET", "/api/v3/problems"))["problems"],
+            "status": ApiClient(gateway).get("/api/v3/status"),
+            "problems": ApiClient(gateway).get("/api/v3/problems")["problems"],
         }
         if view.path:
             try:
-                found[view.path] = done(ask(gateway, "GET", f"/api/v3/{view.path}"))
+                found[view.path] = ApiClient(gateway).get(f"/api/v3/{view.path}")
             except CommandError as error:
                 # It lacks only this part.
                 found["refused"] = str(error)

@@ -8,11 +8,10 @@ from collections.abc import Iterator, Mapping
 from typing import Any
 from urllib.parse import urlencode
 
-from smartgw.cli.client import GATEWAY, ApiAnswer, ask_any, done, endpoints, name_absent
-from smartgw.cli.output import tell
-from smartgw.cli.parser import argument
+from smartgw.cli.client import GATEWAY, ApiAnswer, connect, done
+from smartgw.cli.output import print_result
+from smartgw.cli.parser import Command, argument
 
-HELP = "ask a gateway about a name in the DNS, as a session would"
 EXAMPLES = """\
 Asks over HTTP, which costs a session one query. The gateway and the token are found as for other
 commands, except that a demo's session asks, not its service. For the wire there is `dig` itself.
@@ -39,20 +38,13 @@ _LEFT = (
 )
 
 
-ARGUMENTS = (
-    *GATEWAY,
-    argument("name", metavar="NAME", help="absolute, with or without the last dot"),
-    argument("type", metavar="TYPE", nargs="?", default="A", help="default: A"),
-)
-
-
 def run(args: argparse.Namespace) -> int:
-    gateways = endpoints(args, "session")
+    api = connect(args, "session")
     query = urlencode({"name": args.name, "type": args.type})
-    answer = ask_any(gateways, "GET", f"/api/v3/dns/resolve?{query}")[1]
+    answer = api.request("GET", f"/api/v3/dns/resolve?{query}")
     shown = done(answer)
-    tell(shown, _lines(shown, answer), as_json=args.json)
-    return name_absent("dig", gateways)
+    print_result(args, shown, _lines(shown, answer))
+    return api.report_absent("dig")
 
 
 def _lines(shown: Mapping[str, Any], answer: ApiAnswer) -> Iterator[str]:
@@ -78,3 +70,15 @@ def _lines(shown: Mapping[str, Any], answer: ApiAnswer) -> Iterator[str]:
 
 def _type(number: int) -> str:
     return _TYPES.get(number, f"TYPE{number}")
+
+
+COMMAND = Command(
+    help="ask a gateway about a name in the DNS, as a session would",
+    epilog=EXAMPLES,
+    arguments=(
+        *GATEWAY,
+        argument("name", metavar="NAME", help="absolute, with or without the last dot"),
+        argument("type", metavar="TYPE", nargs="?", default="A", help="default: A"),
+    ),
+    run=run,
+)

@@ -1,13 +1,12 @@
 """`smartgw zones sign`, `roll`, `unsign` and `check` (8.8 to 8.10)."""
 
 import argparse
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping
 from typing import Any
 
-from smartgw.cli import names as known
-from smartgw.cli.client import ApiAnswer, ApiEndpoint, action, ask_any
+from smartgw.cli.client import ApiAnswer, ApiClient, action
 from smartgw.cli.errors import CommandError
-from smartgw.cli.output import clean, show, table, tell
+from smartgw.cli.output import clean, print_result, show, table
 from smartgw.cli.parser import argument
 
 _ZONE = argument("zone", metavar="ZONE")
@@ -59,14 +58,14 @@ _STATES = {
 }
 
 
-def run(gateways: Sequence[ApiEndpoint], zone: str, path: str, args: argparse.Namespace) -> int:
+def run(api: ApiClient, zone: str, path: str, args: argparse.Namespace) -> int:
     """Run one of ACTIONS for a zone, which has this path in the API."""
     method, rest = _CALLS[args.action]
     flags = "&".join(f"{name}=true" for name in ("force", "when_safe") if vars(args).get(name))
-    answer = ask_any(gateways, method, f"{path}/{rest}?{flags}".removesuffix("?"))[1]
-    found = known.found(gateways, zone, advised(answer, zone))
+    answer = api.request(method, f"{path}/{rest}?{flags}".removesuffix("?"))
+    found = api.result(advised(answer, zone), name=zone)
     if args.json:
-        tell(found, (), as_json=True)
+        print_result(args, found, ())
     elif args.action == "check":
         _show_signing(found["dnssec"])
         show(_checked(found))

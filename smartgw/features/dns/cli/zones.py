@@ -1,38 +1,32 @@
 """`smartgw zones`: shows and changes DNS zones (12.4, 8.6)."""
 
 import argparse
-import json
 import re
 import sys
 import time
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from itertools import chain
 from pathlib import Path
 from typing import Any
-from urllib.parse import quote
 
 from smartgw.base.errors import counted
-from smartgw.cli import names as known
 from smartgw.cli.client import (
     GATEWAY,
     WHERE,
     ApiAnswer,
-    ApiEndpoint,
+    ApiClient,
     action,
-    ask_any,
+    connect,
     done,
-    endpoints,
-    listed,
-    name_absent,
-    outdated,
-    pages,
+    print_list,
+    segment,
 )
 from smartgw.cli.errors import CommandError
-from smartgw.cli.output import MAX_ROWS, clean, duration, listing, show, table, tell
-from smartgw.cli.parser import argument
-from smartgw.features.dns.cli import dnssec as zones_dnssec
+from smartgw.cli.output import MAX_ROWS, clean, duration, listing, print_result, show, table
+from smartgw.cli.parser import Command, argument
+from smartgw.features.dns.cli import dnssec
 from smartgw_dns.zones.provider_files import apex_of
 
-HELP = "zones of the DNS: list, show, import, set, delete, sign, check"
 EXAMPLES = f"""\
 Without an action the zones are listed. Every change tells the answers that it changes, those of
 other names too; with --dry-run it is told and not made. What is changed is in force at every
@@ -63,132 +57,59 @@ _RECORD = re.compile(rb"^[^\s;$]", re.MULTILINE)
 _FILE_NAME = re.compile(r"(?:db\.)?(.+?)(?:\.zone|\.db|\.dns|\.txt)?\Z")
 
 
-ARGUMENTS = GATEWAY
 _ZONE = argument("zone", metavar="ZONE")
 _DRY_RUN = argument(
     "--dry-run", action="store_true", help="tell what would change, and change nothing"
 )
-ACTIONS = {
-    "list": action("all zones"),
-    "show": action(
-        "the records of a zone",
-        _ZONE,
-        argument("--name", help="only those at this name"),
-        argument("--type", help="only those of this type"),
-    ),
-    "make": action(
-        "make a zone, or say who serves it",
-        _DRY_RUN,
-        _ZONE,
-        argument(
-            "--nameserver",
-            "-n",
-            action="append",
-            required=True,
-            metavar="NAME",
-            dest="nameservers",
-        ),
-        argument("--contact", help="who is responsible: a mailbox"),
-    ),
-    "set": action(
-        "set the records of one type at a name",
-        _DRY_RUN,
-        _ZONE,
-        argument("name", metavar="NAME"),
-        argument("type", metavar="TYPE"),
-        argument("rdata", metavar="RDATA", nargs="+", help="of one record each"),
-        argument("--ttl", type=int, default=300, help="seconds (default: 300)"),
-    ),
-    "delete": action(
-        "delete records, or a whole zone",
-        _DRY_RUN,
-        _ZONE,
-        argument("name", metavar="NAME", nargs="?"),
-        argument("type", metavar="TYPE", nargs="?"),
-        argument("--force", action="store_true", help="a signed zone, even if its parent has a DS"),
-    ),
-    "import": action(
-        "make zones of master files, or replace them",
-        _DRY_RUN,
-        argument("files", metavar="FILE", nargs="+", type=Path, help="or a folder of files"),
-        argument(
-            "--zone",
-            help="of the one file; else its SOA, its $ORIGIN or its name says which zone it is",
-        ),
-    ),
-    "export": action(
-        "a zone as a master file",
-        _ZONE,
-        argument("--output", "-o", metavar="FILE", type=Path, help="instead of stdout"),
-        argument("--signed", action="store_true", help="with keys, signatures and NSEC records"),
-    ),
-    "diff": action(
-        "what the import of a file would change",
-        _ZONE,
-        argument("file", metavar="FILE", type=Path),
-    ),
-    "wildcard": action(
-        "have every app's hostname lead to the gateways",
-        _DRY_RUN,
-        argument("addresses", metavar="ADDRESS", nargs="+"),
-    ),
-    **zones_dnssec.ACTIONS,
-}
 
 
 def run(args: argparse.Namespace) -> int:
-    gateways = endpoints(args)
-    if args.action in zones_dnssec.ACTIONS:
-        return zones_dnssec.run(gateways, _dotted(args.zone), _path(args.zone), args)
+    api = connect(args)
+    if args.action in dnssec.ACTIONS:
+        return dnssec.run(api, _dotted(args.zone), _path(args.zone), args)
     match args.action:
-        case "list":
-            _list(gateways, args)
-            return name_absent("zones", gateways)
-        case "show":
-            _show(gateways, args)
-            return name_absent("zones", gateways)
-        case "export":
-            _export(gateways, args)
-            return name_absent("zones", gateways)
+        case "list" | "show" | "export":
+            {"list": _list, "show": _show, "export": _export}[args.action](api, args)
+            return api.report_absent("zones")
         case "import":
-            return _import(gateways, args)
+            return _import(api, args)
         case "wildcard":
             body = {"addresses": args.addresses}
             path = f"/api/v3/dns/app-wildcards{_query(args)}"
-            told = done(ask_any(gateways, "PUT", path, body)[1])
-            return _told(told["zones"], args, told)
-    written = known.found(gateways, _dotted(args.zone), _write(gateways, args), (200, 201))
-    return _told([written], args, written)
+            told = api.put(path, body)
+            return print_result(args, told, _effects(told["zones"]))
+    written = api.result(_write(api, args), name=_dotted(args.zone))
+    return print_result(args, written, _effects([written]))
 
 
-def _write(gateways: Sequence[ApiEndpoint], args: argparse.Namespace) -> ApiAnswer:
+def _write(api: ApiClient, args: argparse.Namespace) -> ApiAnswer:
     path, query = _path(args.zone), _query(args)
     match args.action:
         case "make":
             body: dict[str, object] = {"nameservers": [_dotted(name) for name in args.nameservers]}
             if args.contact:
                 body["contact"] = args.contact
-            return ask_any(gateways, "PUT", f"{path}{query}", body)[1]
+            return api.request("PUT", f"{path}{query}", body)
         case "set":
             body = {"ttl": args.ttl, "rdata": args.rdata}
-            return ask_any(gateways, "PUT", f"{_place(args)}{query}", body)[1]
+            return api.request("PUT", f"{_place(args)}{query}", body)
         case "delete" if args.name is None:
             if args.force:
                 query += "&force=true" if query else "?force=true"
-            return zones_dnssec.advised(ask_any(gateways, "DELETE", f"{path}{query}")[1], args.zone)
+            return dnssec.advised(api.request("DELETE", f"{path}{query}"), args.zone)
         case "delete":
             if args.type is None:
                 raise CommandError("name a type behind the name, or neither for the whole zone")
-            return ask_any(gateways, "DELETE", f"{_place(args)}{query}")[1]
-    return _send_file(gateways, args.zone, _read(args.file), query)
+            return api.request("DELETE", f"{_place(args)}{query}")
+    return _send_file(api, args.zone, _read(args.file), query)
 
 
 # ---- reading ----
 
 
-def _list(gateways: Sequence[ApiEndpoint], args: argparse.Namespace) -> None:
-    found = listed(gateways, ZONES, "zones")
-    tell(found, [*outdated(found), *_table(found["zones"])], as_json=args.json)
+def _list(api: ApiClient, args: argparse.Namespace) -> None:
+    found = api.list_all(ZONES, "zones")
+    print_list(args, found, _table(found["zones"]))
 
 
 def _table(zones: Sequence[Mapping[str, Any]]) -> Iterator[str]:
@@ -214,7 +135,7 @@ def _lag(secondary: Mapping[str, Any]) -> str:
     return "; ".join(filter(None, (state, secondary["fault"], transfer)))
 
 
-def _show(gateways: Sequence[ApiEndpoint], args: argparse.Namespace) -> None:
+def _show(api: ApiClient, args: argparse.Namespace) -> None:
     wanted = {}
     if args.name is not None:
         wanted["name"] = _absolute(args.name, args.zone)
@@ -222,30 +143,23 @@ def _show(gateways: Sequence[ApiEndpoint], args: argparse.Namespace) -> None:
         wanted["type"] = args.type
     rrsets: list[dict[str, Any]] = []
 
-    def read(answer: ApiAnswer) -> Any:
-        return known.found(gateways, _dotted(args.zone), answer)
-
-    for page in pages(gateways, f"{_path(args.zone)}/rrsets", wanted, read):
+    for page in api.pages(f"{_path(args.zone)}/rrsets", wanted, name=_dotted(args.zone)):
         rrsets += page["rrsets"]
         if len(rrsets) > MAX_ROWS and not args.json:
             break
-    if args.json:
-        print(json.dumps({"zone": _dotted(args.zone), "serial": page["serial"], "rrsets": rrsets}))
-        return
     rows = [
         (rrset["name"], str(rrset["ttl"]), rrset["type"], rdata)
         for rrset in rrsets[:MAX_ROWS]
         for rdata in rrset["rdata"]
     ]
-    show(table(rows) if rows else ["no such records"])
-    if len(rrsets) > MAX_ROWS:
-        show([f"... and more; smartgw zones export {args.zone}"])
+    more = [f"... and more; smartgw zones export {args.zone}"] if len(rrsets) > MAX_ROWS else []
+    found = {"zone": _dotted(args.zone), "serial": page["serial"], "rrsets": rrsets}
+    print_result(args, found, chain(table(rows) if rows else ["no such records"], more))
 
 
-def _export(gateways: Sequence[ApiEndpoint], args: argparse.Namespace) -> None:
+def _export(api: ApiClient, args: argparse.Namespace) -> None:
     path = f"{_path(args.zone)}/file{'?signed=true' if args.signed else ''}"
-    answer = ask_any(gateways, method="GET", path=path, body=None, fields={"Accept": MASTER})[1]
-    text: bytes = known.found(gateways, _dotted(args.zone), answer)
+    text: bytes = api.get(path, headers={"Accept": MASTER}, name=_dotted(args.zone))
     try:
         if args.output is not None:
             args.output.write_bytes(text)
@@ -258,7 +172,7 @@ def _export(gateways: Sequence[ApiEndpoint], args: argparse.Namespace) -> None:
 # ---- importing ----
 
 
-def _import(gateways: Sequence[ApiEndpoint], args: argparse.Namespace) -> int:
+def _import(api: ApiClient, args: argparse.Namespace) -> int:
     """Import several files. Report those that are refused, and continue."""
     files = list(_files(args.files))
     if args.zone is not None and len(files) != 1:
@@ -269,11 +183,11 @@ def _import(gateways: Sequence[ApiEndpoint], args: argparse.Namespace) -> int:
     for number, path in enumerate(files, 1):
         data = _read(path)
         zone = args.zone or zone_of(path, data)
-        answer = _send_file(gateways, zone, data, _query(args))
+        answer = _send_file(api, zone, data, _query(args))
         while answer.status == 429:
             # A service may only do so much at a time, and we may take our time.
             time.sleep(float(answer.fields.get("retry-after", 1)))
-            answer = _send_file(gateways, zone, data, _query(args))
+            answer = _send_file(api, zone, data, _query(args))
         if answer.status in (200, 201):
             told.append(answer.body)
         elif answer.status in (400, 409, 413):
@@ -296,7 +210,7 @@ def _import(gateways: Sequence[ApiEndpoint], args: argparse.Namespace) -> int:
         made = f"{counted(len(told), 'zone')} with {counted(records, 'record')}"
         show([f"{made}, {refused:,} refused"])
     elif told:
-        _told(told, args, told[0] if len(files) == 1 else {"zones": told})
+        print_result(args, told[0] if len(files) == 1 else {"zones": told}, _effects(told))
     return 1 if refused else 0
 
 
@@ -327,31 +241,23 @@ def _read(path: Path) -> bytes:
         raise CommandError(f"{path}: {error.strerror}") from None
 
 
-def _send_file(gateways: Sequence[ApiEndpoint], zone: str, data: bytes, query: str) -> ApiAnswer:
+def _send_file(api: ApiClient, zone: str, data: bytes, query: str) -> ApiAnswer:
     fields = {"Content-Type": MASTER}
-    return ask_any(
-        gateways, method="PUT", path=f"{_path(zone)}/file{query}", body=data, fields=fields
-    )[1]
+    return api.request("PUT", f"{_path(zone)}/file{query}", data, headers=fields)
 
 
 # ---- telling ----
 
 
-def _told(
-    written: Sequence[Mapping[str, Any]], args: argparse.Namespace, whole: Mapping[str, Any]
-) -> int:
-    """Print the effects of a change."""
-    if args.json:
-        print(json.dumps(whole))
-        return 0
+def _effects(written: Sequence[Mapping[str, Any]]) -> Iterator[str]:
+    """Yield the lines about the effects of a change."""
     for one in written:
-        show([_headline(one), *_lines(one["own"])])
+        yield from (_headline(one), *_lines(one["own"]))
         if one["others"]:
-            show(["answers of others that change:", *_lines(one["others"], messages=True)])
+            yield from ("answers of others that change:", *_lines(one["others"], messages=True))
         if not one["complete"]:
-            show(["... and more"])
-        show(f"advice: {advice['message']}" for advice in one["advice"])
-    return 0
+            yield "... and more"
+        yield from (f"advice: {advice['message']}" for advice in one["advice"])
 
 
 def _headline(one: Mapping[str, Any]) -> str:
@@ -386,12 +292,12 @@ def _shown(answer: Mapping[str, Any]) -> list[str]:
 
 
 def _path(zone: str) -> str:
-    return f"{ZONES}/{quote(_dotted(zone), safe='')}"
+    return f"{ZONES}/{segment(_dotted(zone))}"
 
 
 def _place(args: argparse.Namespace) -> str:
-    name = quote(_absolute(args.name, args.zone), safe="")
-    return f"{_path(args.zone)}/rrsets/{name}/{quote(args.type, safe='')}"
+    name = segment(_absolute(args.name, args.zone))
+    return f"{_path(args.zone)}/rrsets/{name}/{segment(args.type)}"
 
 
 def _absolute(name: str, zone: str) -> str:
@@ -409,3 +315,81 @@ def _dotted(name: str) -> str:
 
 def _query(args: argparse.Namespace) -> str:
     return "?dry_run=true" if args.action == "diff" or args.dry_run else ""
+
+
+COMMAND = Command(
+    help="zones of the DNS: list, show, import, set, delete, sign, check",
+    epilog=EXAMPLES,
+    arguments=GATEWAY,
+    run=run,
+    actions={
+        "list": action("all zones"),
+        "show": action(
+            "the records of a zone",
+            _ZONE,
+            argument("--name", help="only those at this name"),
+            argument("--type", help="only those of this type"),
+        ),
+        "make": action(
+            "make a zone, or say who serves it",
+            _DRY_RUN,
+            _ZONE,
+            argument(
+                "--nameserver",
+                "-n",
+                action="append",
+                required=True,
+                metavar="NAME",
+                dest="nameservers",
+            ),
+            argument("--contact", help="who is responsible: a mailbox"),
+        ),
+        "set": action(
+            "set the records of one type at a name",
+            _DRY_RUN,
+            _ZONE,
+            argument("name", metavar="NAME"),
+            argument("type", metavar="TYPE"),
+            argument("rdata", metavar="RDATA", nargs="+", help="of one record each"),
+            argument("--ttl", type=int, default=300, help="seconds (default: 300)"),
+        ),
+        "delete": action(
+            "delete records, or a whole zone",
+            _DRY_RUN,
+            _ZONE,
+            argument("name", metavar="NAME", nargs="?"),
+            argument("type", metavar="TYPE", nargs="?"),
+            argument(
+                "--force", action="store_true", help="a signed zone, even if its parent has a DS"
+            ),
+        ),
+        "import": action(
+            "make zones of master files, or replace them",
+            _DRY_RUN,
+            argument("files", metavar="FILE", nargs="+", type=Path, help="or a folder of files"),
+            argument(
+                "--zone",
+                help="of the one file; else its SOA, its $ORIGIN or its name says which zone it is",
+            ),
+        ),
+        "export": action(
+            "a zone as a master file",
+            _ZONE,
+            argument("--output", "-o", metavar="FILE", type=Path, help="instead of stdout"),
+            argument(
+                "--signed", action="store_true", help="with keys, signatures and NSEC records"
+            ),
+        ),
+        "diff": action(
+            "what the import of a file would change",
+            _ZONE,
+            argument("file", metavar="FILE", type=Path),
+        ),
+        "wildcard": action(
+            "have every app's hostname lead to the gateways",
+            _DRY_RUN,
+            argument("addresses", metavar="ADDRESS", nargs="+"),
+        ),
+        **dnssec.ACTIONS,
+    },
+)

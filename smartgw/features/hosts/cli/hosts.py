@@ -1,32 +1,30 @@
 """`smartgw hosts`: shows the hosts, their states and reasons (contract 12.4, 1.5)."""
 
 import argparse
-import json
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
-from urllib.parse import quote
 
 from smartgw.cli import installation
-from smartgw.cli import names as known
 from smartgw.cli.client import (
     GATEWAY,
     WHERE,
+    ApiClient,
     ApiEndpoint,
     ask,
     ask_each,
     done,
     endpoints,
     name_silent,
-    pages,
+    segment,
+    suggestion,
 )
 from smartgw.cli.errors import CommandError
-from smartgw.cli.output import beside, duration, show
-from smartgw.cli.parser import argument
+from smartgw.cli.output import beside, duration, print_result
+from smartgw.cli.parser import Command, argument
 from smartgw.cli.tables import hosts_table
 from smartgw.cli.traffic import wrong_requests, wrong_table
 from smartgw_hosts.registry.records import HostState
 
-HELP = "show the hosts, their states and why"
 EXAMPLES = f"""\
 Shows the hosts of all clusters, as one gateway of each cluster sees them. With HOST, shows all
 details of that host.
@@ -40,33 +38,11 @@ examples:
 """
 
 
-ARGUMENTS = (
-    argument("host", metavar="HOST", nargs="?", help="one host's id"),
-    argument(
-        "--state",
-        metavar="STATE",
-        choices=[str(state) for state in HostState],
-        help=f"only hosts in this state: {', '.join(HostState)}",
-    ),
-    *GATEWAY,
-)
-
-
 def run(args: argparse.Namespace) -> int:
     gateways, missing = installation.everywhere(endpoints(args))
     found = ask_each(gateways, lambda gateway: {"hosts": _of(gateway, args)})
     told = [gateway for gateway in found if "error" not in gateway]
-    if args.json:
-        print(json.dumps({"gateways": found}))
-    else:
-        separator: list[str] = []
-        for endpoint, gateway in zip(gateways, found, strict=True):
-            if "error" in gateway:
-                continue
-            if len(found) > 1 and (gateway["hosts"] or args.host is None):
-                show([*separator, endpoint.name or endpoint.address])
-                separator = [""]
-            show(_lines(gateway["hosts"], args))
+    print_result(args, {"gateways": found}, _sections(gateways, found, args))
     installation.warn_of_missing("hosts", missing)
     code = name_silent("hosts", found)
     if args.host is None or not told or any(gateway["hosts"] for gateway in told):
@@ -74,19 +50,34 @@ def run(args: argparse.Namespace) -> int:
     if code or missing:
         # It may well be one of those that do not answer.
         raise CommandError(f"no host {args.host} is known to the gateways that answer")
-    names = (name for gateway in gateways for name in known.names([gateway], "unknown_host"))
-    raise CommandError(f"no host {args.host} is known{known.suggestion(args.host, names)}")
+    names = (name for gateway in gateways for name in ApiClient(gateway).names("unknown_host"))
+    raise CommandError(f"no host {args.host} is known{suggestion(args.host, names)}")
+
+
+def _sections(
+    gateways: Sequence[ApiEndpoint], found: Sequence[Mapping[str, Any]], args: argparse.Namespace
+) -> Iterator[str]:
+    """Yield the hosts of each gateway that responded, under its name if there are several."""
+    separator: list[str] = []
+    for endpoint, gateway in zip(gateways, found, strict=True):
+        if "error" not in gateway:
+            if len(found) > 1 and (gateway["hosts"] or args.host is None):
+                yield from (*separator, endpoint.name or endpoint.address)
+                separator = [""]
+            yield from _lines(gateway["hosts"], args)
 
 
 def _of(gateway: ApiEndpoint, args: argparse.Namespace) -> list[dict[str, Any]]:
     """Return the requested hosts of a gateway."""
     if args.host is not None:
-        answer = ask(gateway, "GET", f"/api/v3/hosts/{quote(args.host, safe='')}")
+        answer = ask(gateway, "GET", f"/api/v3/hosts/{segment(args.host)}")
         if answer.status == 404:
             return []
         found = [{**done(answer), "wrong": wrong_requests(gateway, host=args.host)}]
     else:
-        found = [host for page in pages([gateway], "/api/v3/hosts") for host in page["hosts"]]
+        found = [
+            host for page in ApiClient(gateway).pages("/api/v3/hosts") for host in page["hosts"]
+        ]
     return [host for host in found if args.state in (None, host["state"])]
 
 
@@ -114,3 +105,20 @@ def _tunnel(tunnel: Mapping[str, Any]) -> str:
     far = tunnel["round_trip"]
     how_far = "" if far is None else f", {far * 1000:.1f} ms away"
     return f"{tunnel['place']} for {duration(tunnel['seconds'])}{how_far}"
+
+
+COMMAND = Command(
+    help="show the hosts, their states and why",
+    epilog=EXAMPLES,
+    arguments=(
+        argument("host", metavar="HOST", nargs="?", help="one host's id"),
+        argument(
+            "--state",
+            metavar="STATE",
+            choices=[str(state) for state in HostState],
+            help=f"only hosts in this state: {', '.join(HostState)}",
+        ),
+        *GATEWAY,
+    ),
+    run=run,
+)

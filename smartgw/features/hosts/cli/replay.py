@@ -1,7 +1,6 @@
 """`smartgw replay`: shows the hosts at any moment of a recording (contract 1.9)."""
 
 import argparse
-import json
 import re
 from collections.abc import Iterable, Iterator
 from dataclasses import replace
@@ -10,8 +9,8 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from smartgw.cli.errors import CommandError
-from smartgw.cli.output import show
-from smartgw.cli.parser import argument
+from smartgw.cli.output import print_result
+from smartgw.cli.parser import Command, argument
 from smartgw.cli.suggest import did_you_mean
 from smartgw.cli.tables import hosts_table
 
@@ -19,7 +18,7 @@ if TYPE_CHECKING:
     from smartgw_hosts.registry.event_log import Player, RecordedInput
     from smartgw_hosts.registry.records import HostRecord, Ignored
 
-HELP = "show from a recording what a gateway knew of its hosts, and why"
+
 EXAMPLES = """\
 A gateway with discovery.record set writes FILE, and keeps the one before it as FILE.1; each can
 be replayed by itself. The end of the file is shown, or the moment that is named. A TIME is like
@@ -52,7 +51,7 @@ def run(args: argparse.Namespace) -> int:
                     refused = [a for a in actions if isinstance(a, Ignored)]
                     why = next((a for a in refused if a.host_id == args.follow), None)
                     if why is not None or _changed(before, after):
-                        _tell(entry, before, after, why, as_json=args.json)
+                        _tell(entry, before, after, why, args)
                         told = True
                     seen.update(a.record.host_id for a in actions if isinstance(a, Update))
                 last = entry
@@ -76,7 +75,7 @@ def run(args: argparse.Namespace) -> int:
             meant = did_you_mean(args.follow, hosts)
             raise CommandError(f"no host {args.follow} in this recording{meant or named}")
         return 0
-    return _show(player, last, args.host, as_json=args.json)
+    return _show(player, last, args)
 
 
 def _until(lines: Iterable[bytes], args: argparse.Namespace) -> "Iterator[RecordedInput]":
@@ -90,7 +89,7 @@ def _until(lines: Iterable[bytes], args: argparse.Namespace) -> "Iterator[Record
             return
 
 
-def _show(player: "Player", last: "RecordedInput", host_id: str | None, *, as_json: bool) -> int:
+def _show(player: "Player", last: "RecordedInput", args: argparse.Namespace) -> int:
     from smartgw.control.api.responses import rfc3339
     from smartgw.features.hosts.api.hosts import host_json
 
@@ -98,21 +97,19 @@ def _show(player: "Player", last: "RecordedInput", host_id: str | None, *, as_js
     hosts = [
         {**host_json(record, last.now, offset), "detail": record.detail}
         for record in player.pool.records()
-        if host_id in (None, record.host_id)
+        if args.host in (None, record.host_id)
     ]
     refused = {str(reason): count for reason, count in player.pool.counters.items() if count}
-    if as_json:
-        told = {"line": last.line, "time": rfc3339(last.wall), "refused": refused, "hosts": hosts}
-        print(json.dumps(told))
-    else:
-        show([f"after line {last.line}, {rfc3339(last.wall)}: {_cause(last)}"])
-        if refused:
-            counts = ", ".join(f"{reason} {count}" for reason, count in sorted(refused.items()))
-            show([f"refused   {counts}"])
-        show(["", *hosts_table([_with_detail(host) for host in hosts], len(hosts))])
-    if host_id is not None and not hosts:
-        meant = did_you_mean(host_id, (record.host_id for record in player.pool.records()))
-        raise CommandError(f"host {host_id} is not known at that moment{meant}")
+    told = {"line": last.line, "time": rfc3339(last.wall), "refused": refused, "hosts": hosts}
+    lines = [f"after line {last.line}, {rfc3339(last.wall)}: {_cause(last)}"]
+    if refused:
+        counts = ", ".join(f"{reason} {count}" for reason, count in sorted(refused.items()))
+        lines.append(f"refused   {counts}")
+    lines += ["", *hosts_table([_with_detail(host) for host in hosts], len(hosts))]
+    print_result(args, told, lines)
+    if args.host is not None and not hosts:
+        meant = did_you_mean(args.host, (record.host_id for record in player.pool.records()))
+        raise CommandError(f"host {args.host} is not known at that moment{meant}")
     return 0
 
 
@@ -126,8 +123,7 @@ def _tell(
     before: "HostRecord | None",
     after: "HostRecord | None",
     ignored: "Ignored | None",
-    *,
-    as_json: bool,
+    args: argparse.Namespace,
 ) -> None:
     """Print the effect of an input on a host, or the refusal of its message."""
     from smartgw.control.api.responses import rfc3339
@@ -136,19 +132,16 @@ def _tell(
         step = f"ignored ({ignored.reason}: {ignored.detail})"
     else:
         step = f"{_state(before)} -> {_state(after)}"
-    if as_json:
-        told = {
-            "line": entry.line,
-            "time": rfc3339(entry.wall),
-            "cause": _cause(entry),
-            "before": None if before is None else str(before.state),
-            "after": None if after is None else str(after.state),
-            "reason": None if after is None else after.reason,
-            "step": step,
-        }
-        print(json.dumps(told))
-    else:
-        show([f"{entry.line:>8}  {rfc3339(entry.wall)}  {step}  [{_cause(entry)}]"])
+    told = {
+        "line": entry.line,
+        "time": rfc3339(entry.wall),
+        "cause": _cause(entry),
+        "before": None if before is None else str(before.state),
+        "after": None if after is None else str(after.state),
+        "reason": None if after is None else after.reason,
+        "step": step,
+    }
+    print_result(args, told, [f"{entry.line:>8}  {rfc3339(entry.wall)}  {step}  [{_cause(entry)}]"])
 
 
 def _changed(before: "HostRecord | None", after: "HostRecord | None") -> bool:
@@ -217,15 +210,22 @@ def _line(text: str) -> int:
     return int(text)
 
 
-ARGUMENTS = (
-    argument("file", metavar="FILE", type=Path, help="what discovery.record named"),
-    argument("--at", metavar="TIME", type=_time, help="as it was at this time", one_of="moment"),
-    argument(
-        "--until", metavar="LINE", type=_line, help="as it was after this line", one_of="moment"
+COMMAND = Command(
+    help="show from a recording what a gateway knew of its hosts, and why",
+    epilog=EXAMPLES,
+    arguments=(
+        argument("file", metavar="FILE", type=Path, help="what discovery.record named"),
+        argument(
+            "--at", metavar="TIME", type=_time, help="as it was at this time", one_of="moment"
+        ),
+        argument(
+            "--until", metavar="LINE", type=_line, help="as it was after this line", one_of="moment"
+        ),
+        argument("--host", metavar="ID", help="this host only", one_of="what"),
+        argument(
+            "--follow", metavar="ID", help="each change of this host, with its cause", one_of="what"
+        ),
+        argument("--json", action="store_true", help="JSON, as the API shows hosts"),
     ),
-    argument("--host", metavar="ID", help="this host only", one_of="what"),
-    argument(
-        "--follow", metavar="ID", help="each change of this host, with its cause", one_of="what"
-    ),
-    argument("--json", action="store_true", help="JSON, as the API shows hosts"),
+    run=run,
 )

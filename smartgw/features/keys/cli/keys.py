@@ -4,26 +4,21 @@ import argparse
 from collections.abc import Iterator, Mapping, Sequence
 from itertools import chain
 from typing import Any, Final
-from urllib.parse import quote
 
 from smartgw.base.rights import DEFAULT_TENANT
-from smartgw.cli import names as known
 from smartgw.cli.client import (
     GATEWAY,
     WHERE,
-    ApiEndpoint,
+    ApiClient,
     action,
-    ask_any,
-    endpoints,
-    listed,
-    name_absent,
-    outdated,
+    connect,
+    print_list,
+    segment,
 )
 from smartgw.cli.errors import CommandError
-from smartgw.cli.output import beside, listing, tell
-from smartgw.cli.parser import argument, between, key_id
+from smartgw.cli.output import abbreviate, field_lines, listing, print_result
+from smartgw.cli.parser import Command, argument, between, key_id
 
-HELP = "make API keys for callers of apps; list, change, rotate and revoke them"
 EXAMPLES = f"""\
 A key opens apps whose `callers` have `keys`: smartgw apps set chat --callers keys. Its text is
 shown once, when it is made. What is changed is in force at every gateway within two seconds.
@@ -36,7 +31,7 @@ examples:
   smartgw keys rotate k3v9x0q2m7ab --overlap 3600
   smartgw keys revoke k3v9x0q2m7ab
 """
-ARGUMENTS = GATEWAY
+
 MEMBERS: Final = (
     "apps",
     "scopes",
@@ -51,57 +46,54 @@ MEMBERS: Final = (
 _PATH: Final = "/api/v3/keys"
 
 
-def run(args: argparse.Namespace) -> int:
-    gateways = endpoints(args)
-    if args.action == "list":
-        found = listed(gateways, _PATH, "keys", wanted=None)
-        tell(found, [*outdated(found), *_table(found["keys"])], as_json=args.json)
-        return name_absent("keys", gateways)
-    if args.action == "create":
-        said = known.found(gateways, "", ask_any(gateways, "POST", _PATH, _named(args))[1], (201,))
-        tell(said, chain(_shown(said), _tenant_warnings(gateways, said)), as_json=args.json)
-        return 0
-    path = f"{_PATH}/{args.key}"
-    if args.action == "revoke":
-        known.found(gateways, args.key, ask_any(gateways, "DELETE", path)[1], (204,))
-        tell({"revoked": args.key}, [f"key {args.key} is revoked"], as_json=args.json)
-        return 0
-    if args.action == "rotate":
-        wanted = {} if args.overlap is None else {"overlap": args.overlap}
-        answer = ask_any(gateways, "POST", f"{path}/rotate", wanted)[1]
-        said = known.found(gateways, args.key, answer)
-        until = f"The text before counts until {said['rotating_until']}."
-        tell(said, [*_shown(said), until], as_json=args.json)
-        return 0
-    return _look(gateways, path, args)
+def _list(args: argparse.Namespace) -> int:
+    api = connect(args)
+    found = api.list_all(_PATH, "keys")
+    return print_list(args, found, _table(found["keys"])) or api.report_absent("keys")
 
 
-def _look(gateways: Sequence[ApiEndpoint], path: str, args: argparse.Namespace) -> int:
-    """Show a key, or change what is named and write it back."""
-    where, read = ask_any(gateways, "GET", path)
-    key = known.found(gateways, args.key, read)
-    if args.action == "set":
+def _show(args: argparse.Namespace) -> int:
+    key = connect(args).get(f"{_PATH}/{args.key}", name=args.key)
+    return print_result(args, key, field_lines(key, 14))
+
+
+def _create(args: argparse.Namespace) -> int:
+    api = connect(args)
+    key = api.post(_PATH, _named(args), name="")
+    return print_result(args, key, chain(_shown(key), _tenant_warnings(api, key)))
+
+
+def _set(args: argparse.Namespace) -> int:
+    def change(key: Mapping[str, Any]) -> dict[str, Any]:
         named = _named(args)
         if "budget" in named:
             named["budget"] = (key["budget"] or {}) | named["budget"]
-        wanted = {name: key[name] for name in MEMBERS} | named
-        condition = {"If-Match": str(read.etag)}
-        key = known.found(
-            gateways,
-            args.key,
-            ask_any(gateways=[where], method="PUT", path=path, body=wanted, fields=condition)[1],
-        )
-    tell(key, _members(key), as_json=args.json)
-    return 0
+        return {name: key[name] for name in MEMBERS} | named
+
+    api = connect(args)
+    key = api.result(api.update(f"{_PATH}/{args.key}", change, name=args.key), name=args.key)
+    return print_result(args, key, field_lines(key, 14))
 
 
-def _tenant_warnings(gateways: Sequence[ApiEndpoint], key: Mapping[str, Any]) -> Iterator[str]:
+def _rotate(args: argparse.Namespace) -> int:
+    body = {} if args.overlap is None else {"overlap": args.overlap}
+    key = connect(args).post(f"{_PATH}/{args.key}/rotate", body, name=args.key)
+    until = f"The text before counts until {key['rotating_until']}."
+    return print_result(args, key, [*_shown(key), until])
+
+
+def _revoke(args: argparse.Namespace) -> int:
+    connect(args).delete(f"{_PATH}/{args.key}", name=args.key)
+    return print_result(args, {"revoked": args.key}, [f"key {args.key} is revoked"])
+
+
+def _tenant_warnings(api: ApiClient, key: Mapping[str, Any]) -> Iterator[str]:
     """Yield a warning for each named app that the key cannot open because of its tenant."""
     for app_id in key["apps"]:
         if "*" in app_id:
             continue
         try:
-            answer = ask_any(gateways, "GET", f"/api/v3/apps/{quote(app_id, safe='')}")[1]
+            answer = api.request("GET", f"/api/v3/apps/{segment(app_id)}")
         except CommandError:
             return  # The key has been created, so the command has succeeded.
         if answer.status != 200:
@@ -139,23 +131,14 @@ def _table(keys: Sequence[Mapping[str, Any]]) -> Iterator[str]:
     rows = [
         (
             key["id"],
-            ", ".join(key["apps"][:3]) + (", ..." if len(key["apps"]) > 3 else ""),
-            ", ".join(key["scopes"][:2]) + (", ..." if len(key["scopes"]) > 2 else ""),
+            abbreviate(key["apps"], 3),
+            abbreviate(key["scopes"], 2),
             "revoked" if key["revoked_at"] else key["expires"] or "never",
         )
         for key in keys
     ]
     nothing = "there is no API key; smartgw keys create --app APP"
     return listing(("KEY", "APPS", "SCOPES", "ENDS"), rows, nothing)
-
-
-def _members(key: Mapping[str, Any]) -> Iterator[str]:
-    for name, value in key.items():
-        if isinstance(value, dict):
-            value = ", ".join(f"{one}={text}" for one, text in value.items() if text is not None)
-        elif isinstance(value, list):
-            value = ", ".join(value)
-        yield from beside(f"{name:<14} ", "-" if value in (None, "") else str(value))
 
 
 _KEY = argument(
@@ -188,20 +171,26 @@ def _opens(**apps: Any) -> tuple[Any, ...]:
     )
 
 
-ACTIONS = {
-    "list": action("the keys, without their texts"),
-    "show": action("one key, without its text", _KEY),
-    "create": action("make a key and print its text", *_opens(required=True)),
-    "set": action("change what a key opens; its text stays", _KEY, *_opens()),
-    "rotate": action(
-        "give a key another text",
-        _KEY,
-        argument(
-            "--overlap",
-            metavar="SECONDS",
-            type=between(0, 2_592_000),
-            help="time for which the present text still counts (default: a day)",
+COMMAND = Command(
+    help="make API keys for callers of apps; list, change, rotate and revoke them",
+    epilog=EXAMPLES,
+    arguments=GATEWAY,
+    actions={
+        "list": action("the keys, without their texts", run=_list),
+        "show": action("one key, without its text", _KEY, run=_show),
+        "create": action("make a key and print its text", *_opens(required=True), run=_create),
+        "set": action("change what a key opens; its text stays", _KEY, *_opens(), run=_set),
+        "rotate": action(
+            "give a key another text",
+            _KEY,
+            argument(
+                "--overlap",
+                metavar="SECONDS",
+                type=between(0, 2_592_000),
+                help="time for which the present text still counts (default: a day)",
+            ),
+            run=_rotate,
         ),
-    ),
-    "revoke": action("refuse a key everywhere, and close its WebSockets", _KEY),
-}
+        "revoke": action("refuse a key everywhere, and close its WebSockets", _KEY, run=_revoke),
+    },
+)

@@ -8,11 +8,11 @@ from typing import Any
 
 from smartgw.base.rights import Right, ServiceRights
 from smartgw.cli.errors import CommandError
-from smartgw.cli.parser import argument
+from smartgw.cli.output import print_result
+from smartgw.cli.parser import JSON, Command, argument
 from smartgw_hosts import keyfile
 from smartgw_hosts.protocol.identity import PublicKey
 
-HELP = "make tokens for the API, for development"
 MAX_TTL = 366 * 86_400
 EXAMPLES = """\
 The key file makes tokens, so it stays secret; the key set beside it, FILE.jwks.json, has the
@@ -53,12 +53,8 @@ def run(args: argparse.Namespace) -> int:
             args.tenant and frozenset(args.tenant), frozenset(map(Right, args.may or Right))
         ),
     )
-    if args.json:
-        facts = {"role": args.role, "issuer": issuer, "subject": args.sub}
-        print(json.dumps({"token": token, **facts, "expires": int(now + args.ttl)}))
-    else:
-        print(token)
-    return 0
+    facts = {"role": args.role, "issuer": issuer, "subject": args.sub}
+    return print_result(args, {"token": token, **facts, "expires": int(now + args.ttl)}, token)
 
 
 def _made(args: argparse.Namespace, key: PublicKey, issuer: str, audience: str) -> int:
@@ -76,15 +72,13 @@ def _made(args: argparse.Namespace, key: PublicKey, issuer: str, audience: str) 
         "jwks_file": str(path.absolute()),
         "roles": ["service", "session"],
     }
-    if args.json:
-        facts = {"file": str(args.path), "key_set": str(path), "key_id": key.key_id}
-        print(json.dumps(facts | {"issuer": values}))
-        return 0
-    print(f"file        {args.path}\nkey set     {path}\nkey id      {key.key_id}\n")
-    print("To have a gateway take its tokens, add to the configuration:\n\n[[auth.issuer]]")
-    for name, value in values.items():
-        print(f"{name} = {json.dumps(value, ensure_ascii=False)}")
-    return 0
+    facts = {"file": str(args.path), "key_set": str(path), "key_id": key.key_id, "issuer": values}
+    lines = [
+        f"file        {args.path}\nkey set     {path}\nkey id      {key.key_id}\n",
+        "To have a gateway take its tokens, add to the configuration:\n\n[[auth.issuer]]",
+        *(f"{name} = {json.dumps(value, ensure_ascii=False)}" for name, value in values.items()),
+    ]
+    return print_result(args, facts, "\n".join(lines))
 
 
 def _of_an_issuer(text: str, path: Path) -> str:
@@ -113,38 +107,49 @@ def _ttl(text: str) -> int:
     return seconds
 
 
-ARGUMENTS = (
-    argument("path", metavar="FILE", type=Path, help="the issuer's key file"),
-    argument(
-        "--keygen", action="store_true", help="make the file and its key set; never overwrites"
+COMMAND = Command(
+    help="make tokens for the API, for development",
+    epilog=EXAMPLES,
+    arguments=(
+        argument("path", metavar="FILE", type=Path, help="the issuer's key file"),
+        argument(
+            "--keygen", action="store_true", help="make the file and its key set; never overwrites"
+        ),
+        argument(
+            "--role",
+            choices=("service", "session"),
+            default="service",
+            help="what the caller is (default: service)",
+        ),
+        argument(
+            "--sub",
+            metavar="NAME",
+            default="developer",
+            type=_name,
+            help="who (default: developer)",
+        ),
+        argument("--sid", metavar="ID", type=_name, help="the session's id"),
+        argument(
+            "--tenant",
+            metavar="ID",
+            action="append",
+            help="only for this tenant's things; may be given again",
+        ),
+        argument(
+            "--may",
+            metavar="RIGHT",
+            action="append",
+            choices=[right.value for right in Right],
+            help=f"only this right: {', '.join(Right)}; may be given again",
+        ),
+        argument(
+            "--ttl", metavar="SECONDS", default=3600, type=_ttl, help="how long it counts (3600)"
+        ),
+        argument(
+            "--issuer", metavar="NAME", type=_name, help="its `iss` (default: smartgw-development)"
+        ),
+        argument("--audience", metavar="NAME", type=_name, help="its `aud` (default: smartgw)"),
+        JSON,
     ),
-    argument(
-        "--role",
-        choices=("service", "session"),
-        default="service",
-        help="what the caller is (default: service)",
-    ),
-    argument(
-        "--sub", metavar="NAME", default="developer", type=_name, help="who (default: developer)"
-    ),
-    argument("--sid", metavar="ID", type=_name, help="the session's id"),
-    argument(
-        "--tenant",
-        metavar="ID",
-        action="append",
-        help="only for this tenant's things; may be given again",
-    ),
-    argument(
-        "--may",
-        metavar="RIGHT",
-        action="append",
-        choices=[right.value for right in Right],
-        help=f"only this right: {', '.join(Right)}; may be given again",
-    ),
-    argument("--ttl", metavar="SECONDS", default=3600, type=_ttl, help="how long it counts (3600)"),
-    argument(
-        "--issuer", metavar="NAME", type=_name, help="its `iss` (default: smartgw-development)"
-    ),
-    argument("--audience", metavar="NAME", type=_name, help="its `aud` (default: smartgw)"),
-    argument("--json", action="store_true", help="JSON instead of text"),
+    run=run,
 )

@@ -7,12 +7,19 @@ import re
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from typing import Any
-from urllib.parse import quote
 
-from smartgw.cli.client import GATEWAY, WHERE, ApiEndpoint, action, ask_any, done, endpoints, listed
+from smartgw.cli.client import (
+    GATEWAY,
+    WHERE,
+    ApiClient,
+    action,
+    connect,
+    done,
+    segment,
+)
 from smartgw.cli.errors import CommandError
-from smartgw.cli.output import listing, tell
-from smartgw.cli.parser import argument, checked
+from smartgw.cli.output import listing, print_result
+from smartgw.cli.parser import Command, argument, checked
 from smartgw.features.apps.cli.apps import change
 from smartgw.features.apps.cli.options import CALLERS, METERING_OPTIONS, changed_fields
 from smartgw.routing.model_catalogue import ERROR_STATUSES, MAX_WEIGHT
@@ -21,7 +28,7 @@ from smartgw_hosts.protocol.ids import check_id
 
 _APP_OPTIONS = (CALLERS, *METERING_OPTIONS)
 
-HELP = "serve models by name: list, add and remove them"
+
 EXAMPLES = f"""\
 A catalogue is an app that has models instead of hosts. Its clients name a model, and one of the
 model's deployments gets the call. A deployment is an id and the app whose hosts serve it. `set`
@@ -43,7 +50,7 @@ examples:
   smartgw models set acme llama-3 --price input=0.15 output=0.60
   smartgw models remove acme llama-3
 """
-ARGUMENTS = GATEWAY
+
 _SHARED_CACHE = (
     "Note: tenants that share a host also share its prompt cache, unless the engine supports "
     "cache_salt. vLLM does; llama.cpp, Ollama and providers do not (see docs/models.md)."
@@ -52,9 +59,9 @@ _OPTION = re.compile(r",([a-z_.]+)=")
 
 
 def run(args: argparse.Namespace) -> int:
-    gateways = endpoints(args)
+    api = connect(args)
     if args.action == "list":
-        return _list(gateways, args)
+        return _list(api, args)
 
     def changed(app: Mapping[str, Any]) -> dict[str, Any]:
         catalogue = dict(app.get("catalogue") or {"models": {}, "default": None})
@@ -81,17 +88,16 @@ def run(args: argparse.Namespace) -> int:
             changes["llm"] = llm | {"prices": {name: one for name, one in prices.items() if one}}
         return changes
 
-    app = done(change(gateways, args.app, changed), (200, 201))
+    app = done(change(api, args.app, changed), (200, 201))
     found = app["catalogue"]["models"].get(args.model)
     text = "is removed from" if found is None else "is a model of"
     names = ", ".join(app["served"]) or "no hostname"
     lines = [f"{args.model} {text} {args.app}, served as {names}"]
     if found:
-        lines += _access_notes(gateways, app, found)
+        lines += _access_notes(api, app, found)
         if args.deployments:
             lines.append(_SHARED_CACHE)
-    tell(app["catalogue"], lines, as_json=args.json)
-    return 0
+    return print_result(args, app["catalogue"], lines)
 
 
 def _price(text: str) -> tuple[str, float]:
@@ -103,7 +109,7 @@ def _price(text: str) -> tuple[str, float]:
 
 
 def _access_notes(
-    gateways: Sequence[ApiEndpoint],
+    api: ApiClient,
     catalog: Mapping[str, Any],
     deployments: Sequence[Mapping[str, Any]],
 ) -> Iterator[str]:
@@ -111,7 +117,7 @@ def _access_notes(
     catalog_id = catalog["app_id"]
     for app_id in sorted({one["app"] for one in deployments} - {catalog_id}):
         try:
-            answer = ask_any(gateways, "GET", f"/api/v3/apps/{quote(app_id, safe='')}")[1]
+            answer = api.request("GET", f"/api/v3/apps/{segment(app_id)}")
         except CommandError:
             break  # The model has been saved, so the command has succeeded.
         if answer.status not in (200, 404):
@@ -125,11 +131,10 @@ def _access_notes(
         yield f'Anyone can call "{catalog_id}". To require an API key, add --callers keys.'
 
 
-def _list(gateways: Sequence[ApiEndpoint], args: argparse.Namespace) -> int:
-    apps = listed(gateways, "/api/v3/apps", "apps")["apps"]
+def _list(api: ApiClient, args: argparse.Namespace) -> int:
+    apps = api.list_all("/api/v3/apps", "apps")["apps"]
     found = {app["app_id"]: app["catalogue"] for app in apps if app.get("catalogue")}
-    tell({"catalogues": found}, _table(found), as_json=args.json)
-    return 0
+    return print_result(args, {"catalogues": found}, _table(found))
 
 
 def _table(catalogues: Mapping[str, Any]) -> Iterator[str]:
@@ -209,36 +214,46 @@ def _target(text: str) -> dict[str, Any]:
 
 _APP = argument("app", metavar="CATALOGUE", help="the app id of the catalogue")
 _MODEL = argument("model", metavar="MODEL", help="the model's name, as clients write it")
-ACTIONS = {
-    "list": action("the models of all catalogues"),
-    "set": action(
-        "add a model, or change it",
-        _APP,
-        _MODEL,
-        argument(
-            "deployments",
-            nargs="*",
-            metavar="ID=APP:WEIGHT",
-            type=checked(_deployment),
-            help="whose hosts serve it, and their share of the calls (default: 1); "
-            "options such as ,priority=1 or ,model=NAME may follow",
+
+
+COMMAND = Command(
+    help="serve models by name: list, add and remove them",
+    epilog=EXAMPLES,
+    arguments=GATEWAY,
+    run=run,
+    actions={
+        "list": action("the models of all catalogues"),
+        "set": action(
+            "add a model, or change it",
+            _APP,
+            _MODEL,
+            argument(
+                "deployments",
+                nargs="*",
+                metavar="ID=APP:WEIGHT",
+                type=checked(_deployment),
+                help="whose hosts serve it, and their share of the calls (default: 1); "
+                "options such as ,priority=1 or ,model=NAME may follow",
+            ),
+            argument(
+                "--fallback-on",
+                metavar="STATUSES",
+                type=checked(_statuses),
+                help="also fall back after 500, 502 or 500,502, although the call may have run; "
+                "none turns this off",
+            ),
+            argument(
+                "--default", choices=("yes", "no"), help="whether calls without a model get it"
+            ),
+            *(option.argument for option in _APP_OPTIONS),
+            argument(
+                "--price",
+                nargs="*",
+                metavar="KIND=AMOUNT",
+                type=checked(_price),
+                help="price of a million input, cached and output tokens; without values, no price",
+            ),
         ),
-        argument(
-            "--fallback-on",
-            metavar="STATUSES",
-            type=checked(_statuses),
-            help="also fall back after 500, 502 or 500,502, although the call may have run; "
-            "none turns this off",
-        ),
-        argument("--default", choices=("yes", "no"), help="whether calls without a model get it"),
-        *(option.argument for option in _APP_OPTIONS),
-        argument(
-            "--price",
-            nargs="*",
-            metavar="KIND=AMOUNT",
-            type=checked(_price),
-            help="price of a million input, cached and output tokens; without values, no price",
-        ),
-    ),
-    "remove": action("forget a model", _APP, _MODEL),
-}
+        "remove": action("forget a model", _APP, _MODEL),
+    },
+)

@@ -6,12 +6,11 @@ from collections.abc import Iterator, Mapping
 from typing import Any
 from urllib.parse import urlencode
 
-from smartgw.cli.client import GATEWAY, WHERE, ask_any, done, endpoints
+from smartgw.cli.client import GATEWAY, WHERE, connect
 from smartgw.cli.errors import CommandError
-from smartgw.cli.output import listing, tell
-from smartgw.cli.parser import argument, key_id
+from smartgw.cli.output import listing, print_result
+from smartgw.cli.parser import Command, argument, key_id
 
-HELP = "report calls, tokens and cost by day, caller and model"
 EXAMPLES = f"""\
 Units are what budgets count: requests, or tokens of models. All clusters are added up. The cost
 comes from the prices of `smartgw models set --price`. A tenant's token shows only its own usage.
@@ -23,22 +22,7 @@ examples:
   smartgw usage --app chat --from 2027-01-01 --to 2027-01-31 --csv
 """
 
-ARGUMENTS = (
-    argument("--app", default="", help="only this app"),
-    argument("--caller", default="", type=key_id, help="only this caller, such as the id of a key"),
-    argument("--model", default="", help="only this model"),
-    argument("--tenant", default="", help="only this tenant"),
-    argument("--from", dest="first", default="", metavar="DAY", help="by default a week ago"),
-    argument("--to", dest="last", default="", metavar="DAY", help="by default today"),
-    argument(
-        "--by",
-        default="",
-        metavar="FIELDS",
-        help="fields to group by (default: day,tenant,app,caller,model)",
-    ),
-    argument("--csv", action="store_true", help="CSV instead of text"),
-    *GATEWAY,
-)
+
 _CSV = "text/csv; charset=utf-8"
 _HEADINGS = {"app_id": "APP", "refusals": "REFUSED"}
 
@@ -58,11 +42,11 @@ def run(args: argparse.Namespace) -> int:
     }
     query = urlencode({name: value for name, value in parameters.items() if value})
     headers = {"Accept": _CSV} if args.csv else None
-    report = done(ask_any(endpoints(args), "GET", f"/api/v3/usage?{query}", fields=headers)[1])
+    report = connect(args).get(f"/api/v3/usage?{query}", headers=headers)
     if args.csv:
         sys.stdout.write(report.decode())
     else:
-        tell(report, _table(report, grouped=bool(args.by)), as_json=args.json)
+        print_result(args, report, _table(report, grouped=bool(args.by)))
     return 0
 
 
@@ -95,3 +79,28 @@ def _cell(column: str, value: str | float | None) -> str:
     if isinstance(value, str):
         return value or "-"
     return f"{value:,.6f}" if column == "cost" else f"{value:,}"
+
+
+COMMAND = Command(
+    help="report calls, tokens and cost by day, caller and model",
+    epilog=EXAMPLES,
+    arguments=(
+        argument("--app", default="", help="only this app"),
+        argument(
+            "--caller", default="", type=key_id, help="only this caller, such as the id of a key"
+        ),
+        argument("--model", default="", help="only this model"),
+        argument("--tenant", default="", help="only this tenant"),
+        argument("--from", dest="first", default="", metavar="DAY", help="by default a week ago"),
+        argument("--to", dest="last", default="", metavar="DAY", help="by default today"),
+        argument(
+            "--by",
+            default="",
+            metavar="FIELDS",
+            help="fields to group by (default: day,tenant,app,caller,model)",
+        ),
+        argument("--csv", action="store_true", help="CSV instead of text"),
+        *GATEWAY,
+    ),
+    run=run,
+)

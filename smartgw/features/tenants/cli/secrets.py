@@ -5,14 +5,13 @@ import getpass
 import sys
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, Final
-from urllib.parse import quote, urlencode
+from urllib.parse import urlencode
 
-from smartgw.cli.client import GATEWAY, WHERE, action, ask_any, done, endpoints, listed, outdated
+from smartgw.cli.client import GATEWAY, WHERE, action, connect, print_list, segment
 from smartgw.cli.errors import CommandError
-from smartgw.cli.output import listing, tell
-from smartgw.cli.parser import argument
+from smartgw.cli.output import listing, print_result
+from smartgw.cli.parser import Command, argument
 
-HELP = "store secrets that plugins use by name"
 EXAMPLES = f"""\
 set asks for the value, or reads it from a pipe. Nothing shows it again. The rules of the tenant's
 apps name it, for example in a request field of the plugin headers: "Bearer secret:stripe".
@@ -24,31 +23,37 @@ examples:
   smartgw secrets
   smartgw secrets remove stripe --tenant acme
 """
-ARGUMENTS = GATEWAY
+
 _PATH: Final = "/api/v3/secrets"
 
 
-def run(args: argparse.Namespace) -> int:
-    gateways = endpoints(args)
-    if args.action in ("list", "reseal"):
-        found = listed(gateways, _PATH, "secrets")
-        for one in found["secrets"] if args.action == "reseal" else ():
-            query = _query(one["tenant"], platform=one["tenant"] is None)
-            one.update(done(ask_any(gateways, "POST", f"{_PATH}/{one['name']}/reseal?{query}")[1]))
-        tell(found, [*outdated(found), *_table(found["secrets"])], as_json=args.json)
-        return 0
-    path = f"{_PATH}/{quote(args.name, safe='')}?{_query(args.tenant, platform=args.platform)}"
-    if args.action == "remove":
-        done(ask_any(gateways, "DELETE", path)[1], (204,))
-        tell({"removed": args.name}, [f"secret {args.name} is removed"], as_json=args.json)
-        return 0
+def _list(args: argparse.Namespace) -> int:
+    """List the secrets. For `reseal`, encrypt each of them again first."""
+    api = connect(args)
+    found = api.list_all(_PATH, "secrets")
+    for one in found["secrets"] if args.action == "reseal" else ():
+        query = _query(one["tenant"], platform=one["tenant"] is None)
+        one.update(api.post(f"{_PATH}/{one['name']}/reseal?{query}"))
+    return print_list(args, found, _table(found["secrets"]))
+
+
+def _path(args: argparse.Namespace) -> str:
+    return f"{_PATH}/{segment(args.name)}?{_query(args.tenant, platform=args.platform)}"
+
+
+def _remove(args: argparse.Namespace) -> int:
+    connect(args).delete(_path(args))
+    return print_result(args, {"removed": args.name}, [f"secret {args.name} is removed"])
+
+
+def _set(args: argparse.Namespace) -> int:
+    api = connect(args)
     value = getpass.getpass("value: ") if sys.stdin.isatty() else sys.stdin.read().rstrip("\r\n")
     if not value:
         raise CommandError("the value is empty; type it, or send it through a pipe")
-    found = done(ask_any(gateways, "PUT", path, {"value": value})[1], (200, 201))
+    found = api.put(_path(args), {"value": value})
     users = "the plugins for all apps" if args.platform else f"apps of tenant {found['tenant']}"
-    tell(found, [f"stored; {users} can use secret:{args.name}"], as_json=args.json)
-    return 0
+    return print_result(args, found, [f"stored; {users} can use secret:{args.name}"])
 
 
 def _query(tenant: str | None, *, platform: bool) -> str:
@@ -69,9 +74,16 @@ _SECRET = (
     argument("--tenant", metavar="ID", one_of="whose", help="whose it is (default: default)"),
     argument("--platform", action="store_true", one_of="whose", help="for the plugins of all apps"),
 )
-ACTIONS = {
-    "list": action("the names of the secrets"),
-    "set": action("store a secret, or replace its value", *_SECRET),
-    "remove": action("delete a secret that no rules name", *_SECRET),
-    "reseal": action("encrypt all secrets with the vault's present key"),
-}
+
+
+COMMAND = Command(
+    help="store secrets that plugins use by name",
+    epilog=EXAMPLES,
+    arguments=GATEWAY,
+    actions={
+        "list": action("the names of the secrets", run=_list),
+        "set": action("store a secret, or replace its value", *_SECRET, run=_set),
+        "remove": action("delete a secret that no rules name", *_SECRET, run=_remove),
+        "reseal": action("encrypt all secrets with the vault's present key", run=_list),
+    },
+)

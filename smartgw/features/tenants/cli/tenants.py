@@ -3,25 +3,21 @@
 import argparse
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, Final
-from urllib.parse import quote
 
 from smartgw.cli.client import (
     GATEWAY,
     WHERE,
-    ApiEndpoint,
+    ApiClient,
     action,
-    ask_any,
-    done,
-    endpoints,
-    listed,
-    outdated,
+    connect,
+    print_list,
+    segment,
 )
 from smartgw.cli.errors import CommandError
-from smartgw.cli.output import listing, tell
-from smartgw.cli.parser import argument, between
+from smartgw.cli.output import listing, print_result
+from smartgw.cli.parser import Command, argument, between
 from smartgw.features.tenants.quotas import MAX_QUOTA, QUOTAS, Quota
 
-HELP = "show and set the quotas of tenants; suspend and resume them"
 EXAMPLES = f"""\
 Tenants are created implicitly: assign an app with `smartgw apps set shop --tenant acme`, or issue
 a token for the tenant. Every tenant starts with the default quotas, and lowering a limit affects
@@ -37,34 +33,52 @@ examples:
   smartgw tenants suspend acme
   smartgw tenants
 """
-ARGUMENTS = GATEWAY
+
 _PATH: Final = "/api/v3/tenants"
 _MEMBERS: Final = ("apps", "routes", "hostnames", "plugins", "networks")
 
 
+def _list(args: argparse.Namespace) -> int:
+    found = connect(args).list_all(_PATH, "tenants")
+    return print_list(args, found, _table(found["tenants"]))
+
+
+def _remove(args: argparse.Namespace) -> int:
+    connect(args).delete(f"{_PATH}/{segment(args.tenant)}")
+    return print_result(args, {"removed": args.tenant}, [f"tenant {args.tenant} is removed"])
+
+
+def _quotas(args: argparse.Namespace) -> int:
+    found = connect(args).get(f"{_PATH}/{segment(args.tenant)}/quotas")
+    return print_result(args, found, _quota_table(found["quotas"]))
+
+
 def run(args: argparse.Namespace) -> int:
-    gateways = endpoints(args)
-    if args.action == "list":
-        found = listed(gateways, _PATH, "tenants")
-        tell(found, [*outdated(found), *_table(found["tenants"])], as_json=args.json)
-        return 0
-    path = f"{_PATH}/{quote(args.tenant, safe='')}"
-    if args.action == "remove":
-        done(ask_any(gateways, "DELETE", path)[1], (204,))
-        tell({"removed": args.tenant}, [f"tenant {args.tenant} is removed"], as_json=args.json)
-        return 0
-    if args.action == "quotas":
-        found = done(ask_any(gateways, "GET", f"{path}/quotas")[1])
-        tell(found, _quota_table(found["quotas"]), as_json=args.json)
-        return 0
-    where, read = ask_any(gateways, "GET", path)
-    before = {} if read.status == 404 else done(read)
-    if not before and args.action != "set" and not _has_records(where, path):
-        # A typo must not look like a successful suspension.
-        raise CommandError(
-            f'Tenant "{args.tenant}" has no apps or other records. Check the spelling, or '
-            f"register the tenant first with: smartgw tenants set {args.tenant}"
-        )
+    """Run `set`, `suspend` or `resume`."""
+    api = connect(args)
+    path = f"{_PATH}/{segment(args.tenant)}"
+
+    def change(before: Mapping[str, Any]) -> dict[str, Any]:
+        if not before and args.action != "set":
+            quotas = ApiClient(api.responder).get(f"{path}/quotas")["quotas"]
+            if not any(one["usage"] for one in quotas if one["name"] == Quota.STORED_BYTES):
+                # A typo must not look like a successful suspension.
+                raise CommandError(
+                    f'Tenant "{args.tenant}" has no apps or other records. Check the spelling, or '
+                    f"register the tenant first with: smartgw tenants set {args.tenant}"
+                )
+        return _changed(args, before)
+
+    found = api.result(api.update(path, change, create=True))
+    lines = {
+        "set": _table([found]),
+        "suspend": [f'Tenant "{args.tenant}" is suspended: its apps return 503.'],
+        "resume": [f'Tenant "{args.tenant}" is active.'],
+    }
+    return print_result(args, found, lines[args.action])
+
+
+def _changed(args: argparse.Namespace, before: Mapping[str, Any]) -> dict[str, Any]:
     wanted = {name: getattr(args, name, before.get(name)) for name in _MEMBERS}
     wanted["networks"] = wanted["networks"] or []
     quotas = {**before.get("quotas", {}), **dict(getattr(args, "quota", None) or ())}
@@ -72,32 +86,7 @@ def run(args: argparse.Namespace) -> int:
     wanted["quotas"] = {name: limit for name, limit in quotas.items() if limit is not None}
     if args.action != "set":
         wanted["suspended"] = args.action == "suspend"
-    condition = {"If-Match": str(read.etag)} if before else {"If-None-Match": "*"}
-    found = done(
-        ask_any(gateways=[where], method="PUT", path=path, body=wanted, fields=condition)[1],
-        (200, 201),
-    )
-    lines = {
-        "set": _table([found]),
-        "suspend": [f'Tenant "{args.tenant}" is suspended: its apps return 503.'],
-        "resume": [f'Tenant "{args.tenant}" is active.'],
-    }
-    tell(found, lines[args.action], as_json=args.json)
-    return 0
-
-
-def suspended_tenants(gateways: Sequence[ApiEndpoint]) -> set[str]:
-    """Return the suspended tenants that the token can see, or none if they cannot be listed."""
-    try:
-        tenants = listed(gateways, _PATH, "tenants")["tenants"]
-    except CommandError:
-        return set()
-    return {tenant["tenant"] for tenant in tenants if tenant.get("suspended")}
-
-
-def _has_records(gateway: ApiEndpoint, path: str) -> bool:
-    quotas = done(ask_any([gateway], "GET", f"{path}/quotas")[1])["quotas"]
-    return any(quota["usage"] for quota in quotas if quota["name"] == Quota.STORED_BYTES)
+    return wanted
 
 
 def _table(tenants: Sequence[Mapping[str, Any]]) -> Iterator[str]:
@@ -136,18 +125,16 @@ def _shown(bound: int | list[str] | None) -> str:
     return "any" if bound is None else str(bound)
 
 
-def _number(text: str) -> int | None:
+def _number_or_any(text: str) -> int | None:
     return None if text == "any" else between(0, 1_000_000)(text)
 
 
-def _hostnames(text: str) -> int | None:
+def _number_or_default(text: str) -> int | None:
     return None if text == "default" else between(0, 1_000_000)(text)
 
 
 def _apps(text: str) -> int | None:
-    if text == "default":
-        return None
-    return between(0, 1_000_000)("1000000" if text == "any" else text)
+    return _number_or_default("1000000" if text == "any" else text)
 
 
 def _quota(text: str) -> tuple[str, int | None]:
@@ -169,48 +156,65 @@ def _networks(text: str) -> list[str]:
 
 _TENANT = argument("tenant", metavar="TENANT", help="the tenant's id")
 _KEPT: Final = {"default": argparse.SUPPRESS}
-ACTIONS = {
-    "list": action("list the tenants that have custom limits or were suspended"),
-    "quotas": action("show a tenant's quotas and usage", _TENANT),
-    "set": action(
-        "change a tenant's limits; omitted options keep their values",
-        _TENANT,
-        argument(
-            "--apps", metavar="N", type=_apps, help="maximum number of apps, or default", **_KEPT
+
+
+COMMAND = Command(
+    help="show and set the quotas of tenants; suspend and resume them",
+    epilog=EXAMPLES,
+    arguments=GATEWAY,
+    run=run,
+    actions={
+        "list": action("list the tenants that have custom limits or were suspended", run=_list),
+        "quotas": action("show a tenant's quotas and usage", _TENANT, run=_quotas),
+        "set": action(
+            "change a tenant's limits; omitted options keep their values",
+            _TENANT,
+            argument(
+                "--apps",
+                metavar="N",
+                type=_apps,
+                help="maximum number of apps, or default",
+                **_KEPT,
+            ),
+            argument(
+                "--routes",
+                metavar="N",
+                type=_number_or_any,
+                help="maximum routes per app, or any",
+                **_KEPT,
+            ),
+            argument(
+                "--hostnames",
+                metavar="N",
+                type=_number_or_default,
+                help="maximum unverified hostnames per app, or default "
+                "(only the operator adds them)",
+                **_KEPT,
+            ),
+            argument(
+                "--quota",
+                metavar="NAME=N",
+                type=_quota,
+                action="append",
+                help="set a quota that `tenants quotas` lists, or NAME=default; repeatable",
+            ),
+            argument(
+                "--plugins",
+                metavar="A,B",
+                type=_names,
+                help="allowed plugins, none, or default (all, but only the operator adds python)",
+                **_KEPT,
+            ),
+            argument(
+                "--networks",
+                metavar="CIDR,CIDR",
+                type=_networks,
+                help="non-public networks that the tenant's upstream URLs may reach, or none",
+                **_KEPT,
+            ),
         ),
-        argument(
-            "--routes", metavar="N", type=_number, help="maximum routes per app, or any", **_KEPT
-        ),
-        argument(
-            "--hostnames",
-            metavar="N",
-            type=_hostnames,
-            help="maximum unverified hostnames per app, or default (only the operator adds them)",
-            **_KEPT,
-        ),
-        argument(
-            "--quota",
-            metavar="NAME=N",
-            type=_quota,
-            action="append",
-            help="set a quota that `tenants quotas` lists, or NAME=default; repeatable",
-        ),
-        argument(
-            "--plugins",
-            metavar="A,B",
-            type=_names,
-            help="allowed plugins, none, or default (all, but only the operator adds python)",
-            **_KEPT,
-        ),
-        argument(
-            "--networks",
-            metavar="CIDR,CIDR",
-            type=_networks,
-            help="non-public networks that the tenant's upstream URLs may reach, or none",
-            **_KEPT,
-        ),
-    ),
-    "suspend": action("stop serving all apps of a tenant, and refuse its writes", _TENANT),
-    "resume": action("undo the suspension of a tenant", _TENANT),
-    "remove": action("delete the record of a tenant that has no apps", _TENANT),
-}
+        "suspend": action("stop serving all apps of a tenant, and refuse its writes", _TENANT),
+        "resume": action("undo the suspension of a tenant", _TENANT),
+        "remove": action("delete the record of a tenant that has no apps", _TENANT, run=_remove),
+    },
+)

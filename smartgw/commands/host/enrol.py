@@ -8,22 +8,18 @@ from contextlib import suppress
 from typing import Any
 from urllib.parse import urlsplit
 
-from smartgw.cli import names as known
-from smartgw.cli.client import (
-    GATEWAY,
-    WHERE,
-    ApiEndpoint,
-    ask,
-    ask_any,
-    done,
-    endpoints,
-    listed,
-    name_absent,
-    owner_of,
-)
+from smartgw.cli.client import GATEWAY, WHERE, ApiClient, ApiEndpoint, ask, connect
 from smartgw.cli.errors import CommandError
-from smartgw.cli.output import complain, listing, tell
-from smartgw.cli.parser import address, argument, between, check_cluster, check_host, checked
+from smartgw.cli.output import abbreviate, complain, listing, print_result
+from smartgw.cli.parser import (
+    Command,
+    address,
+    argument,
+    between,
+    check_cluster,
+    check_host,
+    checked,
+)
 from smartgw.cli.suggest import did_you_mean
 from smartgw.commands.host import join
 from smartgw.features.hosts.tokens import MAX_USES, SECRET_BYTES, JoinString, digest_of, token_text
@@ -36,7 +32,7 @@ NEW = "\0"
 TOKEN_SECONDS = 86_400
 MAX_OWNERS_ASKED = 10
 
-HELP = "trust hosts: list enrolments, enrol a host, or end that"
+
 EXAMPLES = f"""\
 Without HOST, this lists enrollments, tokens and the hosts that joined with them. Entries of
 enrollment files are trusted too, but are not listed.
@@ -53,56 +49,6 @@ examples:
 """
 
 
-ARGUMENTS = (
-    argument("host", metavar="HOST", nargs="?", type=checked(check_host), help="the host's id"),
-    argument(
-        "--key",
-        metavar="KEY",
-        help="its public key, as keygen prints it, or the file that keygen made",
-    ),
-    argument(
-        "--app",
-        metavar="APP",
-        action="append",
-        dest="apps",
-        help="an app id or pattern that it may serve; may be given again",
-    ),
-    argument(
-        "--expires", metavar="TIME", help="when it ends: 2027-01-31T12:00:00Z (default: never)"
-    ),
-    argument(
-        "--cluster",
-        metavar="ID",
-        type=checked(check_cluster),
-        help="the host's cluster (default: the gateway's)",
-    ),
-    argument("--remove", action="store_true", help="trust it no more, or take the token back"),
-    argument(
-        "--uses", metavar="N", type=between(1, MAX_USES), help="hosts of a new token (default: 1)"
-    ),
-    argument("--prefix", metavar="TEXT", help="beginning of the ids of a token's hosts"),
-    argument(
-        "--ephemeral",
-        action="store_true",
-        help="the enrolment of each host of a new token ends 5 minutes after its last tunnel",
-    ),
-    argument(
-        "--url",
-        metavar="URL",
-        type=checked(lambda text: str(address(text))),
-        help="where a token's hosts dial the gateway (default: as its settings say)",
-    ),
-    argument(
-        "--token",
-        metavar="TOKEN",
-        nargs="?",
-        const=NEW,
-        help="without a value: make a token that enrols hosts; else the token of a service",
-    ),
-    *(one for one in GATEWAY if one[0] != ("--token",)),
-)
-
-
 def run(args: argparse.Namespace) -> int:
     if args.token == NEW:
         args.token = None
@@ -111,42 +57,39 @@ def run(args: argparse.Namespace) -> int:
         args.usage_error("name the HOST")
     if args.host is not None and not args.remove and not (args.key and args.apps):
         args.usage_error("a host is enrolled with --key and --app; --remove ends it")
-    gateways = endpoints(args, exact=args.host is not None and not args.cluster)
+    api = connect(args, exact=args.host is not None and not args.cluster)
     if args.host is None:
         wanted = {"cluster": args.cluster} if args.cluster else None
-        found = listed(gateways, "/api/v3/enrolments", "enrolments", wanted)
-        tokens = listed(gateways, "/api/v3/enrolment-tokens", "tokens")["tokens"]
+        found = api.list_all("/api/v3/enrolments", "enrolments", wanted)
+        tokens = api.list_all("/api/v3/enrolment-tokens", "tokens")["tokens"]
         found["tokens"] = [token for token in tokens if args.cluster in (None, token["cluster"])]
-        tell(found, _tables(found["enrolments"], found["tokens"]), as_json=args.json)
-        return name_absent("enrol", gateways)
-    cluster = args.cluster or _own_cluster(gateways)
+        print_result(args, found, _tables(found["enrolments"], found["tokens"]))
+        return api.report_absent("enrol")
+    cluster = args.cluster or _own_cluster(api)
     path = f"/api/v3/enrolments/{cluster}/{args.host}"
     if args.remove:
-        known.found(gateways, args.host, ask_any(gateways, "DELETE", path)[1], (204,))
+        api.delete(path, name=args.host)
         said = {"removed": args.host, "cluster": cluster}
         text = f"host {args.host} of {cluster} is trusted no more"
     else:
         wanted = {"key": _public(args.key), "apps": args.apps, "expires": args.expires}
-        gateway, answer = ask_any(gateways, "PUT", path, wanted)
-        said = done(answer, (200, 201))
+        said = api.put(path, wanted)
         text = f"host {args.host} of {cluster} may serve {', '.join(said['apps'])}"
-        _doubt(gateway, cluster, said["apps"])
-    tell(said, [text], as_json=args.json)
-    return 0
+        _doubt(api.responder, cluster, said["apps"])
+    return print_result(args, said, [text])
 
 
 def _token(args: argparse.Namespace) -> int:
     """Make a token and print its join string, or take a token back."""
-    gateways = endpoints(args, exact=not args.cluster)
-    cluster = args.cluster or _own_cluster(gateways)
+    api = connect(args, exact=not args.cluster)
+    cluster = args.cluster or _own_cluster(api)
     path = f"/api/v3/enrolment-tokens/{cluster}/"
     if args.remove:
         if args.host is None:
             args.usage_error("name the token to take back: smartgw enrol ID --token --remove")
-        done(ask_any(gateways, "DELETE", path + args.host)[1], (204,))
+        api.delete(path + args.host)
         text = f"token {args.host} of {cluster} is taken back, with the hosts that it enrolled"
-        tell({"removed": args.host, "cluster": cluster}, [text], as_json=args.json)
-        return 0
+        return print_result(args, {"removed": args.host, "cluster": cluster}, [text])
     if args.host is not None or args.key or not args.apps:
         args.usage_error("a token is made with --token --app APP; its hosts name themselves")
     token_id, secret = f"join-{secrets.token_hex(6)}", secrets.token_bytes(SECRET_BYTES)
@@ -160,8 +103,8 @@ def _token(args: argparse.Namespace) -> int:
         "prefix": args.prefix or "",
         "ephemeral": args.ephemeral,
     }
-    gateway, answer = ask_any(gateways, "PUT", path + token_id, wanted)
-    said = done(answer, (201,))
+    said = api.put(path + token_id, wanted)
+    gateway = api.responder
     url = args.url or said["url"]
     if url is None:
         ask(gateway, "DELETE", path + token_id)
@@ -197,8 +140,7 @@ def _token(args: argparse.Namespace) -> int:
         "Run this on the host, with the address of its app. It is shown once.",
         f"It is good until {said['expires']}.",
     ]
-    tell({**said, "join": joining.encode()}, lines, as_json=args.json)
-    return 0
+    return print_result(args, {**said, "join": joining.encode()}, lines)
 
 
 def is_local_only(url: str) -> bool:
@@ -213,14 +155,14 @@ def _doubt(gateway: ApiEndpoint, cluster: str, apps: Sequence[str]) -> None:
     That is no error: a cluster may be yet to come, and a host may stand in for the owner's.
     """
     with suppress(CommandError):  # without a directory there is one cluster
-        directory = done(ask(gateway, "GET", CLUSTERS))
+        directory = ApiClient(gateway).get(CLUSTERS)
         ids = [each["id"] for each in directory["clusters"]]
         if cluster not in ids:
             meant = did_you_mean(cluster, ids)
             complain("smartgw enrol", f"the directory has no cluster {cluster}{meant}")
         elif directory["affinity"]:
             for app in [app for app in apps if "*" not in app][:MAX_OWNERS_ASKED]:
-                if (owner := owner_of(gateway, app)) not in (None, cluster):
+                if (owner := ApiClient(gateway).owner_of(app)) not in (None, cluster):
                     complain(
                         "smartgw enrol",
                         f"{owner} owns {app}, so a host of {cluster} only stands in for reads; "
@@ -228,8 +170,8 @@ def _doubt(gateway: ApiEndpoint, cluster: str, apps: Sequence[str]) -> None:
                     )
 
 
-def _own_cluster(gateways: Sequence[ApiEndpoint]) -> str:
-    status = done(ask_any(gateways, "GET", "/api/v3/status")[1])
+def _own_cluster(api: ApiClient) -> str:
+    status = api.get("/api/v3/status")
     return str(status["gateway"]["cluster"])
 
 
@@ -246,7 +188,7 @@ def _tables(
         (
             token["token_id"],
             token["cluster"],
-            _app_list(token["apps"]),
+            abbreviate(token["apps"], 4),
             f"{len(token['hosts'])}/{token['uses']}",
             token["expires"],
         )
@@ -263,17 +205,17 @@ def _tables(
         yield from listing(("JOINED HOST", "CLUSTER", "TOKEN"), joined, "")
 
 
-def _app_list(apps: Sequence[str]) -> str:
-    return ", ".join(apps[:4]) + (", ..." if len(apps) > 4 else "")
-
-
 def _table(enrolments: Sequence[Mapping[str, Any]]) -> Iterator[str]:
-    rows = []
-    for each in enrolments:
-        apps = _app_list(each["apps"])
-        rows.append(
-            (each["host_id"], each["cluster"], apps, each["key_id"], each["expires"] or "never")
+    rows = [
+        (
+            each["host_id"],
+            each["cluster"],
+            abbreviate(each["apps"], 4),
+            each["key_id"],
+            each["expires"] or "never",
         )
+        for each in enrolments
+    ]
     nothing = "no host is enrolled by the API; smartgw enrol HOST --key KEY --app APP"
     return listing(("HOST", "CLUSTER", "APPS", "KEY ID", "EXPIRES"), rows, nothing)
 
@@ -288,3 +230,61 @@ def _public(key: str) -> str:
         raise CommandError(
             f"--key is neither a public key (ed25519:...) nor its file: {error}"
         ) from None
+
+
+COMMAND = Command(
+    help="trust hosts: list enrolments, enrol a host, or end that",
+    epilog=EXAMPLES,
+    arguments=(
+        argument("host", metavar="HOST", nargs="?", type=checked(check_host), help="the host's id"),
+        argument(
+            "--key",
+            metavar="KEY",
+            help="its public key, as keygen prints it, or the file that keygen made",
+        ),
+        argument(
+            "--app",
+            metavar="APP",
+            action="append",
+            dest="apps",
+            help="an app id or pattern that it may serve; may be given again",
+        ),
+        argument(
+            "--expires", metavar="TIME", help="when it ends: 2027-01-31T12:00:00Z (default: never)"
+        ),
+        argument(
+            "--cluster",
+            metavar="ID",
+            type=checked(check_cluster),
+            help="the host's cluster (default: the gateway's)",
+        ),
+        argument("--remove", action="store_true", help="trust it no more, or take the token back"),
+        argument(
+            "--uses",
+            metavar="N",
+            type=between(1, MAX_USES),
+            help="hosts of a new token (default: 1)",
+        ),
+        argument("--prefix", metavar="TEXT", help="beginning of the ids of a token's hosts"),
+        argument(
+            "--ephemeral",
+            action="store_true",
+            help="the enrolment of each host of a new token ends 5 minutes after its last tunnel",
+        ),
+        argument(
+            "--url",
+            metavar="URL",
+            type=checked(lambda text: str(address(text))),
+            help="where a token's hosts dial the gateway (default: as its settings say)",
+        ),
+        argument(
+            "--token",
+            metavar="TOKEN",
+            nargs="?",
+            const=NEW,
+            help="without a value: make a token that enrols hosts; else the token of a service",
+        ),
+        *(one for one in GATEWAY if one[0] != ("--token",)),
+    ),
+    run=run,
+)

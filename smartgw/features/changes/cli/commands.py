@@ -1,0 +1,189 @@
+"""`smartgw apply`, `diff`, `changes` and `rollback` (contract 16.2, 16.14, 16.17)."""
+
+import argparse
+from collections.abc import Mapping
+from typing import Any
+from urllib.parse import urlencode
+
+from smartgw.cli.client import GATEWAY, WHERE, connect, done
+from smartgw.cli.errors import CommandError
+from smartgw.cli.output import listing, print_result
+from smartgw.cli.parser import Command, argument
+from smartgw.cli.wait import WAIT, conclude, patient
+from smartgw.features.changes.cli.files import FILES, NOTE, PRUNING, ChangeFiles, described, pruning
+from smartgw.features.rollouts.cli import ROLLOUT_OPTIONS, begin_rollout, requested_rollout
+
+APPLY_EXAMPLES = f"""\
+Up to 1,000 records come into force together, or none is stored. Each replaces its record as a
+whole, but an app keeps its state unless the file names one.
+
+A folder stands for all .json and .toml files in it. smartgw diff shows what would change, and
+smartgw rollback undoes it, except for zones, which are stored separately.
+
+Each record remembers the manager that applied it. --prune deletes the records of this manager that
+are no longer in the files, and needs --manager or `manager` in a file. All other records stay as
+they are.
+
+a file:
+  delete = ["rules/blog", "apps/blog"]
+  [apps.shop]
+  limit = 1200
+  [[rules.shop.routes]]
+  name = "api"
+  match = [{{ prefix = "/api" }}]
+
+{WHERE}
+examples:
+  smartgw apply shop.toml
+  smartgw apply platform/ --note "ticket 4711" --wait
+  smartgw apply platform/ --manager platform --prune
+  smartgw apply shop.toml --rollout canary
+"""
+
+
+def _apply(args: argparse.Namespace) -> int:
+    files = ChangeFiles(args.files)
+    options = {**pruning(args), **requested_rollout(args, files.rollout)}
+    applied = files.send(*patient(args), note=args.note, **options)
+    return _report(args, applied)
+
+
+DIFF_EXAMPLES = f"""\
+The gateway makes all checks of smartgw apply, and stores nothing. + is a new record, ~ a changed
+one, and - a deleted one. ? is a record that is no longer in the files, which --prune would delete.
+
+{WHERE}
+examples:
+  smartgw diff shop.toml
+  smartgw diff platform/ --exit-code
+"""
+
+
+def _diff(args: argparse.Namespace) -> int:
+    found = ChangeFiles(args.files).send(connect(args), dry_run=True, **pruning(args))
+    return print_result(
+        args,
+        found,
+        described(found),
+        failed=args.exit_code and (found["changed"] or found.get("orphaned")),
+    )
+
+
+CHANGES_EXAMPLES = f"""\
+The last 1,000 changes at all gateways are known, the newest first. Times are UTC. The audit log has
+the records before and after each.
+
+{WHERE}
+examples:
+  smartgw changes
+  smartgw changes shop --last 100
+"""
+
+
+def _changes(args: argparse.Namespace) -> int:
+    if not 1 <= args.last <= 1000:
+        args.usage_error("--last must be 1 to 1000")
+    query = urlencode({"match": args.match, "limit": args.last})
+    found = connect(args).get(f"/api/v3/changes?{query}")
+    rows = [
+        (
+            str(one.get("generation") or "-"),
+            one["time"][:19],
+            one["author"],
+            f"{one['action']} {one['subject']}" + (f" ({one['note']})" if one.get("note") else ""),
+        )
+        for one in found["changes"]
+    ]
+    lines = [*listing(("GENERATION", "TIME", "AUTHOR", "WHAT"), rows, "no changes", args.last)]
+    if earlier := found["found"] - len(rows):
+        lines.append(f"and {earlier} earlier; --last {found['found']} shows all")
+    return print_result(args, found, lines)
+
+
+ROLLBACK_EXAMPLES = f"""\
+The records of that one change become what they were before it. Other changes stay. smartgw changes
+lists the generations. Changes of apps, rules, plugins, enrolments, domains and tenants can be
+undone.
+
+{WHERE}
+examples:
+  smartgw rollback 42 --dry-run
+  smartgw rollback 42 --wait
+"""
+
+
+def _report(args: argparse.Namespace, applied: Mapping[str, Any]) -> int:
+    """Print a stored change, and start its rollout if it has one."""
+    if "rollout" in applied:
+        return begin_rollout(args, applied, described(applied))
+    return conclude(args, applied, described(applied))
+
+
+def _rollback(args: argparse.Namespace) -> int:
+    api, query = patient(args)
+    body = {
+        "generation": args.generation,
+        "force": args.force,
+        "dry_run": args.dry_run,
+        "note": args.note or "",
+        **requested_rollout(args),
+    }
+    answer = api.request("POST", f"/api/v3/rollbacks{query}", body)
+    if answer.detail("reason") == "changed_since":
+        raise CommandError(f"{answer.error}; see what with --force --dry-run")
+    if answer.detail("reason") == "unknown_change":
+        raise CommandError(f"{answer.error}; smartgw changes lists them")
+    return _report(args, done(answer))
+
+
+APPLY = Command(
+    help="apply the apps, rules, domains, zones and tenants in some files",
+    epilog=APPLY_EXAMPLES,
+    arguments=(FILES, NOTE, *PRUNING, *WAIT, *ROLLOUT_OPTIONS, *GATEWAY),
+    run=_apply,
+)
+
+
+DIFF = Command(
+    help="show what smartgw apply would change",
+    epilog=DIFF_EXAMPLES,
+    arguments=(
+        FILES,
+        *PRUNING,
+        argument(
+            "--exit-code", action="store_true", help="exit with 1 if the files and the state differ"
+        ),
+        *GATEWAY,
+    ),
+    run=_diff,
+)
+
+
+CHANGES = Command(
+    help="list the last changes, with their generations and authors",
+    epilog=CHANGES_EXAMPLES,
+    arguments=(
+        argument(
+            "match", metavar="TEXT", nargs="?", default="", help="only changes with this text"
+        ),
+        argument("--last", metavar="N", type=int, default=20, help="how many (default: 20)"),
+        *GATEWAY,
+    ),
+    run=_changes,
+)
+
+
+ROLLBACK = Command(
+    help="undo a change",
+    epilog=ROLLBACK_EXAMPLES,
+    arguments=(
+        argument("generation", metavar="GENERATION", type=int, help="the number of the change"),
+        argument("--force", action="store_true", help="also if its records were changed since"),
+        argument("--dry-run", action="store_true", help="only show what would change"),
+        NOTE,
+        *WAIT,
+        *ROLLOUT_OPTIONS,
+        *GATEWAY,
+    ),
+    run=_rollback,
+)

@@ -1,0 +1,191 @@
+"""`smartgw gateways`: shows what each gateway has applied; manages remote gateways (16.4, 16.9)."""
+
+import argparse
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any
+
+from smartgw.cli.client import (
+    GATEWAY,
+    WHERE,
+    ApiClient,
+    ApiEndpoint,
+    action,
+    connect,
+    done,
+    segment,
+)
+from smartgw.cli.errors import CommandError
+from smartgw.cli.output import beside, duration, listing, print_result
+from smartgw.cli.parser import Argument, Command, argument
+
+EXAMPLES = f"""\
+A generation is the number of a change. Gateways with the same version have the same records in
+force. The exit code is 1 if a gateway refuses a change, is 10 s behind, or is silent for 15 s.
+
+A gateway apart has no access to the state. It gets the records of its tenants as signed bundles.
+
+{WHERE}
+examples:
+  smartgw gateways
+  smartgw gateways --json
+  smartgw gateways add edge-1 --tenant acme
+  smartgw gateways rotate edge-1
+"""
+
+_REGISTERED = "/api/v3/gateways-apart"
+
+
+def _list_remote(args: argparse.Namespace) -> int:
+    found = connect(args).list_all(_REGISTERED, "gateways")
+    return print_result(args, found, _table(found["gateways"]))
+
+
+def _path(args: argparse.Namespace) -> str:
+    return f"/api/v3/gateways/{segment(args.gateway)}"
+
+
+def _add(args: argparse.Namespace) -> int:
+    api = connect(args)
+    answer = api.create(_path(args), _named(args))
+    if answer.status == 412:
+        remedy = f"for a new token run: smartgw gateways rotate {args.gateway}"
+        raise CommandError(f"{args.gateway} is registered already; {remedy}")
+    found = done(answer, (201,))
+    return print_result(args, found, _settings(found, api.responder))
+
+
+def _set(args: argparse.Namespace) -> int:
+    def change(before: Mapping[str, Any]) -> dict[str, Any]:
+        return {name: before[name] for name in ("tenants", "cert_sha256")} | _named(args)
+
+    found = done(connect(args).update(_path(args), change))
+    return print_result(args, found, _table([found]))
+
+
+def _rotate(args: argparse.Namespace) -> int:
+    found = connect(args).post(f"{_path(args)}/rotate")
+    lines = [
+        found["token"],
+        "",
+        f"Put it into state.token_file of {args.gateway}, which needs no restart.",
+        f"The token before ends then, or at {found['rotating_until']}.",
+    ]
+    return print_result(args, found, lines)
+
+
+def _remove(args: argparse.Namespace) -> int:
+    connect(args).delete(_path(args))
+    text = f"{args.gateway} is removed; it serves its last bundle until you end it"
+    return print_result(args, {"removed": args.gateway}, [text])
+
+
+def _unheard(api: ApiClient, reporting: Sequence[Mapping[str, Any]]) -> list[str]:
+    """Return the gateways apart that are registered, and not among those that report."""
+    try:
+        registered = api.list_all(_REGISTERED, "gateways")["gateways"]
+    except CommandError:
+        return []  # without the state, the reports are all the more needed
+    return sorted({one["gateway"] for one in registered} - {one["gateway"] for one in reporting})
+
+
+def _named(args: argparse.Namespace) -> dict[str, object]:
+    named: dict[str, object] = {"tenants": args.tenant} if args.tenant else {}
+    if args.cert_sha256 is not None:
+        # As openssl prints it, too.
+        named["cert_sha256"] = args.cert_sha256.replace(":", "").lower() or None
+    return named
+
+
+def _settings(made: Mapping[str, Any], source: ApiEndpoint) -> Iterator[str]:
+    url = source.address if "://" in source.address else f"http://{source.address}"
+    yield from (made["token"], "")
+    yield "This token is shown once. Put it into a file that only the gateway can read."
+    yield "The gateway needs base_domains, host_networks, [bus] and [trust] as the others"
+    yield from ("of its cluster have them, and these settings:", "")
+    yield from (f'cluster = "{made["cluster"]}"', f'gateway = "{made["gateway"]}"', "")
+    yield from ("[state]", f'from = ["{url}"]', f'keys = ["{made["key"]}"]')
+    yield from ('token_file = "/etc/smartgw/gateway.token"', 'dir = "/var/lib/smartgw"')
+
+
+def _table(gateways: Sequence[Mapping[str, Any]]) -> Iterator[str]:
+    rows = [
+        (
+            one["gateway"],
+            ", ".join(one["tenants"]),
+            (one["cert_sha256"] or "-")[:16],
+            one["rotating_until"] or "-",
+        )
+        for one in gateways
+    ]
+    nothing = "no gateway stands apart; smartgw gateways add ID --tenant TENANT"
+    return listing(("GATEWAY", "TENANTS", "CERTIFICATE", "OLD TOKEN UNTIL"), rows, nothing)
+
+
+_GATEWAY = argument("gateway", metavar="ID", help="the id of the gateway apart")
+
+
+def _members(*, required: bool) -> tuple[Argument, ...]:
+    tenant = "whose records it gets; may be given again"
+    certificate = 'the client certificate that it must show; "" for none'
+    return (
+        _GATEWAY,
+        argument("--tenant", metavar="ID", action="append", required=required, help=tenant),
+        argument("--cert-sha256", metavar="HEX", help=certificate),
+    )
+
+
+def _list(args: argparse.Namespace) -> int:
+    found = connect(args).get("/api/v3/gateways")
+    found["unheard"] = _unheard(connect(args), found["gateways"])
+    return print_result(
+        args, found, _lines(found), failed=any(one["degraded"] for one in found["gateways"])
+    )
+
+
+def _lines(found: Mapping[str, Any]) -> Iterator[str]:
+    gateways = {f"{one['cluster']}/{one['gateway']}": one for one in found["gateways"]}
+    rows = [
+        (
+            name,
+            one["status"],
+            one["mode"],
+            "-" if one["generation"] is None else str(one["generation"]),
+            (one["version"] or "-")[:12],
+            one["release"],
+            f"{duration(one.get('last_seen_seconds', 0))} ago",
+        )
+        for name, one in gateways.items()
+    ]
+    if rows:
+        yield f"the state is at generation {found['generation']}"
+    heads = ("GATEWAY", "STATUS", "MODE", "GENERATION", "VERSION", "RELEASE", "SEEN")
+    yield from listing(heads, rows, "no gateway with a shared state reports", len(rows))
+    for name in found["unheard"]:
+        yield f"{name} is registered to stand apart, and does not report"
+    for name, one in gateways.items():
+        if tenants := one.get("tenants"):
+            yield f"{name} stands apart, for {', '.join(tenants)}"
+        for refusal in one["refused"]:
+            yield f"{name} refuses generation {refusal['generation']}: {refusal['reason']}"
+            yield from beside("  ", refusal["detail"])
+
+
+COMMAND = Command(
+    help="show which changes each gateway has in force, and what it refuses",
+    epilog=EXAMPLES,
+    arguments=GATEWAY,
+    actions={
+        "list": action("the gateways, by their reports", run=_list),
+        "apart": action("the registered gateways apart, whether they run or not", run=_list_remote),
+        "add": action(
+            "register a gateway apart and print its token", *_members(required=True), run=_add
+        ),
+        "set": action(
+            "change the tenants or certificate of a gateway apart",
+            *_members(required=False),
+            run=_set,
+        ),
+        "rotate": action("give a gateway apart another token", _GATEWAY, run=_rotate),
+        "remove": action("give a gateway apart no more bundles", _GATEWAY, run=_remove),
+    },
+)

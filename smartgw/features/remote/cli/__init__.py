@@ -1,1 +1,0 @@
-"""Commands for remote gateways and their bundles."""
