@@ -9,7 +9,7 @@ from typing import Protocol
 from smartgw.base.readiness import FILL_SECONDS, FirstFill, Readiness, judge
 from smartgw.base.telemetry.problem import OF_THE_GATEWAY
 from smartgw.control.context import Context
-from smartgw.control.health import root_cause
+from smartgw.control.health import history
 from smartgw.control.health.heartbeat import gateway_subject
 from smartgw.state.desired import StateDifference
 
@@ -88,7 +88,7 @@ class ReadinessTracker:
         context = self._context
         workers = context.data_plane.slots
         subject = gateway_subject(context.settings.cluster, context.settings.gateway)
-        problems = root_cause.judge(context.health.faults(), subject)
+        problems = history.judge(context.health.faults(), subject)
         known = self.listened or self.hosts.serves()
         pending = self._pending()
         if known and not pending:

@@ -1,12 +1,13 @@
-"""Reports the capacity limits that have delayed or rejected requests in the last minute."""
+"""Tracks how counters rise, and reports the capacity limits reached in the last minute."""
 
+from collections import deque
 from collections.abc import Iterator, Mapping
+from typing import Final
 
 from smartgw.base.capacity import CapacityLimit
 from smartgw.base.telemetry.counters import Counters
 from smartgw.base.telemetry.problem import PartFault, Severity
 from smartgw.control.health.problems import LIMIT_REACHED, PORTS_EXHAUSTED
-from smartgw.control.health.rising import Rising
 
 
 class CapacityWatch:
@@ -45,3 +46,25 @@ def exhaustion_faults(counters: Counters) -> Iterator[PartFault]:
     """Yield a fault if a process recently had no free port or file descriptor."""
     if counters.sockets_exhausted:
         yield PartFault(PORTS_EXHAUSTED)
+
+
+MINUTE: Final = 60.0
+
+
+class Rising:
+    """Measures how much a counter has risen in the last minute. Times are monotonic."""
+
+    __slots__ = ("_seen",)
+
+    def __init__(self) -> None:
+        self._seen: deque[tuple[float, int]] = deque()
+
+    def rise(self, total: int, now: float) -> int:
+        """Return by how much the counter has risen in the last minute."""
+        seen = self._seen
+        if not seen or seen[-1][1] != total:
+            seen.append((now, total))
+        # What was last counted before the minute is what it began with.
+        while len(seen) > 1 and seen[1][0] <= now - MINUTE:
+            seen.popleft()
+        return total - seen[0][1]

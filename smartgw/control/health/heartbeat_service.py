@@ -8,6 +8,7 @@ from typing import Any, Final
 from smartgw.base.settings.load import Settings
 from smartgw.base.telemetry.problem import PartFault
 from smartgw.control.health import changes as change_messages
+from smartgw.control.health.capacity import Rising
 from smartgw.control.health.changes import ChangeLog
 from smartgw.control.health.heartbeat import (
     HEARTBEAT_SECONDS,
@@ -24,7 +25,6 @@ from smartgw.control.health.heartbeat import (
 )
 from smartgw.control.health.problems import REPORTS_REFUSED
 from smartgw.control.health.queries import GatewayQueries
-from smartgw.control.health.rising import Rising
 from smartgw.routing.clusters.view import ClusterView
 from smartgw_hosts.bus.client import Bus
 from smartgw_hosts.protocol.identity import Identity, PublicKey

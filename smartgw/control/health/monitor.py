@@ -1,6 +1,6 @@
 """Checks the gateway for problems once a second (contract 17).
 
-The monitor collects the faults of the core and of all features. `root_cause.py` decides which of
+The monitor collects the faults of the core and of all features. `history.judge` decides which of
 them are problems of their own, and the heartbeat shares those with the other gateways.
 """
 
@@ -15,13 +15,11 @@ from smartgw.base.telemetry.failed_requests import RequestBook
 from smartgw.base.telemetry.problem import PartFault, Severity
 from smartgw.base.telemetry.traffic_counts import TrafficCounts
 from smartgw.control.context import Context
-from smartgw.control.health.capacity import CapacityWatch
+from smartgw.control.health.capacity import CapacityWatch, Rising
 from smartgw.control.health.events import EventKind
 from smartgw.control.health.heartbeat import ReportedProblem, gateway_subject
-from smartgw.control.health.history import ProblemHistory
+from smartgw.control.health.history import ProblemHistory, judge
 from smartgw.control.health.problems import LOGS_DROPPED
-from smartgw.control.health.rising import Rising
-from smartgw.control.health.root_cause import judge
 from smartgw.control.health.traffic import TrafficWatch
 from smartgw_hosts.tasks import end
 

@@ -21,8 +21,8 @@ from smartgw.base.os.scratch import ScratchFolder
 from smartgw.base.settings.load import Settings
 from smartgw.base.telemetry.counters import Counters
 from smartgw.base.telemetry.problem import PartFault, Severity, Subject, SubjectKind
+from smartgw.control.health.capacity import Rising
 from smartgw.control.health.problems import LIMITER_DOWN
-from smartgw.control.health.rising import Rising
 from smartgw_hosts.tasks import end
 
 _log = logging.getLogger(__name__)

@@ -12,8 +12,7 @@ from smartgw.features.apps.api.explain import Explain
 from smartgw.features.apps.api.metrics import AppMetricsApi
 from smartgw.features.apps.api.rules import RulesApi
 from smartgw.features.apps.kinds import KINDS
-from smartgw.features.apps.lookup import RegisteredApps
-from smartgw.features.apps.monitor import AppMonitor
+from smartgw.features.apps.monitor import AppMonitor, RegisteredApps
 from smartgw.features.apps.problems import CATALOG_BYPASSED, CHANGE_FAILING
 from smartgw.features.apps.queries import changed_apps, is_closed_app, linked_apps, routing_update
 from smartgw.features.dns.records import changed_zones

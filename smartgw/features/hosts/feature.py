@@ -11,8 +11,8 @@ from smartgw.base.telemetry.problem import PartFault
 from smartgw.control.api.operations import Bound
 from smartgw.control.context import Context
 from smartgw.control.feature import Feature
+from smartgw.control.health.capacity import Rising
 from smartgw.control.health.events import named
-from smartgw.control.health.rising import Rising
 from smartgw.features.hosts.api.drain import DrainApi
 from smartgw.features.hosts.api.enrollments import ENROLLMENTS_API, TokensApi
 from smartgw.features.hosts.api.hosts import HostsApi

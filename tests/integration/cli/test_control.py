@@ -17,7 +17,7 @@ from smartgw.commands.main import main
 from smartgw.control.api.audit import Audit
 from smartgw.control.api.authentication import Credentials
 from smartgw.control.api.operator import Operator
-from smartgw.control.health.root_cause import judge
+from smartgw.control.health.history import judge
 from smartgw.features.apps.terms import LlmForm
 from smartgw.proxy.explain import Question
 from tests.support.api.fakes import REFUSED, FakeGateway, FakeHost

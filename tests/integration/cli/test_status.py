@@ -18,7 +18,7 @@ from smartgw.commands import status
 from smartgw.control.api.audit import Audit
 from smartgw.control.api.authentication import Credentials
 from smartgw.control.api.operator import Operator
-from smartgw.control.health.root_cause import judge
+from smartgw.control.health.history import judge
 from tests.support.api.fakes import FakeGateway, FakeHost
 from tests.support.api.server import serving
 from tests.support.problems.samples import BUS, STATE

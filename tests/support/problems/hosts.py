@@ -1,7 +1,7 @@
 """Builds host records and evaluates their problems."""
 
 from smartgw.base.telemetry.problem import Problem
-from smartgw.control.health.root_cause import judge
+from smartgw.control.health.history import judge
 from smartgw.features.hosts.monitor import HostWatch
 from smartgw_hosts.protocol.identity import Identity
 from smartgw_hosts.registry.records import HostRecord, HostState

@@ -11,7 +11,6 @@ import pytest
 
 from smartgw.base.errors import Reason
 from smartgw.base.telemetry import metrics
-from smartgw.base.telemetry.gen_ai import gen_ai_families
 from smartgw.base.telemetry.model_counts import (
     MAX_CLIENT_NAMES,
     MAX_LABEL_SETS,
@@ -20,6 +19,7 @@ from smartgw.base.telemetry.model_counts import (
     labels_of,
 )
 from smartgw.base.telemetry.traffic_counts import MAX_KEYS, OTHER, TrafficCounts
+from smartgw.features.apps.api.metrics import gen_ai_families
 from smartgw.features.apps.terms import read_terms, write_terms
 from smartgw.features.metering.data.call import MeteredCall
 from smartgw.features.metering.data.call_reports import (

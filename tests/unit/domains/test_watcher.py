@@ -6,7 +6,7 @@ from dataclasses import dataclass, field, replace
 
 import pytest
 
-from smartgw.control.health.root_cause import judge
+from smartgw.control.health.history import judge
 from smartgw.features.apps.records import app_key, register
 from smartgw.features.domains.lifecycle import DAY, HOUR, ClaimState
 from smartgw.features.domains.prober import Claim, Seen

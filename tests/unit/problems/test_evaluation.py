@@ -3,11 +3,10 @@
 import pytest
 
 from smartgw.base.telemetry.problem import MAX_PROBLEMS, PartFault, Subject, SubjectKind
+from smartgw.control.health.capacity import Rising
 from smartgw.control.health.events import EventKind, EventLog
-from smartgw.control.health.history import RESOLVED_SECONDS, ProblemHistory
+from smartgw.control.health.history import RESOLVED_SECONDS, ProblemHistory, judge
 from smartgw.control.health.problems import APP_SLOW
-from smartgw.control.health.rising import Rising
-from smartgw.control.health.root_cause import judge
 from smartgw.features.hosts.problems import HOSTS_LOST
 from smartgw.state.problems import DISK_FULL
 from tests.support.problems.samples import BUS, DOWN, LIMITED, SHOP, SLOW, STATE

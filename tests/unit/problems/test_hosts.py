@@ -8,7 +8,7 @@ import pytest
 from smartgw.base.telemetry.problem import PartFault
 from smartgw.base.telemetry.traffic_counts import TrafficCounts
 from smartgw.control.health.events import EventLog
-from smartgw.control.health.root_cause import judge
+from smartgw.control.health.history import judge
 from smartgw.control.health.traffic import TrafficWatch
 from smartgw.features.hosts.monitor import RESTART_SECONDS, STEP, HostWatch
 from smartgw_hosts.registry.records import HostState

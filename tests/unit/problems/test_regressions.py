@@ -6,7 +6,7 @@ from smartgw.base.errors import ANSWERS, Reason
 from smartgw.base.telemetry.failed_requests import WrongRequest
 from smartgw.base.telemetry.problem import Problem
 from smartgw.base.telemetry.traffic_counts import TrafficCounts, section_bit
-from smartgw.control.health.root_cause import judge
+from smartgw.control.health.history import judge
 from smartgw.control.health.traffic import TrafficWatch
 from smartgw.features.apps.effects import app_change
 from smartgw.features.apps.records import App, app_key

@@ -19,8 +19,7 @@ from smartgw.control.health.heartbeat import (
     merged,
     subject_of,
 )
-from smartgw.control.health.history import Course
-from smartgw.control.health.root_cause import judge
+from smartgw.control.health.history import Course, judge
 from smartgw_hosts.protocol.identity import Identity
 from tests.support.problems.report import EAST, SUBJECT
 from tests.support.problems.samples import BUS, DOWN, SLOW, STATE

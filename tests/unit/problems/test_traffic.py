@@ -8,7 +8,7 @@ import pytest
 from smartgw.base.telemetry.problem import Problem
 from smartgw.base.telemetry.traffic_counts import MAX_KEYS, TrafficCounts, median_ms
 from smartgw.control.health import traffic_history
-from smartgw.control.health.root_cause import judge
+from smartgw.control.health.history import judge
 from smartgw.control.health.traffic import STEP, STEPS, TrafficWatch
 from tests.support.reported_errors import GATEWAY
 
