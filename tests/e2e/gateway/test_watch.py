@@ -5,10 +5,11 @@ import os
 import signal
 from pathlib import Path
 
+from smartgw.commands.main import main
 from smartgw_hosts.ownership.formula import owner
 from tests.support.cluster_lists import config, listed
 from tests.support.directory_server import list_text
-from tests.support.gateway import Cluster, Gateway, wait_until
+from tests.support.gateway import BASE_DOMAIN, Cluster, Gateway, wait_until
 from tests.support.generations import Successor, clean, exit_code, handing_over
 from tests.support.servers import PATIENCE, Nats, free_port
 from tests.support.state_stores import BUCKET
@@ -146,3 +147,27 @@ def changes(gateway: Gateway, text: str) -> list[dict[str, str]]:
     """The changes with this text that a gateway knows of."""
     found = json.loads(gateway.internal(f"/api/v3/changes?match={text}")[1])
     return list(found["changes"])
+
+
+def test_a_record_that_hides_an_app_is_reported() -> None:
+    """17.1: a record below a base domain hides the wildcard from the app with that name."""
+    with Nats(jetstream=True) as nats:
+        cluster = Cluster(nats=nats)
+        try:
+            gateway = cluster.gateway({"state": {"bucket": BUCKET}})
+            endpoint = f"http://127.0.0.1:{gateway.internal_port}"
+            options = ["--endpoint", endpoint, "--token", gateway.operator_token()]
+            for command in (
+                "apps set shop",
+                f"zones make {BASE_DOMAIN} --nameserver ns1.example.net.",
+                f"zones set {BASE_DOMAIN} * A 192.0.2.10",
+                f"zones set {BASE_DOMAIN} shop TXT hello",
+            ):
+                assert main([*command.split(), *options]) == 0
+            wait_until(lambda: "hostname_shadowed" in gateway.problems())
+            fix = gateway.problems()["hostname_shadowed"]["next"]
+            assert fix == f"smartgw zones delete {BASE_DOMAIN} shop TXT"
+            assert main([*fix.split()[1:], *options]) == 0
+            wait_until(lambda: "hostname_shadowed" not in gateway.problems())
+        finally:
+            cluster.stop()
