@@ -10,7 +10,7 @@ import time
 from collections.abc import Sequence
 
 from smartgw.base.os.listeners import ListeningSocket
-from smartgw.base.settings.load import Settings
+from smartgw.base.settings.core import Settings
 from smartgw.control.core import Core
 from smartgw.control.feature import Feature
 from smartgw.control.handover import open_listeners

@@ -1,6 +1,6 @@
 """Builds the parts of a gateway from its settings."""
 
-from smartgw.base.settings.load import Settings
+from smartgw.base.settings.core import Settings
 from smartgw_hosts import keyfile
 from smartgw_hosts.protocol.identity import Identity
 

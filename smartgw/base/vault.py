@@ -12,7 +12,7 @@ from nacl.exceptions import CryptoError
 from nacl.secret import Aead
 
 from smartgw.base.secrets import Secret
-from smartgw.base.settings.load import Settings
+from smartgw.base.settings.core import Settings
 from smartgw_hosts import keyfile
 from smartgw_hosts.protocol.identity import Identity, decode64, encode64
 

@@ -14,7 +14,7 @@ from smartgw.cli.output import print_result
 from smartgw.cli.parser import JSON, Command, argument
 
 if TYPE_CHECKING:
-    from smartgw.base.settings.load import Settings
+    from smartgw.base.settings.core import Settings
     from smartgw.features.backup.archive import Backup
     from smartgw.features.backup.client import BucketClient
 

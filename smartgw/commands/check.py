@@ -19,7 +19,8 @@ from smartgw.cli.output import WIDTH, packed, report
 from smartgw.cli.parser import JSON, Command, argument
 
 if TYPE_CHECKING:
-    from smartgw.base.settings.load import ConfigProblem, Settings
+    from smartgw.base.settings.core import Settings
+    from smartgw.base.settings.load import ConfigProblem
 
 
 EXAMPLES = """\

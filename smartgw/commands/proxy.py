@@ -20,8 +20,7 @@ from typing import Any, Final
 
 from smartgw.base.hostnames import canonical_hostname
 from smartgw.base.os.scratch import ScratchFolder, write_private
-from smartgw.base.settings.load import split_host_port
-from smartgw.base.settings.values import is_email
+from smartgw.base.settings.values import is_email, split_host_port
 from smartgw.cli import progress
 from smartgw.cli.client import ApiClient, ApiEndpoint, Unreachable, ask, done
 from smartgw.cli.errors import CommandError

@@ -12,7 +12,7 @@ from smartgw.commands.backup import CONFIG, load_settings, local_keys, with_nats
 from smartgw.state.buckets import DURABLE, RESTORE_KEY, BucketKind
 
 if TYPE_CHECKING:
-    from smartgw.base.settings.load import Settings
+    from smartgw.base.settings.core import Settings
     from smartgw.features.backup.archive import Backup, BucketSnapshot
     from smartgw.features.backup.client import BucketClient
 

@@ -23,7 +23,7 @@ from smartgw.cli.process import (
 if TYPE_CHECKING:
     from smartgw.app import SmartGateway
     from smartgw.base.os.listeners import ListeningSocket
-    from smartgw.base.settings.load import Settings
+    from smartgw.base.settings.core import Settings
 
 
 EXAMPLES = """\

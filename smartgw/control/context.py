@@ -9,7 +9,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Sequence
 
     from smartgw.base.os.listeners import Listeners
-    from smartgw.base.settings.load import Settings
+    from smartgw.base.settings.core import Settings
     from smartgw.control.api.application import Api
     from smartgw.control.api.audit import Audit
     from smartgw.control.api.authentication import Credentials

@@ -8,7 +8,8 @@ from functools import partial
 
 from smartgw.base.identity import identity_of, own_identity
 from smartgw.base.os.listeners import Listeners, refuse_clients
-from smartgw.base.settings.load import Settings, split_host_port
+from smartgw.base.settings.core import Settings
+from smartgw.base.settings.values import split_host_port
 from smartgw.control.api.application import Api
 from smartgw.control.api.audit import Audit
 from smartgw.control.api.authentication import Credentials

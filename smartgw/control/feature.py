@@ -12,7 +12,7 @@ from smartgw.state.kinds import Kind
 if TYPE_CHECKING:
     from aiohttp import web
 
-    from smartgw.base.settings.load import Settings
+    from smartgw.base.settings.core import Settings
     from smartgw.control.api.operations import AccessGuard, Bound
     from smartgw.control.workers.handover import Taking
     from smartgw.state.desired import Desired, StateDifference

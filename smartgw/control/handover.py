@@ -10,7 +10,7 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 from smartgw.base.os.listeners import Listeners, ListeningSocket, acquire
-from smartgw.base.settings.load import Settings
+from smartgw.base.settings.core import Settings
 from smartgw.control.context import Context
 from smartgw.control.workers import handover
 from smartgw.proxy.worker.drain import DrainStep

@@ -43,7 +43,7 @@ from smartgw_hosts.http.syntax import Bounds
 from smartgw_hosts.tunnel.opening import PATH as TUNNEL_PATH
 
 if TYPE_CHECKING:
-    from smartgw.base.settings.load import Settings
+    from smartgw.base.settings.core import Settings
     from smartgw.proxy.auth.token_cache import IssuerSource
     from smartgw.proxy.tracer import Tracer
 

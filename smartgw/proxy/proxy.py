@@ -47,7 +47,7 @@ from smartgw_hosts.http.heads import HTTP_2, ResponseHead
 from smartgw_hosts.http.writer import FlushQueue
 
 if TYPE_CHECKING:
-    from smartgw.base.settings.load import Settings
+    from smartgw.base.settings.core import Settings
     from smartgw.proxy.access_log import AccessLog
     from smartgw.proxy.auth.token_cache import IssuerSource
     from smartgw.transport.upstream.peer_pool import PeerLinks

@@ -15,7 +15,7 @@ from smartgw_hosts.resolver import CachingResolver
 from smartgw_hosts.tasks import end
 
 if TYPE_CHECKING:
-    from smartgw.base.settings.load import Settings
+    from smartgw.base.settings.core import Settings
 
 MOST_WAITING: Final = 2_048
 """Requests whose spans wait. Of more, the oldest are dropped."""

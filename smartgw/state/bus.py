@@ -8,7 +8,7 @@ import ssl
 import time
 from collections.abc import Callable, Iterable, Iterator
 
-from smartgw.base.settings.load import Settings
+from smartgw.base.settings.core import Settings
 from smartgw.base.telemetry.problem import PartFault, Subject, SubjectKind
 from smartgw.state.problems import BUCKET_LOST, BUS_DOWN
 from smartgw_hosts.bus.client import Bus

@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any, Protocol
 
 from smartgw.base.reserved_names import Reserved
-from smartgw.base.settings.load import Settings
+from smartgw.base.settings.core import Settings
 from smartgw.base.telemetry.metrics import Family, counter, gauge
 from smartgw.base.telemetry.problem import PartFault, Severity
 from smartgw.state.desired import Desired, StateDifference

@@ -25,7 +25,7 @@ from smartgw.base.build import native
 if __name__ == "__main__":
     native.install()  # as `smartgw` does, before anything that may be compiled is imported
 
-from smartgw.base.settings.load import Settings
+from smartgw.base.settings.core import Settings
 from smartgw.commands.demo.children import ProcessGuard
 from smartgw.proxy.worker.data_plane import LocalDataPlane, ProcessConfig
 from smartgw.proxy.worker.topics import Handlers

@@ -25,7 +25,6 @@ from pathlib import Path
 from typing import Any
 
 from smartgw.base.settings import core as fields
-from smartgw.base.settings import limits
 from smartgw.cli.client import ApiEndpoint, Unreachable, _ask
 from smartgw_hosts.protocol.challenge import ChallengeResponder
 from smartgw_hosts.protocol.identity import Identity
@@ -48,7 +47,7 @@ _PATIENT = {
 }
 USUAL: Config = {
     section: {name: getattr(shipped, name) for name in _PATIENT[section]}
-    for section, shipped in (("upstream", fields.UpstreamConfig()), ("store", limits.StoreConfig()))
+    for section, shipped in (("upstream", fields.UpstreamConfig()), ("store", fields.StoreConfig()))
 }
 """The product's own defaults where tests have more patience, for what measures these waits."""
 

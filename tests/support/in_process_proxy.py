@@ -8,7 +8,7 @@ from typing import Any, cast
 
 import pytest
 
-from smartgw.base.settings.load import Settings
+from smartgw.base.settings.core import Settings
 from smartgw.base.telemetry.counters import Counters
 from smartgw.features.apps.records import register
 from smartgw.features.apps.terms import read_terms

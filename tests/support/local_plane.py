@@ -13,7 +13,7 @@ import pytest
 
 from smartgw.app import feature_classes
 from smartgw.base.os.listeners import HTTP, ListeningSocket
-from smartgw.base.settings.load import Settings
+from smartgw.base.settings.core import Settings
 from smartgw.control.workers.data_plane import DataPlane
 from smartgw.features.apps.queries import changed_apps, linked_apps, routing_update
 from smartgw.features.apps.records import register

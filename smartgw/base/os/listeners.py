@@ -5,7 +5,8 @@ import socket
 from collections.abc import Iterable, MutableMapping, Sequence
 from dataclasses import dataclass
 
-from smartgw.base.settings.load import Settings, split_host_port
+from smartgw.base.settings.core import Settings
+from smartgw.base.settings.values import split_host_port
 from smartgw_hosts.protocol.addresses import authority_of
 
 _FIRST_FD = 3  # SD_LISTEN_FDS_START

@@ -15,23 +15,22 @@ from pydantic import (
     AfterValidator,
     ConfigDict,
     Field,
+    StringConstraints,
     ValidationInfo,
     create_model,
     field_validator,
 )
 
 from smartgw.base.hostnames import canonical_origin
-from smartgw.base.settings.access import AccessConfig
-from smartgw.base.settings.limits import RatesConfig, StoreConfig
-from smartgw.base.settings.peers import PeersConfig
-from smartgw.base.settings.plugins import PluginsConfig
-from smartgw.base.settings.processes import LogConfig, ProcessesConfig
-from smartgw.base.settings.state import IdentityConfig, StateConfig, TrustConfig
-from smartgw.base.settings.traces import TracesConfig
 from smartgw.base.settings.trusted_headers import FROM_PROXIES
 from smartgw.base.settings.values import (
     RESTART,
+    SECRET_FILE,
+    SEED_FILE,
+    Access,
+    AuditSink,
     BusServer,
+    CollectorUrl,
     Count,
     DnsName,
     FeatureSection,
@@ -45,7 +44,9 @@ from smartgw.base.settings.values import (
     Networks,
     Seconds,
     Section,
+    SocketPath,
     Text,
+    ValidatorUrl,
     Wait,
     is_keys_url,
     refuse,
@@ -53,7 +54,7 @@ from smartgw.base.settings.values import (
     split_host_port,
     unique,
 )
-from smartgw.base.settings.vault import VaultConfig
+from smartgw_hosts.protocol.identity import PublicKey
 from smartgw_hosts.protocol.ids import check_app_id
 
 ANY_ADDRESS = {"0.0.0.0", "::"}
@@ -583,6 +584,497 @@ class ProxyConfig(Section):
             if protocol in ("h2c", "h2", "http") or protocol.startswith("tls"):
                 refuse(f"{shown(name)} would carry requests past the gateway", "remove it")
         return value
+
+
+Bucket = Annotated[str, StringConstraints(pattern=r"^([A-Za-z0-9][A-Za-z0-9_-]{0,63})?$")]
+_ENROLLMENT_FILE = FileRule(
+    missing_remedy="create it, an empty one will do; add what `smartgw keygen` prints"
+)
+
+
+def _public_key(value: str) -> str:
+    try:
+        return PublicKey.parse(value).text
+    except ValueError:
+        refuse("is not a public key", "write it as `smartgw gateways add` prints it: ed25519:...")
+
+
+class TrustConfig(Section):
+    """The hosts that the gateway trusts."""
+
+    mode: NeedsRestart[Literal["enrolment", "first-use"]] = Field(
+        default="enrolment",
+        description='"enrolment" routes only to enrolled hosts. "first-use" trusts the first key '
+        "of each host id. It is for development only, because anyone on the bus can then take over"
+        " an app.",
+    )
+    file: Annotated[FilePath | None, _ENROLLMENT_FILE] = Field(
+        default=None,
+        validate_default=True,
+        examples=["/etc/smartgw/hosts.toml"],
+        description="The enrolment file, with the key, apps and expiry of each host. A change "
+        "applies within two seconds. Hosts can also be enrolled through the API. If both have an "
+        'entry for a host, the file applies. Not allowed with "first-use".',
+    )
+
+    @field_validator("file")
+    @classmethod
+    def _as_the_mode_says(cls, value: Path | None, info: ValidationInfo) -> Path | None:
+        mode = info.data.get("mode")
+        if mode == "first-use" and value is not None:
+            refuse(
+                'has no meaning with mode = "first-use", which trusts any key',
+                'write mode = "enrolment", or remove trust.file',
+            )
+        return value
+
+
+class IdentityConfig(Section):
+    """The cluster's own key, which all its gateways share."""
+
+    seed_file: Annotated[FilePath | None, SEED_FILE] = Field(
+        default=None,
+        examples=["/etc/smartgw/cluster.seed"],
+        description="File with the seed of the cluster's key, readable by its owner only. Create "
+        "it with `smartgw keygen`. Peers verify this key, and it signs the files in `state.dir`. "
+        "Without it, the gateway creates a key there that no other gateway has.",
+    )
+
+
+class StateConfig(Section):
+    """The shared state of all gateways, and the files that outlive a restart."""
+
+    model_config = ConfigDict(serialize_by_alias=True)
+
+    dir: Annotated[FilePath | None, FileRule(may_be_missing="folder")] = Field(
+        default=None,
+        examples=["/var/lib/smartgw"],
+        description="Folder for the last hosts and the last shared state. With it, a gateway can "
+        "start without the bus, after it has verified each host. Off by default: then such a "
+        "gateway returns 503 until it reaches the bus. Each gateway needs its own folder.",
+    )
+    bucket: Bucket = Field(
+        default="smartgw",
+        description="JetStream key-value bucket for the shared state: apps, enrolments, domains "
+        "and zones. All gateways with the same bucket share it, even from different clusters. It "
+        "is created if it is missing. If you set it, a gateway waits for the bucket when it "
+        "starts. If you do not and the bus has no JetStream, the gateway serves the announced "
+        "apps, and nothing can be registered. An empty text always turns the shared state off.",
+    )
+    replicas: Literal[1, 3, 5] = Field(
+        default=1,
+        description="Number of NATS servers that store the bucket, if this gateway creates it. Use"
+        " 3 in a NATS cluster, so that one server may fail.",
+    )
+    reconcile: Seconds = Field(
+        default=300.0,
+        description="Seconds between two reads of the whole bucket, which find missed changes. "
+        "Each read transfers 40 MB for 100,000 apps. Certificates are larger, and are read a "
+        "twelfth as often.",
+    )
+    sources: Annotated[tuple[ValidatorUrl, ...], AfterValidator(unique)] = Field(
+        default=(),
+        alias="from",
+        max_length=16,
+        examples=[["https://api.smart-app.example"]],
+        description="URLs of the API of gateways of this cluster. With them, this gateway stands "
+        "apart: it gets signed bundles of its own tenants there, and never uses the bucket.",
+    )
+    keys: tuple[Annotated[str, AfterValidator(_public_key)], ...] = Field(
+        default=(),
+        validate_default=True,
+        max_length=2,
+        examples=[["ed25519:11qYAYKxCrfVS_7TyWQHOg7hcvPapiMlrwIaaPcHURo"]],
+        description="For a gateway apart: the public key of the cluster, which signs its bundles. "
+        "Name two while the cluster changes its key.",
+    )
+    token_file: Annotated[FilePath | None, SECRET_FILE] = Field(
+        default=None,
+        validate_default=True,
+        examples=["/etc/smartgw/gateway.token"],
+        description="For a gateway apart: file with the token from `smartgw gateways add`, readable"
+        " by its owner only. A new token is used without a restart.",
+    )
+    cert_file: Annotated[FilePath | None, FileRule(mode=0o640)] = Field(
+        default=None,
+        examples=["/etc/smartgw/gateway.pem"],
+        description="For a gateway apart: PEM file with a client certificate and its key.",
+    )
+    tls_ca: FilePath | None = Field(
+        default=None,
+        examples=["/etc/smartgw/sources-ca.pem"],
+        description="PEM file with the trusted authorities for `state.from`. By default the "
+        "system's.",
+    )
+
+    @field_validator("sources")
+    @classmethod
+    def _has_a_state(cls, value: tuple[str, ...], info: ValidationInfo) -> tuple[str, ...]:
+        if value and info.data.get("bucket") == "":
+            refuse('stands beside bucket = "", which turns the state off', "remove state.bucket")
+        return value
+
+    @field_validator("keys", "token_file")
+    @classmethod
+    def _as_sources_need(cls, value: object, info: ValidationInfo) -> object:
+        sources = info.data.get("sources")
+        if sources and not value:
+            remedy = "write the settings that `smartgw gateways add` prints"
+            refuse("is missing, and state.from needs it", remedy)
+        if value and sources == ():
+            refuse("is for a gateway apart", "write from under [state], or remove this")
+        return value
+
+    @property
+    def required(self) -> bool:
+        """Whether the operator configured the bucket, so that nothing is served before it
+        was read.
+        """
+        return "bucket" in self.model_fields_set
+
+
+class VaultConfig(Section):
+    """The key that encrypts secrets in the shared state."""
+
+    key_file: Annotated[FilePath | None, SEED_FILE] = Field(
+        default=None,
+        examples=["/etc/smartgw/vault.seed"],
+        description="File with the key that encrypts private keys in the shared state. Create it "
+        "with `smartgw keygen --vault`. It must be the same for all gateways that share "
+        "`state.bucket`. By default `identity.seed_file` is used, which is enough for a single "
+        "cluster.",
+    )
+    second_key_file: Annotated[FilePath | None, SEED_FILE] = Field(
+        default=None,
+        examples=["/etc/smartgw/vault-new.seed"],
+        description="A second key, which can only decrypt. To change keys, name the new one here "
+        "at all gateways, then swap the two.",
+    )
+
+
+class AccessConfig(Section):
+    """Who may call apps that are not for everybody."""
+
+    stale: Seconds = Field(
+        default=86_400.0,
+        description="Seconds without the shared state after which such apps get 503 "
+        "`access_unknown`. Until then the last known keys and rules count.",
+    )
+
+
+class PeersConfig(Section):
+    """The directory of clusters. Without one, this cluster is the only one."""
+
+    file: Annotated[FilePath | None, FileRule(may_be_missing="file")] = Field(
+        default=None,
+        examples=["/etc/smartgw/clusters.json"],
+        description="File with the list of clusters. A change applies within a second. Use the "
+        "same file at all gateways of all clusters. Set either this or `peers.validators`.",
+    )
+    validators: Annotated[tuple[ValidatorUrl, ...], AfterValidator(unique)] = Field(
+        default=(),
+        max_length=16,
+        examples=[["https://api.smart-app.example"]],
+        description="URLs of the list of clusters: gateways that have the file, or any web server."
+        " The first valid list applies. Use the same order at all gateways. Whoever controls these"
+        " servers decides which cluster owns an app.",
+    )
+    interval: Seconds = Field(
+        default=5.0,
+        description="Seconds between two requests to the validators. A lower value spreads a "
+        "change sooner, but causes more requests.",
+    )
+    grace: Seconds = Field(
+        default=30.0,
+        validate_default=True,
+        description="Seconds for which the last valid list applies when no source responds. After "
+        "that, owners are unknown and each cluster serves all requests itself. A higher value "
+        "bridges a longer outage, but a removed cluster also stays longer.",
+    )
+    tls_ca: FilePath | None = Field(
+        default=None,
+        examples=["/etc/smartgw/validators-ca.pem"],
+        description="PEM file with the trusted authorities for `https` validators. By default the "
+        "system's.",
+    )
+
+    @field_validator("validators")
+    @classmethod
+    def _one_source(cls, value: tuple[str, ...], info: ValidationInfo) -> tuple[str, ...]:
+        if value and info.data.get("file") is not None:
+            refuse("stands beside peers.file", "keep one of the two: lists are never merged")
+        return value
+
+    @field_validator("grace")
+    @classmethod
+    def _longer_than_a_pause(cls, value: float, info: ValidationInfo) -> float:
+        interval = info.data.get("interval", 0.0)
+        if value <= interval:
+            refuse(
+                f"{value:g} is not above peers.interval, {interval:g}",
+                "write several times the interval, such as 30",
+            )
+        return value
+
+
+Requests = Annotated[Count, Field(le=1_000_000_000)]
+_SCHEMES = "valkey://host:6379, valkeys://host:6379 for TLS, or unix:///run/valkey.sock"
+
+
+def _store_server(value: str) -> str:
+    # The value may hold a password: it is never shown.
+    if "@" in value:
+        refuse(
+            "a URL of the store carries a user or password, which would show in logs",
+            "name a file in store.password_file, and store.username if it has one",
+        )
+    match = re.fullmatch(r"(?:valkey|redis)s?://([^/?#]+)(?:/[0-9]{0,4})?", value)
+    if match is None and re.fullmatch(r"unix:///[^\0?#]{1,106}", value):
+        return value
+    try:
+        split_host_port(match[1] if match else "")
+    except ValueError:
+        refuse("a URL of the store is not one", f"write {_SCHEMES}")
+    return value
+
+
+def _store_name(value: str) -> str:
+    if not re.fullmatch(r"[!-~]{1,256}", value):
+        refuse("it is not 1 to 256 letters, digits or signs of ASCII", 'write one like "smartgw"')
+    return value
+
+
+StoreServer = Annotated[str, AfterValidator(_store_server)]
+StoreName = Annotated[str, AfterValidator(_store_name)]
+
+
+class RatesConfig(Section):
+    """Rate limits for each caller, an IPv4 address or an IPv6 /48 (contract 6)."""
+
+    requests: Requests = Field(
+        default=600,
+        description="Requests of one caller to one app in `rates.window`, unless the app has its "
+        "own limit. Many people may share one address behind NAT.",
+    )
+    unknown: Requests = Field(
+        default=100,
+        description="Requests of one caller for unknown hostnames, together with malformed "
+        "requests. A higher value allows faster guessing of hostnames.",
+    )
+    own: Requests = Field(
+        default=600,
+        description="Requests of one caller to the gateway's own `hostnames`.",
+    )
+    services: Requests = Field(
+        default=6000,
+        description="Requests of one service to the API of one gateway, from any address. The "
+        "default allows a hundred a second.",
+    )
+    queries: Requests = Field(
+        default=120,
+        description="DNS queries of one session at the API in `rates.window`, from any address. "
+        "For services, `rates.services` applies.",
+    )
+    queries_a_day: Requests = Field(
+        default=10_000,
+        description="DNS queries of one session at the API on one day (UTC).",
+    )
+    window: NeedsRestart[Annotated[Seconds, Field(ge=1, le=3600)]] = Field(
+        default=60.0,
+        description="Length of the sliding windows in seconds. A higher value tolerates bursts, "
+        "but refused callers wait longer. The precision is 1/240 of it.",
+    )
+    callers: NeedsRestart[Annotated[Count, Field(ge=1000)]] = Field(
+        default=200_000,
+        description="Number of callers of one tenant's apps with a separate window in each process."
+        " All tenants together have at most twice as many. Each takes 300 bytes, at most 1.3 KiB. "
+        "During a flood, further callers of the same tenant share windows.",
+    )
+
+
+class StoreConfig(Section):
+    """The store for rate limits of several processes: Redis 6.2 or newer, or Valkey."""
+
+    servers: Annotated[tuple[StoreServer, ...], AfterValidator(unique)] = Field(
+        default=(),
+        max_length=16,
+        examples=[["valkey://10.0.0.5:6379"]],
+        description="Servers of the store that counts for the whole cluster. A cluster with "
+        "several gateways needs one. None by default: then one process counts in memory. The "
+        "workers of a gateway share a Valkey that it starts, if the extra `embedded` is "
+        "installed.",
+    )
+    kind: Literal["server", "sentinel", "cluster"] = Field(
+        default="server",
+        validate_default=True,
+        description='Kind of the servers in `store.servers`: a single "server", the "sentinel" '
+        'processes that know it, or members of a Redis "cluster". In a Redis Cluster, one member '
+        "has all counters.",
+    )
+    primary: StoreName | None = Field(
+        default=None,
+        validate_default=True,
+        examples=["counters"],
+        description='Name of the primary at the Sentinels. Required with "sentinel", not allowed '
+        "otherwise.",
+    )
+    username: StoreName | None = Field(
+        default=None,
+        examples=["smartgw"],
+        description="User name for the store. With a password only, the default user.",
+    )
+    password_file: Annotated[FilePath | None, SECRET_FILE] = Field(
+        default=None,
+        examples=["/etc/smartgw/store.password"],
+        description="File with the password in its first line, readable by its owner only. Without"
+        " it, the gateway connects without authentication.",
+    )
+    tls_ca: FilePath | None = Field(
+        default=None,
+        examples=["/etc/smartgw/store-ca.pem"],
+        description="PEM file with the trusted authorities for `valkeys://`. By default the "
+        "system's.",
+    )
+    budget: Annotated[Seconds, Field(le=1)] = Field(
+        default=0.05,
+        description="Seconds that a request may wait for the store. After a timeout, the request "
+        "counts, and each process counts alone until the store responds in time again.",
+    )
+    tenant_keys: Annotated[Count, Field(ge=1000)] = Field(
+        default=250_000,
+        description="Maximum number of keys that one tenant has in the store, if there are several "
+        "tenants. Beyond it, each process counts the rate limits of that tenant's new callers by "
+        "itself, and their budgets get 503.",
+    )
+
+    @field_validator("kind")
+    @classmethod
+    def _as_many_as_it_takes(cls, value: str, info: ValidationInfo) -> str:
+        servers = info.data.get("servers", ())
+        if value == "server" and len(servers) > 1:
+            refuse(
+                "one of several servers would count without the others",
+                'write kind = "sentinel" or "cluster", or name one server',
+            )
+        if value != "server" and not servers:
+            refuse(f'"{value}" without servers', "name them in store.servers")
+        if len({server.startswith(("valkeys:", "rediss:")) for server in servers}) > 1:
+            refuse("store.servers are with TLS and without", "write all the same way")
+        if value == "cluster" and any(re.search(r":\d+/[1-9]", server) for server in servers):
+            refuse("a Redis Cluster has no numbered databases", "write the servers without /N")
+        return value
+
+    @field_validator("primary")
+    @classmethod
+    def _with_sentinels(cls, value: str | None, info: ValidationInfo) -> str | None:
+        kind = info.data.get("kind", "server")
+        if (value is not None) != (kind == "sentinel"):
+            refuse(
+                "is missing, and the Sentinels know servers by name"
+                if value is None
+                else f'has no meaning with kind = "{kind}"',
+                'write primary = "counters"' if value is None else "remove store.primary",
+            )
+        return value
+
+
+class PluginsConfig(Section):
+    """The plugins that the operator has written."""
+
+    dir: Annotated[FilePath | None, FileRule(may_be_missing="folder")] = Field(
+        default=None,
+        examples=["/etc/smartgw/plugins"],
+        description="Folder with plugins in Python. The plugin `python` in rules names one of its "
+        "files. A changed file applies within a second. Without it there are none.",
+    )
+    timeout: Seconds = Field(
+        default=0.05,
+        description="Timeout in seconds of a call of such a plugin. Later calls wait for this one, "
+        "so a higher value lets a slow plugin delay more requests.",
+    )
+    memory: Annotated[Count, Field(ge=64 << 20)] = Field(
+        default=256 << 20,
+        description="Maximum memory of the process of such a plugin, by default 256 MiB. Each "
+        "worker has a process for each file.",
+    )
+    waiting: Count = Field(
+        default=100,
+        description="Maximum number of requests in a worker that wait for a file. Others get 503.",
+    )
+
+
+class LogConfig(Section):
+    """The logs of requests, changes and the gateway itself."""
+
+    access: NeedsRestart[Access] = Field(
+        default="stdout",
+        description='Destination of the access log, with one JSON line for each request: "stdout" '
+        '(or "-"), "off", or an absolute path. If the disk is slow, lines are dropped and counted.',
+    )
+    audit: NeedsRestart[AuditSink] = Field(
+        default="stderr",
+        description="Destination of the audit log, with one JSON line for each change through the "
+        'API: "stderr", "stdout", "off", or an absolute path. A change waits for its line, at most'
+        " two seconds. Lines that cannot be written are counted.",
+    )
+    level: Literal["debug", "info", "warning", "error"] = Field(
+        default="info",
+        description='Level of the gateway\'s log on stderr. "debug" is for diagnosis, because it '
+        "costs time for every message of the bus.",
+    )
+
+
+class ProcessesConfig(Section):
+    """The worker processes, and the upgrade to a new generation."""
+
+    workers: NeedsRestart[Annotated[Count, Field(le=256)]] = Field(
+        default=1,
+        description="Number of processes that carry traffic. One for each core is usually best. "
+        "Each has its own connections to hosts and its own limits. With more than one, a further "
+        "process controls them.",
+    )
+    handover: NeedsRestart[SocketPath | None] = Field(
+        default=None,
+        examples=["/run/smartgw/handover.sock"],
+        description="Unix socket at which a running gateway passes its listening sockets to the "
+        "next `smartgw serve` with the same path. So an upgrade loses no connection. Off by "
+        "default. Only the gateway's user may have access to its folder.",
+    )
+    unready_wait: Wait = Field(
+        default=10.0,
+        description="Seconds for which a stopping gateway reports not ready before it refuses "
+        "connections, so that load balancers notice. Use 0 without a load balancer.",
+    )
+    drain: Seconds = Field(
+        default=20.0,
+        description="Seconds for requests in progress after the gateway has stopped accepting "
+        "connections. WebSockets get a close frame shortly before the end.",
+    )
+    drain_streams: Wait = Field(
+        default=300.0,
+        description="Seconds for calls of models, and for responses that have begun, such as event "
+        "streams. They count from the same moment as `drain`. With 0 these have `drain` too. Let "
+        "your service manager wait longer than this and `unready_wait` together.",
+    )
+
+
+class TracesConfig(Section):
+    """Traces of requests for a collector of OpenTelemetry. Off by default."""
+
+    url: CollectorUrl | None = Field(
+        default=None,
+        examples=["http://127.0.0.1:4318/v1/traces"],
+        description="Where the collector takes OTLP over HTTP. It gets hostnames and paths without "
+        "queries. Without it, `traceparent` passes unchanged.",
+    )
+    share: float = Field(
+        default=0.01,
+        ge=0,
+        le=1,
+        allow_inf_nan=False,
+        description="Share of the requests without a valid `traceparent` that are traced. Others "
+        "are traced if theirs says so.",
+    )
 
 
 def _own_name() -> str:

@@ -21,9 +21,7 @@ from pydantic.fields import FieldInfo
 from pydantic_core import ErrorDetails, PydanticCustomError
 
 from smartgw.base.settings.core import Settings
-from smartgw.base.settings.values import REFUSED, FileRule, refuse, shown, split_host_port
-
-__all__ = ["ConfigError", "ConfigProblem", "Settings", "load", "split_host_port"]
+from smartgw.base.settings.values import REFUSED, FileRule, refuse, shown
 
 PREFIX = "SMARTGW_"
 FILE_VARIABLE = "SMARTGW_CONFIG"

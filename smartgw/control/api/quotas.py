@@ -13,7 +13,7 @@ from aiohttp import web
 from smartgw.base.client_key import caller_of, identity_key
 from smartgw.base.clock import SECOND
 from smartgw.base.errors import counted
-from smartgw.base.settings.limits import RatesConfig
+from smartgw.base.settings.core import RatesConfig
 from smartgw.control.api.responses import CALLER, LEFT, ApiError, Handler, RateLimitFields
 from smartgw.proxy.auth.jwt import Caller, Role
 from smartgw.proxy.limits.budgets import METERED, Budget, Charged, Refused

@@ -15,7 +15,7 @@ from dataclasses import asdict
 from functools import partial
 from typing import Any, Final
 
-from smartgw.base.settings.load import Settings
+from smartgw.base.settings.core import Settings
 from smartgw.base.telemetry.problem import PartFault
 from smartgw.control.health.nats import (
     BucketStatus,

@@ -15,7 +15,7 @@ from functools import cached_property, partial
 from typing import Final, Protocol
 
 from smartgw.base.identity import own_identity
-from smartgw.base.settings.load import Settings
+from smartgw.base.settings.core import Settings
 from smartgw.base.telemetry.problem import PartFault, Severity
 from smartgw.base.vault import Vault, make_vault, sealed_by
 from smartgw.control.health.heartbeat import MAX_REFUSALS, ReportedRefusal, StateReport

@@ -18,7 +18,7 @@ from typing import Any
 
 from smartgw.base.os.parent import die_with
 from smartgw.base.os.scratch import ScratchFolder
-from smartgw.base.settings.load import Settings
+from smartgw.base.settings.core import Settings
 from smartgw.base.telemetry.counters import Counters
 from smartgw.base.telemetry.problem import PartFault, Severity, Subject, SubjectKind
 from smartgw.control.health.capacity import Rising

@@ -7,7 +7,7 @@ from dataclasses import replace
 from itertools import islice
 from typing import Final, TypeVar
 
-from smartgw.base.settings.load import Settings
+from smartgw.base.settings.core import Settings
 from smartgw.features.backup.archive import BackupError, BucketSnapshot
 from smartgw.state import jetstream
 from smartgw.state.buckets import BucketKind

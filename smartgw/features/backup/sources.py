@@ -5,7 +5,7 @@ import sqlite3
 import time
 from dataclasses import replace
 
-from smartgw.base.settings.load import Settings
+from smartgw.base.settings.core import Settings
 from smartgw.features.backup.archive import Backup, BackupError, BucketSnapshot
 from smartgw.features.backup.client import BucketClient
 from smartgw.features.certificates.settings import CertsConfig

@@ -7,7 +7,8 @@ from pathlib import Path
 from typing import Any, Final
 
 from smartgw.base.os.scratch import ScratchFolder
-from smartgw.base.settings.load import Settings, split_host_port
+from smartgw.base.settings.core import Settings
+from smartgw.base.settings.values import split_host_port
 from smartgw.base.telemetry.metrics import Family
 from smartgw.base.telemetry.problem import PartFault
 from smartgw.base.vault import Vault

@@ -11,7 +11,7 @@ import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any
 
-from smartgw.base.settings.peers import PeersConfig
+from smartgw.base.settings.core import PeersConfig
 from smartgw.base.telemetry.metrics import Family, by_label, counter, gauge
 from smartgw.base.telemetry.problem import PartFault
 from smartgw.features.clusters.problems import directory_faults

@@ -4,7 +4,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
 from smartgw.base.identity import identity_of
-from smartgw.base.settings.load import Settings
+from smartgw.base.settings.core import Settings
 from smartgw.base.telemetry.metrics import Family
 from smartgw.base.telemetry.problem import PartFault
 from smartgw.control.api.operations import Bound

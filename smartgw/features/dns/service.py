@@ -17,8 +17,8 @@ from typing import TYPE_CHECKING, Any, Final
 from smartgw.base.os import descriptors
 from smartgw.base.os.executor import BackgroundExecutor
 from smartgw.base.os.listeners import DNS_TCP, DNS_UDP, ListeningSocket
-from smartgw.base.settings.load import Settings, split_host_port
-from smartgw.base.settings.values import Networks
+from smartgw.base.settings.core import Settings
+from smartgw.base.settings.values import Networks, split_host_port
 from smartgw.base.telemetry.metrics import Family, by_label, counter, gauge
 from smartgw.base.telemetry.problem import PartFault
 from smartgw.base.vault import make_vault

@@ -4,7 +4,7 @@ from collections.abc import Iterable, Mapping
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from smartgw.base.settings.load import split_host_port
+from smartgw.base.settings.values import split_host_port
 from smartgw.base.telemetry.problem import PartFault
 from smartgw.control.api.operations import Bound
 from smartgw.control.context import Context

@@ -4,7 +4,7 @@ import asyncio
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any
 
-from smartgw.base.settings.load import Settings
+from smartgw.base.settings.core import Settings
 from smartgw.base.telemetry.problem import PartFault
 from smartgw.control.health.problems import GATEWAY_OVERLOADED
 from smartgw.features.hosts.cache_file import LastGood

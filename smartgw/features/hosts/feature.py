@@ -5,7 +5,7 @@ import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any
 
-from smartgw.base.settings.load import Settings
+from smartgw.base.settings.core import Settings
 from smartgw.base.telemetry.metrics import Family, by_label
 from smartgw.base.telemetry.problem import PartFault
 from smartgw.control.api.operations import Bound

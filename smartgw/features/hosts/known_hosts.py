@@ -4,7 +4,7 @@ import time
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import replace
 
-from smartgw.base.settings.load import Settings
+from smartgw.base.settings.core import Settings
 from smartgw.features.hosts.cache import DiscoveryState
 from smartgw.features.hosts.dialled import TunnelledHosts
 from smartgw.routing.table import HostUpdate

@@ -27,7 +27,7 @@ from smartgw_hosts.bus.client import Bus, BusAway
 from smartgw_hosts.tasks import end
 
 if TYPE_CHECKING:
-    from smartgw.base.settings.load import Settings
+    from smartgw.base.settings.core import Settings
 
 KEPT_DAYS: Final = BucketKind.USAGE.max_age // 86_400
 WRITE_SECONDS: Final = 10.0

@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterable, Mapping
 from typing import Any, Final
 
 from smartgw.base.identity import identity_of
-from smartgw.base.settings.load import split_host_port
+from smartgw.base.settings.values import split_host_port
 from smartgw.control.context import Context
 from smartgw.control.health.heartbeat import MAX_GATEWAYS, GatewayReport
 from smartgw.control.workers.data_plane import DataPlane

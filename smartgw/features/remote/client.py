@@ -10,7 +10,7 @@ from typing import Final
 import aiohttp
 
 from smartgw.base.http_client import GivenAddresses
-from smartgw.base.settings.load import Settings
+from smartgw.base.settings.core import Settings
 from smartgw.features.remote.certificate_proof import PROOF_FIELD, CertificateProver
 from smartgw.features.remote.records import token_digest
 from smartgw.state.disk.bundle import BUNDLE, GENERATION_FIELD, POLL_SECONDS

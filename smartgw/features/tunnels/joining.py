@@ -13,7 +13,8 @@ from dataclasses import dataclass
 from typing import Final
 
 from smartgw.base.reserved_names import Reserved, default_label
-from smartgw.base.settings.load import Settings, split_host_port
+from smartgw.base.settings.core import Settings
+from smartgw.base.settings.values import split_host_port
 from smartgw.features.apps.queries import app_names, get_app, is_internal_app, name_holder
 from smartgw.features.apps.records import app_key, register
 from smartgw.features.hosts.records import token_key

@@ -19,7 +19,7 @@ from smartgw.base.fair_share import may_have_more
 from smartgw.base.identity import identity_of
 from smartgw.base.readiness import Phase
 from smartgw.base.rights import DEFAULT_TENANT
-from smartgw.base.settings.load import split_host_port
+from smartgw.base.settings.values import split_host_port
 from smartgw.base.telemetry.labels import TunnelEnd
 from smartgw.base.telemetry.problem import PartFault
 from smartgw.control.context import Context

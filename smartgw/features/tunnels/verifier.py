@@ -10,7 +10,7 @@ from typing import Final
 import aiohttp
 
 from smartgw.base.http_client import fetch
-from smartgw.base.settings.load import Settings
+from smartgw.base.settings.core import Settings
 from smartgw.features.tunnels.admission import not_enrolled
 from smartgw.features.tunnels.settings import TunnelsConfig
 from smartgw.features.tunnels.verified_hosts import HostClaim, VerifiedHosts

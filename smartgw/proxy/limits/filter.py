@@ -24,7 +24,7 @@ from smartgw.transport.headers import first_value
 from smartgw.transport.limit_headers import LimitFields, LimitPolicy
 
 if TYPE_CHECKING:
-    from smartgw.base.settings.load import Settings
+    from smartgw.base.settings.core import Settings
 
 # Only to be spared work, so each is emptied when it is full.
 _MOST_CALLERS: Final = 16_384

@@ -11,7 +11,8 @@ from dataclasses import dataclass, field
 from typing import Literal
 
 from smartgw.base.os.exhaustion import exhausted
-from smartgw.base.settings.load import Settings, split_host_port
+from smartgw.base.settings.core import Settings
+from smartgw.base.settings.values import split_host_port
 from smartgw.base.telemetry.counters import StoreFault
 from smartgw.proxy.limits.redis_connection import StoreConnection, StoreError
 from smartgw_hosts.protocol.addresses import authority_of

@@ -23,7 +23,7 @@ from smartgw_hosts.http.syntax import Bounds
 from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
 
 if TYPE_CHECKING:
-    from smartgw.base.settings.plugins import PluginsConfig
+    from smartgw.base.settings.core import PluginsConfig
     from smartgw.proxy.limits.shared_counters import SharedCounters
     from smartgw.proxy.plugins.login_services import LoginServices
     from smartgw.proxy.plugins.python.files import PythonFiles

@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Callable, Iterable
 from enum import StrEnum
 
 from smartgw.base.readiness import Phase
-from smartgw.base.settings.processes import ProcessesConfig
+from smartgw.base.settings.core import ProcessesConfig
 from smartgw_hosts.tasks import end
 
 LEAVING_SECONDS = 2.0

@@ -30,7 +30,7 @@ from smartgw_hosts.http.writer import BufferedWriter
 from smartgw_hosts.tunnel.windows import Windows
 
 if TYPE_CHECKING:
-    from smartgw.base.settings.load import Settings
+    from smartgw.base.settings.core import Settings
 
 # Hundreds of connections come within such a time, and each may hold a whole head.
 _MEMORY_INTERVAL, _MEMORY_NEAR_INTERVAL = 0.1, 0.02

@@ -58,7 +58,7 @@ from smartgw_hosts.registry.clock import IssueClock
 from smartgw_hosts.resolver import THREADS, CachingResolver
 
 if TYPE_CHECKING:
-    from smartgw.base.settings.load import Settings
+    from smartgw.base.settings.core import Settings
 
 _RECOVERY_SECONDS = 10.0
 _ADDRESSES = 4

@@ -31,7 +31,7 @@ from smartgw_hosts.tasks import end
 from smartgw_hosts.tunnel.windows import Windows
 
 if TYPE_CHECKING:
-    from smartgw.base.settings.load import Settings
+    from smartgw.base.settings.core import Settings
 
 # How long a verification watches whether the host keeps the connection (contract 2.3).
 _KEEPALIVE_WATCH = 0.05

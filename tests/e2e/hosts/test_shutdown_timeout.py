@@ -10,7 +10,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from smartgw.base.settings.processes import ProcessesConfig
+from smartgw.base.settings.core import ProcessesConfig
 from smartgw_hosts.shutdown import SHUTDOWN_TIMEOUT, UPGRADED_TIMEOUT
 from smartgw_hosts.sidecar import server
 from smartgw_hosts.tunnel import agent

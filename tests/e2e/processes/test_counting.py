@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from smartgw.base.settings.load import Settings
+from smartgw.base.settings.core import Settings
 from smartgw.base.telemetry.counters import Counters
 from smartgw.control.workers.embedded_valkey import CounterStore
 from tests.support.concurrent_requests import at_once

@@ -10,8 +10,7 @@ from unittest.mock import Mock
 import pytest
 from aiohttp import ClientSession
 
-from smartgw.base.settings.core import AuthConfig
-from smartgw.base.settings.limits import RatesConfig
+from smartgw.base.settings.core import AuthConfig, RatesConfig
 from smartgw.control.api.application import application
 from smartgw.control.api.authentication import Credentials
 from smartgw.control.api.operations import Access, AccessGuard

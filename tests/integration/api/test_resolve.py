@@ -12,7 +12,7 @@ import dns.rcode
 import pytest
 from aiohttp import ClientSession
 
-from smartgw.base.settings.limits import RatesConfig
+from smartgw.base.settings.core import RatesConfig
 from smartgw.features.dns.service import Nameserver
 from smartgw.features.dns.settings import DnsConfig
 from smartgw_dns.zones.catalog import Catalog

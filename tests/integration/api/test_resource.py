@@ -5,7 +5,7 @@ from unittest.mock import Mock
 
 from aiohttp import ClientSession, web
 
-from smartgw.base.settings.limits import RatesConfig
+from smartgw.base.settings.core import RatesConfig
 from smartgw.control.api.audit import Audit
 from smartgw.control.api.authentication import Credentials
 from smartgw.control.api.fields import Model, StoredObject

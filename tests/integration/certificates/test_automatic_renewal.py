@@ -21,7 +21,7 @@ import dns.rdatatype
 import dns.rrset
 import pytest
 
-from smartgw.base.settings.load import Settings
+from smartgw.base.settings.core import Settings
 from smartgw.base.telemetry.problem import ProblemType, Severity
 from smartgw.base.vault import Vault, make_vault, sealed_by
 from smartgw.features.apps.queries import ROUTING

@@ -5,7 +5,7 @@ import socket
 
 import pytest
 
-from smartgw.base.settings.load import Settings
+from smartgw.base.settings.core import Settings
 from smartgw.control.health.nats_monitor import NatsMonitor
 from smartgw_hosts.agent import HostAgent
 from smartgw_hosts.bus.client import AVOID_SECONDS, Bus, dial_order

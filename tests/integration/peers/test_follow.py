@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from smartgw.base.settings.peers import PeersConfig
+from smartgw.base.settings.core import PeersConfig
 from smartgw.base.telemetry.metrics import render
 from smartgw.features.clusters import directory as follow
 from smartgw.features.clusters.directory import DirectoryFollower

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, cast
 
 import pytest
 
-from smartgw.base.settings.load import Settings
+from smartgw.base.settings.core import Settings
 from smartgw.control.workers.data_plane import DataPlane
 from smartgw.features.apps.records import register
 from smartgw.features.apps.rule_records import RulesHead

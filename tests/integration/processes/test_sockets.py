@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from smartgw.base.os.listeners import ListeningSocket, acquire, activated, refuse_clients
-from smartgw.base.settings.load import Settings
+from smartgw.base.settings.core import Settings
 from tests.support.servers import PATIENCE, free_port
 
 

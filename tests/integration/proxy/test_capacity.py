@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from smartgw.base.capacity import CapacityLimit
-from smartgw.base.settings.load import Settings
+from smartgw.base.settings.core import Settings
 from smartgw.routing.clusters.forward_tokens import Keyring
 from smartgw.routing.clusters.view import ClusterView, Mode
 from smartgw.routing.snapshot import HostEntry

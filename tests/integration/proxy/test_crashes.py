@@ -14,7 +14,7 @@ from typing import Any, cast
 import pytest
 
 from smartgw.base.errors import Reason
-from smartgw.base.settings.load import Settings
+from smartgw.base.settings.core import Settings
 from smartgw.control.workers.data_plane import DataPlane
 from smartgw.proxy.worker.topics import CLUSTERS
 from smartgw.routing.clusters.view import ClusterView, Mode

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from smartgw.base.settings.load import Settings
+from smartgw.base.settings.core import Settings
 from smartgw.base.telemetry.counters import Counters
 from smartgw.routing.rules.document import UpstreamUrl
 from smartgw.transport.timeouts import Deadlines

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from smartgw.base.settings.load import Settings
+from smartgw.base.settings.core import Settings
 from smartgw.features.apps.queries import get_app
 from smartgw.features.apps.records import app_key, register
 from smartgw.features.backup import archive

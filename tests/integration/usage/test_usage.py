@@ -8,7 +8,7 @@ from datetime import timedelta
 
 import pytest
 
-from smartgw.base.settings.load import Settings
+from smartgw.base.settings.core import Settings
 from smartgw.base.telemetry.traffic_counts import OTHER
 from smartgw.features.metering import ledger
 from smartgw.features.metering import usage as book

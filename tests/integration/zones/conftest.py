@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from smartgw.base.settings.limits import RatesConfig
+from smartgw.base.settings.core import RatesConfig
 from smartgw.commands.main import main
 from tests.support.api import issuer as issuing
 from tests.support.api.fakes import FakeGateway, api_of

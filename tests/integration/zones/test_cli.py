@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from smartgw.base.settings.limits import RatesConfig
+from smartgw.base.settings.core import RatesConfig
 from smartgw.features.dns.api.zones import MOST_FILE
 from smartgw.features.dns.cli.zones import zone_of
 from tests.support.api.fakes import FakeGateway

@@ -8,8 +8,7 @@ from unittest.mock import AsyncMock
 
 from smartgw.app import feature_classes
 from smartgw.base.readiness import Phase
-from smartgw.base.settings.core import AuthConfig, Settings
-from smartgw.base.settings.limits import RatesConfig
+from smartgw.base.settings.core import AuthConfig, RatesConfig, Settings
 from smartgw.base.telemetry.counters import Counters
 from smartgw.base.telemetry.metrics import Family, counter
 from smartgw.control.api.application import Api

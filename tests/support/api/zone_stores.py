@@ -2,8 +2,7 @@
 
 from pathlib import Path
 
-from smartgw.base.settings.load import Settings
-from smartgw.base.settings.vault import VaultConfig
+from smartgw.base.settings.core import Settings, VaultConfig
 from smartgw.features.dns.records import ZoneHead, changed_zones
 from smartgw.features.dns.service import Nameserver
 from smartgw.state.desired import Stored

@@ -11,7 +11,7 @@ import json
 from collections.abc import Mapping
 from typing import Any, cast
 
-from smartgw.base.settings.load import Settings
+from smartgw.base.settings.core import Settings
 from smartgw.base.telemetry.counters import Counters
 from smartgw.features.apps.records import register
 from smartgw.features.apps.terms import read_terms

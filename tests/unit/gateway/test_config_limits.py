@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 from pydantic import ValidationError
 
-from smartgw.base.settings.limits import RatesConfig, StoreConfig
+from smartgw.base.settings.core import RatesConfig, StoreConfig
 from smartgw.base.settings.load import ConfigError
 from smartgw.commands.config import load_config
 from smartgw.proxy.limits.redis_discovery import StoreAddress, store_places

@@ -6,8 +6,8 @@ from typing import Any
 import pytest
 from pydantic import ValidationError
 
+from smartgw.base.settings.core import PeersConfig
 from smartgw.base.settings.load import ConfigError
-from smartgw.base.settings.peers import PeersConfig
 from smartgw.commands.config import load_config
 from smartgw_hosts import keyfile
 

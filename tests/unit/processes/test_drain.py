@@ -5,7 +5,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from smartgw.base.readiness import Phase
-from smartgw.base.settings.processes import ProcessesConfig
+from smartgw.base.settings.core import ProcessesConfig
 from smartgw.proxy.worker.drain import Drain, DrainStep
 
 USUAL = ProcessesConfig()

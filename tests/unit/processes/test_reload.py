@@ -4,7 +4,7 @@ from typing import Any
 
 import pytest
 
-from smartgw.base.settings.load import Settings
+from smartgw.base.settings.core import Settings
 from smartgw.commands.config import settings_model
 from smartgw.control.workers.reload import merge
 

@@ -10,7 +10,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from smartgw.base.settings.load import Settings
+from smartgw.base.settings.core import Settings
 from smartgw.control.workers.data_plane import WorkerPool
 from smartgw.control.workers.feed import Feed
 from smartgw.proxy.worker import topics

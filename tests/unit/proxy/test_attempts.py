@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from smartgw.base.errors import ANSWERS, Reason
-from smartgw.base.settings.load import Settings
+from smartgw.base.settings.core import Settings
 from smartgw.base.telemetry.counters import Counters
 from smartgw.proxy.proxy import Proxy
 from smartgw.routing.clusters.view import ClusterView, Mode

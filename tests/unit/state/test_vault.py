@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from smartgw.base.settings.load import Settings
+from smartgw.base.settings.core import Settings
 from smartgw.base.vault import Locked, Vault, make_vault
 from smartgw_hosts.protocol.identity import Identity
 from tests.support.gateway import seed_file

@@ -9,7 +9,7 @@ from dataclasses import replace
 from typing import Final
 from weakref import WeakValueDictionary
 
-from smartgw.base.settings.load import Settings
+from smartgw.base.settings.core import Settings
 from smartgw.base.vault import Locked, Vault
 from smartgw.features.certificates.acme.authorities import KNOWN, LOCAL, Authorities
 from smartgw.features.certificates.acme.dns_challenge import DnsProofs

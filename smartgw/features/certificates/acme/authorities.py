@@ -10,7 +10,7 @@ import logging
 from collections.abc import Callable
 from typing import Final
 
-from smartgw.base.settings.load import Settings
+from smartgw.base.settings.core import Settings
 from smartgw.base.vault import Locked, Vault
 from smartgw.features.certificates.acme.order_lease import in_thread
 from smartgw.features.certificates.bucket import RecordBucket

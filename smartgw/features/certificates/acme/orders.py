@@ -10,7 +10,7 @@ from dataclasses import dataclass, replace
 from typing import Final
 
 from smartgw.base.hostnames import WILDCARD
-from smartgw.base.settings.load import Settings
+from smartgw.base.settings.core import Settings
 from smartgw.base.vault import Vault
 from smartgw.features.certificates.acme.attempt import Orderer
 from smartgw.features.certificates.acme.authorities import KNOWN, LOCAL

@@ -10,7 +10,7 @@ import time
 from collections.abc import Callable, Collection, Mapping
 from typing import Final
 
-from smartgw.base.settings.load import Settings
+from smartgw.base.settings.core import Settings
 from smartgw.features.apps.queries import changed_apps
 from smartgw.features.certificates.acme.backlog import Backlog
 from smartgw.features.certificates.acme.dns_challenge import SPREAD

@@ -16,7 +16,7 @@ from smartgw.transport.exchange import Exchange
 from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
 
 if TYPE_CHECKING:
-    from smartgw.base.settings.plugins import PluginsConfig
+    from smartgw.base.settings.core import PluginsConfig
 
 _LOOK_SECONDS: Final = 1.0
 _LOG_SECONDS: Final = 10.0
