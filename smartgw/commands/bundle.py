@@ -107,7 +107,7 @@ def _diff(args: argparse.Namespace) -> int:
 
 
 def _changed(keys: list[str], old: Bundle, new: Bundle) -> Iterator[dict[str, Any]]:
-    from smartgw.features.apps.rule_records import RULE_PARTS
+    from smartgw.features.apps.records import RULE_PARTS
     from smartgw.state.kinds import kind_of, subject_of
 
     for key in keys:
@@ -119,7 +119,7 @@ def _changed(keys: list[str], old: Bundle, new: Bundle) -> Iterator[dict[str, An
 
 def _content(bundle: Bundle, key: str) -> object:
     """Return the JSON value of a record, or the document of some rules. None without the record."""
-    from smartgw.features.apps.rule_records import RulesHead, RulesPart, rules_part_key
+    from smartgw.features.apps.records import RulesHead, RulesPart, rules_part_key
     from smartgw.state.kinds import decode
 
     if (value := bundle.values.get(key)) is None:

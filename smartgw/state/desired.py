@@ -267,6 +267,10 @@ class Desired:
         """Return the keys of the records that `Kind.listed` selects for one kind."""
         return self.indexes.get(prefix, _EMPTY)
 
+    def listed_records(self, prefix: str, model: type[T]) -> Iterator[T]:
+        """Yield the records that `Kind.listed` selects, in arbitrary order."""
+        return filter(None, (self.get(key, model) for key in self.listed(prefix)))
+
     def all_of(self, kind: type[T]) -> Iterator[T]:
         """Yield all records of a class in arbitrary order; O(n)."""
         for stored in self.records.values():

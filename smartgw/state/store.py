@@ -10,6 +10,7 @@ import random
 import secrets
 import time
 from collections.abc import Awaitable, Callable, Container, Iterator
+from dataclasses import dataclass
 from itertools import chain, islice
 from typing import Final, TypeVar
 from weakref import WeakValueDictionary
@@ -71,13 +72,11 @@ _LOST_BEFORE_TURN: Final = 2
 T = TypeVar("T")
 
 
+@dataclass(slots=True)
 class _Way:
     """The progress of a change. `sent`: it may be stored, whatever happens later."""
 
-    __slots__ = ("sent",)
-
-    def __init__(self) -> None:
-        self.sent = False
+    sent: bool = False
 
 
 class Store:

@@ -58,7 +58,7 @@ DOES_IO = {
         "smartgw.features.probes.service",
     ),
     "smartgw.features.probes.addresses",
-    *("smartgw.features.rollouts.leader", "smartgw.state.lease"),
+    *("smartgw.features.rollouts.leader", "smartgw.features.rollouts.lease"),
     *("smartgw.features.rollouts.participant", "smartgw.features.rollouts.service"),
     "smartgw.processes",
     "smartgw.proxy",

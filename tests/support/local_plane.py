@@ -16,8 +16,7 @@ from smartgw.base.os.listeners import HTTP, ListeningSocket
 from smartgw.base.settings.core import Settings
 from smartgw.control.workers.data_plane import DataPlane
 from smartgw.features.apps.queries import changed_apps, linked_apps, routing_update
-from smartgw.features.apps.records import register
-from smartgw.features.apps.rule_records import RulesHead, RulesPart, cut
+from smartgw.features.apps.records import RulesHead, RulesPart, cut, register
 from smartgw.features.dns.records import ID_BYTES, part_name
 from smartgw.features.tenants.records import Tenant
 from smartgw.proxy.worker.data_plane import ProcessConfig

@@ -7,11 +7,11 @@ from typing import Final
 from smartgw.base.telemetry.problem import MAX_PROBLEMS, PartFault, Subject, SubjectKind
 from smartgw.features.apps.problems import CATALOG_BYPASSED
 from smartgw.features.apps.queries import deployments_of, get_app, get_rules
-from smartgw.features.apps.records import APPS, App
-from smartgw.features.apps.rule_records import RulesHead, upstream_apps
+from smartgw.features.apps.records import APPS, App, RulesHead, upstream_apps
 from smartgw.routing.access_policy import OPEN
 from smartgw.routing.policy import AppState
 from smartgw.state.desired import Desired
+from smartgw.state.kinds import key_of
 
 _CLOSE: Final = "smartgw apps set {} --exposure internal"
 
@@ -26,10 +26,9 @@ def find_bypasses(desired: Desired) -> list[PartFault]:
 
 def _faults(desired: Desired) -> Iterator[PartFault]:
     catalogs: dict[str, list[App]] = {}
-    for record in map(desired.record, sorted(desired.listed(APPS))):
-        if isinstance(record, App):
-            for app_id in sorted(deployments_of(record)):
-                catalogs.setdefault(app_id, []).append(record)
+    for catalog in sorted(desired.listed_records(APPS, App), key=key_of):
+        for app_id in sorted(deployments_of(catalog)):
+            catalogs.setdefault(app_id, []).append(catalog)
     public: dict[str, App] = {}
     for app_id, users in catalogs.items():
         yield from _open_catalogs(app_id, users)

@@ -5,9 +5,8 @@ from typing import Final
 
 from smartgw.base.errors import Reason
 from smartgw.features.apps.queries import get_app, get_rules
-from smartgw.features.apps.records import App, app_of_key
+from smartgw.features.apps.records import PLATFORM, App, app_of_key, ruled_app
 from smartgw.features.apps.regressions import ROUTING_ERRORS, AppChange
-from smartgw.features.apps.rule_records import PLATFORM, ruled_app
 from smartgw.routing.access_policy import AppTerms
 from smartgw.routing.model_catalogue import Catalogue
 from smartgw.state.desired import Desired

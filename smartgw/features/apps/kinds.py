@@ -22,37 +22,30 @@ from smartgw.features.apps.queries import (
 )
 from smartgw.features.apps.records import (
     APPS,
-    WITH_TERMS,
-    App,
-    app_key,
-    app_of_key,
-    read_app,
-    write_app,
-)
-from smartgw.features.apps.rule_records import (
     PLATFORM,
+    PLATFORM_KEY,
     RULE_PARTS,
     RULES,
     RULES_CODEC,
     RULES_PART_CODEC,
+    WITH_TERMS,
+    App,
     RulesHead,
     RulesPart,
+    app_key,
+    app_key_of_rules,
+    app_of_key,
+    read_app,
     ruled_app,
     rules_key,
     rules_part_key,
     upstream_apps,
+    write_app,
 )
 from smartgw.state.desired import Desired, Draft, Entry, record_of
 from smartgw.state.interface import NameTaken
 from smartgw.state.kinds import HasFile, Kind, Staging
 from smartgw_hosts.protocol.ids import check_app_id
-
-
-def _describe_rules(name: str) -> str:
-    app_id = ruled_app(f"{RULES}.{name}")
-    if app_id is None:
-        raise ValueError("not the key of any rules")
-    return "the platform's plugins" if app_id == PLATFORM else f"rules of app {app_id}"
 
 
 def _index_app(draft: Draft, key: str, old: Entry | None, new: Entry | None) -> None:
@@ -120,11 +113,6 @@ def _missing_file(desired: Desired, key: str, has_file: HasFile) -> str | None:
     return None if app_id is None else missing_plugin(desired, app_id, has_file)
 
 
-def _app_key_of_rules(key: str) -> str:
-    """The plugins for all apps get a key under which no app exists."""
-    return f"{APPS}.{key.split('.')[1]}"
-
-
 def _rules_path(key: str) -> str | None:
     app_id = ruled_app(key)
     return "plugins" if app_id == PLATFORM else app_id and f"rules/{app_id}"
@@ -166,8 +154,12 @@ KINDS: Final = (
         key=lambda head: rules_key(head.app_id),
         read=RULES_CODEC.load,
         write=RULES_CODEC.dump,
-        describe=_describe_rules,
-        parent=_app_key_of_rules,
+        describe=lambda name: (
+            "the platform's plugins"
+            if name == PLATFORM_KEY
+            else f"rules of app {bytes.fromhex(name).decode()}"
+        ),
+        parent=app_key_of_rules,
         references=_rules_references,
         listed=lambda head: bool(head.parts or secrets_in(head.content)),
         index=_index_rules,
@@ -184,7 +176,7 @@ KINDS: Final = (
         key=lambda part: rules_part_key(part.app_id, part.name),
         read=RULES_PART_CODEC.load,
         write=RULES_PART_CODEC.dump,
-        parent=_app_key_of_rules,
+        parent=app_key_of_rules,
         listed=lambda _: True,
         index=_index_part,
         is_part=True,

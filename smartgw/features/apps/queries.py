@@ -9,12 +9,17 @@ from typing import Final, NamedTuple
 from smartgw.base.hostnames import wildcard_of
 from smartgw.base.rights import DEFAULT_TENANT
 from smartgw.base.secrets import SECRETS, Secret, secret_key, secrets_in
-from smartgw.features.apps.records import APPS, App, app_key, app_of_key, deployments_in, names_in
-from smartgw.features.apps.rule_records import (
+from smartgw.features.apps.records import (
+    APPS,
     PLATFORM,
     RULES,
+    App,
     RulesHead,
     RulesPart,
+    app_key,
+    app_of_key,
+    deployments_in,
+    names_in,
     ruled_app,
     rules_key,
     rules_part_key,
@@ -139,7 +144,7 @@ def app_names(desired: Desired, app: App) -> tuple[str | None, tuple[str, ...]]:
 
 def apps_below(desired: Desired, is_changed: Callable[[str], bool]) -> Iterator[str]:
     """Yield the apps with a hostname that may yield to a wildcard which `is_changed` selects."""
-    for app in filter(None, (desired.get(key, App) for key in desired.listed(APPS))):
+    for app in desired.listed_records(APPS, App):
         if any(map(is_changed, map(wildcard_of, app.hostnames))):
             yield app.app_id
 
@@ -199,7 +204,7 @@ def locked_secrets(
     desired: Desired, can_decrypt: Callable[[str], bool]
 ) -> Iterator[tuple[str, str]]:
     """Yield the key of each secret that cannot be decrypted, with that of rules which name it."""
-    secrets = filter(None, (desired.get(key, Secret) for key in desired.listed(SECRETS)))
+    secrets = desired.listed_records(SECRETS, Secret)
     locked = {secret.key for secret in secrets if not can_decrypt(secret.sealed)}
     for app_id in sorted(apps_using(desired, locked), key=rules_key) if locked else ():
         for key in sorted(locked.intersection(secret_keys_of(desired, app_id).values())):

@@ -1,9 +1,10 @@
-"""The record of a registered app (contract 3.3).
+"""The records of registered apps and of their rules (contract 3.3, 15.1).
 
-`App` declares each field once, for storage, the API and `smartgw apply`. To add a field, declare it
-with `OPTIONAL` and `Writable`, and add its command-line option to `cli/options.py`.
+Small rules are one record, the head. Large rules have parts, which the head lists. Parts are never
+overwritten, so one write of the head applies a change.
 """
 
+import json
 import re
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, replace
@@ -12,7 +13,7 @@ from typing import Annotated, Any, Final, Literal
 
 from pydantic import AfterValidator, BeforeValidator, Field
 
-from smartgw.base.codec import OPTIONAL, Codec, sorted_pairs, stored_as
+from smartgw.base.codec import OPTIONAL, Alias, Codec, sorted_pairs, stored_as
 from smartgw.base.hostnames import (
     MAX_HOSTNAME,
     MAX_LABEL,
@@ -29,6 +30,7 @@ from smartgw.base.reserved_names import default_label
 from smartgw.base.rights import DEFAULT_TENANT
 from smartgw.control.api.fields import AppId, Id, Model, Writable, judged, request_model
 from smartgw.features.apps.terms import TERMS, read_terms, write_terms
+from smartgw.features.dns.records import MOST_CONTENT, PartContent, PartName, PartNames
 from smartgw.routing.access_policy import LLM_GAP, LLM_HEAD, OPEN, AppTerms
 from smartgw.routing.policy import (
     DEFAULT_POLICY,
@@ -370,3 +372,87 @@ def write_app(app: App) -> dict[str, Any]:
         if stored["exposure"] == "auto":
             del stored["exposure"]  # earlier versions cannot read this value
     return stored
+
+
+RULES: Final = "rules"
+RULE_PARTS: Final = "ruleparts"
+PLATFORM: Final = ""
+"""In place of an app id: the plugins for all apps (contract 15.13)."""
+MAX_PARTS: Final = 7
+"""Enough for 256 KiB, with the head."""
+PLATFORM_KEY: Final = "platform"
+"""No id in hex is written so."""
+_AppOrPlatform = AppId | Literal[""]
+
+
+@dataclass(frozen=True, slots=True)
+class RulesHead:
+    """The rules of an app, as canonical JSON.
+
+    Attributes:
+        content: the first octets, mostly all.
+        parts: the names of the parts with the rest, in order.
+    """
+
+    app_id: _AppOrPlatform
+    content: PartContent
+    parts: Annotated[PartNames, Field(max_length=MAX_PARTS)] = ()
+
+
+@dataclass(frozen=True, slots=True)
+class RulesPart:
+    """A part of the rules of an app."""
+
+    app_id: _AppOrPlatform
+    name: Annotated[PartName, Alias("part")]
+    content: PartContent
+
+
+def rules_key(app_id: str) -> str:
+    """Return the key of the rules of an app."""
+    return f"{RULES}.{_coded(app_id)}"
+
+
+def rules_part_key(app_id: str, name: str) -> str:
+    """Return the key of a part."""
+    return f"{RULE_PARTS}.{_coded(app_id)}.{name}"
+
+
+def app_key_of_rules(key: str) -> str:
+    """Return the key of the app that rules or their part belong to. No app has the platform's."""
+    return f"{APPS}.{key.partition('.')[2].partition('.')[0]}"
+
+
+def ruled_app(key: str) -> str | None:
+    """Return the app of rules by their key, or None for another record."""
+    kind, _, rest = key.partition(".")
+    if kind != RULES:
+        return None
+    try:
+        return PLATFORM if rest == PLATFORM_KEY else bytes.fromhex(rest).decode()
+    except ValueError:
+        return None
+
+
+def cut(document: bytes) -> list[bytes]:
+    """Split rules into pieces that fit into a record each."""
+    return [document[at : at + MOST_CONTENT] for at in range(0, len(document), MOST_CONTENT)]
+
+
+RULES_CODEC: Final = Codec(RulesHead)
+RULES_PART_CODEC: Final = Codec(RulesPart, first=("app_id", "content"))
+
+
+def _coded(app_id: str) -> str:
+    return app_id.encode().hex() or PLATFORM_KEY
+
+
+def upstream_apps(document: bytes | None) -> dict[str, str]:
+    """Return the other apps that rules name, by the name of their upstream."""
+    if not document or b'"app"' not in document:
+        return {}
+    try:
+        upstreams = json.loads(document)["upstreams"].items()
+        return {name: str(one["app"]) for name, one in upstreams if one.get("app")}
+    except (AttributeError, KeyError, RecursionError, TypeError, ValueError):
+        return {}

@@ -8,6 +8,7 @@ from dataclasses import replace
 from smartgw.base.settings.core import Settings
 from smartgw.features.backup.archive import Backup, BackupError, BucketSnapshot
 from smartgw.features.backup.client import BucketClient
+from smartgw.features.certificates.bucket_file import FILE, RecordReader
 from smartgw.features.certificates.settings import CertsConfig
 from smartgw.state.buckets import DURABLE, LOST_KEY, RESTORE_KEY, BucketKind
 from smartgw.state.desired import KeyValueEntry, Stored
@@ -16,7 +17,6 @@ from smartgw.state.disk.bundle import HighestSeen
 from smartgw.state.disk.folder import BundleFolder
 from smartgw.state.disk.signed import SnapshotRefused
 from smartgw.state.kinds import encode
-from smartgw.state.side_bucket_file import FILE, RecordReader
 from smartgw_hosts.keyfile import KeyFileError
 
 

@@ -13,6 +13,7 @@ from dataclasses import replace
 from typing import Final
 
 from smartgw.base.telemetry.problem import PartFault
+from smartgw.features.certificates.bucket_file import KeptRecords, is_damage
 from smartgw.features.certificates.records import expiry_of, must_survive, with_certificate_of
 from smartgw.state import jetstream
 from smartgw.state.buckets import BucketKind
@@ -21,7 +22,6 @@ from smartgw.state.interface import Conflict, StateUnavailable
 from smartgw.state.jetstream import JetStreamError
 from smartgw.state.keyvalue import KeyValue
 from smartgw.state.requests import AnswerLost, BusRequests
-from smartgw.state.side_bucket_file import KeptRecords, is_damage
 from smartgw.state.watcher import BucketFollower, Lost, bucket_lost
 from smartgw_hosts.bus.client import Bus, BusAway
 from smartgw_hosts.tasks import end

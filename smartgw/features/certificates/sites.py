@@ -57,10 +57,8 @@ class TenantSites:
 
     def follow_domain(self, desired: Desired, key: str, base: str) -> Collection[str]:
         """Apply a change of the domain whose record has this key."""
-        stored = desired.stored(key)
-        claim = None if stored is None else stored.record
-        served = isinstance(claim, DomainClaim) and claim.served
-        if not served or not isinstance(claim, DomainClaim):
+        claim = desired.get(key, DomainClaim)
+        if claim is None or not claim.served:
             self._claims.get(app_of_claim(key), {}).pop(key, None)
             return self._put(key, [])
         self._claims.setdefault(claim.app_id, {})[key] = base

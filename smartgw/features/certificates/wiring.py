@@ -22,6 +22,7 @@ from smartgw.features.certificates.acme.propagation import Witness, Witnesses
 from smartgw.features.certificates.acme.renewal_windows import RenewalWindows
 from smartgw.features.certificates.acme.scheduler import OrderScheduler
 from smartgw.features.certificates.bucket import RecordBucket
+from smartgw.features.certificates.bucket_file import FILE, KeptRecords
 from smartgw.features.certificates.data.cache import SleepingCertificates
 from smartgw.features.certificates.rotation import KeyRotation
 from smartgw.features.certificates.settings import CertsConfig
@@ -32,7 +33,6 @@ from smartgw.state.buckets import BucketKind
 from smartgw.state.desired import Desired, StateDifference
 from smartgw.state.problems import DISK_FULL
 from smartgw.state.service import MakeBus
-from smartgw.state.side_bucket_file import FILE, KeptRecords
 from smartgw_certs.choice import Certificate
 from smartgw_certs.pending import PendingOrder
 from smartgw_dns.authority import Authority

@@ -10,8 +10,15 @@ from typing import Final
 
 from smartgw.control.health.changes import MAX_CHANGES, ReportedChange
 from smartgw.features.apps.queries import get_app
-from smartgw.features.apps.records import APPS, App, app_key
-from smartgw.features.apps.rule_records import RULES, RulesHead, RulesPart, rules_part_key
+from smartgw.features.apps.records import (
+    APPS,
+    RULES,
+    App,
+    RulesHead,
+    RulesPart,
+    app_key,
+    rules_part_key,
+)
 from smartgw.features.dns.records import is_inventory
 from smartgw.features.domains.records import DOMAINS, PROBERS
 from smartgw.features.hosts.records import ENROLMENTS

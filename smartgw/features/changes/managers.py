@@ -131,9 +131,10 @@ class Inventories:
     def disown(self, desired: Desired, change: StateChange) -> StateChange:
         """Return the inventories that must forget an earlier record which a change recreates."""
         author = authorship()
-        if author is not None and author.assigns_managers:
+        created = created_keys(desired, change)
+        if not created or (author is not None and author.assigns_managers):
             return {}
-        return self.at(desired).assign(dict.fromkeys(created_keys(desired, change)))
+        return self.at(desired).assign(dict.fromkeys(created))
 
     def assign(self, assignments: Assignments) -> StateChange:
         """Return the inventories to write so that records have the given managers.

@@ -33,7 +33,7 @@ from smartgw.features.hosts.problems import (
     HOSTS_RESTORED,
     HOSTS_UNHEARD,
 )
-from smartgw.features.hosts.records import DRAINS, KINDS, drained_hosts
+from smartgw.features.hosts.records import DRAINS, KINDS, HostDrain
 from smartgw.features.hosts.status import discovery_families, host_sections, hosts_by_state
 from smartgw.features.hosts.trust import Trust
 from smartgw.proxy.worker import topics
@@ -121,7 +121,11 @@ class HostsFeature(Feature):
         if changed.of(DRAINS):
             cluster = self.context.settings.cluster
             self.known.follow_drains(
-                {one.host_id for one in drained_hosts(state) if one.cluster == cluster}
+                {
+                    one.host_id
+                    for one in state.listed_records(DRAINS, HostDrain)
+                    if one.cluster == cluster
+                }
             )
 
     def prepare_reload(self, settings: Settings) -> None:

@@ -14,7 +14,6 @@ from pydantic import Field
 from smartgw.base.codec import OPTIONAL, Codec, UnixSeconds, as_tuple, stored_as
 from smartgw.control.api.fields import AppId, Id, RequestTime, Writable, judged
 from smartgw.features.hosts.tokens import MAX_USES, EnrolmentToken, check_digest
-from smartgw.state.desired import Desired
 from smartgw.state.kinds import Kind
 from smartgw_hosts.protocol.enrolment import Enrolment, check_patterns
 from smartgw_hosts.protocol.identity import PublicKey
@@ -154,11 +153,6 @@ ENROLMENT_FIELDS: Final = {
 }
 _ENROLMENT: Final = Codec(Enrolment, types=ENROLMENT_FIELDS)
 _DRAIN: Final = Codec(HostDrain)
-
-
-def drained_hosts(desired: Desired) -> list[HostDrain]:
-    """Return the drained hosts of all clusters."""
-    return [*filter(None, (desired.get(key, HostDrain) for key in desired.listed(DRAINS)))]
 
 
 KINDS: Final = (

@@ -12,7 +12,6 @@ from smartgw.features.hosts.records import AppPatterns, Digest, OptionalExpiry
 from smartgw.proxy.auth.api_keys import ID_ALPHABET, ApiKey
 from smartgw.proxy.auth.scopes import MAX_SCOPE, read_scope
 from smartgw.routing.access_policy import UnitBudgets
-from smartgw.state.desired import Desired, StateDifference
 from smartgw.state.kinds import Kind
 
 KEYS: Final = "keys"
@@ -127,16 +126,6 @@ KEY_FIELDS: Final = {
     "revoked": UnixSeconds | None,
 }
 KEY_CODEC: Final = Codec(ApiKey, types=KEY_FIELDS)
-
-
-def get_api_key(desired: Desired, key_id: str) -> ApiKey | None:
-    """Return an API key, or None."""
-    return desired.get(key_key(key_id), ApiKey)
-
-
-def changed_key_ids(difference: StateDifference) -> frozenset[str]:
-    """Return the IDs of the API keys that have changed."""
-    return frozenset(key.partition(".")[2] for key in difference.of(KEYS))
 
 
 KINDS: Final = (

@@ -10,32 +10,30 @@ from dataclasses import replace
 from typing import Final
 
 from smartgw.base.rights import DEFAULT_TENANT
-from smartgw.base.secrets import SECRETS, Secret
+from smartgw.base.secrets import SECRETS
 from smartgw.features.apps.queries import DEPLOYED, app_tenant, is_catalog_only, secret_keys_of
-from smartgw.features.apps.records import APPS, App, app_key
-from smartgw.features.apps.rule_records import PLATFORM, RULE_PARTS, RULES, rules_key
-from smartgw.features.domains.records import DOMAINS
+from smartgw.features.apps.records import (
+    APPS,
+    PLATFORM,
+    App,
+    app_key,
+    app_key_of_rules,
+    rules_key,
+)
 from smartgw.features.hosts.records import ENROLMENTS, TOKENS
 from smartgw.features.hosts.tokens import EnrolmentToken
 from smartgw.features.keys.records import KEYS
 from smartgw.features.rollouts.rollout import keys_for
-from smartgw.features.tenants.records import TENANTS, Tenant
-from smartgw.proxy.auth.api_keys import ApiKey
+from smartgw.features.tenants.records import TENANTS
 from smartgw.state.desired import Desired, Skipped, value_of
 from smartgw.state.disk.checksums import Checksums
-from smartgw.state.kinds import encode, key_of, kind_of
+from smartgw.state.kinds import encode, key_of, kind_at, kind_of
 from smartgw_hosts.protocol.enrolment import Enrolment, allows
 from smartgw_hosts.protocol.strict_json import parse_object
 
 _OF_TENANTS: Final = frozenset((APPS, KEYS, SECRETS, TENANTS))
-_OF_APPS: Final[dict[str, int]] = {
-    RULES: 0,
-    RULE_PARTS: 0,
-    DOMAINS: -1,
-}
-"""For the kinds that go with an app: which word behind the kind names it."""
+_PLATFORM_PARENT: Final = app_key_of_rules(rules_key(PLATFORM))
 _OF_HOSTS: Final = frozenset((ENROLMENTS, TOKENS))
-_ALL_APPS: Final = rules_key(PLATFORM).partition(".")[2]
 
 
 class Portion:
@@ -87,11 +85,9 @@ class Portion:
         return value_of(self._desired.records.get(key))
 
     def _has(self, key: str) -> bool:
-        kind = kind_of(key)
-        if kind in _OF_APPS:
-            app = _app_word(key)
-            return app == _ALL_APPS or self._has(f"{APPS}.{app}")
-        return kind in _OF_TENANTS and _tenant(self._desired, key) in self._tenants
+        if (app := kind_at(key).parent(key)) is not None:
+            return app == _PLATFORM_PARENT or self._has(app)
+        return kind_of(key) in _OF_TENANTS and _tenant(self._desired, key) in self._tenants
 
     def _follow_apps(self, before: Desired, keys: Iterable[str]) -> set[str]:
         """Return the apps that have joined or left the portion."""
@@ -109,8 +105,7 @@ class Portion:
     def _follow_dependents(self, keys: Collection[str]) -> set[str]:
         """Return the keys of the records that go with the apps among `keys`."""
         for key in keys:
-            if kind_of(key) in _OF_APPS:
-                app = f"{APPS}.{_app_word(key)}"
+            if (app := kind_at(key).parent(key)) is not None:
                 dependents = self._with_app[app]
                 (dependents.add if key in self._desired.records else dependents.discard)(key)
                 if not dependents:
@@ -130,7 +125,8 @@ class Portion:
 
     def _enrolled(self) -> Iterator[Enrolment]:
         """Yield the enrolments by tokens, then those that count before them."""
-        for record in map(self._desired.record, sorted(self._host_keys, key=_tokens_first)):
+        keys = sorted(self._host_keys, key=lambda key: (kind_of(key) == ENROLMENTS, key))
+        for record in map(self._desired.record, keys):
             if isinstance(record, EnrolmentToken):
                 yield from record.enrolments
             elif isinstance(record, Enrolment):
@@ -147,21 +143,10 @@ class Portion:
         return next((app for app in apps if allows((pattern,), app)), None)
 
 
-def _tokens_first(key: str) -> tuple[bool, str]:
-    return kind_of(key) == ENROLMENTS, key
-
-
 def _tenant(desired: Desired, key: str) -> str | None:
     """Return the tenant that a record names. A gateway apart may read more forms than this one."""
-    found, record = desired.records.get(key), desired.record(key)
+    found = desired.records.get(key)
     if isinstance(found, Skipped) and found.newer:
         tenant = parse_object(found.value).get("tenant", DEFAULT_TENANT)
         return tenant if isinstance(tenant, str) else None
-    if isinstance(record, App):
-        return record.belongs_to
-    return record.tenant if isinstance(record, ApiKey | Secret | Tenant) else None
-
-
-def _app_word(key: str) -> str:
-    kind, _, rest = key.partition(".")
-    return rest.split(".")[_OF_APPS[kind]]
+    return next(iter(desired.tenants_of(desired.record(key))), None)

@@ -29,8 +29,7 @@ from smartgw.control.api.rights import need, unknown
 from smartgw.control.context import Context
 from smartgw.control.health.events import named
 from smartgw.features.apps.queries import get_app
-from smartgw.features.apps.records import app_key
-from smartgw.features.apps.rule_records import RULE_PARTS
+from smartgw.features.apps.records import RULE_PARTS, app_key
 from smartgw.features.dns.records import is_inventory
 from smartgw.features.domains.records import DomainClaim
 from smartgw.features.rollouts.leader import RolloutEvents, advance

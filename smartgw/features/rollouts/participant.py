@@ -12,8 +12,7 @@ from smartgw.control.sync.applier import Acceptance
 from smartgw.control.sync.nacks import NackReason
 from smartgw.control.workers.data_plane import DataPlane
 from smartgw.features.apps.queries import missing_plugin, routing_update
-from smartgw.features.apps.records import app_key
-from smartgw.features.apps.rule_records import PLATFORM, rules_key
+from smartgw.features.apps.records import PLATFORM, app_key, rules_key
 from smartgw.features.rollouts.data.extension import TRIALS
 from smartgw.features.rollouts.data.traffic import MISROUTED, SideCount, total
 from smartgw.features.rollouts.records import FIRST

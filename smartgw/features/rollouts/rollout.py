@@ -14,8 +14,7 @@ from smartgw.base.persistent_map import PersistentMap
 from smartgw.base.rights import ServiceRights
 from smartgw.features.apps.facts import with_facts
 from smartgw.features.apps.queries import apps_named
-from smartgw.features.apps.records import app_of_key
-from smartgw.features.apps.rule_records import cut, ruled_app
+from smartgw.features.apps.records import app_of_key, cut, ruled_app
 from smartgw.features.rollouts.progress import RolloutProgress, UnixTime
 from smartgw.features.rollouts.records import FIRST, HEAD, ROLLOUTS, RolloutPiece, piece_key
 from smartgw.features.rollouts.strategy import RolloutValue, Strategy

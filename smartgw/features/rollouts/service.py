@@ -23,6 +23,7 @@ from smartgw.control.workers.data_plane import DataPlane
 from smartgw.features.apps.queries import changed_apps
 from smartgw.features.domains.records import DOMAINS
 from smartgw.features.rollouts.leader import advance, finish, reauthorize
+from smartgw.features.rollouts.lease import LeaderLease
 from smartgw.features.rollouts.machine import RolloutMachine
 from smartgw.features.rollouts.participant import Participant
 from smartgw.features.rollouts.problems import ROLLOUT_STUCK
@@ -35,7 +36,6 @@ from smartgw.features.rollouts.writes import check_pins, check_required
 from smartgw.state.desired import Desired, StateChange, StateDifference
 from smartgw.state.interface import ChangeRefused, StateUnavailable
 from smartgw.state.kinds import subject_of
-from smartgw.state.lease import LeaderLease
 from smartgw.state.store import Store
 from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
 from smartgw_hosts.tasks import end

@@ -9,8 +9,7 @@ from typing import Final
 from smartgw.base.secrets import Secret
 from smartgw.features.apps.facts import is_fact, with_facts, with_narrower_facts
 from smartgw.features.apps.queries import apps_named, secret_keys_of
-from smartgw.features.apps.records import App, app_key, app_of_key
-from smartgw.features.apps.rule_records import PLATFORM, ruled_app, rules_key
+from smartgw.features.apps.records import PLATFORM, App, app_key, app_of_key, ruled_app, rules_key
 from smartgw.features.rollouts.progress import RolloutState
 from smartgw.features.rollouts.records import FIRST, HEAD, piece_key
 from smartgw.features.rollouts.rollout import (

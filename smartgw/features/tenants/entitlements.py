@@ -17,8 +17,7 @@ from smartgw.features.apps.queries import (
     get_rules,
     secret_keys_of,
 )
-from smartgw.features.apps.records import App
-from smartgw.features.apps.rule_records import RulesHead, rules_key
+from smartgw.features.apps.records import App, RulesHead, rules_key
 from smartgw.features.tenants.quotas import QUOTAS, Quota, exceeded_message
 from smartgw.features.tenants.records import TENANTS, Tenant, tenant_key
 from smartgw.features.tenants.usage import Ledger, tenants_touched
@@ -116,8 +115,7 @@ class Entitlements:
 
 def tenant_in(desired: Desired, name: str) -> Tenant:
     """Return the record of a tenant, or the defaults if it has none."""
-    found = desired.record(tenant_key(name))
-    return found if isinstance(found, Tenant) else Tenant(name)
+    return desired.get(tenant_key(name), Tenant) or Tenant(name)
 
 
 def _tenant_after(desired: Desired, change: StateChange, name: str) -> Tenant:

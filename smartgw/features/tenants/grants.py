@@ -11,8 +11,7 @@ from collections.abc import Iterator, Mapping
 from smartgw.base.hostnames import wildcard_of
 from smartgw.base.rights import DEFAULT_TENANT, UNBOUNDED, ServiceRights
 from smartgw.features.apps.queries import app_tenant, get_app, get_rules, name_holder
-from smartgw.features.apps.records import APPS, App, app_key, app_of_key
-from smartgw.features.apps.rule_records import ruled_app
+from smartgw.features.apps.records import APPS, App, app_key, app_of_key, ruled_app
 from smartgw.features.domains.lifecycle import OVER
 from smartgw.features.domains.records import DomainClaim
 from smartgw.features.domains.service import suspended_holder
@@ -92,8 +91,8 @@ def shared_deployments(desired: Desired, app: App | None) -> set[Grant]:
 
 def deployed_apps(desired: Desired) -> Iterator[str]:
     """Yield the ids of the apps that catalogs send calls to."""
-    for app_id in filter(None, map(app_of_key, desired.listed(APPS))):
-        yield from (deployed for _, _, deployed in _deployments(get_app(desired, app_id)))
+    apps = desired.listed_records(APPS, App)
+    return (deployed for app in apps for _, _, deployed in _deployments(app))
 
 
 def _check_owner(rights: ServiceRights, before: object, after: object) -> None:

@@ -13,8 +13,7 @@ from typing import Any, Final, NamedTuple
 
 from smartgw.base.rights import DEFAULT_TENANT
 from smartgw.base.secrets import Secret, secrets_in
-from smartgw.features.apps.records import App
-from smartgw.features.apps.rule_records import RulesHead, RulesPart, rules_key, rules_part_key
+from smartgw.features.apps.records import App, RulesHead, RulesPart, rules_key, rules_part_key
 from smartgw.features.domains.records import DomainClaim
 from smartgw.features.tenants.quotas import Quota
 from smartgw.proxy.auth.api_keys import ApiKey

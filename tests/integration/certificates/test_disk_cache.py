@@ -13,10 +13,10 @@ import pytest
 
 from smartgw.features.certificates import bucket as bucket_module
 from smartgw.features.certificates.bucket import RecordBucket
+from smartgw.features.certificates.bucket_file import KeptRecords, RecordReader
 from smartgw.features.certificates.data.records import CertificateRecord, certificate_key
 from smartgw.state import watcher as follow
 from smartgw.state.desired import FullSync, KeyValueEntry
-from smartgw.state.side_bucket_file import KeptRecords, RecordReader
 from smartgw_hosts.bus.client import Bus
 from tests.support.jetstream_api import back_up, put_back
 from tests.support.servers import Nats
@@ -26,7 +26,7 @@ BUCKET = "records"
 WRITER = """
 import itertools, sys
 from pathlib import Path
-from smartgw.state.side_bucket_file import KeptRecords
+from smartgw.features.certificates.bucket_file import KeptRecords
 from smartgw.state.desired import KeyValueEntry
 records = KeptRecords(Path(sys.argv[1]))
 for number in itertools.count(1):

@@ -12,8 +12,7 @@ import pytest
 
 from smartgw.base.vault import Vault
 from smartgw.features.apps.queries import changed_apps, routing_update
-from smartgw.features.apps.records import register
-from smartgw.features.apps.rule_records import PLATFORM, RulesHead
+from smartgw.features.apps.records import PLATFORM, RulesHead, register
 from smartgw.proxy.app_rules import ruled
 from smartgw.proxy.worker import change_queue
 from smartgw.proxy.worker.channel import Channel

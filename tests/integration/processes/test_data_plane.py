@@ -16,8 +16,7 @@ import pytest
 
 from smartgw.base.settings.core import Settings
 from smartgw.control.workers.data_plane import DataPlane
-from smartgw.features.apps.records import register
-from smartgw.features.apps.rule_records import RulesHead
+from smartgw.features.apps.records import RulesHead, register
 from smartgw.proxy.worker.drain import DrainStep
 from smartgw.proxy.worker.main import Worker
 from smartgw.proxy.worker.messages import Ack, Message, Signal

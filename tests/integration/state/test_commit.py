@@ -6,8 +6,7 @@ import json
 import pytest
 
 from smartgw.features.apps.queries import name_holder
-from smartgw.features.apps.records import App, app_key, register
-from smartgw.features.apps.rule_records import RulesHead
+from smartgw.features.apps.records import App, RulesHead, app_key, register
 from smartgw.features.dns.records import MOST_CONTENT
 from smartgw.state import jetstream
 from smartgw.state.desired import Desired, StateChange

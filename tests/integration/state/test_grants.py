@@ -24,8 +24,7 @@ from hypothesis.stateful import (
 
 from smartgw.base.reserved_names import Reserved
 from smartgw.features.apps.queries import app_tenant, get_app, get_rules
-from smartgw.features.apps.records import App
-from smartgw.features.apps.rule_records import ruled_app
+from smartgw.features.apps.records import App, ruled_app
 from smartgw.features.changes.api.document import read_document
 from smartgw.features.changes.api.models import ChangeWrite
 from smartgw.features.changes.history import past_change

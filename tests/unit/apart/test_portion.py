@@ -9,8 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from smartgw.base.secrets import Secret
-from smartgw.features.apps.records import App
-from smartgw.features.apps.rule_records import PLATFORM, RulesHead
+from smartgw.features.apps.records import PLATFORM, App, RulesHead
 from smartgw.features.hosts.tokens import EnrolmentToken
 from smartgw.features.remote.cache import KeptBundle
 from smartgw.features.remote.records import GatewayApart

@@ -9,8 +9,7 @@ from typing import Any
 import pytest
 
 from smartgw.commands.main import main
-from smartgw.features.apps.records import App
-from smartgw.features.apps.rule_records import RulesHead
+from smartgw.features.apps.records import App, RulesHead
 from smartgw.state.desired import Desired
 from smartgw.state.disk.bundle import ALL_TENANTS, BundleScope
 from smartgw.state.disk.cache import bundle_of

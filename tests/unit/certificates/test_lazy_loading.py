@@ -6,11 +6,11 @@ from pathlib import Path
 import pytest
 
 from smartgw.base.vault import Vault
+from smartgw.features.certificates.bucket_file import KeptRecords
 from smartgw.features.certificates.data import cache as sleeping
 from smartgw.features.certificates.data.cache import SleepingCertificates
 from smartgw.features.certificates.data.records import CertificateRecord, certificate_key
 from smartgw.state.desired import KeyValueEntry
-from smartgw.state.side_bucket_file import KeptRecords
 from tests.support.gateway import identity_of
 from tests.support.tls import authority
 

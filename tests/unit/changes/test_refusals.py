@@ -8,8 +8,7 @@ from hypothesis import strategies as st
 
 from smartgw.control.sync.nacks import TRIAL_SECONDS, NackReason, Refusals
 from smartgw.features.apps.queries import app_tenant, changed_apps, get_app, get_rules, name_holder
-from smartgw.features.apps.records import App
-from smartgw.features.apps.rule_records import RulesHead
+from smartgw.features.apps.records import App, RulesHead
 from smartgw.routing.access_policy import AppTerms
 from smartgw.routing.policy import AppState
 from smartgw.state.desired import Desired, Draft, KeyValueEntry, StateDifference

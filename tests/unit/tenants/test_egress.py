@@ -5,8 +5,7 @@ from ipaddress import ip_network
 import pytest
 
 from smartgw.features.apps.queries import changed_apps, routing_update
-from smartgw.features.apps.records import App
-from smartgw.features.apps.rule_records import RulesHead
+from smartgw.features.apps.records import App, RulesHead
 from smartgw.features.tenants.records import TENANT_CODEC, Tenant
 from smartgw.routing.rules.egress import is_from_tenant, tenant_refusal, tenant_via
 from smartgw.routing.table import AppUpdate

@@ -16,8 +16,7 @@ from smartgw.base.secrets import Secret
 from smartgw.base.vault import Vault
 from smartgw.control.api.responses import ApiError
 from smartgw.control.api.tenant_admission import TenantAdmission
-from smartgw.features.apps.records import register
-from smartgw.features.apps.rule_records import RulesHead
+from smartgw.features.apps.records import RulesHead, register
 from smartgw.features.domains.lifecycle import ClaimState
 from smartgw.features.domains.records import DomainClaim
 from smartgw.features.remote.records import GatewayApart

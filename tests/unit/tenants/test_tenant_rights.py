@@ -13,8 +13,7 @@ from smartgw.base.secrets import Secret
 from smartgw.control.api.operations import Call
 from smartgw.control.api.responses import ApiError
 from smartgw.control.api.rights import allow, tenant_named
-from smartgw.features.apps.records import App, app_key, register
-from smartgw.features.apps.rule_records import PLATFORM, RulesHead, rules_key
+from smartgw.features.apps.records import PLATFORM, App, RulesHead, app_key, register, rules_key
 from smartgw.features.apps.terms import read_terms
 from smartgw.features.changes.api.document import ChangeDocument
 from smartgw.features.changes.api.rights import authorise, sees_past

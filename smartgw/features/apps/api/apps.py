@@ -24,8 +24,16 @@ from smartgw.control.api.rights import tenant_named
 from smartgw.control.context import Context
 from smartgw.features.apps.api.models import AppResource, Apps, AppsPage, AppWrite
 from smartgw.features.apps.queries import app_names, is_internal_app
-from smartgw.features.apps.records import APP_CODEC, APPS, App, app_key, register
-from smartgw.features.apps.rule_records import RULE_PARTS, rules_key, rules_part_key
+from smartgw.features.apps.records import (
+    APP_CODEC,
+    APPS,
+    RULE_PARTS,
+    App,
+    app_key,
+    register,
+    rules_key,
+    rules_part_key,
+)
 from smartgw.features.apps.terms import TERMS, parse_terms, write_terms
 from smartgw.state.desired import Desired, StateChange
 from smartgw_hosts.protocol.ids import check_app_id

@@ -39,7 +39,7 @@ from smartgw.control.api.resources import (
 from smartgw.control.api.responses import ApiError, BadBody, parameter
 from smartgw.control.api.tenant_admission import TenantExecutor
 from smartgw.features.apps.queries import get_app, get_rules
-from smartgw.features.apps.rule_records import (
+from smartgw.features.apps.records import (
     PLATFORM,
     RULE_PARTS,
     RULES,
@@ -399,9 +399,8 @@ def _summary(_: Desired, head: RulesHead) -> dict[str, Any]:
 
 def _parts(desired: Desired, app_id: str) -> frozenset[str]:
     """Return the names of the parts of an app's rules."""
-    stored = desired.stored(rules_key(app_id))
-    head = None if stored is None else stored.record
-    return frozenset(head.parts) if isinstance(head, RulesHead) else frozenset()
+    head = desired.get(rules_key(app_id), RulesHead)
+    return frozenset(() if head is None else head.parts)
 
 
 async def _sweep(durable: DurableState, app_id: str, before: frozenset[str]) -> None:

@@ -25,8 +25,7 @@ from smartgw.control.context import Context
 from smartgw.control.health.events import named
 from smartgw.features.apps.api.rules import advice_for, read_body
 from smartgw.features.apps.queries import is_closed_app
-from smartgw.features.apps.records import App
-from smartgw.features.apps.rule_records import rules_key
+from smartgw.features.apps.records import App, rules_key
 from smartgw.features.changes.api.deletions import Deletions
 from smartgw.features.changes.api.document import (
     ChangeDocument,

@@ -1,16 +1,15 @@
 """Refuses to delete an app that is still needed, or that would open (contract 16.2, 14.3)."""
 
 import asyncio
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Final
 
 from smartgw.base.os.executor import BackgroundExecutor
 from smartgw.control.api.responses import ApiError
 from smartgw.control.context import Context
-from smartgw.features.apps.queries import get_app, is_catalog_only
+from smartgw.features.apps.queries import apps_named, get_app, is_catalog_only
 from smartgw.features.apps.records import app_key, app_of_key
 from smartgw.features.changes.managers import is_live
-from smartgw.features.changes.references import References
 from smartgw.features.hosts.feature import HostsFeature
 from smartgw.routing.access_policy import OPEN
 from smartgw.state.desired import Desired, StateChange
@@ -78,7 +77,9 @@ class Deletions:
 
     def _check_closed(self, desired: Desired, app_id: str) -> None:
         app = get_app(desired, app_id)
-        closed = self._may_guard(desired, app_id) if app is None else (app.terms or OPEN).closed
+        # An unreadable record closes its app too.
+        guarded = app is None and app_key(app_id) in desired.records and self._is_announced(app_id)
+        closed = guarded or (app is not None and (app.terms or OPEN).closed)
         if closed and self._gateway.settings.apps == "announced":
             message = (
                 f"without its record, app {app_id} is open to everybody; retire it, or write "
@@ -93,12 +94,6 @@ class Deletions:
             app_id in host.apps for host in self._gateway.feature(HostsFeature).known.all()
         )
 
-    def _may_guard(self, desired: Desired, app_id: str) -> bool:
-        """Return whether an unreadable record closes an app that has hosts in this cluster."""
-        return app_key(app_id) in desired.records and any(
-            app_id in host.apps for host in self._gateway.feature(HostsFeature).known.all()
-        )
-
 
 def _refuse(pointing: Mapping[str, Sequence[str]]) -> None:
     uses = [(app_id, subject_of(key)) for app_id, keys in pointing.items() for key in keys]
@@ -108,3 +103,30 @@ def _refuse(pointing: Mapping[str, Sequence[str]]) -> None:
         listed = [{"app_id": app_id, "by": user} for app_id, user in uses[:_LISTED]]
         message = f"{told}{more}; delete or change these too"
         raise ApiError(409, "in_use", message, more={"uses": listed})
+
+
+class References:
+    """An index of who points to which app. It follows any state, at the cost of the difference."""
+
+    def __init__(self) -> None:
+        self._desired = Desired()
+        self._named: dict[str, frozenset[str]] = {}
+        self._pointing: dict[str, set[str]] = {}
+
+    def follow(self, desired: Desired) -> None:
+        """Index another state. The first time is O(n)."""
+        for key in desired.records.differing(self._desired.records):
+            for app_id in self._named.pop(key, ()):
+                self._pointing[app_id].discard(key)
+                if not self._pointing[app_id]:
+                    del self._pointing[app_id]
+            if named := apps_named(desired, key):
+                self._named[key] = named
+                for app_id in named:
+                    self._pointing.setdefault(app_id, set()).add(key)
+        self._desired = desired
+
+    def to(self, desired: Desired, app_ids: Iterable[str]) -> dict[str, list[str]]:
+        """Return the keys of the records that point to each of some apps, if there are any."""
+        self.follow(desired)
+        return {app: sorted(self._pointing[app]) for app in app_ids if app in self._pointing}

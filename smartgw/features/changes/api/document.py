@@ -25,11 +25,12 @@ from smartgw.features.apps.api.models import AppWrite
 from smartgw.features.apps.api.rules import canonical
 from smartgw.features.apps.facts import with_facts, with_later_facts
 from smartgw.features.apps.queries import get_app, get_rules, name_holder
-from smartgw.features.apps.records import App, app_key
-from smartgw.features.apps.rule_records import (
+from smartgw.features.apps.records import (
     PLATFORM,
+    App,
     RulesHead,
     RulesPart,
+    app_key,
     cut,
     ruled_app,
     rules_key,
@@ -148,8 +149,7 @@ class ChangeDocument:
 
     def _claims(self, desired: Desired, key: str, wanted: Content) -> StateChange:
         """Return the claims to write. Only the app and `mapped` are taken from `wanted`."""
-        stored = desired.record(key)
-        before = stored if isinstance(stored, DomainClaim) else None
+        before = desired.get(key, DomainClaim)
         if not isinstance(wanted, DomainClaim):
             return {key: None if before is None else released_claim(before)}
         domain = wanted.domain

@@ -9,13 +9,12 @@ from smartgw.control.api.operations import Call
 from smartgw.control.api.rights import need, tenant_named, unknown
 from smartgw.features.apps.queries import app_tenant, get_app
 from smartgw.features.apps.records import App, app_key, app_of_key
-from smartgw.features.apps.rule_records import ruled_app
 from smartgw.features.changes.api.document import ChangeDocument
 from smartgw.features.changes.history import PastRecord, past_app
 from smartgw.features.dns.records import is_inventory
-from smartgw.features.domains.records import claim_of_key
 from smartgw.state.desired import Desired
 from smartgw.state.interface import DurableState
+from smartgw.state.kinds import kind_at
 
 
 def authorise(call: Call, document: ChangeDocument, desired: Desired, *, dry_run: bool) -> None:
@@ -81,6 +80,4 @@ def sees_record(call: Call, desired: Desired, key: str) -> bool:
 
 
 def _app_of(key: str) -> str:
-    if (claim := claim_of_key(key)) is not None:
-        return claim[1]
-    return app_of_key(key) or ruled_app(key) or ""
+    return app_of_key(kind_at(key).parent(key) or key) or ""

@@ -17,7 +17,7 @@ from smartgw.control.api.responses import ApiError
 from smartgw.control.context import Context
 from smartgw.features.hosts.api.hosts import HostsApi, unknown_host
 from smartgw.features.hosts.known_hosts import KnownHosts
-from smartgw.features.hosts.records import MAX_DRAINS, HostDrain, drained_hosts
+from smartgw.features.hosts.records import DRAINS, MAX_DRAINS, HostDrain
 from smartgw.state.interface import ChangeRefused, Conflict, DurableState, StateUnavailable
 
 CONFIRM_SECONDS: Final = 5.0
@@ -113,7 +113,7 @@ class DrainApi(Endpoints, tag="gateway"):
     async def _locate(self, host_id: str, cluster: str | None, *, undo: bool) -> HostDrain:
         """Find the cluster of a host, by default this one if it has the host. Raises ApiError."""
         durable = self._gateway.durable
-        drains = [] if durable is None else drained_hosts(durable.desired)
+        drains = [] if durable is None else [*durable.desired.listed_records(DRAINS, HostDrain)]
         # A drain can be undone even when its host is gone.
         clusters = {one.cluster for one in drains if undo and one.host_id == host_id}
         if self._hosts.find(host_id) is not None:
@@ -171,7 +171,7 @@ class DrainApi(Endpoints, tag="gateway"):
 async def _store(durable: DurableState, drain: HostDrain, *, undo: bool) -> None:
     """Write or delete the record of a drain. Raises StateUnavailable, ChangeRefused, ApiError."""
     desired = durable.desired
-    if not undo and drain.key not in desired.records and len(drained_hosts(desired)) >= MAX_DRAINS:
+    if not undo and drain.key not in desired.records and len(desired.listed(DRAINS)) >= MAX_DRAINS:
         message = f"{MAX_DRAINS:,} hosts are drained already; undo the drains of removed hosts"
         raise ApiError(409, "too_many_records", message)
     try:

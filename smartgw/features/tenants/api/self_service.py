@@ -16,13 +16,11 @@ from smartgw.features.apps.queries import (
     missing_plugin,
     name_holder,
 )
-from smartgw.features.apps.records import APPS, App, app_key, app_of_key
-from smartgw.features.apps.rule_records import RulesHead, rules_key
+from smartgw.features.apps.records import APPS, App, RulesHead, app_key, app_of_key, rules_key
 from smartgw.features.hosts.records import TOKENS
 from smartgw.features.hosts.tokens import EnrolmentToken
-from smartgw.features.tenants.entitlements import NotEntitled, check_hostnames, rules_in
+from smartgw.features.tenants.entitlements import NotEntitled, check_hostnames, rules_in, tenant_in
 from smartgw.features.tenants.grants import NotAllowed, UnknownApp, check_grants, deployed_apps
-from smartgw.features.tenants.records import Tenant, tenant_key
 from smartgw.state.desired import Desired, StateChange
 from smartgw.state.interface import ChangeRefused, NameTaken, authorship
 from smartgw.state.kinds import HasFile, subject_of
@@ -48,7 +46,7 @@ class SelfService:
         names: set[str] = set()
         for record in change.values():
             if isinstance(record, App):
-                tenant = _tenant(desired, record.belongs_to)
+                tenant = tenant_in(desired, record.belongs_to)
                 check_hostnames(desired, record, tenant, tenant.hostnames or 0)
                 names |= _new_names(desired, record)
             elif isinstance(record, RulesHead):
@@ -70,7 +68,7 @@ class SelfService:
         )
         if all(entry in had for entry in has):
             return
-        tenant = _tenant(after, app_tenant(after, app_id) or DEFAULT_TENANT)
+        tenant = tenant_in(after, app_tenant(after, app_id) or DEFAULT_TENANT)
         if "python" not in (tenant.plugins or ()):
             raise NotEntitled(tenant, "may not use the plugin python unless its record names it")
         if file := missing_plugin(after, app_id, self._has_file):
@@ -81,9 +79,8 @@ class SelfService:
 def _promised(desired: Desired) -> Iterator[str]:
     """Yield the apps that catalogs and enrollment tokens name. Their hosts may be yet to join."""
     yield from deployed_apps(desired)
-    for record in map(desired.record, desired.listed(TOKENS)):
-        if isinstance(record, EnrolmentToken):
-            yield from record.apps
+    for token in desired.listed_records(TOKENS, EnrolmentToken):
+        yield from token.apps
 
 
 def _check_deletions(after: Desired, change: StateChange) -> None:
@@ -134,8 +131,3 @@ def _new_names(desired: Desired, app: App) -> set[str]:
     if app.label is not None and name_holder(desired, app.label) is None:
         names.add(app.label)
     return {name for name in names if app_key(name) not in desired.records}
-
-
-def _tenant(desired: Desired, name: str) -> Tenant:
-    found = desired.record(tenant_key(name))
-    return found if isinstance(found, Tenant) else Tenant(name)
