@@ -1,16 +1,135 @@
-"""The body of the API's error responses (contract 10.3)."""
+"""The models that API operations share: pages, stored objects and errors (contract 10.3)."""
 
-from typing import Final
+import re
+from collections.abc import Callable, Mapping
+from dataclasses import MISSING, fields
+from datetime import datetime
+from typing import Annotated, Any, Final
 
-from pydantic import ConfigDict, Field
+from pydantic import AfterValidator, BaseModel, BeforeValidator, ConfigDict, Field, create_model
 
-from smartgw.control.api.fields import DEFAULT_PAGE as DEFAULT_PAGE
-from smartgw.control.api.fields import Id as Id
-from smartgw.control.api.fields import Model as Model
-from smartgw.control.api.fields import Page as Page
-from smartgw.control.api.fields import PageSize as PageSize
-from smartgw.control.api.fields import Time as Time
-from smartgw.control.api.fields import unix_of as unix_of
+from smartgw_hosts.protocol.ids import ID_PATTERN, check_app_id
+
+MAX_PAGE = 1000
+DEFAULT_PAGE = 100
+
+
+class Model(BaseModel):
+    """An immutable model that refuses unknown members."""
+
+    model_config = ConfigDict(frozen=True, extra="forbid", defer_build=True)
+
+
+class Writable:
+    """Marks a field of a record as one that API requests set. See `request_model`.
+
+    Args:
+        request_type: The field's type in requests, if it differs from the stored type.
+        **schema: Arguments for `pydantic.Field`, such as `description` and `examples`.
+    """
+
+    def __init__(self, request_type: Any = None, **schema: Any) -> None:
+        self.request_type = request_type
+        self.schema = schema
+
+
+def request_model(record_type: type, types: Mapping[str, Any] | None = None) -> Any:
+    """Return a base class for a request body, with the `Writable` fields of a dataclass.
+
+    Args:
+        record_type: The dataclass.
+        types: Replacements for its annotations, as for `Codec`.
+    """
+    definitions: dict[str, Any] = {}
+    for field in fields(record_type):
+        annotation = (types or {}).get(field.name, field.type)
+        for marker in getattr(annotation, "__metadata__", ()):
+            if isinstance(marker, Writable):
+                schema = {} if field.default is MISSING else {"default": field.default}
+                info = Field(**schema | marker.schema)
+                definitions[field.name] = (marker.request_type or annotation, info)
+    return create_model(f"{record_type.__name__}Fields", __base__=Model, **definitions)
+
+
+def _page_size(value: object) -> object:
+    # int() would take other digits than these, and signs.
+    if isinstance(value, str) and not re.fullmatch(r"[0-9]{1,4}", value):
+        raise ValueError(f"must be a number from 1 to {MAX_PAGE}")
+    return value
+
+
+def unix_of(text: str) -> float:
+    """Return the Unix seconds of an RFC 3339 time. Raises ValueError."""
+    try:
+        moment = datetime.fromisoformat(text)
+        if moment.tzinfo is None:
+            raise ValueError("no offset")
+        return moment.timestamp()
+    except (ValueError, OverflowError):
+        raise ValueError("must be a time with an offset: 2027-01-31T12:00:00Z") from None
+
+
+def judged(
+    check: Callable[[Any], object], when: type[AfterValidator | BeforeValidator] = AfterValidator
+) -> AfterValidator | BeforeValidator:
+    """Return a validator that calls `check`, so that all faults of a body are reported together.
+
+    `check` raises ValueError.
+    """
+
+    def judge(value: Any) -> Any:
+        check(value)
+        return value
+
+    return when(judge)
+
+
+PageSize = Annotated[
+    int,
+    BeforeValidator(_page_size),
+    Field(ge=1, le=MAX_PAGE, description=f"How many a page has, 1 to {MAX_PAGE}.", examples=[2]),
+]
+Id = Annotated[str, Field(pattern=f"^{ID_PATTERN}$")]
+AppId = Annotated[str, Field(min_length=1, max_length=256), judged(check_app_id)]
+Time = Annotated[
+    str, Field(json_schema_extra={"format": "date-time"}, examples=["2027-01-31T12:00:00.000Z"])
+]
+RequestTime = Annotated[str, Field(max_length=40), judged(unix_of)]
+Cursor = Annotated[
+    str,
+    Field(
+        pattern="^[A-Za-z0-9_.-]{0,600}$",
+        description="The `next_cursor` of the page before.",
+        examples=[""],
+    ),
+]
+NextCursor = Annotated[
+    str | None, Field(description="Of the next page; null on the last.", examples=[None])
+]
+
+
+class Page(Model):
+    """Selects a page of a list."""
+
+    limit: PageSize = DEFAULT_PAGE
+    cursor: Cursor = ""
+
+
+class StoredPage(Model):
+    """What all pages of stored objects have."""
+
+    next_cursor: NextCursor
+    age_seconds: float = Field(
+        examples=[0.0], description="For how long this may be out of date; 0 while it is followed."
+    )
+
+
+class StoredObject(Model):
+    """What all stored objects have."""
+
+    etag: str = Field(examples=["5-18f0a1b2c3d"], description="As in the field ETag, unquoted.")
+    updated_at: Time
+
 
 MAX_FAULTS = 20
 """Maximum number of reported faults of a body."""

@@ -6,8 +6,7 @@ from typing import Any, Final
 
 from pydantic import Field, ValidationError, create_model
 
-from smartgw.control.api import models
-from smartgw.control.api.fields import Model
+from smartgw.control.api.models import Error, Model
 from smartgw.control.api.operations import About, Bound, Call, Operation, Reply, ResponseSpec
 from smartgw.control.api.responses import ApiError
 from smartgw.control.context import Context
@@ -69,8 +68,8 @@ class Relay:
         base = operation.query or Model
         query = create_model(f"{base.__name__}At", __base__=base, gateway=(str, parameter))
         errors = (
-            ResponseSpec(404, "Not found, or `gateway` is unknown.", models.Error),
-            ResponseSpec(503, "The `gateway` does not respond.", models.Error),
+            ResponseSpec(404, "Not found, or `gateway` is unknown.", Error),
+            ResponseSpec(503, "The `gateway` does not respond.", Error),
         )
         listed = {outcome.status for outcome in operation.outcomes}
         outcomes = (*operation.outcomes, *(one for one in errors if one.status not in listed))

@@ -18,8 +18,7 @@ from typing import Any, Final, Generic, TypeVar
 from pydantic import BaseModel, create_model
 
 from smartgw.control.api.audit import Audit
-from smartgw.control.api.fields import Page, StoredPage
-from smartgw.control.api.models import Error
+from smartgw.control.api.models import Error, Page, StoredPage
 from smartgw.control.api.operations import (
     About,
     Access,

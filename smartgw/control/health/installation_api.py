@@ -6,7 +6,7 @@ from typing import Any, Final, Literal
 
 from pydantic import Field, ValidationError
 
-from smartgw.control.api.fields import Model, Time
+from smartgw.control.api.models import Model, Time
 from smartgw.control.api.operations import (
     Call,
     Endpoints,

@@ -4,7 +4,7 @@ from typing import Any, Literal
 
 from pydantic import ConfigDict, Field
 
-from smartgw.control.api.fields import MAX_PAGE, Model, Time
+from smartgw.control.api.models import MAX_PAGE, Model, Time
 
 
 class Alive(Model):

@@ -28,7 +28,7 @@ from smartgw.base.hostnames import (
 )
 from smartgw.base.reserved_names import default_label
 from smartgw.base.rights import DEFAULT_TENANT
-from smartgw.control.api.fields import AppId, Id, Model, Writable, judged, request_model
+from smartgw.control.api.models import AppId, Id, Model, Writable, judged, request_model
 from smartgw.features.apps.terms import TERMS, read_terms, write_terms
 from smartgw.features.dns.records import MOST_CONTENT, PartContent, PartName, PartNames
 from smartgw.routing.access_policy import LLM_GAP, LLM_HEAD, OPEN, AppTerms

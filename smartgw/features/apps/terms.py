@@ -13,7 +13,7 @@ from typing import Annotated, Any, Final, Literal
 from pydantic import Field
 
 from smartgw.base.codec import validate
-from smartgw.control.api.fields import Id, Model
+from smartgw.control.api.models import Id, Model
 from smartgw.routing.access_policy import (
     CALLER_KINDS,
     CAPS,

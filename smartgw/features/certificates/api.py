@@ -7,9 +7,8 @@ from typing import TYPE_CHECKING
 from pydantic import Field
 
 from smartgw.base.hostnames import canonical_hostname
-from smartgw.control.api import models
 from smartgw.control.api.audit import Audit
-from smartgw.control.api.fields import Model, Time
+from smartgw.control.api.models import Error, Model, Time
 from smartgw.control.api.operations import (
     Call,
     Endpoints,
@@ -115,7 +114,7 @@ class CertificateControl(Endpoints, tag="certificates"):
         "GET",
         "/api/v3/certificates",
         ResponseSpec(200, "The certificates.", CertificateList),
-        ResponseSpec(404, "No authority is named in the settings.", models.Error),
+        ResponseSpec(404, "No authority is named in the settings.", Error),
     )
     async def list_certificates(self, call: Call, query: RootOf) -> Reply:
         """Certificates that the gateways share.
@@ -142,9 +141,9 @@ class CertificateControl(Endpoints, tag="certificates"):
         "POST",
         "/api/v3/certificates/{hostname}/renew",
         ResponseSpec(204, "It will be ordered."),
-        ResponseSpec(404, "There is none of this name.", models.Error),
-        ResponseSpec(409, "It is being ordered.", models.Error),
-        ResponseSpec(503, "The state is not there.", models.Error),
+        ResponseSpec(404, "There is none of this name.", Error),
+        ResponseSpec(409, "It is being ordered.", Error),
+        ResponseSpec(503, "The state is not there.", Error),
     )
     async def renew_certificate(self, call: Call) -> Reply:
         """Order a new certificate now.
@@ -168,9 +167,9 @@ class CertificateControl(Endpoints, tag="certificates"):
         "PUT",
         "/api/v3/certificates/{hostname}",
         ResponseSpec(204, "It is in force."),
-        ResponseSpec(400, "It has a fault, which `fault` names.", models.Error),
-        ResponseSpec(409, "Another one was stored at the same moment.", models.Error),
-        ResponseSpec(503, "The state is not there.", models.Error),
+        ResponseSpec(400, "It has a fault, which `fault` names.", Error),
+        ResponseSpec(409, "Another one was stored at the same moment.", Error),
+        ResponseSpec(503, "The state is not there.", Error),
     )
     async def replace_certificate(self, call: Call, body: CertificateWrite) -> Reply:
         """Bring a certificate of your own.

@@ -7,14 +7,14 @@ from typing import Literal
 from aiohttp import web
 from pydantic import Field
 
-from smartgw.control.api import models
-from smartgw.control.api.fields import DEFAULT_PAGE as DEFAULT_PAGE
-from smartgw.control.api.fields import Id as Id
-from smartgw.control.api.fields import Model as Model
-from smartgw.control.api.fields import Page as Page
-from smartgw.control.api.fields import PageSize as PageSize
-from smartgw.control.api.fields import Time as Time
-from smartgw.control.api.fields import unix_of as unix_of
+from smartgw.control.api.models import DEFAULT_PAGE as DEFAULT_PAGE
+from smartgw.control.api.models import Error
+from smartgw.control.api.models import Id as Id
+from smartgw.control.api.models import Model as Model
+from smartgw.control.api.models import Page as Page
+from smartgw.control.api.models import PageSize as PageSize
+from smartgw.control.api.models import Time as Time
+from smartgw.control.api.models import unix_of as unix_of
 from smartgw.control.api.operations import (
     Access,
     Call,
@@ -85,8 +85,8 @@ class ClustersApi(Endpoints, tag="discovery"):
         "GET",
         PATH,
         ResponseSpec(200, "The list.", ClusterListing),
-        ResponseSpec(404, "This gateway has no directory of clusters.", models.Error),
-        ResponseSpec(503, "No list is in force: owners are unknown.", models.Error),
+        ResponseSpec(404, "This gateway has no directory of clusters.", Error),
+        ResponseSpec(503, "No list is in force: owners are unknown.", Error),
         access=Access.OPEN,
     )
     async def discover_clusters(self, call: Call) -> web.Response:

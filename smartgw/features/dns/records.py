@@ -13,7 +13,7 @@ from typing import Annotated, Any, Final
 from pydantic import Field
 
 from smartgw.base.codec import OPTIONAL, Alias, Base64, Codec, stored_as
-from smartgw.control.api.fields import judged
+from smartgw.control.api.models import judged
 from smartgw.state.desired import Draft, Entry, StateDifference, record_of
 from smartgw.state.kinds import Kind
 from smartgw_dns.dnssec.signing import Signing, ZoneKey

@@ -4,7 +4,7 @@ from typing import Annotated
 
 from pydantic import Field
 
-from smartgw.control.api.fields import Model, NextCursor, Page, Time
+from smartgw.control.api.models import Model, NextCursor, Page, Time
 from smartgw.features.domains.lifecycle import ClaimState
 from smartgw.features.domains.proofs import DomainProof, ProofFault, ProofVerdict
 

@@ -12,7 +12,7 @@ from pydantic import Field
 
 from smartgw.base.codec import Codec, sorted_pairs, stored_as
 from smartgw.base.hostnames import WILDCARD, is_hostname
-from smartgw.control.api.fields import AppId, Id, Model, judged
+from smartgw.control.api.models import AppId, Id, Model, judged
 from smartgw.features.apps.queries import ROUTING, app_of_claim, apps_below
 from smartgw.features.apps.records import APPS, app_key
 from smartgw.features.domains.lifecycle import SERVED, ClaimState, Life

@@ -12,7 +12,7 @@ from typing import Annotated, Any, Final, Literal
 from pydantic import Field
 
 from smartgw.base.codec import OPTIONAL, Codec, UnixSeconds, as_tuple, stored_as
-from smartgw.control.api.fields import AppId, Id, RequestTime, Writable, judged
+from smartgw.control.api.models import AppId, Id, RequestTime, Writable, judged
 from smartgw.features.hosts.tokens import MAX_USES, EnrolmentToken, check_digest
 from smartgw.state.kinds import Kind
 from smartgw_hosts.protocol.enrolment import Enrolment, check_patterns

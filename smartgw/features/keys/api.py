@@ -14,7 +14,8 @@ from pydantic import Field
 
 from smartgw.base.rights import DEFAULT_TENANT
 from smartgw.control.api.audit import Audit
-from smartgw.control.api.fields import (
+from smartgw.control.api.models import (
+    Error,
     Model,
     Page,
     StoredObject,
@@ -23,7 +24,6 @@ from smartgw.control.api.fields import (
     request_model,
     unix_of,
 )
-from smartgw.control.api.models import Error
 from smartgw.control.api.operations import About, Call, Endpoints, Reply, ResponseSpec, endpoint
 from smartgw.control.api.resources import (
     UNAVAILABLE,

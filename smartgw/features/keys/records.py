@@ -5,7 +5,7 @@ from typing import Annotated, Any, Final
 from pydantic import Field
 
 from smartgw.base.codec import Codec, UnixSeconds, as_tuple, sorted_pairs, stored_as
-from smartgw.control.api.fields import Id, Model, Writable, judged
+from smartgw.control.api.models import Id, Model, Writable, judged
 from smartgw.features.apps.records import Labels
 from smartgw.features.apps.terms import BudgetForm, Units, write_budget
 from smartgw.features.hosts.records import AppPatterns, Digest, OptionalExpiry

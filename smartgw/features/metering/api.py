@@ -9,8 +9,7 @@ from typing import Annotated, Any, Final, Literal, TypeVar
 from aiohttp import web
 from pydantic import AfterValidator, Field, create_model
 
-from smartgw.control.api import models
-from smartgw.control.api.fields import Model
+from smartgw.control.api.models import Error, Model
 from smartgw.control.api.operations import (
     About,
     Call,
@@ -150,7 +149,7 @@ class UsageApi(Endpoints, tag="apps"):
         "GET",
         "/api/v3/usage",
         ResponseSpec(200, "The usage.", UsagePage),
-        ResponseSpec(503, "The shared state cannot be read now.", models.Error),
+        ResponseSpec(503, "The shared state cannot be read now.", Error),
         description="Covers all clusters, for apps that identify callers or have budgets. It is a "
         f"few seconds behind, and kept for {KEPT_DAYS} days. A tenant's token sees "
         "only that tenant's usage.",

@@ -7,8 +7,7 @@ from typing import Any, Literal
 from pydantic import Field
 
 from smartgw.base.hostnames import canonical_hostname
-from smartgw.control.api import models
-from smartgw.control.api.fields import Model
+from smartgw.control.api.models import Error, Model
 from smartgw.control.api.operations import (
     Call,
     Endpoints,
@@ -63,7 +62,7 @@ class ProbeList(Model):
     probes: list[ProbeResult]
 
 
-_STARTING = ResponseSpec(503, "The gateway is starting.", models.Error)
+_STARTING = ResponseSpec(503, "The gateway is starting.", Error)
 
 
 class ProbesApi(Endpoints, tag="changes"):

@@ -9,7 +9,7 @@ from typing import Annotated, Final
 from pydantic import Field
 
 from smartgw.base.codec import Codec
-from smartgw.control.api.fields import Id, Writable
+from smartgw.control.api.models import Id, Writable
 from smartgw.state.kinds import Kind
 
 GATEWAYS: Final = "gateways"

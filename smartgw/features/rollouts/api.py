@@ -10,8 +10,7 @@ from typing import Any, Final
 from pydantic import Field
 
 from smartgw.base.rights import Right
-from smartgw.control.api import models
-from smartgw.control.api.fields import Model
+from smartgw.control.api.models import Error, Model
 from smartgw.control.api.operations import (
     About,
     Access,
@@ -64,9 +63,9 @@ _NAMED: Final = 20
 """Records whose names a rollout keeps."""
 _GATEWAY: Final = re.compile(r"^\S+/\S+")
 _SHOWN = ResponseSpec(200, "The rollout.", RolloutView)
-_MISSING = ResponseSpec(404, "There is no such rollout.", models.Error)
-_REFUSED = ResponseSpec(409, "That does not fit its state.", models.Error)
-_AWAY = ResponseSpec(503, "The shared state is away.", models.Error)
+_MISSING = ResponseSpec(404, "There is no such rollout.", Error)
+_REFUSED = ResponseSpec(409, "That does not fit its state.", Error)
+_AWAY = ResponseSpec(503, "The shared state is away.", Error)
 
 
 class PromotedWave(Model):

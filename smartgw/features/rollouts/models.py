@@ -4,7 +4,7 @@ from typing import Annotated
 
 from pydantic import BeforeValidator, Field
 
-from smartgw.control.api.fields import Model, Time
+from smartgw.control.api.models import Model, Time
 from smartgw.features.rollouts.progress import RolloutState, WaveAnswer
 from smartgw.features.rollouts.strategy import Strategy
 

@@ -11,7 +11,7 @@ from pydantic import AfterValidator, Field
 
 from smartgw.base.codec import OPTIONAL, Codec, sorted_pairs, stored_as
 from smartgw.base.secrets import SECRETS, Secret, check_secret_name
-from smartgw.control.api.fields import Id, Writable, judged
+from smartgw.control.api.models import Id, Writable, judged
 from smartgw.features.apps.queries import ROUTING, TENANT_POLICIES, TenantPolicy, apps_using
 from smartgw.features.apps.records import App
 from smartgw.features.tenants.quotas import MAX_QUOTA, QUOTAS, Quota

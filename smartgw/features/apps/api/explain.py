@@ -14,8 +14,7 @@ from aiohttp import web
 from pydantic import Field
 
 from smartgw.base.hostname import hostname_of
-from smartgw.control.api import models
-from smartgw.control.api.fields import Model
+from smartgw.control.api.models import Error, Model
 from smartgw.control.api.operations import (
     Call,
     Endpoints,
@@ -241,7 +240,7 @@ class Explain(Endpoints, tag="gateway"):
         "GET",
         "/api/v3/explain",
         ResponseSpec(200, "What would be done.", Explained),
-        ResponseSpec(503, "No process carries traffic now.", models.Error),
+        ResponseSpec(503, "No process carries traffic now.", Error),
         relayed=True,
     )
     async def explain(self, call: ReadCall, query: ExplainOf) -> Reply:

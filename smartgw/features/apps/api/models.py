@@ -4,7 +4,7 @@ from typing import Literal
 
 from pydantic import Field
 
-from smartgw.control.api.fields import Model, Page, StoredObject, StoredPage, request_model
+from smartgw.control.api.models import Model, Page, StoredObject, StoredPage, request_model
 from smartgw.features.apps.records import (
     LABEL_DESCRIPTION,
     STICKY_DESCRIPTION,

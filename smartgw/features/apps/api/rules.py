@@ -20,9 +20,8 @@ from typing import Any, Final, TypeVar
 from pydantic import Field
 
 from smartgw.base.source_lines import SourceLines
-from smartgw.control.api import models
 from smartgw.control.api.audit import Audit
-from smartgw.control.api.fields import MAX_PAGE, Model
+from smartgw.control.api.models import DEFAULT_PAGE, MAX_PAGE, Error, Model, PageSize, Time
 from smartgw.control.api.operations import (
     Call,
     Endpoints,
@@ -31,6 +30,7 @@ from smartgw.control.api.operations import (
     endpoint,
 )
 from smartgw.control.api.resources import (
+    CONFLICT,
     UNAVAILABLE,
     Records,
     not_stored,
@@ -83,13 +83,13 @@ class RulesWritten(Model):
     app_id: str | None = Field(examples=["shop"], description="null: the plugins for all apps.")
     digest: str = Field(examples=["9f86d081884c7d65"], description="Of the document.")
     advice: list[RulesAdvice]
-    updated_at: models.Time
+    updated_at: Time
 
 
 class RoutesPart(Model):
     """How many routes to list."""
 
-    limit: models.PageSize = models.DEFAULT_PAGE
+    limit: PageSize = DEFAULT_PAGE
 
 
 class ShownRoute(Model):
@@ -118,12 +118,11 @@ class ShownRules(Model):
     plugins: list[str] = Field(examples=[["headers"]], description="Those of all requests.")
 
 
-_CLASH = ResponseSpec(409, "Others changed it at once.", models.Error)
-_UNKNOWN = ResponseSpec(404, "The app is not registered.", models.Error)
+_UNKNOWN = ResponseSpec(404, "The app is not registered.", Error)
 _WRITTEN = (
     ResponseSpec(200, "Replaced, or the same as before.", RulesWritten),
     ResponseSpec(201, "In force.", RulesWritten),
-    _CLASH,
+    CONFLICT,
     UNAVAILABLE,
 )
 _JSON: Final = "application/json"
@@ -263,7 +262,7 @@ class RulesApi(Endpoints, tag="apps"):
         "DELETE",
         _RULES,
         ResponseSpec(204, "They are removed."),
-        _CLASH,
+        CONFLICT,
         UNAVAILABLE,
         versioned=True,
     )

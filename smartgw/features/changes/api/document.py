@@ -17,7 +17,7 @@ from pydantic import Field
 
 from smartgw.base.hostnames import WILDCARD, is_hostname
 from smartgw.base.reserved_names import Reserved
-from smartgw.control.api.fields import Model
+from smartgw.control.api.models import Model
 from smartgw.control.api.operations import json_pointer, validated
 from smartgw.control.api.responses import BadBody, Fault
 from smartgw.features.apps.api.apps import app_of

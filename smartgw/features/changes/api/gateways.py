@@ -7,7 +7,7 @@ from typing import Any, Literal
 from pydantic import Field
 
 from smartgw.base.telemetry.metrics import Family, by_label
-from smartgw.control.api.fields import Model, Time
+from smartgw.control.api.models import Model, Time
 from smartgw.control.api.operations import (
     About,
     Call,

@@ -4,7 +4,7 @@ from typing import Annotated, Any, Literal
 
 from pydantic import Field
 
-from smartgw.control.api.fields import Model, judged
+from smartgw.control.api.models import Model, judged
 from smartgw.features.rollouts.models import RolloutView, RolloutWrite
 
 Note = Annotated[

@@ -13,8 +13,7 @@ from typing import Annotated, Any, Literal
 from aiohttp import web
 from pydantic import Field
 
-from smartgw.control.api import models
-from smartgw.control.api.fields import Model
+from smartgw.control.api.models import Error, Model
 from smartgw.control.api.operations import (
     Access,
     Call,
@@ -122,7 +121,7 @@ class WireQuery(Model):
 WIRE = "application/dns-message"
 _MOST_WIRE = 65_535
 _RA = 0x80
-_AWAY = ResponseSpec(503, "Zones or counters are not known now; nothing was charged.", models.Error)
+_AWAY = ResponseSpec(503, "Zones or counters are not known now; nothing was charged.", Error)
 _TEXT = (
     "From our own zones only, for signed-in sessions and for services; others are refused inside "
     "the answer (`Status` 5), unless a service asks and the operator has named resolvers."

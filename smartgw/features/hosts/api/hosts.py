@@ -11,7 +11,7 @@ from typing import Any
 
 from aiohttp import web
 
-from smartgw.control.api.fields import Page
+from smartgw.control.api.models import Page
 from smartgw.control.api.operations import (
     Access,
     Call,

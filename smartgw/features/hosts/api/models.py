@@ -4,7 +4,7 @@ from typing import Literal
 
 from pydantic import Field
 
-from smartgw.control.api.fields import (
+from smartgw.control.api.models import (
     Id,
     Model,
     NextCursor,

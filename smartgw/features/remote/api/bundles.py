@@ -11,7 +11,7 @@ from pydantic import Field, ValidationError
 from smartgw.base.os.executor import BackgroundExecutor
 from smartgw.base.readiness import Phase
 from smartgw.base.rights import Right
-from smartgw.control.api.fields import Id, Model
+from smartgw.control.api.models import Id, Model
 from smartgw.control.api.operations import (
     About,
     Access,

@@ -14,7 +14,7 @@ from pydantic import Field
 from smartgw.base.identity import own_identity
 from smartgw.base.rights import Right
 from smartgw.control.api.audit import Audit
-from smartgw.control.api.fields import Page, StoredObject, StoredPage, Time, request_model
+from smartgw.control.api.models import Page, StoredObject, StoredPage, Time, request_model
 from smartgw.control.api.operations import (
     About,
     Call,

@@ -11,7 +11,7 @@ from smartgw.base.rights import DEFAULT_TENANT
 from smartgw.base.secrets import SECRETS, Secret, check_secret_name, secret_key
 from smartgw.base.vault import Locked, Vault, make_vault, sealed_by
 from smartgw.control.api.audit import Audit
-from smartgw.control.api.fields import Id, Model, Page, StoredObject, StoredPage, judged
+from smartgw.control.api.models import Id, Model, Page, StoredObject, StoredPage, judged
 from smartgw.control.api.operations import (
     About,
     Call,

@@ -9,7 +9,7 @@ from pydantic import Field
 
 from smartgw.base.rights import DEFAULT_TENANT
 from smartgw.control.api.audit import Audit
-from smartgw.control.api.fields import Model, Page, StoredObject, StoredPage, request_model
+from smartgw.control.api.models import Model, Page, StoredObject, StoredPage, request_model
 from smartgw.control.api.operations import (
     About,
     Call,
