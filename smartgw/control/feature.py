@@ -1,7 +1,7 @@
 """The interface between the gateway and its features."""
 
 from collections.abc import Iterable, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, ClassVar
+from typing import TYPE_CHECKING, Any, ClassVar, NamedTuple
 
 from smartgw.base.telemetry.metrics import Family
 from smartgw.base.telemetry.problem import PartFault, ProblemType
@@ -16,6 +16,23 @@ if TYPE_CHECKING:
     from smartgw.control.api.operations import AccessGuard, Bound
     from smartgw.control.workers.handover import Taking
     from smartgw.state.desired import Desired, StateDifference
+
+
+class Tag(NamedTuple):
+    """A group of operations in the OpenAPI document."""
+
+    name: str
+    description: str
+
+
+class PathParameter(NamedTuple):
+    """Describes `{name}` in the paths of operations: by `max_length` if set, else by `pattern`."""
+
+    name: str
+    description: str
+    example: str
+    pattern: str = "^[A-Za-z0-9][A-Za-z0-9_-]{0,63}$"
+    max_length: int | None = None
 
 
 class Feature:
@@ -39,6 +56,10 @@ class Feature:
 
     problems: ClassVar[Sequence[ProblemType]] = ()
     """The problem types that the feature can report."""
+
+    api_tags: ClassVar[Sequence[Tag]] = ()
+    path_parameters: ClassVar[Sequence[PathParameter]] = ()
+    """The tags and path parameters that the feature's routes introduce, for OpenAPI."""
 
     stops_first: ClassVar[bool] = False
     """Stop before the health monitor and the workers, because the feature's tasks use them."""

@@ -1,9 +1,15 @@
 """A queue in which tenants take turns and the platform never waits (contract 16.16)."""
 
 import asyncio
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
+from typing import ParamSpec, TypeVar
 from weakref import WeakValueDictionary
+
+from smartgw.base.os.executor import BackgroundExecutor
+
+P = ParamSpec("P")
+T = TypeVar("T")
 
 
 class TenantQueue:
@@ -25,3 +31,24 @@ class TenantQueue:
             return
         async with self._own.setdefault(tenants, asyncio.Lock()), self._shared:
             yield
+
+
+class TenantExecutor:
+    """Runs CPU-heavy work for API calls in threads: one for the platform, one for all tenants."""
+
+    def __init__(self) -> None:
+        self._platform = BackgroundExecutor()
+        self._tenants = BackgroundExecutor()
+        self._queue = TenantQueue()
+
+    async def run(
+        self,
+        tenants: frozenset[str] | None,
+        work: Callable[P, T],
+        *args: P.args,
+        **kwargs: P.kwargs,
+    ) -> T:
+        """Run `work` for a token with these tenants, or with None for the platform."""
+        executor = self._platform if tenants is None else self._tenants
+        async with self._queue.turn(tenants):
+            return await executor.run(work, *args, **kwargs)

@@ -18,6 +18,8 @@ from smartgw.control.api.operations import (
     MAX_BODY,
     Access,
     AccessGuard,
+    Admission,
+    Authenticator,
     Bound,
     Call,
     Operation,
@@ -28,9 +30,9 @@ from smartgw.control.api.operations import (
 from smartgw.control.api.quotas import Metering, ServiceRates
 from smartgw.control.api.relay import Relay
 from smartgw.control.api.responses import ApiError, Handler, answer_errors, json_body
-from smartgw.control.api.tenant_admission import TenantAdmission
 from smartgw.control.api.wait import Waits
 from smartgw.control.context import Context
+from smartgw.control.feature import Feature
 from smartgw.control.health.api import Observed, ProblemsApi
 from smartgw.control.health.installation_api import InstallationApi
 from smartgw_hosts.resolver import is_address
@@ -52,14 +54,16 @@ class Api:
 
     Attributes:
         routes: the operations of the core and of all features.
-        is_served: decides from an operation and whether the listener is the internal one if the
-            listener has the operation. A feature may replace it to restrict the API.
+        admission, authenticate_gateway: see `AccessGuard`. Features may replace them.
+        is_served: returns whether a listener has an operation. Its second argument is True for the
+            internal listener. A feature may replace it to restrict the API.
     """
 
     def __init__(self, context: Context) -> None:
         self._context = context
         self._rates = ServiceRates(lambda: context.settings.rates)
-        self.admission = TenantAdmission(lambda: context.durable)
+        self.admission = Admission()
+        self.authenticate_gateway: Authenticator = lambda request: None
         self.metering = Metering(
             lambda: context.data_plane.local.proxy.limits.meter,
             lambda: context.settings.rates,
@@ -101,7 +105,7 @@ class Api:
             if (internal if one.internal else control or one.access is not Access.SERVICE)
             and self.is_served(one, internal)
         ]
-        return _described(served, internal=internal)
+        return _described(served, self._context.features, internal=internal)
 
     def internal(self, host: str) -> web.Application:
         """Return the application of the internal listener. `host` is its address."""
@@ -121,9 +125,9 @@ class Api:
         return AccessGuard(
             self._context.credentials,
             self._rates,
-            lambda: self._context.durable,
             internal=internal,
             admission=self.admission,
+            authenticate_gateway=self.authenticate_gateway,
         )
 
 
@@ -180,13 +184,15 @@ def _hostname(host: str) -> str:
     return bracketed[1] if bracketed else host.partition(":")[0].lower()
 
 
-def _described(bounds: Sequence[Bound], *, internal: bool) -> tuple[Bound, ...]:
+def _described(
+    bounds: Sequence[Bound], features: Sequence[Feature], *, internal: bool
+) -> tuple[Bound, ...]:
     """Add the operation that returns the OpenAPI description, which is created on first use."""
     operations = [*(operation for operation, _ in bounds), DESCRIPTION]
     made: list[str] = []
 
     def make() -> None:
-        made.append(json.dumps(document(operations, internal=internal)) + "\n")
+        made.append(json.dumps(document(operations, features, internal=internal)) + "\n")
 
     async def describe(call: Call) -> web.Response:
         if not made:

@@ -1,6 +1,6 @@
 """Creates the OpenAPI 3.1 description from the operations and their models (10.3)."""
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from functools import cache
 from importlib.metadata import version
 from typing import Any, Final
@@ -10,24 +10,14 @@ from pydantic.json_schema import models_json_schema
 
 from smartgw.control.api.models import MAX_WAIT, AwaitedWrite, Error
 from smartgw.control.api.operations import MAX_BODY, About, Access, Operation, ResponseSpec
+from smartgw.control.feature import Feature, PathParameter, Tag
 
 _JSON: Final = "application/json"
 _REF: Final = "#/components/schemas/{model}"
-_TAGS: Final = {
-    "health": "Whether the process lives and traffic may come.",
-    "discovery": "What anybody may know of clusters and hosts.",
-    "apps": "What the platform has decided about apps.",
-    "enrolments": "Who may host what.",
-    "keys": "Who may call apps that are not for everybody.",
-    "tenants": "What tenants may have, and their secrets.",
-    "bundles": "The state as signed files, and the gateways apart that get them.",
-    "hosts": "The hosts of this cluster, in full.",
-    "dns": "Answers from our own zones.",
-    "zones": "What is in our zones.",
-    "certificates": "What the gateways order for HTTPS.",
-    "changes": "Many records as one, and which gateways have them.",
-    "gateway": "This gateway.",
-}
+_TAGS: Final = (
+    Tag("health", "Whether the process lives and traffic may come."),
+    Tag("gateway", "This gateway."),
+)
 _TEXT: Final = """\
 Reading is public, control is for the platform's services: EdDSA tokens of configured issuers, in \
 `Authorization: Bearer`. Whoever is no service gets the same 401, whatever was wrong.
@@ -46,83 +36,6 @@ _SCHEMES: Final = {
     "session": "A token of a configured issuer with the role `session`.",
     "gateway": "The token of a gateway apart.",
 }
-_PARAMETERS: Final[Mapping[str, dict[str, Any]]] = {
-    "app_id": {
-        "description": "The app's id, percent-encoded: 1 to 256 bytes of UTF-8.",
-        "schema": {"type": "string", "minLength": 1, "maxLength": 256},
-        "example": "shop",
-    },
-    "hostname": {
-        "description": "A hostname. A certificate is named by its first one.",
-        "schema": {"type": "string", "minLength": 1, "maxLength": 255},
-        "example": "smart-app.example",
-    },
-    "rollout_id": {
-        "description": "The rollout's id.",
-        "schema": {"type": "string", "minLength": 1, "maxLength": 22},
-        "example": "r-12",
-    },
-    "host_id": {
-        "description": "The host's id.",
-        "schema": {"type": "string", "pattern": "^[A-Za-z0-9][A-Za-z0-9_-]{0,63}$"},
-        "example": "shop-1",
-    },
-    "domain": {
-        "description": "A hostname of the tenant's own, or `*.` and one; Unicode or A-labels.",
-        "schema": {"type": "string", "minLength": 1, "maxLength": 300},
-        "example": "shop.example.com",
-    },
-    "zone": {
-        "description": "The zone's name, with or without the last dot.",
-        "schema": {"type": "string", "minLength": 1, "maxLength": 1100},
-        "example": "example.com",
-    },
-    "name": {
-        "description": "The owner of the records: absolute, with or without the last dot.",
-        "schema": {"type": "string", "minLength": 1, "maxLength": 1100},
-        "example": "www.example.com",
-    },
-    "type": {
-        "description": "The type of the records: `A`, `TXT`, `TYPE65280`.",
-        "schema": {"type": "string", "minLength": 1, "maxLength": 20},
-        "example": "A",
-    },
-    "cluster": {
-        "description": "The cluster's id.",
-        "schema": {"type": "string", "pattern": "^[A-Za-z0-9][A-Za-z0-9_-]{0,63}$"},
-        "example": "eu-1",
-    },
-    "request_id": {
-        "description": "The `request_id` of the caller's request.",
-        "schema": {"type": "string", "minLength": 1, "maxLength": 256},
-        "example": "4be1c0a8d2f3e596-2a",
-    },
-    "tenant": {
-        "description": "The tenant's id.",
-        "schema": {"type": "string", "pattern": "^[A-Za-z0-9][A-Za-z0-9_-]{0,63}$"},
-        "example": "acme",
-    },
-    "gateway": {
-        "description": "The id of a gateway apart.",
-        "schema": {"type": "string", "pattern": "^[A-Za-z0-9][A-Za-z0-9_-]{0,63}$"},
-        "example": "edge-1",
-    },
-    "secret": {
-        "description": "The name of a secret.",
-        "schema": {"type": "string", "pattern": "^[A-Za-z0-9][A-Za-z0-9_-]{0,62}$"},
-        "example": "stripe",
-    },
-    "token_id": {
-        "description": "The id of an enrolment token.",
-        "schema": {"type": "string", "pattern": "^[A-Za-z0-9][A-Za-z0-9_-]{0,63}$"},
-        "example": "join-4f1c9a",
-    },
-    "key_id": {
-        "description": "The id of an API key: what stands between the first two `_` of its text.",
-        "schema": {"type": "string", "pattern": "^[0-9a-z]{12}$"},
-        "example": "4f1c9ab2d7e0",
-    },
-}
 _WAIT: Final = {
     "name": "wait",
     "in": "query",
@@ -132,12 +45,16 @@ _WAIT: Final = {
 _ETAG: Final = {"description": "Which state of the resource this is.", "schema": {"type": "string"}}
 
 
-def document(operations: Iterable[Operation], *, internal: bool) -> dict[str, Any]:
+def document(
+    operations: Iterable[Operation], features: Sequence[Feature], *, internal: bool
+) -> dict[str, Any]:
     """Return the description of these operations. `internal`: those of the internal listener."""
     operations = tuple(operations)
+    tags = (*_TAGS, *(tag for feature in features for tag in feature.api_tags))
+    parameters = {one.name: one for feature in features for one in feature.path_parameters}
     paths: dict[str, dict[str, Any]] = {}
     for operation in operations:
-        described = _operation(operation, internal)
+        described = _operation(operation, parameters, internal)
         paths.setdefault(operation.path, {})[operation.method.lower()] = described
     used = {operation.tag for operation in operations}
     return {
@@ -148,7 +65,7 @@ def document(operations: Iterable[Operation], *, internal: bool) -> dict[str, An
             "description": _TEXT,
             "license": {"name": "Apache-2.0", "identifier": "Apache-2.0"},
         },
-        "tags": [{"name": n, "description": text} for n, text in _TAGS.items() if n in used],
+        "tags": [tag._asdict() for tag in tags if tag.name in used],
         "paths": paths,
         "components": {
             "schemas": _schemas(operations),
@@ -161,14 +78,19 @@ def document(operations: Iterable[Operation], *, internal: bool) -> dict[str, An
     }
 
 
-def _operation(operation: Operation, internal: bool) -> dict[str, Any]:
+def _operation(
+    operation: Operation, parameters: Mapping[str, PathParameter], internal: bool
+) -> dict[str, Any]:
     described: dict[str, Any] = {
         "operationId": operation.name,
         "tags": [operation.tag],
         "summary": operation.summary,
         "description": operation.text,
         "security": _SECURITY[operation.access],
-        "parameters": [*_path_parameters(operation), *_query_parameters(operation)],
+        "parameters": [
+            *(_path_parameter(parameters[name]) for name in operation.parameters),
+            *_query_parameters(operation),
+        ],
         "responses": {},
     }
     if operation.concerns is not None:
@@ -248,11 +170,19 @@ def _response(operation: Operation, outcome: ResponseSpec, first: int) -> dict[s
     return described
 
 
-def _path_parameters(operation: Operation) -> list[dict[str, Any]]:
-    return [
-        {"name": name, "in": "path", "required": True, **_PARAMETERS[name]}
-        for name in operation.parameters
-    ]
+def _path_parameter(parameter: PathParameter) -> dict[str, Any]:
+    if parameter.max_length is None:
+        limits: dict[str, Any] = {"pattern": parameter.pattern}
+    else:
+        limits = {"minLength": 1, "maxLength": parameter.max_length}
+    return {
+        "name": parameter.name,
+        "in": "path",
+        "required": True,
+        "description": parameter.description,
+        "schema": {"type": "string", **limits},
+        "example": parameter.example,
+    }
 
 
 def _query_parameters(operation: Operation) -> list[dict[str, Any]]:

@@ -8,10 +8,10 @@ import asyncio
 import contextlib
 import json
 import re
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from enum import StrEnum
-from functools import cached_property, partial
+from functools import cached_property
 from typing import Any, ClassVar, Final, TypeVar
 from urllib.parse import quote, unquote_to_bytes
 
@@ -19,7 +19,7 @@ from aiohttp import web
 from pydantic import BaseModel, ValidationError
 from pydantic_core import ErrorDetails
 
-from smartgw.base.rights import DEFAULT_TENANT, Right
+from smartgw.base.rights import Right, ServiceRights
 from smartgw.cli.operator_proof import NONCE_FIELD
 from smartgw.control.api.authentication import Credentials
 from smartgw.control.api.quotas import ServiceRates
@@ -34,13 +34,7 @@ from smartgw.control.api.responses import (
 )
 from smartgw.control.api.rights import allow, need, unknown
 from smartgw.control.api.sign_in import READER
-from smartgw.control.api.tenant_admission import TenantAdmission
-from smartgw.features.apps.queries import app_tenant, is_tenant_suspended
-from smartgw.features.remote.authentication import calling_gateway
-from smartgw.features.remote.records import GatewayApart, gateway_key
-from smartgw.features.tenants.suspension import suspension_message
 from smartgw.proxy.auth.jwt import Caller, Role
-from smartgw.state.interface import DurableState, StateUnavailable
 from smartgw_hosts.protocol.strict_json import parse_object
 
 MAX_BODY: Final = 64 << 10
@@ -304,31 +298,56 @@ class Endpoints:
         )
 
 
-def _unmetered(chunk: int, total: int) -> None:
+def unmetered(chunk: int, total: int) -> None:
     """Accept a chunk that counts toward no quota."""
 
 
-class AccessGuard:
-    """Authorises the requests of one listener.
+class Admission:
+    """Applies the limits of tenants to API requests. This base class knows no tenant."""
 
-    `internal`: the tokens of the operator and of the operators' page are valid too. `durable`
-    returns the store, which knows the tenants of apps. Listeners share one `admission`.
+    def refuse_if_suspended(self, tenants: frozenset[str]) -> None:
+        """Raise ApiError if a token with these tenants must not write."""
+
+    async def sees_app(self, rights: ServiceRights, app_id: str) -> bool:
+        """Return whether an app belongs to a tenant of a token."""
+        return False
+
+    def within_quotas(
+        self, request: web.Request, operation: Operation, caller: Caller | None, *, internal: bool
+    ) -> contextlib.AbstractAsyncContextManager[OnBytes]:
+        """Count a request toward its tenant's quotas while it is in progress. Raises ApiError.
+
+        The context manager yields the function to call for each chunk of the request body.
+        """
+        return contextlib.nullcontext(unmetered)
+
+
+Authenticator = Callable[[web.Request], Caller | None]
+
+
+class AccessGuard:
+    """Authorizes the requests of one listener.
+
+    Args:
+        internal: the tokens of the operator and of the dashboard are valid too.
+        admission: shared by the listeners.
+        authenticate_gateway: identifies the callers of operations with `Access.GATEWAY`.
     """
 
     def __init__(
         self,
         credentials: Credentials,
         rates: ServiceRates,
-        durable: Callable[[], DurableState | None] = lambda: None,
         *,
         internal: bool,
-        admission: TenantAdmission | None = None,
+        admission: Admission | None = None,
+        authenticate_gateway: Authenticator = lambda request: None,
     ) -> None:
-        self._admission = admission or TenantAdmission(durable)
-        self._durable = durable
+        self.admission = admission or Admission()
+        self._authenticate_gateway = authenticate_gateway
         self._credentials = credentials
         self._rates = rates
-        self._internal = internal
+        self.internal = internal
 
     async def admit(
         self, request: web.Request, access: Access, *, metered: bool = False
@@ -343,18 +362,18 @@ class AccessGuard:
         loop = asyncio.get_running_loop()
         begun = loop.time()
         fields = request.headers.getall("Authorization", ())
-        caller = self._credentials.page_caller(fields) if self._internal else None
+        caller = self._credentials.page_caller(fields) if self.internal else None
         if access is Access.GATEWAY:
-            caller = self._gateway_apart(request)
+            caller = self._authenticate_gateway(request)
         elif caller is not None:
             if caller.issuer == READER and request.method not in ("GET", "HEAD"):
                 message = "this page may only read; run: smartgw page --write"
                 raise ApiError(403, "read_only", message)
-        elif self._internal and not fields and NONCE_FIELD in request.headers:
+        elif self.internal and not fields and NONCE_FIELD in request.headers:
             pass  # a local command is looking for the operator's token, which is not a refusal
         elif access is Access.SERVICE:
-            caller = await self._credentials.service(fields, internal=self._internal)
-        elif self._internal and self._credentials.operator.holds(fields):
+            caller = await self._credentials.service(fields, internal=self.internal)
+        elif self.internal and self._credentials.operator.holds(fields):
             caller = self._credentials.operator.caller
         else:
             caller = await self._credentials.caller(fields)
@@ -369,101 +388,20 @@ class AccessGuard:
                 raise refused
         return caller
 
-    def _gateway_apart(self, request: web.Request) -> Caller | None:
-        durable, terminators = self._durable(), self._credentials.auth.trusted_terminators
-        if durable is None or not (found := calling_gateway(request, durable.desired, terminators)):
-            return None
-        return Caller(Role.SERVICE, "gateway apart", found.gateway, found.gateway)
-
     async def authorise(self, request: web.Request, operation: Operation, caller: Caller) -> None:
         """Raise ApiError if the rights of a caller do not cover an operation."""
         rights, about = caller.rights, operation.concerns
         if operation.writes and rights.tenants:
-            self._refuse_if_suspended(rights.tenants)
+            self.admission.refuse_if_suspended(rights.tenants)
         if about is None or (operation.dry_runs and Right.READ in rights.may):
             return
         if rights.tenants is None or about is About.PLATFORM:
             allow(rights, operation.needs, tenant=None)
         elif about is About.APP:
-            app_id = _path(operation, request.rel_url.raw_path)["app_id"]
-            durable = self._durable()
-            if durable is not None and not rights.sees(app_tenant(durable.desired, app_id)):
-                # It may have been registered at another gateway a moment ago.
-                with contextlib.suppress(StateUnavailable):
-                    await durable.look()
-            if durable is None or not rights.sees(app_tenant(durable.desired, app_id)):
+            app_id = app_in_path(request, operation)
+            if not await self.admission.sees_app(rights, app_id):
                 raise unknown("app", app_id)
             need(rights, operation.needs)
-
-    def _refuse_if_suspended(self, tenants: frozenset[str]) -> None:
-        """Refuse a write before any work is done. The store checks tokens with active tenants."""
-        durable = self._durable()
-        if durable is not None and all(map(partial(is_tenant_suspended, durable.desired), tenants)):
-            raise ApiError(403, "not_allowed", suspension_message(min(tenants)))
-
-    @contextlib.asynccontextmanager
-    async def within_quotas(
-        self, request: web.Request, operation: Operation, caller: Caller | None
-    ) -> AsyncIterator[OnBytes]:
-        """Count a tenant's request toward its quotas. Raises ApiError.
-
-        Yields:
-            The function to call for each chunk of the request body.
-        """
-        admission = self._admission
-        if operation.access is Access.GATEWAY and (served := self._gateway_tenants(caller)):
-            # Their number has a quota, and their reports follow the writes of all tenants.
-            remote = admission.remote_gateways
-            with remote.request(served, internal=self._internal, fair_share_only=True):
-                yield _unmetered
-            return
-        tenants = None if caller is None else caller.rights.tenants
-        if caller is not None and caller.role is Role.SESSION and operation.concerns is About.APP:
-            admission = admission.sessions
-            tenants = self._app_tenants(request, operation)
-            if operation.writes and tenants:
-                self._refuse_if_suspended(tenants)
-        if tenants is None:
-            yield _unmetered
-            return
-
-        def on_bytes(chunk: int, total: int) -> None:
-            admission.check_size(tenants, total)
-            admission.charge_bytes(tenants, chunk)
-
-        async with contextlib.AsyncExitStack() as stack:
-            stack.enter_context(admission.request(tenants, internal=self._internal))
-            if operation.writes:
-                admission.charge_write(tenants)
-                size = request.content_length
-                admission.check_size(tenants, size or 0)
-                large = operation.most > MAX_BODY and (size is None or size > MAX_BODY)
-                # A rollback has a small body, but may be a large change.
-                if large or (operation.dry_runs and not operation.takes):
-                    await stack.enter_async_context(admission.large_write(tenants))
-            yield on_bytes if operation.writes else _unmetered
-
-    def _gateway_tenants(self, caller: Caller | None) -> frozenset[str] | None:
-        """Return the tenants of a remote gateway, or None if it serves the platform's own apps."""
-        durable = self._durable()
-        if durable is None or caller is None:
-            return None
-        gateway = durable.desired.record(gateway_key(caller.subject))
-        if not isinstance(gateway, GatewayApart) or DEFAULT_TENANT in gateway.tenants:
-            return None
-        return frozenset(gateway.tenants)
-
-    def _app_tenants(self, request: web.Request, operation: Operation) -> frozenset[str] | None:
-        """Return the tenant of the app in a request's path, or None for the platform's own app.
-
-        The set is empty for an unknown app, so that all such requests share one account.
-        """
-        durable = self._durable()
-        app_id = _path(operation, request.rel_url.raw_path)["app_id"]
-        tenant = None if durable is None else app_tenant(durable.desired, app_id)
-        if tenant == DEFAULT_TENANT:
-            return None
-        return frozenset(() if tenant is None else (tenant,))
 
     def notice(self, request: web.Request) -> None:
         """Charge a service to its own window at an operation that is open to all.
@@ -473,7 +411,7 @@ class AccessGuard:
         addresses.
         """
         fields = request.headers.getall("Authorization", ())
-        if self._internal or not fields:
+        if self.internal or not fields:
             return
         caller = self._credentials.known(fields)
         if caller is not None and caller.role is Role.SERVICE:
@@ -483,7 +421,7 @@ class AccessGuard:
 
     def _challenge(self, request: web.Request) -> str:
         operator = self._credentials.operator
-        if not self._internal or operator.path is None:
+        if not self.internal or operator.path is None:
             return 'Bearer realm="smartgw"'
         # Where a command of this machine finds its token, and why it may show it to us.
         found = f'Bearer realm="smartgw", operator="{quote(str(operator.path))}"'
@@ -532,7 +470,8 @@ def refuse_methods(bounds: Sequence[Bound], guard: AccessGuard) -> Any:
 def _handler(operation: Operation, do: Do, guard: AccessGuard) -> Handler:
     async def handle(request: web.Request) -> web.StreamResponse:
         caller = await guard.admit(request, operation.access, metered=operation.metered)
-        async with guard.within_quotas(request, operation, caller) as on_bytes:
+        quotas = guard.admission.within_quotas(request, operation, caller, internal=guard.internal)
+        async with quotas as on_bytes:
             return await serve(request, caller, on_bytes)
 
     async def serve(
@@ -587,6 +526,11 @@ def response_of(reply: Reply | web.StreamResponse) -> web.StreamResponse:
     if reply.etag is not None:
         response.headers["ETag"] = f'"{reply.etag}"'
     return response
+
+
+def app_in_path(request: web.Request, operation: Operation) -> str:
+    """Return the decoded path parameter `app_id`. Raises ApiError."""
+    return _path(operation, request.rel_url.raw_path)["app_id"]
 
 
 def _path(operation: Operation, path: str) -> dict[str, str]:

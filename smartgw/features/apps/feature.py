@@ -6,7 +6,7 @@ from functools import partial
 from smartgw.base.telemetry.problem import PartFault
 from smartgw.control.api.operations import Bound
 from smartgw.control.context import Context
-from smartgw.control.feature import Feature
+from smartgw.control.feature import Feature, PathParameter, Tag
 from smartgw.features.apps.api.apps import AppsApi
 from smartgw.features.apps.api.explain import Explain
 from smartgw.features.apps.api.metrics import AppMetricsApi
@@ -24,6 +24,15 @@ from smartgw.state.desired import Desired, StateDifference
 class AppsFeature(Feature):
     """Apps and their routing rules."""
 
+    api_tags = (Tag("apps", "What the platform has decided about apps."),)
+    path_parameters = (
+        PathParameter(
+            "app_id",
+            "The app's id, percent-encoded: 1 to 256 bytes of UTF-8.",
+            example="shop",
+            max_length=256,
+        ),
+    )
     kinds = KINDS
 
     problems = (CATALOG_BYPASSED, CHANGE_FAILING)

@@ -10,7 +10,7 @@ from smartgw.base.telemetry.problem import PartFault
 from smartgw.base.vault import make_vault
 from smartgw.control.api.operations import Bound
 from smartgw.control.context import Context
-from smartgw.control.feature import Feature
+from smartgw.control.feature import Feature, PathParameter, Tag
 from smartgw.features.certificates.api import CertificateControl
 from smartgw.features.certificates.data.extension import ORDERS, RECORDS_FILE
 from smartgw.features.certificates.data.files import CERTIFICATE_EXPIRING
@@ -29,6 +29,15 @@ if TYPE_CHECKING:
 class CertificatesFeature(Feature):
     """TLS certificates: uploaded files, ACME orders and renewal."""
 
+    api_tags = (Tag("certificates", "What the gateways order for HTTPS."),)
+    path_parameters = (
+        PathParameter(
+            "hostname",
+            "A hostname. A certificate is named by its first one.",
+            example="smart-app.example",
+            max_length=255,
+        ),
+    )
     data = "smartgw.features.certificates.data.extension"
     problems = (CERTIFICATE_EXPIRING, CERTIFICATE_MISSING)
 

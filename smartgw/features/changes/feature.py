@@ -5,7 +5,7 @@ from collections.abc import Iterable
 from smartgw.base.telemetry.metrics import Family
 from smartgw.control.api.operations import Bound
 from smartgw.control.context import Context
-from smartgw.control.feature import Feature
+from smartgw.control.feature import Feature, PathParameter, Tag
 from smartgw.features.apps.feature import AppsFeature
 from smartgw.features.changes.api.apply import ApplyApi
 from smartgw.features.changes.api.deletions import Deletions
@@ -18,6 +18,16 @@ from smartgw.features.rollouts.feature import RolloutsFeature
 
 class ChangesFeature(Feature):
     """Declarative changes: apply, diff, history and rollback."""
+
+    api_tags = (Tag("changes", "Many records as one, and which gateways have them."),)
+    path_parameters = (
+        PathParameter(
+            "request_id",
+            "The `request_id` of the caller's request.",
+            example="4be1c0a8d2f3e596-2a",
+            max_length=256,
+        ),
+    )
 
     def __init__(self, context: Context) -> None:
         super().__init__(context)

@@ -9,7 +9,7 @@ from smartgw.base.telemetry.metrics import Family
 from smartgw.base.telemetry.problem import PartFault
 from smartgw.control.api.operations import Bound
 from smartgw.control.context import Context
-from smartgw.control.feature import Feature
+from smartgw.control.feature import Feature, Tag
 from smartgw.control.workers.handover import HandoverFailed, Taking
 from smartgw.features.clusters.api import ClustersApi
 from smartgw.features.clusters.directory import DirectoryFollower
@@ -28,6 +28,7 @@ from smartgw_hosts.tasks import end
 class ClustersFeature(Feature):
     """The cluster directory, and the owner cluster of each app."""
 
+    api_tags = (Tag("discovery", "What anybody may know of clusters and hosts."),)
     problems = (CLUSTER_UNREACHABLE, DIRECTORY_DOWN, DIRECTORY_MISMATCH)
 
     def __init__(self, context: Context) -> None:

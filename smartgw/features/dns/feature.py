@@ -9,7 +9,7 @@ from smartgw.base.telemetry.metrics import Family
 from smartgw.base.telemetry.problem import PartFault
 from smartgw.control.api.operations import Bound
 from smartgw.control.context import Context
-from smartgw.control.feature import Feature
+from smartgw.control.feature import Feature, PathParameter, Tag
 from smartgw.features.dns.api.resolve import Resolve
 from smartgw.features.dns.api.zones import ZonesApi
 from smartgw.features.dns.problems import (
@@ -31,6 +31,27 @@ from smartgw.state.desired import Desired, StateDifference
 class DnsFeature(Feature):
     """Authoritative DNS: zones, DNSSEC and DNS over HTTPS."""
 
+    api_tags = (
+        Tag("dns", "Answers from our own zones."),
+        Tag("zones", "What is in our zones."),
+    )
+    path_parameters = (
+        PathParameter(
+            "zone",
+            "The zone's name, with or without the last dot.",
+            example="example.com",
+            max_length=1100,
+        ),
+        PathParameter(
+            "name",
+            "The owner of the records: absolute, with or without the last dot.",
+            example="www.example.com",
+            max_length=1100,
+        ),
+        PathParameter(
+            "type", "The type of the records: `A`, `TXT`, `TYPE65280`.", example="A", max_length=20
+        ),
+    )
     kinds = KINDS
 
     problems = (

@@ -8,7 +8,7 @@ from smartgw.base.settings.values import split_host_port
 from smartgw.base.telemetry.problem import PartFault
 from smartgw.control.api.operations import Bound
 from smartgw.control.context import Context
-from smartgw.control.feature import Feature
+from smartgw.control.feature import Feature, PathParameter
 from smartgw.features.apps.feature import AppsFeature
 from smartgw.features.dns.feature import DnsFeature
 from smartgw.features.domains.api import Domains
@@ -26,6 +26,14 @@ if TYPE_CHECKING:
 class DomainsFeature(Feature):
     """Custom domains: claims, ownership proofs and periodic checks."""
 
+    path_parameters = (
+        PathParameter(
+            "domain",
+            "A hostname of the tenant's own, or `*.` and one; Unicode or A-labels.",
+            example="shop.example.com",
+            max_length=300,
+        ),
+    )
     kinds = KINDS
 
     problems = (DOMAIN_UNPROVEN,)

@@ -10,7 +10,7 @@ from smartgw.base.telemetry.metrics import Family, by_label
 from smartgw.base.telemetry.problem import PartFault
 from smartgw.control.api.operations import Bound
 from smartgw.control.context import Context
-from smartgw.control.feature import Feature
+from smartgw.control.feature import Feature, PathParameter, Tag
 from smartgw.control.health.capacity import Rising
 from smartgw.control.health.events import named
 from smartgw.features.hosts.api.drain import DrainApi
@@ -53,6 +53,15 @@ _SLICE_SECONDS = 0.002
 class HostsFeature(Feature):
     """Hosts: discovery, enrollment and draining."""
 
+    api_tags = (
+        Tag("enrolments", "Who may host what."),
+        Tag("hosts", "The hosts of this cluster, in full."),
+    )
+    path_parameters = (
+        PathParameter("host_id", "The host's id.", example="shop-1"),
+        PathParameter("cluster", "The cluster's id.", example="eu-1"),
+        PathParameter("token_id", "The id of an enrolment token.", example="join-4f1c9a"),
+    )
     kinds = KINDS
 
     problems = (

@@ -3,7 +3,7 @@
 from collections.abc import Iterable
 
 from smartgw.control.api.operations import Bound
-from smartgw.control.feature import Feature
+from smartgw.control.feature import Feature, PathParameter, Tag
 from smartgw.features.keys.api import KeysApi
 from smartgw.features.keys.records import KEYS, KINDS
 from smartgw.proxy.auth.api_keys import ApiKey
@@ -14,6 +14,15 @@ from smartgw.state.desired import Desired, StateDifference
 class KeysFeature(Feature):
     """API keys."""
 
+    api_tags = (Tag("keys", "Who may call apps that are not for everybody."),)
+    path_parameters = (
+        PathParameter(
+            "key_id",
+            "The id of an API key: what stands between the first two `_` of its text.",
+            example="4f1c9ab2d7e0",
+            pattern="^[0-9a-z]{12}$",
+        ),
+    )
     kinds = KINDS
 
     def routes(self) -> Iterable[Bound]:

@@ -1,15 +1,20 @@
 """Connects the remote feature to the gateway."""
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from typing import TYPE_CHECKING
+
+from aiohttp import web
 
 from smartgw.base.telemetry.problem import PartFault
 from smartgw.control.api.operations import Access, Bound, Operation
 from smartgw.control.context import Context
-from smartgw.control.feature import Feature
+from smartgw.control.feature import Feature, PathParameter, Tag
 from smartgw.features.remote.api.bundles import BundlesApi
 from smartgw.features.remote.api.gateways import RegistrationsApi
-from smartgw.features.remote.records import KINDS, gateway_key
+from smartgw.features.remote.authentication import calling_gateway
+from smartgw.features.remote.records import KINDS, GatewayApart, gateway_key
+from smartgw.features.tenants.feature import TenantsFeature
+from smartgw.proxy.auth.jwt import Caller, Role
 
 if TYPE_CHECKING:
     from smartgw.features.remote.state import ApartState
@@ -27,11 +32,15 @@ def _is_served(operation: Operation, internal: bool) -> bool:
 class RemoteFeature(Feature):
     """Remote gateways, which follow signed bundles instead of the shared state."""
 
+    api_tags = (Tag("bundles", "The state as signed files, and the gateways apart that get them."),)
+    path_parameters = (PathParameter("gateway", "The id of a gateway apart.", example="edge-1"),)
     kinds = KINDS
 
     def __init__(self, context: Context) -> None:
         super().__init__(context)
         self._state: ApartState | None = None
+        context.api.authenticate_gateway = self._authenticate
+        context.feature(TenantsFeature).admission.gateway_tenants = self._tenants_of
         if context.settings.state.sources:
             # Imported late, because few gateways are remote.
             from smartgw.features.remote import state
@@ -58,3 +67,16 @@ class RemoteFeature(Feature):
             if state is not None and gateway_key(report.gateway) not in state.records:
                 heartbeat.forget(report)
         return ()
+
+    def _authenticate(self, request: web.Request) -> Caller | None:
+        durable = self.context.durable
+        terminators = self.context.credentials.auth.trusted_terminators
+        found = None if durable is None else calling_gateway(request, durable.desired, terminators)
+        if found is None:
+            return None
+        return Caller(Role.SERVICE, "gateway apart", found.gateway, found.gateway)
+
+    def _tenants_of(self, caller: Caller) -> Collection[str]:
+        durable = self.context.durable
+        found = None if durable is None else durable.desired.record(gateway_key(caller.subject))
+        return found.tenants if isinstance(found, GatewayApart) else ()

@@ -6,7 +6,7 @@ from smartgw.base.telemetry.metrics import Family
 from smartgw.base.telemetry.problem import PartFault
 from smartgw.control.api.operations import Bound
 from smartgw.control.context import Context
-from smartgw.control.feature import Feature
+from smartgw.control.feature import Feature, PathParameter
 from smartgw.features.rollouts.api import RolloutsApi
 from smartgw.features.rollouts.problems import ROLLOUT_STUCK
 from smartgw.features.rollouts.records import KINDS
@@ -19,6 +19,9 @@ from smartgw.state.desired import Desired, StateDifference
 class RolloutsFeature(Feature):
     """Staged rollouts of configuration changes."""
 
+    path_parameters = (
+        PathParameter("rollout_id", "The rollout's id.", example="r-12", max_length=22),
+    )
     kinds = KINDS
     data = "smartgw.features.rollouts.data.extension"
     problems = (ROLLOUT_STUCK,)

@@ -3,8 +3,10 @@
 from collections.abc import Callable, Iterable
 
 from smartgw.control.api.operations import Bound
-from smartgw.control.feature import Feature
+from smartgw.control.context import Context
+from smartgw.control.feature import Feature, PathParameter, Tag
 from smartgw.features.hosts.feature import HostsFeature
+from smartgw.features.tenants.admission import TenantAdmission
 from smartgw.features.tenants.api.secrets import SecretsApi
 from smartgw.features.tenants.api.tenants import TenantsApi
 from smartgw.features.tenants.checks import tenant_checks
@@ -16,6 +18,16 @@ from smartgw.state.desired import Desired
 class TenantsFeature(Feature):
     """Tenants: ownership, quotas, secrets and suspension."""
 
+    api_tags = (Tag("tenants", "What tenants may have, and their secrets."),)
+    path_parameters = (
+        PathParameter("tenant", "The tenant's id.", example="acme"),
+        PathParameter(
+            "secret",
+            "The name of a secret.",
+            example="stripe",
+            pattern="^[A-Za-z0-9][A-Za-z0-9_-]{0,62}$",
+        ),
+    )
     kinds = KINDS
 
     count_rollouts: Callable[[Desired, str], int]
@@ -23,12 +35,16 @@ class TenantsFeature(Feature):
     pending_changes: PendingChanges
     """Returns the changes that a tenant's rollouts have yet to store. Set by rollouts."""
 
+    def __init__(self, context: Context) -> None:
+        super().__init__(context)
+        self.admission = context.api.admission = TenantAdmission(lambda: context.durable)
+
     def routes(self) -> Iterable[Bound]:
         context = self.context
         tenants = TenantsApi(
             lambda: context.durable,
             context.audit,
-            context.api.admission,
+            self.admission,
             self.pending_changes,
             self.count_rollouts,
         )

@@ -14,9 +14,9 @@ from pathlib import Path
 
 import pytest
 
+from smartgw.commands.host.enrol import is_local_only
 from smartgw.commands.host.join import label_of
 from smartgw.commands.main import main
-from smartgw.commands.host.enrol import is_local_only
 from smartgw.features.hosts.tokens import read_join
 from smartgw_certs.local import new_authority
 from smartgw_hosts import keyfile

@@ -9,7 +9,7 @@ from aiohttp.test_utils import make_mocked_request
 
 from smartgw.base.os import descriptors
 from smartgw.base.rights import ServiceRights
-from smartgw.control.api.operations import AccessGuard, Operation
+from smartgw.control.api.operations import Admission, Operation
 from smartgw.control.api.resources import first_rows
 from smartgw.control.api.responses import ApiError
 from smartgw.features.apps.records import register
@@ -22,6 +22,7 @@ from smartgw.proxy.auth.api_keys import ApiKey
 from smartgw.proxy.auth.jwt import Caller, Role
 from smartgw.state.desired import Desired
 from smartgw.state.kinds import Record, key_of
+from tests.support.api.fakes import FakeGateway, api_of
 
 PUT_DOMAIN = Domains.operations["put_domain"]
 POLL = BundlesApi.operations["poll_bundle"]
@@ -35,13 +36,12 @@ def store_with(*records: Record) -> Any:
     return Mock(desired=desired, delete=AsyncMock())
 
 
-def guard_with(*records: Record) -> AccessGuard:
-    store = store_with(*records)
-    return AccessGuard(Mock(), Mock(), lambda: store, internal=False)
+def admission_with(*records: Record) -> Admission:
+    return api_of(FakeGateway(durable=store_with(*records)))[0].admission
 
 
 async def admitted(
-    guard: AccessGuard,
+    admission: Admission,
     operation: Operation,
     caller: Caller,
     path: str,
@@ -52,7 +52,7 @@ async def admitted(
     for number in range(1_000):
         try:
             async with AsyncExitStack() as own:
-                quotas = guard.within_quotas(request, operation, caller)
+                quotas = admission.within_quotas(request, operation, caller, internal=False)
                 await (held or own).enter_async_context(quotas)
         except ApiError:
             return number
@@ -60,32 +60,34 @@ async def admitted(
 
 
 async def test_sessions_have_an_account_for_each_tenant() -> None:
-    guard = guard_with(
+    admission = admission_with(
         register(app_id="shop", tenant="acme"),
         register(app_id="blog", tenant="beta"),
         register(app_id="own"),
         register(app_id="off", tenant="gone"),
         Tenant("gone", suspended=True),
     )
-    assert await admitted(guard, PUT_DOMAIN, SESSION, CLAIM.format("shop")) == 600
-    assert await admitted(guard, PUT_DOMAIN, ACME, CLAIM.format("shop")) == 600
-    assert await admitted(guard, PUT_DOMAIN, SESSION, CLAIM.format("blog")) == 600
-    assert await admitted(guard, PUT_DOMAIN, SESSION, CLAIM.format("unknown")) == 600
-    assert await admitted(guard, PUT_DOMAIN, SESSION, CLAIM.format("own")) == 1_000
-    assert await admitted(guard, PUT_DOMAIN, SESSION, CLAIM.format("off")) == 0
+    assert await admitted(admission, PUT_DOMAIN, SESSION, CLAIM.format("shop")) == 600
+    assert await admitted(admission, PUT_DOMAIN, ACME, CLAIM.format("shop")) == 600
+    assert await admitted(admission, PUT_DOMAIN, SESSION, CLAIM.format("blog")) == 600
+    assert await admitted(admission, PUT_DOMAIN, SESSION, CLAIM.format("unknown")) == 600
+    assert await admitted(admission, PUT_DOMAIN, SESSION, CLAIM.format("own")) == 1_000
+    assert await admitted(admission, PUT_DOMAIN, SESSION, CLAIM.format("off")) == 0
 
 
 async def test_long_polls_leave_connections_for_others(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(descriptors, "auxiliary", lambda: 200)
     tenants = {"edge-1": "acme", "edge-2": "acme", "edge-3": "beta", "edge-4": "default"}
-    guard = guard_with(*(GatewayApart(name, (one,), "0" * 64) for name, one in tenants.items()))
+    admission = admission_with(
+        *(GatewayApart(name, (one,), "0" * 64) for name, one in tenants.items())
+    )
     async with AsyncExitStack() as held:
         polls = [
-            await admitted(guard, POLL, Caller(Role.SERVICE, "remote", name, name), "/", held)
+            await admitted(admission, POLL, Caller(Role.SERVICE, "remote", name, name), "/", held)
             for name in tenants
         ]
         assert polls == [50, 0, 25, 1_000]
-        assert await admitted(guard, PUT_DOMAIN, ACME, CLAIM.format("shop"), held) == 13
+        assert await admitted(admission, PUT_DOMAIN, ACME, CLAIM.format("shop"), held) == 13
 
 
 @pytest.mark.parametrize(("expired", "scans"), [(0, 1), (3, 1), (30, 5)])

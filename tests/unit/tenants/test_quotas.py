@@ -15,12 +15,12 @@ from smartgw.base.rights import UNBOUNDED, ServiceRights
 from smartgw.base.secrets import Secret
 from smartgw.base.vault import Vault
 from smartgw.control.api.responses import ApiError
-from smartgw.control.api.tenant_admission import TenantAdmission
 from smartgw.features.apps.records import RulesHead, register
 from smartgw.features.domains.lifecycle import ClaimState
 from smartgw.features.domains.records import DomainClaim
 from smartgw.features.remote.records import GatewayApart
 from smartgw.features.tenants import usage
+from smartgw.features.tenants.admission import TenantAdmission
 from smartgw.features.tenants.entitlements import Entitlements, QuotaExceeded
 from smartgw.features.tenants.quotas import Quota
 from smartgw.features.tenants.records import Tenant

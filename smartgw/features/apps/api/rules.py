@@ -37,7 +37,6 @@ from smartgw.control.api.resources import (
     unavailable,
 )
 from smartgw.control.api.responses import ApiError, BadBody, parameter
-from smartgw.control.api.tenant_admission import TenantExecutor
 from smartgw.features.apps.queries import get_app, get_rules
 from smartgw.features.apps.records import (
     PLATFORM,
@@ -60,6 +59,7 @@ from smartgw.routing.rules.reader import MAX_BYTES
 from smartgw.routing.rules.table import RouteTable
 from smartgw.state.desired import Desired
 from smartgw.state.interface import ChangeRefused, Conflict, DurableState, StateUnavailable
+from smartgw.state.tenant_queue import TenantExecutor
 from smartgw_hosts.protocol.ids import check_app_id
 from smartgw_hosts.protocol.strict_json import parse_object
 

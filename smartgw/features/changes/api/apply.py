@@ -20,7 +20,6 @@ from smartgw.control.api.operations import (
 )
 from smartgw.control.api.resources import name_taken, newer_version, no_state, not_stored
 from smartgw.control.api.responses import ApiError, BadBody
-from smartgw.control.api.tenant_admission import TenantExecutor
 from smartgw.control.context import Context
 from smartgw.control.health.events import named
 from smartgw.features.apps.api.rules import advice_for, read_body
@@ -67,6 +66,7 @@ from smartgw.state.interface import (
 )
 from smartgw.state.kinds import encode, path_of
 from smartgw.state.service import reserved
+from smartgw.state.tenant_queue import TenantExecutor
 
 MAX_BYTES: Final = 8 << 20
 _ZONES_STAY: Final = "a rollback does not restore zones; to undo a zone, apply its earlier file"

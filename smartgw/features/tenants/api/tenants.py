@@ -28,7 +28,7 @@ from smartgw.control.api.resources import (
     unavailable,
 )
 from smartgw.control.api.responses import BadBody, parameter
-from smartgw.control.api.tenant_admission import TenantAdmission
+from smartgw.features.tenants.admission import TenantAdmission
 from smartgw.features.tenants.entitlements import PendingChanges, tenant_in
 from smartgw.features.tenants.quotas import QUOTAS, Quota
 from smartgw.features.tenants.records import TENANT_CODEC, TENANTS, Tenant, tenant_key

@@ -7,28 +7,39 @@ import asyncio
 import math
 import time
 from collections import Counter
-from collections.abc import AsyncIterator, Callable, Iterator
-from contextlib import asynccontextmanager, contextmanager
+from collections.abc import AsyncIterator, Callable, Collection, Iterator
+from contextlib import AsyncExitStack, asynccontextmanager, contextmanager, suppress
 from functools import cached_property
-from typing import Final, ParamSpec, TypeVar
+from typing import Final
 from weakref import WeakValueDictionary
+
+from aiohttp import web
 
 from smartgw.base.clock import SECOND
 from smartgw.base.fair_share import may_have_more
 from smartgw.base.os import descriptors
-from smartgw.base.os.executor import BackgroundExecutor
+from smartgw.base.rights import DEFAULT_TENANT, ServiceRights
+from smartgw.control.api.operations import (
+    MAX_BODY,
+    About,
+    Access,
+    Admission,
+    OnBytes,
+    Operation,
+    app_in_path,
+    unmetered,
+)
 from smartgw.control.api.responses import ApiError
+from smartgw.features.apps.queries import app_tenant, is_tenant_suspended
 from smartgw.features.tenants.entitlements import tenant_in
 from smartgw.features.tenants.quotas import Quota, exceeded_message
 from smartgw.features.tenants.records import Tenant
+from smartgw.features.tenants.suspension import suspension_message
+from smartgw.proxy.auth.jwt import Caller, Role
 from smartgw.proxy.limits.span import Span
 from smartgw.proxy.limits.table import Table
 from smartgw.proxy.limits.window import NEVER
-from smartgw.state.interface import DurableState
-from smartgw.state.tenant_queue import TenantQueue
-
-P = ParamSpec("P")
-T = TypeVar("T")
+from smartgw.state.interface import DurableState, StateUnavailable
 
 _MINUTE: Final = Span.of(60)
 _MAX_WINDOWS: Final = 20_000
@@ -36,7 +47,7 @@ _UNITS: Final = {Quota.WRITES_PER_MINUTE: 1, Quota.WRITE_BYTES_PER_MINUTE: 1_024
 """The granularity of each rate. A window takes memory in proportion to the units it counts."""
 
 
-class TenantAdmission:
+class TenantAdmission(Admission):
     """Enforces the quotas on API requests. A token with several tenants is charged to each.
 
     Args:
@@ -47,6 +58,8 @@ class TenantAdmission:
     def __init__(
         self, durable: Callable[[], DurableState | None], at_listener: Counter[bool] | None = None
     ) -> None:
+        self.gateway_tenants: Callable[[Caller], Collection[str]] = lambda caller: ()
+        """Returns the tenants that a remote gateway serves."""
         self._durable = durable
         self._windows = Table(_MINUTE, _MAX_WINDOWS)
         self._in_progress: Counter[str] = Counter()
@@ -65,6 +78,75 @@ class TenantAdmission:
     def remote_gateways(self) -> "TenantAdmission":
         """The accounts for a tenant's remote gateways, whose long polls are always in progress."""
         return TenantAdmission(self._durable, self._at_listener)
+
+    def refuse_if_suspended(self, tenants: frozenset[str]) -> None:
+        """Refuse a write before any work is done. The store checks tokens with active tenants."""
+        durable = self._durable()
+        if durable is not None and all(
+            is_tenant_suspended(durable.desired, one) for one in tenants
+        ):
+            raise ApiError(403, "not_allowed", suspension_message(min(tenants)))
+
+    async def sees_app(self, rights: ServiceRights, app_id: str) -> bool:
+        durable = self._durable()
+        if durable is None:
+            return False
+        if not rights.sees(app_tenant(durable.desired, app_id)):
+            # The app may have been registered at another gateway a moment ago.
+            with suppress(StateUnavailable):
+                await durable.look()
+        return rights.sees(app_tenant(durable.desired, app_id))
+
+    @asynccontextmanager
+    async def within_quotas(
+        self, request: web.Request, operation: Operation, caller: Caller | None, *, internal: bool
+    ) -> AsyncIterator[OnBytes]:
+        if caller is not None and operation.access is Access.GATEWAY:
+            served = frozenset(self.gateway_tenants(caller))
+            if served and DEFAULT_TENANT not in served:
+                # Their number has a quota, and their reports follow the writes of all tenants.
+                with self.remote_gateways.request(served, internal=internal, fair_share_only=True):
+                    yield unmetered
+                return
+        accounts = self
+        tenants = None if caller is None else caller.rights.tenants
+        if caller is not None and caller.role is Role.SESSION and operation.concerns is About.APP:
+            accounts = self.sessions
+            tenants = self._app_tenants(app_in_path(request, operation))
+            if operation.writes and tenants:
+                self.refuse_if_suspended(tenants)
+        if tenants is None:
+            yield unmetered
+            return
+
+        def on_bytes(chunk: int, total: int) -> None:
+            accounts.check_size(tenants, total)
+            accounts.charge_bytes(tenants, chunk)
+
+        async with AsyncExitStack() as stack:
+            stack.enter_context(accounts.request(tenants, internal=internal))
+            if operation.writes:
+                accounts.charge_write(tenants)
+                size = request.content_length
+                accounts.check_size(tenants, size or 0)
+                large = operation.most > MAX_BODY and (size is None or size > MAX_BODY)
+                # A rollback has a small body, but may be a large change.
+                if large or (operation.dry_runs and not operation.takes):
+                    # Wait until the previous large write of these tenants has ended.
+                    lock = accounts._large.setdefault(tenants, asyncio.Lock())
+                    await stack.enter_async_context(lock)
+            yield on_bytes if operation.writes else unmetered
+
+    def _app_tenants(self, app_id: str) -> frozenset[str] | None:
+        """Return the tenant of an app, or None for the platform's own app.
+
+        The set is empty for an unknown app, so that all such requests share one account.
+        """
+        durable = self._durable()
+        tenant = None if durable is None else app_tenant(durable.desired, app_id)
+        if tenant == DEFAULT_TENANT:
+            return None
+        return frozenset(() if tenant is None else (tenant,))
 
     @contextmanager
     def request(
@@ -98,12 +180,6 @@ class TenantAdmission:
         finally:
             self._in_progress -= Counter(names)
             self._at_listener[internal] -= 1
-
-    @asynccontextmanager
-    async def large_write(self, tenants: frozenset[str]) -> AsyncIterator[None]:
-        """Wait until the previous large write of these tenants has ended."""
-        async with self._large.setdefault(tenants, asyncio.Lock()):
-            yield
 
     def check_size(self, tenants: frozenset[str], size: int) -> None:
         """Raise ApiError with 413 if a write of `size` bytes is too large."""
@@ -146,27 +222,6 @@ class TenantAdmission:
     def _tenant(self, name: str) -> Tenant:
         durable = self._durable()
         return Tenant(name) if durable is None else tenant_in(durable.desired, name)
-
-
-class TenantExecutor:
-    """Runs CPU-heavy work for API calls in threads: one for the platform, one for all tenants."""
-
-    def __init__(self) -> None:
-        self._platform = BackgroundExecutor()
-        self._tenants = BackgroundExecutor()
-        self._queue = TenantQueue()
-
-    async def run(
-        self,
-        tenants: frozenset[str] | None,
-        work: Callable[P, T],
-        *args: P.args,
-        **kwargs: P.kwargs,
-    ) -> T:
-        """Run `work` for a token with these tenants, or with None for the platform."""
-        executor = self._platform if tenants is None else self._tenants
-        async with self._queue.turn(tenants):
-            return await executor.run(work, *args, **kwargs)
 
 
 def _names(tenants: frozenset[str]) -> list[str]:
