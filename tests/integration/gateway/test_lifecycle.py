@@ -1,0 +1,143 @@
+"""The order in which a gateway starts, applies changes to and stops its parts."""
+
+import socket
+from collections.abc import Awaitable, Callable
+from pathlib import Path
+from typing import Any
+from unittest.mock import Mock
+
+import pytest
+from aiohttp import ClientSession
+
+from smartgw import app
+from smartgw.base.os.listeners import Listeners
+from smartgw.base.settings.load import Settings
+from smartgw.control.core import Core
+from smartgw.control.feature import Feature
+from smartgw.features.apps.records import register
+from smartgw.features.hosts.feature import HostsFeature
+from smartgw.proxy.auth.api_keys import ApiKey
+from smartgw.proxy.worker import topics
+from smartgw.state.desired import Desired
+from smartgw.state.kinds import key_of
+from smartgw.state.service import SharedState
+from smartgw_hosts.protocol.enrolment import Enrolment
+from smartgw_hosts.registry.discovery import Discovery
+from tests.support.gateway import identity_of
+
+
+def settings_in(folder: Path) -> Settings:
+    """Return the settings of a gateway whose NATS server is down."""
+    with (
+        socket.create_server(("127.0.0.1", 0)) as http,
+        socket.create_server(("127.0.0.1", 0)) as internal,
+        socket.create_server(("127.0.0.1", 0)) as nats,
+    ):
+        ports = [sock.getsockname()[1] for sock in (http, internal, nats)]
+    return Settings.model_validate(
+        {
+            "cluster": "east",
+            "base_domains": ["apps.test"],
+            "host_networks": ["127.0.0.0/8"],
+            "listen": {"http": [f"127.0.0.1:{ports[0]}"], "internal": f"127.0.0.1:{ports[1]}"},
+            "bus": {"servers": [f"nats://127.0.0.1:{ports[2]}"]},
+            "state": {"bucket": "smartgw", "dir": str(folder)},
+            "processes": {"workers": 1},
+            "log": {"access": "off", "audit": "off"},
+        }
+    )
+
+
+def sample_state() -> Desired:
+    records = (
+        ApiKey("0" * 12, "0" * 64, ("shop",)),
+        register(app_id="shop"),
+        Enrolment("shop-1", identity_of("shop-1").public_key, "east", ("shop",)),
+    )
+    return Desired().after({key_of(record): record for record in records})[0]
+
+
+async def test_keys_are_applied_before_apps_and_apps_before_enrollments(tmp_path: Path) -> None:
+    """Otherwise an app would reject a key of the same change, or a host would serve too early."""
+    listeners = Mock(Listeners, dns=())
+    core = Core(settings_in(tmp_path), listeners, app.feature_classes(), as_json=False)
+    plane = core.data_plane = Mock()
+    await core.feature(HostsFeature).load()
+    plane.reset_mock()
+
+    state = sample_state()
+    core.acceptance.follow(state, state.whole())
+
+    assert [call[0] for call in plane.method_calls] == ["publish", "register", "declare"]
+    assert plane.publish.call_args.args[0] is topics.API_KEYS
+
+
+async def test_the_cached_state_is_applied_before_hosts_are_discovered(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The state says which hosts are enrolled and which apps are suspended."""
+    gateway = app.SmartGateway(settings_in(tmp_path))
+    start_discovery = Discovery.start
+    enrolled: list[str] = []
+
+    async def load_state(self: SharedState) -> Desired:
+        return sample_state()
+
+    async def start(self: Discovery, *args: Any) -> None:
+        trust = gateway.core.feature(HostsFeature).trust
+        assert trust is not None
+        enrolled.extend(enrolment.host_id for enrolment in trust.current)
+        await start_discovery(self, *args)
+
+    monkeypatch.setattr(SharedState, "load", load_state)
+    monkeypatch.setattr(Discovery, "start", start)
+    try:
+        await gateway.start()
+    finally:
+        await gateway.stop()
+    assert enrolled == ["shop-1"]
+
+
+async def test_the_internal_api_answers_until_all_other_parts_have_stopped(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    gateway = app.SmartGateway(settings_in(tmp_path))
+    await gateway.start()
+    core = gateway.core
+    statuses: dict[str, int] = {}
+
+    def then_query(name: str, stop: Callable[[], Awaitable[None]]) -> Callable[[], Awaitable[None]]:
+        async def stop_and_query() -> None:
+            await stop()
+            url = f"http://{core.settings.listen.internal}/metrics"
+            async with ClientSession() as session, session.get(url) as response:
+                statuses[name] = response.status
+
+        return stop_and_query
+
+    parts: list[Any] = [*core.features, core.heartbeat, core.shared, core.bus, core.counting]
+    for part in parts:
+        monkeypatch.setattr(part, "stop", then_query(type(part).__name__, part.stop))
+    await gateway.stop()
+
+    assert statuses == {type(part).__name__: 200 for part in parts}
+    order = list(statuses)
+    # A rollout that reported after the gateway's last report would make it look alive.
+    assert order.index("RolloutsFeature") < order.index("Heartbeat")
+    assert core.listeners.internal.socket.fileno() == -1
+
+
+class BrokenFeature(Feature):
+    async def load(self) -> None:
+        raise OSError(0, "cannot load")
+
+
+async def test_all_features_can_stop_without_having_loaded(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(app, "FEATURES", (f"{__name__}.BrokenFeature", *app.FEATURES))
+    gateway = app.SmartGateway(settings_in(tmp_path))
+    with pytest.raises(OSError, match="cannot load"):
+        await gateway.start()
+    await gateway.stop()
+    assert {listener.socket.fileno() for listener in gateway.core.listeners.all} == {-1}
