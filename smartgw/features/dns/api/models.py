@@ -16,7 +16,7 @@ from smartgw.control.api.models import Model, NextCursor, Page, StoredObject, St
 from smartgw.control.api.operations import Call
 from smartgw.control.api.resources import etag_of, updated_at
 from smartgw.control.api.responses import ApiError, BadBody, Fault, Faults, parameter
-from smartgw.features.dns.api.dnssec import ZoneAtSecondary
+from smartgw.features.dns.api.dnssec_models import ZoneAtSecondary
 from smartgw.features.dns.api.resolve import Flag
 from smartgw.features.dns.catalog import Version
 from smartgw.features.dns.service import Nameserver
