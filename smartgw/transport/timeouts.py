@@ -13,7 +13,7 @@ from smartgw.transport.client_address import ClientAddress
 from smartgw.transport.exchange import SAFE_METHODS, Downstream, Exchange, ExchangeHandler
 
 if TYPE_CHECKING:
-    from smartgw.base.settings import core as fields
+    from smartgw.base.settings import core
 
 NEVER: Final = float("inf")
 _SLOTS: Final = 10
@@ -93,7 +93,7 @@ class Deadlines:
 class Timeouts:
     """The settings of `[deadlines]`, in seconds. Compiled code reads these without a lookup."""
 
-    def __init__(self, config: "fields.DeadlinesConfig") -> None:
+    def __init__(self, config: "core.DeadlinesConfig") -> None:
         self.head = config.head
         self.request_body = config.request_body
         self.keepalive = config.keepalive

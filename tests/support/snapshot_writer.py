@@ -8,13 +8,13 @@ written, and tests kill processes.
 import os
 import sys
 
-from smartgw.commands import main as cli
-from smartgw.features.hosts import cache_file as last_good
+from smartgw.commands import main
+from smartgw.features.hosts import cache_file
 
 if __name__ == "__main__":
-    defaults = last_good.LastGood.__init__.__kwdefaults__
+    defaults = cache_file.LastGood.__init__.__kwdefaults__
     assert defaults is not None
     defaults["interval"] = 0.001
-    vars(last_good).update(REFRESH=0)
+    vars(cache_file).update(REFRESH=0)
     vars(os).update(fsync=lambda _: None)
-    sys.exit(cli.main(sys.argv[1:]))
+    sys.exit(main.main(sys.argv[1:]))

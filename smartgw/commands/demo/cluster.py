@@ -17,7 +17,7 @@ from typing import Final
 from smartgw.base.build.extras import install_command
 from smartgw.base.os.scratch import write_private
 from smartgw.commands.demo.model import MIRROR, MODEL
-from smartgw.control.workers import embedded_valkey as own_store
+from smartgw.control.workers import embedded_valkey
 from smartgw.proxy.auth.jwt import AUDIENCE, ISSUER, Role, key_set, mint
 from smartgw_hosts import keyfile
 from smartgw_hosts.protocol.enrolment import enrolment_entry, parse
@@ -173,7 +173,7 @@ class ClusterLayout:
         return [nats_binary(), "-c", str(self.file("nats.conf"))]
 
     def valkey_command(self) -> list[str]:
-        binary = own_store.find()
+        binary = embedded_valkey.find()
         if binary is None:
             raise FileNotFoundError(
                 f"valkey-server is not installed; run: {install_command('embedded')}"

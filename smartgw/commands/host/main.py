@@ -19,8 +19,7 @@ from smartgw.cli.client import DEMO_FOLDER
 from smartgw.cli.errors import CommandError
 from smartgw.cli.parser import Command, address, argument, checked
 from smartgw.cli.process import cancel_on_signal, log_to_stderr, open_many_files
-from smartgw.commands.host import join
-from smartgw.commands.host import tunnel as host_tunnel
+from smartgw.commands.host import join, tunnel
 from smartgw.commands.host.check import check, demo_of
 from smartgw.features.hosts.tokens import read_join
 from smartgw_hosts import keyfile
@@ -109,11 +108,11 @@ def run(args: argparse.Namespace) -> int:
     dials = bool(args.tunnel or args.join)
     member = None if dials else _complete(args)
     if dials:
-        host_tunnel.complete(args)
+        tunnel.complete(args)
     log_to_stderr("error" if args.check else "info", as_json=args.json)
     open_many_files()
     if dials:
-        return host_tunnel.run(args)
+        return tunnel.run(args)
     with args.socket or nullcontext():
         return _run(args, member)
 

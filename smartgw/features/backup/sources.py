@@ -12,7 +12,7 @@ from smartgw.features.certificates.bucket_file import FILE, RecordReader
 from smartgw.features.certificates.settings import CertsConfig
 from smartgw.state.buckets import DURABLE, LOST_KEY, RESTORE_KEY, BucketKind
 from smartgw.state.desired import KeyValueEntry, Stored
-from smartgw.state.disk import cache as last_desired
+from smartgw.state.disk import cache
 from smartgw.state.disk.bundle import HighestSeen
 from smartgw.state.disk.folder import BundleFolder
 from smartgw.state.disk.signed import SnapshotRefused
@@ -103,7 +103,7 @@ def from_gateway(kind: BucketKind, settings: Settings) -> BucketSnapshot:
             files = BundleFolder(directory, settings.identity.seed_file)
             bundle, changes = files.read_files()
             key = files.identity().public_key
-            state = last_desired.read(
+            state = cache.read(
                 data=bundle, changes=changes, seen=HighestSeen(), cluster=settings.cluster, key=key
             ).desired
             entries = [

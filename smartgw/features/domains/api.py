@@ -41,8 +41,7 @@ from smartgw.control.api.responses import ApiError, rfc3339
 from smartgw.control.context import Context
 from smartgw.features.apps.queries import get_app, name_holder
 from smartgw.features.apps.records import App, app_key
-from smartgw.features.domains import hints
-from smartgw.features.domains import lifecycle as life
+from smartgw.features.domains import hints, lifecycle
 from smartgw.features.domains.lifecycle import ClaimState
 from smartgw.features.domains.models import Domain, DomainList, DomainsPage, DomainWrite
 from smartgw.features.domains.names import NameRefused, canonical_domain, proven_at
@@ -376,7 +375,7 @@ class Domains(Endpoints, tag="domains"):
         proof, finding = (
             (missing[0].proof, missing[0].finding) if missing else (DomainProof.TXT, PROVEN)
         )
-        if claim.proof is not None and claim.state in life.OVER:
+        if claim.proof is not None and claim.state in lifecycle.OVER:
             # Who gave it up is told like who lost it.
             taken = name_holder(desired, claim.domain) not in (None, claim.app_id)
             claim = replace(claim, taken=claim.taken or taken)
@@ -427,7 +426,7 @@ class Domains(Endpoints, tag="domains"):
     ) -> str:
         if claim.taken:
             return "another app has proven the domain since; claim it again to have it back"
-        if claim.state in life.OVER:
+        if claim.state in lifecycle.OVER:
             return "claim it again: its records stay the same for 30 days"
         if finding.reason is not None:
             seen = [name for name, look in claim.looks if look.finding == PROVEN]
@@ -455,15 +454,17 @@ def requested_claim(
     """Return an app's claim after it has requested a domain. `held` is as in `life.ask`."""
     now = time.time()
     token = base64.b32encode(secrets.token_bytes(TOKEN_BYTES)).decode().lower()
-    after = life.ask(None if before is None else before.life, now, token, mapped=mapped, held=held)
-    if before is None or before.token != after.token or before.state in life.OVER:
+    after = lifecycle.ask(
+        None if before is None else before.life, now, token, mapped=mapped, held=held
+    )
+    if before is None or before.token != after.token or before.state in lifecycle.OVER:
         return DomainClaim(domain, app_id, after.token, after.state, mapped, since=now, asked=now)
     return replace(before, state=after.state, mapped=after.mapped, since=after.since)
 
 
 def released_claim(claim: DomainClaim, *, app_deleted: bool = False) -> DomainClaim:
     """Return a claim after its app has released it. `app_deleted` is as in `life.release`."""
-    after = life.release(claim.life, time.time(), app_deleted=app_deleted)
+    after = lifecycle.release(claim.life, time.time(), app_deleted=app_deleted)
     return replace(claim, state=after.state, since=after.since, token=after.token)
 
 

@@ -25,8 +25,7 @@ from smartgw.features.apps.queries import (
     serving_app,
 )
 from smartgw.features.apps.records import app_key
-from smartgw.features.domains import hints
-from smartgw.features.domains import lifecycle as life
+from smartgw.features.domains import hints, lifecycle
 from smartgw.features.domains.lifecycle import ClaimState, Life
 from smartgw.features.domains.names import proven_at
 from smartgw.features.domains.prober import ProofProber, Seen
@@ -178,7 +177,7 @@ class DomainWatcher:
     def next_look(self, key: str) -> float | None:
         """Return the time of the next check of a claim, or None."""
         watched = self._watched.get(key)
-        if watched is None or watched.record.state in life.OVER:
+        if watched is None or watched.record.state in lifecycle.OVER:
             return None
         return max(watched.due, self._wall())
 
@@ -190,12 +189,12 @@ class DomainWatcher:
     def wait(self, key: str) -> float:
         """Return the seconds until a check of this claim may be requested again."""
         watched = self._watched.get(key)
-        return 0.0 if watched is None else watched.checked + life.ASKED_EVERY - self._wall()
+        return 0.0 if watched is None else watched.checked + lifecycle.ASKED_EVERY - self._wall()
 
     async def check(self, key: str) -> None:
         """Check a claim now, after its owner changed the DNS. Raises StateUnavailable."""
         watched = self._watched.get(key)
-        if watched is not None and watched.record.state not in life.OVER:
+        if watched is not None and watched.record.state not in lifecycle.OVER:
             watched.checked = self._wall()
             holder = self._slot_holder(watched.record.app_id)
             async with self._requested.setdefault(holder, asyncio.Semaphore(MAX_REQUESTED)):
@@ -245,7 +244,7 @@ class DomainWatcher:
         if known is not None and _course(known.record) == _course(record):
             self._note(key, known, record)
             return
-        resumed = life.resume(replace(record.life, since=_row(record)), now)
+        resumed = lifecycle.resume(replace(record.life, since=_row(record)), now)
         after = replace(resumed, since=record.since)
         same = known is not None and known.record.token == record.token
         checked = known.checked if known is not None and same else 0.0
@@ -255,7 +254,7 @@ class DomainWatcher:
         self._of_domain.setdefault(record.domain, set()).add(key)
         due = after.next_look
         if due is None:
-            due = record.since + life.FORGOTTEN
+            due = record.since + lifecycle.FORGOTTEN
         elif self._differs(record):
             due = now
         self._plan(key, self._own_moment(key, due))
@@ -264,7 +263,7 @@ class DomainWatcher:
 
     def _note(self, key: str, watched: _Watched, record: DomainClaim) -> None:
         watched.record = record
-        wanted = record.mapped and record.state not in life.OVER
+        wanted = record.mapped and record.state not in lifecycle.OVER
         (self._missing.add if wanted and not record.served else self._missing.discard)(key)
 
     def _drop(self, key: str, claim: DomainClaim) -> None:
@@ -389,7 +388,7 @@ class DomainWatcher:
             if watched is not None:
                 watched.due = began
                 ours = self._is_ours(key, watched.record)
-                due = await self.look(watched.record) if ours else self._wall() + life.DAY
+                due = await self.look(watched.record) if ours else self._wall() + lifecycle.DAY
         except StateUnavailable:
             due = self._wall() + AGAIN
         except Exception as error:  # one domain must not end the looks at all others
@@ -407,7 +406,7 @@ class DomainWatcher:
         Raises StateUnavailable if a new result cannot be stored.
         """
         key = domain_key(claim.domain, claim.app_id)
-        if claim.state in life.OVER or _is_gone(claim.app_id, self._durable.desired):
+        if claim.state in lifecycle.OVER or _is_gone(claim.app_id, self._durable.desired):
             return await self._end(key)
         began = self._wall()
         seen = await self._prober.look(claim)
@@ -418,7 +417,7 @@ class DomainWatcher:
             if stored is None or not isinstance(stored.record, DomainClaim):
                 return None
             now, before = self._wall(), stored.record
-            if before.token != claim.token or before.state in life.OVER:
+            if before.token != claim.token or before.state in lifecycle.OVER:
                 return now
             last = dict(before.looks).get(self._cluster)
             if last is not None and last.at > began:
@@ -436,7 +435,7 @@ class DomainWatcher:
                 await self._durable.look()
                 continue
             known = self._watched.get(key)
-            after = life.look(
+            after = lifecycle.look(
                 replace(before.life, looks=0 if known is None else known.life.looks),
                 now,
                 verdict,
@@ -447,7 +446,7 @@ class DomainWatcher:
             loses = before.served and after is not None and not after.served
             if loses and suspended_holder(self._durable.desired, before) == claim.app_id:
                 # Otherwise its tenant could free the name by removing the proof (16.16).
-                after = replace(before.life, next_look=now + life.HOUR)
+                after = replace(before.life, next_look=now + lifecycle.HOUR)
             try:
                 if after is None:
                     await self._durable.delete(key, stored.revision)
@@ -491,11 +490,11 @@ class DomainWatcher:
             return True
         other = stored.record
         seen = await self._prober.look(other, other.proof)
-        if not life.moves(other.life, seen.finding.verdict):
+        if not lifecycle.moves(other.life, seen.finding.verdict):
             return True
         if suspended_holder(self._durable.desired, claim) != suspended_holder(desired, claim):
             return True  # suspended during the check
-        released = life.release(other.life, self._wall())
+        released = lifecycle.release(other.life, self._wall())
         gone = replace(other, state=released.state, since=released.since, taken=True)
         await self._durable.write(gone, stored.revision)
         _log.info("domains: %s moves from app %s to %s", claim.domain, holder, claim.app_id)
@@ -524,12 +523,12 @@ class DomainWatcher:
                 if purge or claim.life.forgotten(now):
                     await self._durable.delete(key, stored.revision)
                     return None
-                if orphan and (claim.token or claim.state not in life.OVER):
-                    after = life.release(claim.life, now, app_deleted=True)
+                if orphan and (claim.token or claim.state not in lifecycle.OVER):
+                    after = lifecycle.release(claim.life, now, app_deleted=True)
                     gone = replace(claim, state=after.state, since=after.since, token=after.token)
                     await self._durable.write(gone, stored.revision)
                     claim = gone
-                return claim.since + life.FORGOTTEN
+                return claim.since + lifecycle.FORGOTTEN
             except Conflict:
                 await self._durable.look()
         return self._wall() + AGAIN

@@ -17,7 +17,7 @@ import hiredis
 from smartgw.base.clock import SECOND
 from smartgw.base.fair_share import FairShare, may_have_more
 from smartgw.base.telemetry.counters import StoreFault
-from smartgw.proxy.limits import redis_discovery as store_places
+from smartgw.proxy.limits import redis_discovery
 from smartgw.proxy.limits.breaker import StoreBreaker, fault_of
 from smartgw.proxy.limits.redis_connection import StoreConnection, StoreError, pack
 from smartgw.proxy.limits.redis_discovery import Places
@@ -267,7 +267,7 @@ class SharedCounters:
         while True:
             try:
                 async with asyncio.timeout(self._connect_timeout):
-                    connection = await store_places.connect(self._places, self._tag)
+                    connection = await redis_discovery.connect(self._places, self._tag)
                 try:
                     await self._try_out(connection)
                 except BaseException:

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from smartgw.commands import main as cli
+from smartgw.commands import main
 from smartgw_hosts.bus.user_key import user_key
 from smartgw_hosts.protocol import enrolment
 from tests.support.gateway import Cluster, seed_file, wait_until
@@ -62,7 +62,7 @@ def given(cluster: Cluster, app: Upstream, tmp_path: Path) -> Given:
 
 def check(capsys: pytest.CaptureFixture[str], argv: list[str]) -> tuple[int, list[str], str]:
     """Exit code, the names of the steps, and what the last one says."""
-    code = cli.main([*argv, "--check", "--json"])
+    code = main.main([*argv, "--check", "--json"])
     steps = [json.loads(line) for line in capsys.readouterr().out.splitlines()]
     assert [step["ok"] for step in steps[:-1]] == [True] * (len(steps) - 1)
     assert steps[-1]["ok"] == (code == 0)
@@ -72,7 +72,7 @@ def check(capsys: pytest.CaptureFixture[str], argv: list[str]) -> tuple[int, lis
 def test_all_is_well(given: Given, capsys: pytest.CaptureFixture[str]) -> None:
     """17.31: one line a step, exit code 0."""
     assert check(capsys, given.argv())[:2] == (0, STEPS)
-    assert cli.main([*given.argv(), "--check"]) == 0
+    assert main.main([*given.argv(), "--check"]) == 0
     lines = capsys.readouterr().out.splitlines()
     assert [line.split()[:2] for line in lines] == [["ok", step] for step in STEPS]
 

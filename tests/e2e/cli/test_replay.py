@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from smartgw.commands import main as cli
+from smartgw.commands import main
 from smartgw_hosts.protocol.messages import MessageKind
 from tests.support.gateway import Cluster, Gateway, Host, wait_until
 
@@ -49,7 +49,7 @@ def replay(*args: object) -> tuple[int, str, str]:
     out, err = io.StringIO(), io.StringIO()
     with contextlib.redirect_stdout(out), contextlib.redirect_stderr(err):
         try:
-            code = cli.main(["replay", *map(str, args)])
+            code = main.main(["replay", *map(str, args)])
         except SystemExit as ended:
             code = int(str(ended.code))
     return code, out.getvalue(), err.getvalue()

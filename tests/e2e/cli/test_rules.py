@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from smartgw.commands import main as cli
+from smartgw.commands import main
 from tests.support.gateway import Host, wait_until
 from tests.support.plugin_gateway import Plugged
 
@@ -62,7 +62,7 @@ def test_a_trial_names_what_goes_elsewhere(
         first = run(plugged, host, "first")
         (tmp_path / "after.json").write_text(json.dumps(AFTER))
         files = ("--try", str(tmp_path / "after.json"), "--log", str(plugged.log))
-        assert cli.main(["rules", host.app, *files, "--json"]) == 0
+        assert main.main(["rules", host.app, *files, "--json"]) == 0
         told = json.loads(capsys.readouterr().out)
         plugged.put(host.app, "/rules", AFTER)
         second = run(plugged, host, "second")
@@ -81,6 +81,6 @@ def test_a_trial_names_what_goes_elsewhere(
 def test_the_order_names_the_plugins(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     """15.8: a closed path does not look as if the hosts served it."""
     (tmp_path / "after.json").write_text(json.dumps(AFTER))
-    assert cli.main(["rules", "shop", "--try", str(tmp_path / "after.json")]) == 0
+    assert main.main(["rules", "shop", "--try", str(tmp_path / "after.json")]) == 0
     (line,) = [line for line in capsys.readouterr().out.splitlines() if " docs " in line]
     assert line.split()[-2:] == ["respond", "hosts"]

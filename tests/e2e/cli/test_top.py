@@ -8,7 +8,7 @@ import pytest
 from textual.widgets import Static
 
 from smartgw.cli.client import ApiEndpoint
-from smartgw.commands import main as cli
+from smartgw.commands import main
 from smartgw.features.dashboard.cli.top_screen import Rows, Sheet, Top
 from smartgw.features.dashboard.cli.top_views import Lasting, ViewRow, arranged
 from tests.support.gateway import Gateway, MakeHost
@@ -67,7 +67,7 @@ def test_without_its_extra(
     """17.22: without Textual it says what to install, and what works without."""
     monkeypatch.setattr(sys.stdout, "isatty", lambda: True)
     monkeypatch.setitem(sys.modules, "textual", None)
-    assert cli.main(["top"]) == 1
+    assert main.main(["top"]) == 1
     said = capsys.readouterr().err
     assert "[terminal]" in said
     assert "smartgw status --watch" in said

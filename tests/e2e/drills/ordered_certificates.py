@@ -21,7 +21,7 @@ import nats
 import pytest
 
 from smartgw.base.vault import Vault
-from smartgw.commands import main as cli
+from smartgw.commands import main
 from smartgw.features.certificates.data.records import CertificateRecord, certificate_key
 from smartgw_certs.local import new_authority
 from smartgw_hosts import keyfile
@@ -337,9 +337,9 @@ def test_a_certificate_is_there_before_its_traffic(
     (tmp_path / "site.key").write_bytes(key)
     files = ["--certificate", str(tmp_path / "site.pem"), "--key", str(tmp_path / "site.key")]
     where = ["--endpoint", f"127.0.0.1:{site.gateways[0].internal_port}"]
-    assert cli.main(["certs", "replace", "other.example.com", *files, *where]) == 1
+    assert main.main(["certs", "replace", "other.example.com", *files, *where]) == 1
     assert "it is not for other.example.com" in capsys.readouterr().err
-    assert cli.main(["certs", "replace", name, *files, *where]) == 0
+    assert main.main(["certs", "replace", name, *files, *where]) == 0
     site.app(name)
     context = ssl.create_default_context(cadata=authority.root.decode())
     for port in site.ports:
@@ -479,7 +479,7 @@ def test_an_authority_of_our_own(tmp_path: Path, capsys: pytest.CaptureFixture[s
     where = ["--endpoint", f"127.0.0.1:{gateway.internal_port}"]
 
     def told(*words: str) -> str:
-        assert cli.main(["certs", *words, *where]) == 0
+        assert main.main(["certs", *words, *where]) == 0
         return capsys.readouterr().out
 
     wait_until(lambda: told("list").count(" valid ") == 2)

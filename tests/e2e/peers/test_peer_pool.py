@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from smartgw.transport import peer_tls as certificate
+from smartgw.transport import peer_tls
 from smartgw.transport.upstream.peer_pool import FIRST_DIALS
 from smartgw_hosts.protocol import challenge
 from smartgw_hosts.protocol.identity import Identity
@@ -384,7 +384,7 @@ def test_tls_with_another_key_is_told_nothing(clusters: Federation, app: str, wh
     if not clusters.tls:
         pytest.skip("plain links have no certificate")
     key = STRANGER if who == "stranger" else clusters.key("c1")
-    impostor = Impostor(OK % (0, b""), certificate.receiving(key, "c2"))
+    impostor = Impostor(OK % (0, b""), peer_tls.receiving(key, "c2"))
     clusters.follow(changed={"c2": {"gateways": [f"https://127.0.0.1:{impostor.port}"]}})
     try:
         answer = clusters.gateways["c1"].ask(clusters.hostname(app), "/secret", "POST", body=b"x")

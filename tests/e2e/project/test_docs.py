@@ -33,14 +33,13 @@ from smartgw.control.feature import problem_types
 from smartgw.control.workers.reload import fixed_settings
 from smartgw.features.changes.api.document import read_document
 from smartgw.features.changes.api.models import ChangeWrite
-from smartgw.features.hosts import cache_file as last_good
-from smartgw.features.hosts import dialled
+from smartgw.features.hosts import cache_file, dialled
 from smartgw.proxy import app_rules
 from smartgw.proxy.log_line import Formatter
-from smartgw.routing.clusters import view as clusters
+from smartgw.routing.clusters import view
 from smartgw.routing.policy import STICKY_COOKIE
-from smartgw.state import service as shared
-from smartgw.state.disk import cache as last_desired
+from smartgw.state import service
+from smartgw.state.disk import cache
 from smartgw.state.disk.signed import FileFault
 from smartgw_hosts import keyfile
 from smartgw_hosts.ownership.clusters import parse as parse_clusters
@@ -349,8 +348,8 @@ CLOSED_SETS: list[tuple[str, str, set[str]]] = [
     ("hosts.md", "### Why a message, or an app in it, was refused", set(messages.MessageFault)),
     ("operations.md", "## Errors", set(Reason)),
     ("forwarding.md", "## Why a forward token is refused", set(TokenFault)),
-    ("clusters.md", "## Modes", set(clusters.Mode)),
-    ("clusters.md", "### Why a source gave no list", set(clusters.FAULTS)),
+    ("clusters.md", "## Modes", set(view.Mode)),
+    ("clusters.md", "### Why a source gave no list", set(view.FAULTS)),
     ("links.md", "### Why a forward token is refused", set(TokenFault)),
 ]
 
@@ -430,9 +429,9 @@ def test_what_readiness_says_is_described() -> None:
     said: set[str] = set()
     speakers: list[Callable[..., object]] = [
         readiness.judge,
-        last_good.LastGood.missing,
-        last_desired.LastDesired.missing,
-        shared.SharedState.missing,
+        cache_file.LastGood.missing,
+        cache.LastDesired.missing,
+        service.SharedState.missing,
     ]
     for speaker in speakers:
         said |= {text.partition(":")[0] for text in literals(speaker) if re.match(r"\w+: ?", text)}

@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from smartgw.commands import main as cli
+from smartgw.commands import main
 from tests.support.gateway import Cluster, Host
 from tests.support.paths import REPO
 from tests.support.raw_http import Answer
@@ -118,7 +118,7 @@ class Site:
 
     def _run(self, *words: str) -> None:
         endpoint = f"127.0.0.1:{self._gateway.internal_port}"
-        assert cli.main([*words, "--wait", "--timeout", "60", "--endpoint", endpoint]) == 0
+        assert main.main([*words, "--wait", "--timeout", "60", "--endpoint", endpoint]) == 0
 
     def _save(self, filename: str, rules: str) -> str:
         for port in {int(port) for port in SERVICE_ADDRESS.findall(rules)}:

@@ -15,7 +15,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import NameOID
 
 from smartgw.base.telemetry.counters import StoreFault
-from smartgw.proxy.limits import redis_discovery as store_places
+from smartgw.proxy.limits import redis_discovery
 from smartgw.proxy.limits.redis_connection import StoreError
 from smartgw.proxy.limits.redis_discovery import Places, StoreAddress
 from tests.support.paths import REPO
@@ -24,7 +24,7 @@ from tests.support.shared_counters import asking
 from tests.support.state_stores import until
 from tests.support.tcp_servers import listening, stop_listening
 
-SLOT = store_places.slot_of("c1")
+SLOT = redis_discovery.slot_of("c1")
 
 
 class Sentinel(Valkey):
@@ -87,7 +87,7 @@ async def test_a_name_that_no_sentinel_knows() -> None:
     with Valkey() as primary, Sentinel(primary) as sentinel:
         places = Places("sentinel", (StoreAddress("127.0.0.1", sentinel.port),), primary="other")
         with pytest.raises(StoreError) as raised:
-            await store_places.connect(places, "c1")
+            await redis_discovery.connect(places, "c1")
         assert raised.value.fault is StoreFault.REFUSED
 
 
@@ -206,7 +206,7 @@ async def test_tls_with_an_authority_of_its_own(tmp_path: Path) -> None:
             ("localhost", ssl.create_default_context()),
         ):
             with pytest.raises(StoreError) as raised:
-                await store_places.connect(
+                await redis_discovery.connect(
                     Places("server", (StoreAddress(host, port),), tls=tls), "c1"
                 )
             assert raised.value.fault is StoreFault.TLS
@@ -257,4 +257,4 @@ async def test_what_is_no_address(answer: bytes) -> None:
             Places("cluster", (address,)),
         ):
             with pytest.raises(StoreError):
-                await store_places.connect(places, "c1")
+                await redis_discovery.connect(places, "c1")

@@ -14,7 +14,7 @@ from smartgw.base.settings.core import Settings
 from smartgw.commands.main import main
 from smartgw.features.apps.records import register
 from smartgw.features.domains import api as domains
-from smartgw.features.domains import lifecycle as life
+from smartgw.features.domains import lifecycle
 from smartgw.features.domains.prober import ProofProber
 from smartgw.features.domains.proofs import PROVEN, DomainProof
 from smartgw.features.domains.records import Look, get_claim
@@ -103,7 +103,7 @@ async def test_the_command_checks_again_what_was_mended_at_once(
     call: Caller, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """12.4: asked too soon it waits, and does not repeat what was wrong before."""
-    monkeypatch.setattr(life, "ASKED_EVERY", 0.5)
+    monkeypatch.setattr(lifecycle, "ASKED_EVERY", 0.5)
     monkeypatch.setenv("SMARTGW_ENDPOINT", call.address)
     monkeypatch.setenv("SMARTGW_TOKEN", issuing.token("service"))
     await call("service", "PUT", body={})

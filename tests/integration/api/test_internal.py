@@ -14,7 +14,7 @@ from aiohttp import ClientSession
 from smartgw.base.readiness import Phase
 from smartgw.control.api import operations
 from smartgw.control.health import api as observed
-from smartgw.features.hosts.api import hosts as hosts_api
+from smartgw.features.hosts.api import hosts
 from tests.support.api.fakes import FakeGateway, FakeHost, FakeReadiness, api_of
 from tests.support.api.server import serving
 from tests.support.servers import PATIENCE
@@ -58,7 +58,7 @@ class Api:
 async def api(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Api]:
     stopped = SimpleNamespace(monotonic=lambda: 100.0, time=lambda: 1_700_000_000.0)
     monkeypatch.setattr(observed, "time", stopped)
-    monkeypatch.setattr(hosts_api, "time", stopped)
+    monkeypatch.setattr(hosts, "time", stopped)
     gateway = FakeGateway()
     made, credentials = api_of(gateway)
     credentials.operator.write([tmp_path], "127.0.0.1:9080")

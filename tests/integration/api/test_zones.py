@@ -12,7 +12,7 @@ import pytest
 from aiohttp import ClientSession
 from multidict import CIMultiDict
 
-from smartgw.features.dns.api import models as zone_forms
+from smartgw.features.dns.api import models
 from smartgw.features.dns.records import ZoneHead
 from smartgw.features.dns.service import Nameserver
 from smartgw.state.desired import Stored
@@ -404,13 +404,13 @@ async def test_rrsets_come_in_pages_in_canonical_order(example: Api) -> None:
 async def test_long_records_come_in_short_pages(api: Api, monkeypatch: pytest.MonkeyPatch) -> None:
     """10.3: a page is bounded whatever is in it, and what takes long is done beside the loop."""
     threads: list[threading.Thread] = []
-    shown = zone_forms.rrset_json
+    shown = models.rrset_json
 
     def counted(owner: bytes, rrset: RRset) -> dict[str, Any]:
         threads.append(threading.current_thread())
         return shown(owner, rrset)
 
-    monkeypatch.setattr(zone_forms, "rrset_json", counted)
+    monkeypatch.setattr(models, "rrset_json", counted)
     record = " ".join(["x" * 255] * 240)
     text = FILE + "".join(f"big{number} TXT {record}\n" for number in range(6))
     await api.done("PUT", f"{ZONES}/example.com/file", text.encode())

@@ -31,10 +31,10 @@ from smartgw.features.certificates.acme import (
     authorities,
     inventory,
     orders,
+    propagation,
     renewal_windows,
     scheduler,
 )
-from smartgw.features.certificates.acme import propagation as witnesses
 from smartgw.features.certificates.acme.order_lease import HeldOrder
 from smartgw.features.certificates.data.files import CERTIFICATE_EXPIRING
 from smartgw.features.certificates.data.records import CertificateRecord, certificate_key, root_key
@@ -698,10 +698,10 @@ async def test_a_slow_order_renews_its_lease_and_releases_it_on_shutdown(
 async def test_an_idle_gateway_keeps_reporting_that_it_is_present(
     fleet: Fleet, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(witnesses, "PRESENT", 0.05)
+    monkeypatch.setattr(propagation, "PRESENT", 0.05)
     gateway = await fleet.start(hostnames=[])
     await gateway.certificate(BASE_DOMAIN)
-    key = witnesses._key("first")
+    key = propagation._key("first")
     for _ in range(5):
         revision = gateway.bucket.revision(key)
         await until(lambda: gateway.bucket.revision(key) > revision)  # noqa: B023 - awaited here

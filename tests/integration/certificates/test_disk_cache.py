@@ -15,7 +15,7 @@ from smartgw.features.certificates import bucket as bucket_module
 from smartgw.features.certificates.bucket import RecordBucket
 from smartgw.features.certificates.bucket_file import KeptRecords, RecordReader
 from smartgw.features.certificates.data.records import CertificateRecord, certificate_key
-from smartgw.state import watcher as follow
+from smartgw.state import watcher
 from smartgw.state.desired import FullSync, KeyValueEntry
 from smartgw_hosts.bus.client import Bus
 from tests.support.jetstream_api import back_up, put_back
@@ -120,7 +120,7 @@ async def test_a_full_disk_is_no_bucket_that_was_read(tmp_path: Path) -> None:
         else:
             records.path.unlink()
         try:
-            with pytest.raises(follow.Lost, match="cannot be kept"):
+            with pytest.raises(watcher.Lost, match="cannot be kept"):
                 await bucket.end(sweep)
         finally:
             resource.setrlimit(resource.RLIMIT_FSIZE, limits)
@@ -182,7 +182,7 @@ async def test_a_locked_file_costs_no_record(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """9.3: an authority would ask a gateway for an answer that it has missed."""
-    monkeypatch.setattr(follow, "SOON", 3_600.0)
+    monkeypatch.setattr(watcher, "SOON", 3_600.0)
     async with Nats(jetstream=True) as server:
         bus = Bus((server.url,), name="gw", on_state=lambda up: bucket.on_bus(up))
         records = KeptRecords(tmp_path / "records.db")

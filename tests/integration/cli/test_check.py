@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from smartgw.commands import main as cli
+from smartgw.commands import main
 from smartgw_hosts import keyfile
 from tests.support.directory_server import entry, list_text
 
@@ -30,7 +30,7 @@ def file(tmp_path: Path) -> Path:
 
 def test_good(file: Path, capsys: pytest.CaptureFixture[str]) -> None:
     """12.4: exit code 0 and a summary that an operator can compare with the intention."""
-    assert cli.main(["check", "--config", str(file)]) == 0
+    assert main.main(["check", "--config", str(file)]) == 0
     out = capsys.readouterr().out
     assert "of cluster eu-1" in out
     assert "<label>.smart-app.example" in out
@@ -50,7 +50,7 @@ def test_the_summary_has_every_listener_and_service(
         '[vault]\nkey_file = "cluster.seed"\n'
         '[certs]\nauthorities = ["letsencrypt"]\n'
     )
-    assert cli.main(["check", "--config", str(file)]) == 0
+    assert main.main(["check", "--config", str(file)]) == 0
     out = capsys.readouterr().out
     for shown in ("https 0.0.0.0:443", "links 0.0.0.0:8443", "dns 127.0.0.1:53", "10.0.0.5:6379"):
         assert shown in out
@@ -60,21 +60,21 @@ def test_the_summary_has_every_listener_and_service(
 def test_first_use_is_loud(file: Path, capsys: pytest.CaptureFixture[str]) -> None:
     """1.4: trust on first use warns loudly."""
     file.write_text(GOOD.replace('file = "hosts.toml"', 'mode = "first-use"'))
-    assert cli.main(["check", "--config", str(file)]) == 0
+    assert main.main(["check", "--config", str(file)]) == 0
     assert "FIRST USE" in capsys.readouterr().out
 
 
 def test_trust_on_every_address_is_loud(file: Path, capsys: pytest.CaptureFixture[str]) -> None:
     """13.2: whoever reaches `listen.trusted` is trusted, so it belongs to a private network."""
     file.write_text(GOOD + '[listen]\ntrusted = ["0.0.0.0:8082"]\n')
-    assert cli.main(["check", "--config", str(file)]) == 0
+    assert main.main(["check", "--config", str(file)]) == 0
     assert "whoever reaches 0.0.0.0:8082 is trusted" in capsys.readouterr().out
 
 
 def test_bad(file: Path, capsys: pytest.CaptureFixture[str]) -> None:
     """11.5: each fault with file, line, key, fault and remedy; exit code 1."""
     file.write_text(GOOD + "[deadlines]\nhead = 0\n[limits]\nfeilds = 1\n")
-    assert cli.main(["check", "--config", str(file)]) == 1
+    assert main.main(["check", "--config", str(file)]) == 1
     captured = capsys.readouterr()
     assert captured.out.splitlines() == [
         f"{file}:7: deadlines.head: 0 is not above 0; write head = 10.0",
@@ -86,7 +86,7 @@ def test_bad(file: Path, capsys: pytest.CaptureFixture[str]) -> None:
 def test_a_bad_enrolment_list(file: Path, capsys: pytest.CaptureFixture[str]) -> None:
     """1.4, 11.5: the enrolment list is judged too."""
     (file.parent / "hosts.toml").write_text(HOST.replace("shop-1", "shop.1"))
-    assert cli.main(["check", "--config", str(file)]) == 1
+    assert main.main(["check", "--config", str(file)]) == 1
     out = capsys.readouterr().out
     assert out.startswith(f"{file.parent / 'hosts.toml'}: ")
     assert "shop.1" in out
@@ -94,12 +94,12 @@ def test_a_bad_enrolment_list(file: Path, capsys: pytest.CaptureFixture[str]) ->
 
 def test_json(file: Path, capsys: pytest.CaptureFixture[str]) -> None:
     """12.4: --json gives the same as data."""
-    assert cli.main(["check", "--json", "--config", str(file)]) == 0
+    assert main.main(["check", "--json", "--config", str(file)]) == 0
     good = json.loads(capsys.readouterr().out)
     assert (good["ok"], good["problems"]) == (True, [])
     assert good["settings"]["host_networks"] == ["10.0.0.0/8"]
     file.write_text(GOOD.replace("eu-1", "eu.1"))
-    assert cli.main(["check", "--json", "--config", str(file)]) == 1
+    assert main.main(["check", "--json", "--config", str(file)]) == 1
     bad = json.loads(capsys.readouterr().out)
     [problem] = bad["problems"]
     assert (problem["source"], problem["key"], problem["line"]) == (str(file), "cluster", 1)
@@ -108,7 +108,7 @@ def test_json(file: Path, capsys: pytest.CaptureFixture[str]) -> None:
 def test_serve_refuses_what_check_refuses(file: Path, capsys: pytest.CaptureFixture[str]) -> None:
     """11.5: bad configuration is refused at start."""
     file.write_text(GOOD.replace("eu-1", "eu.1"))
-    assert cli.main(["serve", "--config", str(file)]) == 1
+    assert main.main(["serve", "--config", str(file)]) == 1
     assert f"{file}:1: cluster: 'eu.1' is not an id" in capsys.readouterr().err
 
 
@@ -123,7 +123,7 @@ def test_the_list_of_clusters(file: Path, capsys: pytest.CaptureFixture[str]) ->
     lists = folder / "clusters.json"
 
     def check() -> tuple[int, str]:
-        code = cli.main(["check", "--config", str(file)])
+        code = main.main(["check", "--config", str(file)])
         return code, capsys.readouterr().out
 
     code, out = check()
@@ -149,7 +149,7 @@ def test_validators_are_named(file: Path, capsys: pytest.CaptureFixture[str]) ->
     keyfile.generate(file.parent / "cluster.seed")
     more = '[peers]\nvalidators = ["https://a.example"]\n[identity]\nseed_file = "cluster.seed"\n'
     file.write_text(GOOD + more)
-    assert cli.main(["check", "--config", str(file)]) == 0
+    assert main.main(["check", "--config", str(file)]) == 0
     assert "clusters   from https://a.example" in capsys.readouterr().out
 
 
@@ -159,9 +159,9 @@ def test_plugins_are_tried(file: Path, capsys: pytest.CaptureFixture[str]) -> No
     folder.mkdir()
     file.write_text(GOOD + f'[plugins]\ndir = "{folder}"\n')
     (folder / "a.py").write_text("def before_request(request): return request.settings['x']")
-    assert cli.main(["check", "--config", str(file)]) == 0
+    assert main.main(["check", "--config", str(file)]) == 0
     told = "a.py: before_request; tried without settings: KeyError: 'x'"
     assert told in capsys.readouterr().out
     (folder / "b.py").write_text("def befor_request(request): pass")
-    assert cli.main(["check", "--config", str(file)]) == 1
+    assert main.main(["check", "--config", str(file)]) == 1
     assert "define before_request, response or error" in capsys.readouterr().out

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from smartgw.commands import main as cli
+from smartgw.commands import main
 from tests.support.paths import REPO
 from tests.support.servers import PATIENCE
 
@@ -26,16 +26,16 @@ def test_help_lists_every_command() -> None:
     """12.4: `smartgw --help` names each command with what it does, and examples."""
     done = smartgw("--help")
     assert done.returncode == 0
-    for name in cli.COMMANDS:
+    for name in main.COMMANDS:
         assert f"\n    {name}" in done.stdout
     assert "examples:" in done.stdout
 
 
-@pytest.mark.parametrize("name", cli.COMMANDS)
+@pytest.mark.parametrize("name", main.COMMANDS)
 def test_each_command_has_help(name: str, capsys: pytest.CaptureFixture[str]) -> None:
     """12.4: every command explains itself and knows --json."""
     with pytest.raises(SystemExit) as ended:
-        cli.main([name, "--help"])
+        main.main([name, "--help"])
     assert ended.value.code == 0
     assert "--json" in capsys.readouterr().out
 
@@ -44,7 +44,7 @@ def test_each_command_has_help(name: str, capsys: pytest.CaptureFixture[str]) ->
 def test_wrong_usage_is_2(argv: list[str], capsys: pytest.CaptureFixture[str]) -> None:
     """12.4: exit code 2 for wrong usage, said on stderr."""
     with pytest.raises(SystemExit) as ended:
-        cli.main(argv)
+        main.main(argv)
     assert ended.value.code == 2
     assert "usage: smartgw" in capsys.readouterr().err
 
@@ -65,7 +65,7 @@ def test_a_bare_install_has_the_commands_without_an_extra(tmp_path: Path) -> Non
     done = smartgw("--help", without=bare)
     lacking = re.findall(r"(\w+)\s+needs the extra", done.stdout)
     assert "demo" in lacking
-    assert [name for name in lacking if not cli.COMMANDS[name][1]] == []
+    assert [name for name in lacking if not main.COMMANDS[name][1]] == []
     assert smartgw("keygen", str(tmp_path / "a.seed"), without=bare).returncode == 0
 
 
@@ -95,5 +95,5 @@ def test_an_argument_that_is_no_text(
 ) -> None:
     """12.4: bytes that are not UTF-8 are wrong usage, not a traceback."""
     monkeypatch.setenv("SMARTGW_ENDPOINT", "127.0.0.1:1")
-    assert cli.main([*argv, "sh\udcffop"]) == 2
+    assert main.main([*argv, "sh\udcffop"]) == 2
     assert "not text in UTF-8" in capsys.readouterr().err

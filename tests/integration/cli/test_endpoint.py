@@ -17,7 +17,7 @@ from smartgw.cli.client import (
     name_silent,
 )
 from smartgw.cli.errors import CommandError
-from smartgw.commands import main as cli
+from smartgw.commands import main
 from tests.support.api.server import serving
 
 
@@ -30,7 +30,7 @@ def bare(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
 
 def found(folder: Path | None, *words: str) -> list[ApiEndpoint]:
     named = [] if folder is None else ["--dir", str(folder)]
-    return endpoints(cli._parser("hosts").parse_args(["hosts", *named, *words]))
+    return endpoints(main._parser("hosts").parse_args(["hosts", *named, *words]))
 
 
 def test_where_the_endpoint_comes_from(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from smartgw.commands import main as cli
+from smartgw.commands import main
 from smartgw_hosts import keyfile
 from smartgw_hosts.bus.client import Bus
 from smartgw_hosts.protocol import challenge
@@ -155,7 +155,7 @@ def test_wrong_usage(
     options = {**RIGHT, **change}
     argv = [word for name, value in options.items() if value is not None for word in (name, value)]
     with pytest.raises(SystemExit) as ended:
-        cli.main(["host", *argv])
+        main.main(["host", *argv])
     assert ended.value.code == 2
     told = capsys.readouterr().err
     assert said in told
@@ -169,7 +169,7 @@ def test_wrong_variable(
     monkeypatch.setenv("SMARTGW_HOST_APP", "shop,,blog")
     argv = [word for name, value in RIGHT.items() if name != "--app" for word in (name, value)]
     with pytest.raises(SystemExit) as ended:
-        cli.main(["host", *argv])
+        main.main(["host", *argv])
     assert ended.value.code == 2
     assert "SMARTGW_HOST_APP: app id" in capsys.readouterr().err
 
@@ -197,7 +197,7 @@ def test_what_cannot_be_done_is_one_line(
     if wrong == "port":
         options["--listen"] = f"127.0.0.1:{app.port}"
     try:
-        assert cli.main(["host", *(word for pair in options.items() for word in pair)]) == 1
+        assert main.main(["host", *(word for pair in options.items() for word in pair)]) == 1
     finally:
         app.close()
     error = capsys.readouterr().err

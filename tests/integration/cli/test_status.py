@@ -13,8 +13,7 @@ import pytest
 
 from smartgw.base.settings.core import AuthConfig
 from smartgw.cli import installation
-from smartgw.commands import main as cli
-from smartgw.commands import status
+from smartgw.commands import main, status
 from smartgw.control.api.audit import Audit
 from smartgw.control.api.authentication import Credentials
 from smartgw.control.api.operator import Operator
@@ -68,7 +67,7 @@ async def endpoint(tmp_path: Path) -> AsyncIterator[str]:
 
 
 def parse(*words: str) -> argparse.Namespace:
-    return cli._parser("status").parse_args(["status", *words])
+    return main._parser("status").parse_args(["status", *words])
 
 
 async def test_the_table_shows_what_an_operator_looks_for(

@@ -8,7 +8,7 @@ import pytest
 from aiohttp import web
 from dns.rdatatype import SOA
 
-from smartgw.control.api import authentication as credentials
+from smartgw.control.api import authentication
 from smartgw.control.api.authentication import IssuerKeys
 from smartgw.features.dns import upkeep
 from smartgw_dns.dnssec.signed_zone import SignedZone
@@ -40,8 +40,8 @@ class JwksEndpoint:
 
 async def test_a_key_removed_from_a_jwks_url_is_dropped(monkeypatch: pytest.MonkeyPatch) -> None:
     """10.2: only polling notices a removed key, because a known key never triggers a fetch."""
-    monkeypatch.setattr(credentials, "URL_POLL_SECONDS", 0.01)
-    monkeypatch.setattr(credentials, "RETRY_SECONDS", 3_600.0)
+    monkeypatch.setattr(authentication, "URL_POLL_SECONDS", 0.01)
+    monkeypatch.setattr(authentication, "RETRY_SECONDS", 3_600.0)
     endpoint = JwksEndpoint()
     async with serving(endpoint.application) as address:
         source = IssuerKeys(issuer.NAME, file=None, url=f"http://{address}/jwks")
@@ -56,7 +56,7 @@ async def test_a_key_removed_from_a_jwks_url_is_dropped(monkeypatch: pytest.Monk
 
 async def test_a_failed_jwks_fetch_is_retried(monkeypatch: pytest.MonkeyPatch) -> None:
     """10.2: the retry does not wait for the regular polling interval."""
-    monkeypatch.setattr(credentials, "RETRY_SECONDS", 0.01)
+    monkeypatch.setattr(authentication, "RETRY_SECONDS", 0.01)
     endpoint = JwksEndpoint(status=503)
     async with serving(endpoint.application) as address:
         source = IssuerKeys(issuer.NAME, file=None, url=f"http://{address}/jwks")

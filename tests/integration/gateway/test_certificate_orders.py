@@ -12,7 +12,7 @@ import dns.rdatatype
 import dns.rrset
 import pytest
 
-from smartgw.features.certificates.acme import dns_challenge as dns_proofs
+from smartgw.features.certificates.acme import dns_challenge
 from smartgw.features.certificates.acme.ca_limits import RecentOrders
 from smartgw.features.certificates.acme.dns_challenge import DnsProofs
 from smartgw.features.certificates.acme.order_lease import NotOrdered
@@ -225,8 +225,8 @@ async def test_an_authority_is_told_when_the_last_name_server_has_it(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """9.1: else it may ask the one that lags behind, and the order fails (acme-dns-certbot 26)."""
-    monkeypatch.setattr(dns_proofs, "SPREAD", 0.0)
-    monkeypatch.setattr(dns_proofs, "_LOOKS", 3)
+    monkeypatch.setattr(dns_challenge, "SPREAD", 0.0)
+    monkeypatch.setattr(dns_challenge, "_LOOKS", 3)
     servers = {"ns1.example.com.": "127.0.0.1", "ns2.example.com.": "127.0.0.77"}
 
     def delegate(query: dns.message.Message) -> dns.message.Message:

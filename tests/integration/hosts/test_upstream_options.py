@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 
-from smartgw.commands import main as cli
+from smartgw.commands import main
 from smartgw.commands.host.check import CheckResult, check_app
 from smartgw_certs.local import new_authority
 from smartgw_hosts.sidecar import checks, upstream
@@ -276,7 +276,7 @@ def test_check_tests_every_named_server(capsys: pytest.CaptureFixture[str]) -> N
     with closing(Upstream(serve)) as app:
         options = "--app a --id a --key a.seed --tunnel http://127.0.0.1:1 --check"
         canary = "canary=http://127.0.0.1:1/{id}"
-        assert cli.main(["host", app.address, "--deployment", canary, *options.split()]) == 1
+        assert main.main(["host", app.address, "--deployment", canary, *options.split()]) == 1
     assert "nothing takes connections at http://127.0.0.1:1/canary" in capsys.readouterr().out
 
 
@@ -301,5 +301,5 @@ def test_options_that_cannot_be_honored_are_rejected(
     argv: str, message: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     with pytest.raises(SystemExit):
-        cli.main(["host", *argv.split()])
+        main.main(["host", *argv.split()])
     assert message in " ".join(capsys.readouterr().err.split())

@@ -11,7 +11,7 @@ import pytest
 
 from smartgw.base.settings.core import PeersConfig
 from smartgw.base.telemetry.metrics import render
-from smartgw.features.clusters import directory as follow
+from smartgw.features.clusters import directory
 from smartgw.features.clusters.directory import DirectoryFollower
 from smartgw.routing.clusters.view import ClusterView, Mode
 from tests.support.directory_server import (
@@ -77,7 +77,7 @@ async def test_a_file_is_followed_and_each_change_is_told_once(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """4.3: from a file, reloaded when it changes."""
-    monkeypatch.setattr(follow, "FILE_SECONDS", 0.02)
+    monkeypatch.setattr(directory, "FILE_SECONDS", 0.02)
     path = tmp_path / "clusters.json"
     path.write_bytes(list_text("c1", "c2"))
     told: list[ClusterView] = []
@@ -181,7 +181,7 @@ async def test_a_reload_changes_where_lists_come_from(tmp_path: Path) -> None:
 
 async def test_a_start_does_not_wait_for_ever(monkeypatch: pytest.MonkeyPatch) -> None:
     """11.2: started without a directory it serves, and says so."""
-    monkeypatch.setattr(follow, "START_SECONDS", 0.05)
+    monkeypatch.setattr(directory, "START_SECONDS", 0.05)
     async with validator() as running:
         running.says = None
         async with following(validators=[running.url]) as follower:

@@ -10,8 +10,7 @@ from functools import cache
 import nats
 import pytest
 
-from smartgw.features.dns import catalog as zones_module
-from smartgw.features.dns import store as zone_store
+from smartgw.features.dns import catalog, store
 from smartgw.features.dns.catalog import Contents
 from smartgw.features.dns.records import PARTS, ZoneHead, ZonePart, head_key, part_key
 from smartgw.state import jetstream
@@ -233,7 +232,7 @@ async def test_what_a_killed_writer_left_goes_with_a_later_change(
     again = edit(made, [address(1)])
     await one.writer.put(one.version(), again)
     await until(lambda: _parts(one) == one.version().record.parts | {"0" * 16})
-    monkeypatch.setattr(zone_store, "ABANDONED", -1.0)
+    monkeypatch.setattr(store, "ABANDONED", -1.0)
     await one.writer.put(one.version(), edit(again, [address(2)]))
     await until(lambda: _parts(other) == one.version().record.parts)
     assert key_of(left) == part_key(ORIGIN, "0" * 16)
@@ -255,7 +254,7 @@ async def test_unused_parts_go_when_the_store_is_back(
         tried.append(key)
         raise StateUnavailable("no answer")
 
-    monkeypatch.setattr(zone_store, "_RETRY_SECONDS", 0.01)
+    monkeypatch.setattr(store, "_RETRY_SECONDS", 0.01)
     with monkeypatch.context() as patch:
         patch.setattr(one.store, "delete", away)
         await one.writer.delete(ORIGIN, version.head)
@@ -307,7 +306,7 @@ async def test_a_zone_with_too_many_parts_is_refused_before_one_is_written(
 ) -> None:
     """8.6: a zone of any size is kept, or refused as too large."""
     one, _ = pair
-    monkeypatch.setattr(zone_store, "LARGEST", 600)
+    monkeypatch.setattr(store, "LARGEST", 600)
     await one.writer.put(None, zone("www A 192.0.2.1\n"))
     with pytest.raises(EditRefused) as refused:
         await one.writer.put(one.version(), apply(zone(""), large(20_000)))
@@ -322,13 +321,13 @@ async def test_what_cannot_be_made_is_not_tried_again_and_again(
     """8.6: a large zone whose parts are there and wrong costs one attempt until it is written."""
     one, other = pair
     makings: list[bytes] = []
-    make = zones_module._whole
+    make = catalog._whole
 
     def counted(head: ZoneHead, contents: Contents) -> Zone:
         makings.append(head.origin)
         return make(head, contents)
 
-    monkeypatch.setattr(zones_module, "_whole", counted)
+    monkeypatch.setattr(catalog, "_whole", counted)
     made = large_zone("www A 192.0.2.1\n")
     packed = pack(made)
     parts = [ZonePart(ORIGIN, f"{number:016}", each) for number, each in packed.places.items()]
@@ -363,14 +362,14 @@ async def test_a_fault_of_ours_in_one_zone_keeps_no_other_away(
     for name in ("a.", "bad.", "z."):
         await one.writer.put(None, build(wire(name), _small(name)))
     await one.stop()
-    make = zones_module._whole
+    make = catalog._whole
 
     def failing(head: ZoneHead, contents: Contents) -> Zone:
         if head.origin == wire("bad."):
             raise KeyError(head.origin)
         return make(head, contents)
 
-    monkeypatch.setattr(zones_module, "_whole", failing)
+    monkeypatch.setattr(catalog, "_whole", failing)
     late = ZoneGateway(one.servers, name="late")
     await late.start()
     try:
@@ -414,13 +413,13 @@ async def test_what_takes_long_to_make_holds_no_traffic_up(
     of its size.
     """
     one, _ = pair
-    check, threads = zones_module._checked, list[threading.Thread]()
+    check, threads = catalog._checked, list[threading.Thread]()
 
     def checked(made: Zone, head: ZoneHead) -> Zone:
         threads.append(threading.current_thread())
         return check(made, head)
 
-    monkeypatch.setattr(zones_module, "_checked", checked)
+    monkeypatch.setattr(catalog, "_checked", checked)
     first = large_zone()
     packed = pack(first)
     parts = [ZonePart(ORIGIN, f"{number:016}", each) for number, each in packed.places.items()]
@@ -450,7 +449,7 @@ async def test_many_small_zones_are_in_force_at_once(
         patch.setattr(other.zones, "follow", lambda _, names: heard.extend(names))
         await asyncio.gather(*(one.writer.put(None, made) for made in zones))
         await until(lambda: len(heard) == 300)
-    monkeypatch.setattr(zones_module, "GATHER", PATIENCE)
+    monkeypatch.setattr(catalog, "GATHER", PATIENCE)
     before = other.catalogs
     other.zones.follow(other.store.desired, heard)
     await until(lambda: len(list(other.zones.catalog)) == 300)

@@ -10,8 +10,7 @@ import pytest
 
 from smartgw.base.settings.core import Settings
 from smartgw.base.telemetry.traffic_counts import OTHER
-from smartgw.features.metering import ledger
-from smartgw.features.metering import usage as book
+from smartgw.features.metering import ledger, usage
 from smartgw.features.metering.ledger import UsageLedger, today
 from smartgw.features.metering.usage import (
     MAX_DAYS,
@@ -41,7 +40,7 @@ def settings(gateway: str) -> Settings:
 
 def test_a_day_is_written_in_parts(monkeypatch: pytest.MonkeyPatch) -> None:
     """14.22: documents fit the bus, and hold all rows; what has no row of its own is added up."""
-    monkeypatch.setattr(book, "MAX_ROWS", 3_000)
+    monkeypatch.setattr(usage, "MAX_ROWS", 3_000)
     made = UsageBook()
     for number in range(3_100):
         made.add("2027-01-31", {("chat", f"key{number}", 200, False, "m"): [1, 2, 3, 4, 5, 0, 6]})
@@ -74,7 +73,7 @@ def test_documents_stay_compatible_with_those_without_models() -> None:
 
 def test_many_models_never_cost_a_caller_its_row(monkeypatch: pytest.MonkeyPatch) -> None:
     """14.22: models have their own quota, and the sums survive it."""
-    monkeypatch.setattr(book, "MAX_ROWS", 10)
+    monkeypatch.setattr(usage, "MAX_ROWS", 10)
     made = UsageBook()
     numbers = [1, 0, 0, 0, 0, 0, 5]
     made.add("day", {("chat", "noisy", 200, False, f"m{n}"): numbers for n in range(500)})

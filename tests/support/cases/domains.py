@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any
 
 from smartgw.base.reserved_names import Reserved
-from smartgw.features.domains import lifecycle as life
+from smartgw.features.domains import lifecycle
 from smartgw.features.domains.lifecycle import ClaimState, Life
 from smartgw.features.domains.names import NameRefused, canonical_domain
 from smartgw.features.domains.proofs import (
@@ -153,11 +153,13 @@ def lived(claim: Life | None, step: Mapping[str, Any], token: str) -> Life | Non
     """Do one step with a claim."""
     now = step["at"]
     if step["does"] == "ask":
-        return life.ask(claim, now, token, mapped=step.get("mapped", False))
+        return lifecycle.ask(claim, now, token, mapped=step.get("mapped", False))
     assert claim is not None
     if step["does"] == "look":
-        return life.look(claim, now, ProofVerdict(step["verdict"]), asked=step.get("asked", False))
-    return life.release(claim, now, app_deleted=step["does"] == "app_deleted")
+        return lifecycle.look(
+            claim, now, ProofVerdict(step["verdict"]), asked=step.get("asked", False)
+        )
+    return lifecycle.release(claim, now, app_deleted=step["does"] == "app_deleted")
 
 
 def contests(folder: Path) -> Iterator[Outcome]:
@@ -167,7 +169,7 @@ def contests(folder: Path) -> Iterator[Outcome]:
         holder = None
         if state != "none" and not vouched:
             holder = Life(ClaimState(state), True, 0.0, 0.0, "token", proof=DomainProof(proof))
-        goes = life.moves(
+        goes = lifecycle.moves(
             holder,
             ProofVerdict.GONE if seen == "-" else ProofVerdict(seen),
             vouched=vouched,

@@ -7,7 +7,7 @@ import pytest
 
 from smartgw.base.vault import Vault
 from smartgw.features.certificates.bucket_file import KeptRecords
-from smartgw.features.certificates.data import cache as sleeping
+from smartgw.features.certificates.data import cache
 from smartgw.features.certificates.data.cache import SleepingCertificates
 from smartgw.features.certificates.data.records import CertificateRecord, certificate_key
 from smartgw.state.desired import KeyValueEntry
@@ -59,7 +59,7 @@ def test_the_first_client_after_renewals_gets_the_last(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """9.4: however long nobody has asked for the name (caddyserver/caddy 7589)."""
-    monkeypatch.setattr(sleeping, "_MEMORY", 0.0)
+    monkeypatch.setattr(cache, "_MEMORY", 0.0)
     kept = Kept(tmp_path / "records.db")
     certificates = SleepingCertificates(tmp_path / "records.db", kept.vault)
     for renewals in (1, 3):

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 import pytest
 
 from smartgw.cli.parser import COMMON, Parser
-from smartgw.commands import main as cli
+from smartgw.commands import main
 
 
 def helps(parser: argparse.ArgumentParser) -> Iterator[tuple[str, str]]:
@@ -20,7 +20,7 @@ def helps(parser: argparse.ArgumentParser) -> Iterator[tuple[str, str]]:
                 yield from helps(below)
 
 
-@pytest.mark.parametrize("name", cli.COMMANDS)
+@pytest.mark.parametrize("name", main.COMMANDS)
 def test_help_fits_and_begins_with_a_commands_own(
     name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -28,7 +28,7 @@ def test_help_fits_and_begins_with_a_commands_own(
     are more; its own options come before the common ones.
     """
     monkeypatch.setenv("COLUMNS", "200")
-    for prog, text in helps(cli._parser(name)):
+    for prog, text in helps(main._parser(name)):
         assert max(map(len, text.splitlines())) <= 80, prog
         own, _, common = text.partition("\ncommon options:\n")
         for part in (own.partition("\noptions:\n")[2], common):
@@ -82,7 +82,7 @@ def test_what_is_mistyped(words: str, said: str) -> None:
     """12.4: A mistyped word is answered with the nearest one; wrong usage is 2."""
     error = io.StringIO()
     with pytest.raises(SystemExit) as ended, contextlib.redirect_stderr(error):
-        cli.main(words.split())
+        main.main(words.split())
     assert ended.value.code == 2
     usage, _, told = error.getvalue().rpartition("\nsmartgw")
     assert usage.startswith("usage: smartgw")

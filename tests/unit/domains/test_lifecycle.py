@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from smartgw.features.domains import lifecycle as life
+from smartgw.features.domains import lifecycle
 from smartgw.features.domains.lifecycle import DAY, EXPIRES, ClaimState, Life
 from smartgw.features.domains.proofs import DomainProof, ProofVerdict
 
@@ -47,9 +47,9 @@ class World:
         other = self.holder
         if other is None or other == app:
             return False
-        if not life.moves(self.claims[other], self.verdict(other)):
+        if not lifecycle.moves(self.claims[other], self.verdict(other)):
             return True
-        self.claims[other] = life.release(self.claims[other], self.now)
+        self.claims[other] = lifecycle.release(self.claims[other], self.now)
         return False
 
     def ask(self, app: str, mapped: bool) -> None:
@@ -57,16 +57,18 @@ class World:
         claim = self.claims.get(app)
         proven = claim is not None and claim.state is ClaimState.PROVEN and mapped
         held = proven and self.held(app)
-        self.claims[app] = life.ask(claim, self.now, f"{app}-{self.now}", mapped=mapped, held=held)
+        self.claims[app] = lifecycle.ask(
+            claim, self.now, f"{app}-{self.now}", mapped=mapped, held=held
+        )
 
     def look(self, app: str) -> None:
         """Look at the claim of an app."""
         claim = self.claims.get(app)
-        if claim is None or claim.state in life.OVER:
+        if claim is None or claim.state in lifecycle.OVER:
             return
         verdict = self.verdict(app)
         held = verdict is ProofVerdict.PROVEN and claim.mapped and self.held(app)
-        after = life.look(claim, self.now, verdict, proof=DomainProof.TXT, held=held)
+        after = lifecycle.look(claim, self.now, verdict, proof=DomainProof.TXT, held=held)
         if after is None:
             del self.claims[app]
         else:
@@ -89,7 +91,7 @@ class World:
         """Nobody is served who has not proven it, or misses the proof for longer than 7 days."""
         if (app := self.holder) is not None:
             assert app in self.seen
-            assert self.now - self.missed.get(app, self.now) <= EXPIRES + life.HOUR
+            assert self.now - self.missed.get(app, self.now) <= EXPIRES + lifecycle.HOUR
 
 
 EVENTS = st.lists(
@@ -115,7 +117,7 @@ def test_one_app_is_served_and_by_a_proof(events: list[tuple[str, str, float]]) 
             case "look":
                 world.look(app)
             case "release" if app in world.claims:
-                world.claims[app] = life.release(world.claims[app], world.now)
+                world.claims[app] = lifecycle.release(world.claims[app], world.now)
             case "record":
                 world.records ^= {app}
             case "silence":
@@ -133,37 +135,37 @@ def test_one_app_is_served_and_by_a_proof(events: list[tuple[str, str, float]]) 
 @given(st.lists(st.floats(1, 10 * DAY), min_size=1, max_size=20))
 def test_a_silent_dns_moves_nothing(waits: list[float]) -> None:
     """7.6: while nobody answers an active domain stays active, however long that is."""
-    claim = life.look(life.ask(None, 0, "t", mapped=True), 0, ProofVerdict.PROVEN)
+    claim = lifecycle.look(lifecycle.ask(None, 0, "t", mapped=True), 0, ProofVerdict.PROVEN)
     now = 0.0
     for wait in waits:
         now += wait
         assert claim is not None
-        claim = life.look(claim, now, ProofVerdict.UNCLEAR)
+        claim = lifecycle.look(claim, now, ProofVerdict.UNCLEAR)
     assert claim is not None
     assert claim.state is ClaimState.ACTIVE
 
 
-@given(st.sampled_from([s for s in ClaimState if s not in life.OVER]), st.floats(0, 40 * DAY))
+@given(st.sampled_from([s for s in ClaimState if s not in lifecycle.OVER]), st.floats(0, 40 * DAY))
 def test_a_restart_keeps_the_row_of_looks(state: ClaimState, later: float) -> None:
     """7.4: what was not written down is made again: the next look comes within the longest wait."""
     claim = Life(state, True, 1_000.0, None, "t")
-    due = life.resume(claim, 1_000.0 + later).next_look
+    due = lifecycle.resume(claim, 1_000.0 + later).next_look
     assert due is not None
     assert due - (1_000.0 + later) <= DAY
-    assert due >= 1_000.0 + later - life.LONGEST_WAIT
+    assert due >= 1_000.0 + later - lifecycle.LONGEST_WAIT
 
 
 def test_a_claim_of_any_age_is_soon_resumed(monkeypatch: pytest.MonkeyPatch) -> None:
     """7.4: a record may say any time, and traffic waits while it is taken in."""
-    pause, asked = life._pause, list[int]()
+    pause, asked = lifecycle._pause, list[int]()
 
     def counted(looks: int) -> float:
         asked.append(looks)
         return pause(looks)
 
-    monkeypatch.setattr(life, "_pause", counted)
+    monkeypatch.setattr(lifecycle, "_pause", counted)
     now = 1.8e9
-    due = life.resume(Life(ClaimState.PENDING, True, 0.0, None, "t"), now).next_look
+    due = lifecycle.resume(Life(ClaimState.PENDING, True, 0.0, None, "t"), now).next_look
     assert due is not None
-    assert now - life.LONGEST_WAIT <= due <= now
+    assert now - lifecycle.LONGEST_WAIT <= due <= now
     assert len(asked) < 30

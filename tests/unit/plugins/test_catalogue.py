@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from smartgw.commands import main as cli
+from smartgw.commands import main
 from smartgw.proxy.plugins.registry import PLUGINS, read_plugin
 from smartgw.proxy.plugins.scrypt import hash_password, matches
 from smartgw.routing.rules.document import RulesRefused
@@ -84,7 +84,7 @@ def test_a_fault_has_its_pointer(entry: object, at: str) -> None:
 def test_a_hash(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
     """15.13: `smartgw hash` and the plugin agree."""
     monkeypatch.setattr("sys.stdin", io.StringIO("sésame\n"))
-    assert cli.main(["hash"]) == 0
+    assert main.main(["hash"]) == 0
     hashed = capsys.readouterr().out.strip()
     assert matches("sésame".encode(), hashed)
     assert not matches(b"sesame", hashed)

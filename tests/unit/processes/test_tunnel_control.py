@@ -23,7 +23,7 @@ from smartgw.features.hosts.cache import DiscoveryState
 from smartgw.features.hosts.dialled import TunnelledHosts
 from smartgw.features.hosts.known_hosts import pool_settings
 from smartgw.features.hosts.tokens import EnrolmentToken, digest_of
-from smartgw.features.tunnels import service as tunnel_control
+from smartgw.features.tunnels import service
 from smartgw.features.tunnels.joining import app_url
 from smartgw.features.tunnels.service import HostTunnels
 from smartgw.features.tunnels.settings import TunnelsConfig
@@ -173,9 +173,9 @@ async def test_who_is_not_confirmed_learns_nothing_of_a_host(
 
 async def test_an_ephemeral_enrolment_ends(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """13.5: some time after the last tunnel to any gateway. Its use of the token becomes free."""
-    monkeypatch.setattr(tunnel_control, "EPHEMERAL_SECONDS", 0.0)
-    monkeypatch.setattr(tunnel_control, "REPORT_SECONDS", 0.0)
-    monkeypatch.setattr(tunnel_control, "LOOK_SECONDS", 0.01)
+    monkeypatch.setattr(service, "EPHEMERAL_SECONDS", 0.0)
+    monkeypatch.setattr(service, "REPORT_SECONDS", 0.0)
+    monkeypatch.setattr(service, "LOOK_SECONDS", 0.01)
     gateway = Gateway(tmp_path, "enrolment")
     ends = time.time() + 60
     token = EnrolmentToken("join-1", digest_of("secret"), ("shop",), 1, ends, "", CLUSTER)

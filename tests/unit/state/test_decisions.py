@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from smartgw.features.apps.records import app_key, register
 from smartgw.state.desired import Desired, Draft, KeyValueEntry
-from smartgw.state.disk import cache as last_desired
+from smartgw.state.disk import cache
 from smartgw.state.disk.bundle import ALL_TENANTS, BundleScope, HighestSeen, read_bundle
 from smartgw.state.disk.cache import ENTRY, LastDesired, bundle_of, read
 from smartgw.state.disk.signed import FileFault, SnapshotRefused
@@ -113,7 +113,7 @@ def test_changes_are_appended_beside_a_bundle(disk: Disk) -> None:
 
 def test_the_changes_are_bounded(disk: Disk, monkeypatch: pytest.MonkeyPatch) -> None:
     """16.8: once the changes outgrow their bundle, a new bundle replaces both."""
-    monkeypatch.setattr(last_desired, "_LEAST_ROOM", 0)
+    monkeypatch.setattr(cache, "_LEAST_ROOM", 0)
     disk.kept.make()(1.0)
     for limit in range(1, 20):
         disk.change(app_key("shop"), encode(register(app_id="shop", limit=limit)))

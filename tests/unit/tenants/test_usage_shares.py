@@ -3,7 +3,7 @@
 import pytest
 
 from smartgw.base.telemetry.traffic_counts import MAX_KEYS, OTHER, TrafficCounts
-from smartgw.features.metering import usage as book
+from smartgw.features.metering import usage
 from smartgw.features.metering.usage import UsageBook, UsageKey
 from smartgw.proxy.access_log import AccessLog
 from smartgw.proxy.log_line import count, entry_of
@@ -63,7 +63,7 @@ async def test_usage_is_counted_when_a_flood_overflows_the_log() -> None:
 
 
 def test_a_full_day_keeps_usage_with_its_tenant(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(book, "MAX_ROWS", 10)
+    monkeypatch.setattr(usage, "MAX_ROWS", 10)
     ledger = UsageBook()
     for number in range(100):
         app_id = f"app{number}"
