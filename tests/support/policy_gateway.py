@@ -84,10 +84,10 @@ def main(path: str, *argv: str) -> int:
         policy = policies.get(app_id, DEFAULT_POLICY)
         return VirtualHost(app_id, hosts, shares, policy, drained, *rest)
 
-    def snapshot(*parts: Any, **named: Any) -> Snapshot:
-        if not parts:
+    def snapshot(**named: Any) -> Snapshot:
+        if not named:
             return Snapshot()
-        labels, hostnames, apps, bases, *rest = parts
+        labels, hostnames, bases = named.pop("labels"), named.pop("hostnames"), named["bases"]
         some_labels, some_hostnames = labels.edit(), hostnames.edit()
         for name, of in other.items():
             label, _, base = name.partition(b".")
@@ -96,7 +96,7 @@ def main(path: str, *argv: str) -> int:
                 some_labels.put(label, app)
             elif app is not None:
                 some_hostnames.put(name, app)
-        return Snapshot(some_labels.done(), some_hostnames.done(), apps, bases, *rest, **named)
+        return Snapshot(some_labels.done(), some_hostnames.done(), **named)
 
     # Where they are made, which is Python's: what is compiled cannot be put aside.
     vars(table).update(VirtualHost=route, Snapshot=snapshot)
