@@ -14,7 +14,6 @@ from smartgw.base.header_names import without_names
 from smartgw.base.telemetry.counters import Counters
 from smartgw.proxy import grpc_errors, upstreams
 from smartgw.proxy.filters import Filters
-from smartgw.proxy.hooks import CallHandler, ModelRouting
 from smartgw.proxy.limits.filter import UNLIMITED
 from smartgw.proxy.local_reply import (
     Date,
@@ -107,11 +106,6 @@ class Proxy(ExchangeHandler):
         self._date = Date()
         pools.handler = self
         self._read(settings)
-
-    def handle_calls(self, calls: CallHandler, models: ModelRouting) -> None:
-        """Set the hooks for the exchanges to which a filter attaches a `Call`."""
-        self.router.calls = calls
-        self.router.models = models
 
     def configure(self, settings: "Settings") -> None:
         """Apply settings to new requests."""

@@ -100,7 +100,7 @@ class Router:
         own_vhost: the virtual host of the gateway's own API, None without one.
         base_domains: the base domains in the order of the settings.
         ask_for_clusters: called when a host knows a newer list of clusters (4.8).
-        calls, models: the hooks for exchanges that have a `Call`. See `Proxy.handle_calls`.
+        calls, models: the hooks for exchanges with a `Call`, set by the feature that creates calls.
     """
 
     calls: CallHandler

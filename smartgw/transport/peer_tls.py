@@ -4,10 +4,15 @@
 The directory of clusters lists the valid keys.
 """
 
+import asyncio
 import datetime
 import ssl
+from typing import cast
 
-from smartgw.transport.downstream.certificates import load
+from smartgw.transport.downstream.certificates import ServerTls, load
+from smartgw.transport.downstream.http1_server import Http1Downstream
+from smartgw.transport.downstream.listener import Listener
+from smartgw.transport.downstream.tls_server import LinkHandshakes, TlsTransport
 from smartgw_hosts.protocol.identity import Identity
 
 # RFC 5280 4.1.2.5: for a certificate that ends when its key does. Nobody looks at either.
@@ -51,3 +56,24 @@ def _pem(identity: Identity, cluster: str) -> bytes:
         serialization.PrivateFormat.PKCS8,
         serialization.NoEncryption(),
     )
+
+
+class LinkServer:
+    """Accepts peers' gateways at `listen.links`: TLS with the cluster's key, then HTTP/1.1."""
+
+    def __init__(self, listening: Listener, context: ssl.SSLContext) -> None:
+        context.sslobject_class = ServerTls
+        self._context = context
+        self._listening = listening
+        self._handshakes = LinkHandshakes(listening)
+
+    def protocol(self) -> asyncio.Protocol:
+        """Return the protocol of a new connection."""
+        return TlsTransport(self._handshakes, self._accept, self._speak, client=None)
+
+    def _accept(self, hello: bytes, incoming: ssl.MemoryBIO, outgoing: ssl.MemoryBIO) -> ServerTls:
+        return cast("ServerTls", self._context.wrap_bio(incoming, outgoing, server_side=True))
+
+    def _speak(self, tls: ServerTls) -> asyncio.Protocol:
+        # Without a forward token, a request is a client's here as well.
+        return Http1Downstream(self._listening, b"https")

@@ -64,7 +64,7 @@ DOES_IO = {
     "smartgw.proxy",
     "smartgw.state",
     *("smartgw.base.os.scratch", "smartgw.features.hosts.trust"),
-    "smartgw.features.metering.ledger",
+    "smartgw.features.metering.service",
     *("smartgw.base.identity", "smartgw.control.health.monitor"),
     "smartgw_certs.account",
     *("smartgw_dns.authority", "smartgw_dns.forwarder", "smartgw_dns.server"),

@@ -166,7 +166,7 @@ class HttpConnection(SidecarConnection):
         self._raw_head = b""
         self._body = body_of(0)
         self._challenge = bytearray()
-        self._verdict = Accept.SURE  # of the write guard
+        self._verdict: Accept | NotOwner = Accept.SURE  # of the write guard
         self._app: AppConnection | None = None
         self._connecting: asyncio.Task[AppConnection] | None = None
         self._framing = 0  # of the response body
@@ -318,13 +318,11 @@ class HttpConnection(SidecarConnection):
         if challenged:
             self._body_progress()
             return self._request is not None
-        judged: Accept | NotOwner = Accept.SURE
         if self._registry.guard is not None:
-            judged = self._registry.guard.judge(request.method.decode(), fields_of(raw))
-        if isinstance(judged, NotOwner):
-            self._answer_here(421, judged.body, b": ".join(judged.field))
+            self._verdict = self._registry.guard.judge(request.method.decode(), fields_of(raw))
+        if isinstance(self._verdict, NotOwner):
+            self._answer_here(421, self._verdict.body, b": ".join(self._verdict.field))
             return False
-        self._verdict = judged
         self._wait()
         pool = self._registry.pool.serving(request)
         kept = pool.take()

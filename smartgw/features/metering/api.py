@@ -19,8 +19,8 @@ from smartgw.control.api.operations import (
     endpoint,
 )
 from smartgw.control.api.responses import ApiError
-from smartgw.features.metering.ledger import KEPT_DAYS, UsageLedger, UsageUnavailable, today
 from smartgw.features.metering.report import UsageReport, amounts, csv_line, json_row, read_group_by
+from smartgw.features.metering.service import KEPT_DAYS, UsageLedger, UsageUnavailable, today
 from smartgw.features.metering.usage import UsageKey
 
 DEFAULT_DAYS: Final = 7

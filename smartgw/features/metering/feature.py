@@ -9,7 +9,7 @@ from smartgw.control.context import Context
 from smartgw.control.feature import Feature
 from smartgw.features.apps.feature import AppsFeature
 from smartgw.features.metering.api import UsageApi
-from smartgw.features.metering.ledger import UsageLedger
+from smartgw.features.metering.service import UsageLedger
 from smartgw.state.buckets import BucketKind
 
 

@@ -47,8 +47,6 @@ _log = logging.getLogger(__name__)
 Check = tuple[str, int, int, int, int]
 """A key, its limit, its span in microseconds (0: a day, -1: a bucket), the units, and 0 or the time
 of the charge that they correct (see window.lua)."""
-Result = tuple[int, int]
-"""Units used, and microseconds until that changes."""
 Then = Callable[[Any, int, Sequence[int]], None]
 """Called with the context, the wait in microseconds (0: charged; see window.lua), and for each
 check what is used and when that changes; without any when there is no answer."""

@@ -1,4 +1,4 @@
-"""The plugin `body`: refuses large request bodies."""
+"""The plugins `body` and `timeout`, which bound the size and the duration of a request."""
 
 from typing import TYPE_CHECKING, Final
 
@@ -10,6 +10,7 @@ if TYPE_CHECKING:
     from smartgw.transport.exchange import Exchange
 
 _MOST: Final = 1 << 50
+MAX_SECONDS: Final = 3_600
 
 
 class BodyPlugin(Plugin):
@@ -32,3 +33,15 @@ class BodyPlugin(Plugin):
 def too_large(most: int) -> str:
     """Return the detail of the error."""
     return f"the limit is {most:,} bytes"
+
+
+class TimeoutPlugin(Plugin):
+    """Sets the seconds until the response head. The last such plugin counts."""
+
+    def __init__(self, settings: PluginForm) -> None:
+        super().__init__(settings)
+        self._seconds = settings.number("seconds", 1, MAX_SECONDS)
+
+    def request(self, exchange: "Exchange", routed: Routed) -> Outcome:
+        routed.seconds = self._seconds
+        return None

@@ -7,18 +7,16 @@ from typing import Final
 from smartgw.base.secrets import Reveal, secrets_in
 from smartgw.proxy.plugins.addresses import AddressesPlugin
 from smartgw.proxy.plugins.basic_auth import BasicAuthPlugin
-from smartgw.proxy.plugins.body import BodyPlugin
+from smartgw.proxy.plugins.body import BodyPlugin, TimeoutPlugin
 from smartgw.proxy.plugins.compress import CompressPlugin
 from smartgw.proxy.plugins.consumers import ConsumersPlugin
-from smartgw.proxy.plugins.error import ErrorPlugin
 from smartgw.proxy.plugins.forward_auth import ForwardAuthPlugin
 from smartgw.proxy.plugins.headers import HeadersPlugin
 from smartgw.proxy.plugins.limit import LimitPlugin
 from smartgw.proxy.plugins.plugin import Plugin, PluginForm
 from smartgw.proxy.plugins.python.plugin import PythonPlugin
-from smartgw.proxy.plugins.respond import RespondPlugin
+from smartgw.proxy.plugins.respond import ErrorPlugin, RespondPlugin
 from smartgw.proxy.plugins.rewrite import RedirectPlugin, RewritePlugin
-from smartgw.proxy.plugins.timeout import TimeoutPlugin
 from smartgw.routing.rules.document import RulesFault, RulesRefused
 from smartgw.routing.rules.form import shown
 

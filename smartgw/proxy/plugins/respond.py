@@ -1,12 +1,12 @@
-"""The plugin `respond`: a fixed answer, for maintenance or closed paths."""
+"""The plugins `respond` and `error`, which send fixed pages from the rules."""
 
 from http import HTTPStatus
 from typing import TYPE_CHECKING, Final
 
-from smartgw.proxy.plugins.plugin import Outcome, Plugin, PluginForm
+from smartgw.proxy.plugins.plugin import Ask, Outcome, Plugin, PluginForm
 from smartgw.proxy.plugins.templates import reject_placeholders
 from smartgw.routing.rules.networks import Networks
-from smartgw.routing.rules.routed import PluginAnswer, Routed
+from smartgw.routing.rules.routed import PluginAnswer, PluginResponse, Routed
 
 if TYPE_CHECKING:
     from smartgw.transport.exchange import Exchange
@@ -14,6 +14,7 @@ if TYPE_CHECKING:
 MAX_BODY: Final = 65_536
 _MAX_WAIT: Final = 30 * 86_400
 _BODILESS: Final = (204, 205, 304)
+_STATUSES: Final = frozenset(map(str, range(400, 600)))
 
 
 class RespondPlugin(Plugin):
@@ -52,3 +53,34 @@ def _phrase(status: int) -> str:
         return f"{HTTPStatus(status).phrase}\n"
     except ValueError:
         return f"{status}\n"
+
+
+class ErrorPlugin(Plugin):
+    """Replaces the body of errors by status. Status and reason stay."""
+
+    responds = True
+
+    def __init__(self, settings: PluginForm) -> None:
+        super().__init__(settings)
+        self._bodies: dict[int, bytes] = {}
+        for status in settings:
+            body = settings.text(status, MAX_BODY).encode()
+            reject_placeholders(settings, status, body)
+            if status in _STATUSES:
+                self._bodies[int(status)] = body
+            else:
+                settings.refuse(status, 'is no status of an error: write one such as "503"')
+        if not list(settings):
+            settings.refuse("", 'has no page: write {"503": "<h1>..."}')
+
+    def response(
+        self, exchange: "Exchange", routed: Routed, response: PluginResponse
+    ) -> Ask | None:
+        body = self._bodies.get(response.status)
+        if body is not None and response.reason is not None:
+            response.body = body
+            response.lines = [
+                media_type(body) if line.startswith(b"Content-Type:") else line
+                for line in response.lines
+            ]
+        return None

@@ -12,7 +12,6 @@ from smartgw.proxy.proxy import Proxy
 from smartgw.proxy.worker.drain import DrainStep
 from smartgw.transport import peer_tls
 from smartgw.transport.downstream.http1_server import Http1Downstream
-from smartgw.transport.downstream.links import LinkServer
 from smartgw.transport.downstream.listener import Listener
 from smartgw.transport.downstream.proxy_protocol import Make, ProxyPreface
 from smartgw.transport.timeouts import Deadlines
@@ -71,7 +70,7 @@ class ClientListeners:
         links = self._named(LINKS)
         if links and self.identity is not None:
             context = peer_tls.receiving(self.identity, self._settings.cluster)
-            await server.listen(links, LinkServer(server, context).protocol)
+            await server.listen(links, peer_tls.LinkServer(server, context).protocol)
 
     async def order(self, step: DrainStep) -> None:
         """Run one step of a drain."""

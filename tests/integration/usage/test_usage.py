@@ -10,8 +10,8 @@ import pytest
 
 from smartgw.base.settings.core import Settings
 from smartgw.base.telemetry.traffic_counts import OTHER
-from smartgw.features.metering import ledger, usage
-from smartgw.features.metering.ledger import UsageLedger, today
+from smartgw.features.metering import service, usage
+from smartgw.features.metering.service import UsageLedger, today
 from smartgw.features.metering.usage import (
     MAX_DAYS,
     MAX_DOCUMENT,
@@ -113,8 +113,8 @@ async def test_earlier_days_are_told_from_the_state(monkeypatch: pytest.MonkeyPa
         await bus.start()
         await bus.wait_connected()
         made.add(CALLS)
-        monkeypatch.setattr(ledger, "today", lambda: day + timedelta(1))
-        monkeypatch.setattr(ledger, "WRITE_SECONDS", 0.01)
+        monkeypatch.setattr(service, "today", lambda: day + timedelta(1))
+        monkeypatch.setattr(service, "WRITE_SECONDS", 0.01)
         made.start()
         await until(lambda: not made._book.rows(day.isoformat()))
         found = await made.read(day, day)

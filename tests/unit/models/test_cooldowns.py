@@ -2,8 +2,8 @@
 
 import pytest
 
-from smartgw.features.metering.data import cooldowns
-from smartgw.features.metering.data.cooldowns import CooldownKey, Cooldowns, cooldown_seconds
+from smartgw.features.metering.data import fallback
+from smartgw.features.metering.data.fallback import CooldownKey, Cooldowns, cooldown_seconds
 
 KEY = CooldownKey("acme", "m", "gpu", remote=False)
 
@@ -42,9 +42,9 @@ def test_a_cooldown_ends_on_time_and_is_never_shortened() -> None:
 
 def test_the_oldest_cooldowns_make_room() -> None:
     table = Cooldowns()
-    for number in range(cooldowns.MAX_SERVERS + 1):
+    for number in range(fallback.MAX_SERVERS + 1):
         table.start(KEY, f"h{number}", 5, now=0)
-    assert len(table.active(KEY, now=0)) == cooldowns.MAX_SERVERS
-    for number in range(cooldowns.MAX_DEPLOYMENTS):
+    assert len(table.active(KEY, now=0)) == fallback.MAX_SERVERS
+    for number in range(fallback.MAX_DEPLOYMENTS):
         table.start(KEY._replace(model=f"m{number}"), "h1", 5, now=0)
     assert table.active(KEY, now=0) == set()

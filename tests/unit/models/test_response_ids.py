@@ -10,11 +10,11 @@ from hypothesis import strategies as st
 from smartgw.base.errors import Reason
 from smartgw.features.metering.data.body_reader import BadCall
 from smartgw.features.metering.data.held_body import HeldBody
-from smartgw.features.metering.data.id_rewriter import IdRewriter
 from smartgw.features.metering.data.layouts import RESPONSES
 from smartgw.features.metering.data.response_ids import (
     MAX_UPSTREAM_ID,
     Home,
+    IdRewriter,
     ResponseKeys,
     parse_id,
     tag_of,

@@ -9,7 +9,7 @@ from smartgw.features.metering.data.held_body import HeldBody
 from smartgw.features.metering.data.model_list import ModelListFilter
 from smartgw.features.metering.data.operations import CallFormat
 from smartgw.features.metering.data.plan import CallPlan
-from smartgw.features.metering.data.stored_call import StoredCall
+from smartgw.features.metering.data.response_ids import StoredCall
 from smartgw.features.metering.data.usage import Settled, UsageReader, settle
 from smartgw.routing.access_policy import AppTerms, LlmTerms, TokenWeights, UnitBudgets
 from smartgw.routing.consumer import Consumer

@@ -42,7 +42,8 @@ class Metering(Extension):
         models = ModelRouter(proxy, self._catalogues.cooldowns)
         responses = StoredResponses(proxy.router, load_response_keys(settings, random_key))
         self._calls = CallMeter(settings, proxy, self._catalogues, responses, models)
-        proxy.handle_calls(self._calls, models)
+        proxy.router.calls = self._calls
+        proxy.router.models = models
         proxy.filters.receive_deployment = self._catalogues.receive
         proxy.filters.add(Filter("price", self._calls.begin, explain=self._explain))
 

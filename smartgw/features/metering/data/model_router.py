@@ -7,8 +7,14 @@ from smartgw.base.errors import Reason
 from smartgw.base.telemetry.counters import FallbackCause
 from smartgw.base.telemetry.labels import TokenKind
 from smartgw.features.metering.data.call import call_of
-from smartgw.features.metering.data.cooldowns import CooldownKey, Cooldowns, cooldown_seconds
-from smartgw.features.metering.data.fallback import DECLINED, Fallback, SavedResponse
+from smartgw.features.metering.data.fallback import (
+    DECLINED,
+    CooldownKey,
+    Cooldowns,
+    Fallback,
+    SavedResponse,
+    cooldown_seconds,
+)
 from smartgw.features.metering.data.response_ids import NO_CLUSTER, tag_of
 from smartgw.proxy.hooks import ModelRouting
 from smartgw.proxy.proxy import Proxy

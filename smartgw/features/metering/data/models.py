@@ -12,7 +12,7 @@ from urllib.parse import quote, unquote, unquote_to_bytes
 from smartgw.base.errors import MAX_NAMED, Reason, quoted_names
 from smartgw.base.identity import own_identity
 from smartgw.base.settings.core import Settings
-from smartgw.features.metering.data.cooldowns import CooldownKey, Cooldowns
+from smartgw.features.metering.data.fallback import CooldownKey, Cooldowns
 from smartgw.features.metering.data.salts import salts_of
 from smartgw.proxy.router import Router
 from smartgw.routing.access_policy import LLM_GAP, LlmTerms

@@ -3,14 +3,19 @@
 An id is `resp_` followed by base64url of: the id of the signing key, the home, the model, the
 host's own id, and a MAC over all of these and the owner. Any gateway can read the home and route
 by it. Only the home's cluster has to verify the MAC, so clusters need no common key.
+
+`IdRewriter` replaces the host's ids in a JSON body or an event stream while the response passes.
 """
 
 import hmac
+import json
+import re
 import struct
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from hashlib import blake2b
 from typing import Final
+from urllib.parse import quote
 
 from smartgw_hosts.protocol.identity import decode64, encode64
 
@@ -25,6 +30,14 @@ _VERSION: Final = 1
 _HEADER: Final = struct.Struct("!B2s4s4s4s16sH")
 _MAC_BYTES: Final = 16
 _MAX_TEXT: Final = 2_048
+_IN_RESPONSE: Final = frozenset((b"id", b"previous_response_id"))
+_IN_EVENT: Final = frozenset((b"response_id",))
+_MAX_NAME: Final = 32
+_STRUCTURE: Final = re.compile(rb'["{}\[\],]')
+_STRING: Final = re.compile(rb'[^"\\]*+(?:\\.[^"\\]*+)*+', re.DOTALL)
+_BYTE_ORDER_MARK: Final = b"\xef\xbb\xbf"
+_DATA: Final = b"data:"
+_LINE_START: Final = len(_BYTE_ORDER_MARK + _DATA)
 
 
 def tag_of(name: str) -> bytes:
@@ -114,3 +127,178 @@ def _mac(secret: bytes, owner: Sequence[str], payload: bytes) -> bytes:
     parts = [*(part.encode() for part in owner), payload]
     text = b"".join(len(part).to_bytes(4, "big") + part for part in parts)
     return blake2b(text, key=secret, digest_size=_MAC_BYTES, person=b"smartgw-response").digest()
+
+
+class _Document:
+    """Rewrites one JSON document. It buffers nothing but the id that it is reading."""
+
+    def __init__(self, replace: Callable[[str], str], *, is_event: bool) -> None:
+        self._replace = replace
+        self._is_event = is_event
+        self._depth = 0
+        self._in_response = False  # within the `response` field of an event
+        self._expects_name = False
+        self._name = b""
+        self._in_string = False
+        self._escaped = False
+        self._id: bytes | None = None
+
+    def feed(self, data: bytes) -> bytes:
+        output: list[bytes] = []
+        at = 0
+        while at < len(data):
+            if self._in_string:
+                at = self._read_string(data, at, output)
+                continue
+            found = _STRUCTURE.search(data, at)
+            end = len(data) if found is None else found.end()
+            output.append(data[at:end])
+            at = end
+            if found is not None:
+                self._take(found[0])
+        return b"".join(output)
+
+    def flush(self) -> bytes:
+        """Return the start of an id that never ended."""
+        held = self._id or b""
+        self._id = None
+        return held
+
+    def _take(self, token: bytes) -> None:
+        if token == b'"':
+            self._in_string = True
+            if self._expects_name:
+                self._name = b""
+            elif self._is_id():
+                self._id = b""
+        elif token == b",":
+            self._expects_name = True
+        elif token in b"{[":
+            self._depth += 1
+            self._expects_name = True
+            if self._depth == 2:
+                self._in_response = self._is_event and token == b"{" and self._name == b"response"
+        else:
+            self._depth -= 1
+
+    def _is_id(self) -> bool:
+        if self._depth == 1:
+            return self._name in (_IN_EVENT if self._is_event else _IN_RESPONSE)
+        return self._depth == 2 and self._in_response and self._name in _IN_RESPONSE
+
+    def _read_string(self, data: bytes, at: int, output: list[bytes]) -> int:
+        """Read a string up to its end or the end of `data`. Return the position after that."""
+        found = _STRING.match(data, at + self._escaped)
+        assert found is not None
+        end = found.end()
+        closed = data[end : end + 1] == b'"'
+        self._escaped = not closed and end < len(data)
+        text = data[at:end] if closed else data[at:]
+        if self._id is None:
+            output.append(text)
+            if self._expects_name:
+                self._name = (self._name + text[:_MAX_NAME])[:_MAX_NAME]
+        else:
+            self._id += text
+            if len(self._id) > MAX_UPSTREAM_ID:
+                output.append(self.flush())
+            elif closed:
+                output.append(self._replaced(self.flush()))
+        if not closed:
+            return len(data)
+        output.append(b'"')
+        self._in_string = False
+        self._expects_name = False
+        return end + 1
+
+    def _replaced(self, text: bytes) -> bytes:
+        try:
+            return self._replace(json.loads(b'"%b"' % text)).encode() if text else text
+        except ValueError:
+            return text
+
+
+class IdRewriter:
+    """Rewrites the ids of responses, but not those of their items. Other bytes stay unchanged."""
+
+    def __init__(self, replace: Callable[[str], str], *, streamed: bool) -> None:
+        """`replace` maps a host's id to the client's, which must need no escaping in JSON."""
+        self._replace = replace
+        self._streamed = streamed
+        self._document = _Document(replace, is_event=streamed)
+        self._line = b""  # the start of the current line
+        self._after_return = False
+        self._between_events = True
+
+    def feed(self, payload: bytes) -> bytes:
+        """Read the next part of the body. Return what the client gets now."""
+        if not self._streamed:
+            return self._document.feed(payload)
+        # Nearly all events are deltas, which arrive complete and contain no response id.
+        if self._between_events and payload.endswith(b"\n\n") and not _may_have_id(payload):
+            self._after_return = False
+            return payload
+        return b"".join([self._read_line(line) for line in payload.splitlines(keepends=True)])
+
+    def finish(self) -> bytes:
+        """Handle the end of the body. Return what the client still gets."""
+        return self._document.flush()
+
+    def _read_line(self, line: bytes) -> bytes:
+        """Read a line of an event stream, or a part of one."""
+        ends_split_crlf = self._after_return and line == b"\n"
+        self._after_return = line.endswith(b"\r")
+        if ends_split_crlf:
+            return line
+        text = line.rstrip(b"\r\n")
+        ending = line[len(text) :]
+        self._line = (self._line + text[:_LINE_START])[:_LINE_START]
+        self._between_events = not self._line
+        if self._between_events:
+            self._document = _Document(self._replace, is_event=True)
+        elif self._line.removeprefix(_BYTE_ORDER_MARK).startswith(_DATA):
+            text = self._document.feed(text)
+        if ending:
+            self._line = b""
+            text += self._document.flush()
+        return text + ending
+
+
+def _may_have_id(events: bytes) -> bool:
+    return b'"id"' in events or b'response_id"' in events
+
+
+@dataclass(slots=True)
+class StoredCall:
+    """A call of the Responses API.
+
+    Attributes:
+        in_path: the request's path has the id. Otherwise its body may have one.
+        client_id: the id as the client sent it, or empty.
+        home: the only host that may get the call, or None if any host may.
+        peer: the cluster of `home`, or None if this cluster serves the call.
+        upstream_id: the host's own id, empty unless this gateway has verified `client_id`.
+        rewriter: signs the ids in the host's response, or None.
+    """
+
+    in_path: bool = False
+    client_id: str = ""
+    home: Home | None = None
+    peer: str | None = None
+    upstream_id: str = ""
+    rewriter: IdRewriter | None = None
+
+    @property
+    def body_changes(self) -> dict[str, object]:
+        """The fields of the body that the host gets in place of the client's."""
+        if self.in_path or not self.upstream_id:
+            return {}
+        return {"previous_response_id": self.upstream_id}
+
+    def upstream_target(self, target: bytes) -> bytes:
+        """Return the request target with the host's own id."""
+        if not self.in_path or not self.upstream_id:
+            return target
+        path, question, query = target.partition(b"?")
+        upstream_id = quote(self.upstream_id, safe="=:").encode()
+        return path.replace(self.client_id.encode(), upstream_id) + question + query

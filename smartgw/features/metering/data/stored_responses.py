@@ -11,16 +11,16 @@ from smartgw.base.errors import Reason
 from smartgw.features.metering.data.body_reader import BadCall
 from smartgw.features.metering.data.call import MeteredCall, call_of
 from smartgw.features.metering.data.held_body import MISSING, HeldBody
-from smartgw.features.metering.data.id_rewriter import IdRewriter
 from smartgw.features.metering.data.operations import EventStyle
 from smartgw.features.metering.data.response_ids import (
     NO_CLUSTER,
     Home,
+    IdRewriter,
     ResponseKeys,
+    StoredCall,
     parse_id,
     tag_of,
 )
-from smartgw.features.metering.data.stored_call import StoredCall
 from smartgw.proxy.router import Router
 from smartgw.proxy.sticky import token_of
 from smartgw.routing.model_catalogue import Catalogue, Deployment
