@@ -41,7 +41,7 @@ from smartgw.features.rollouts.progress import WaveAnswer
 from smartgw.features.rollouts.reports import Hearing
 from smartgw.features.rollouts.rollout import Rollout, under_way
 from smartgw.features.rollouts.writes import check_pins, pending_changes
-from smartgw.features.tenants.checks import tenant_checks
+from smartgw.features.tenants.feature import tenant_checks
 from smartgw.proxy.auth.jwt import Caller, Role
 from smartgw.routing.policy import AppState
 from smartgw.routing.snapshot import VirtualHost

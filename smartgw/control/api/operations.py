@@ -45,8 +45,6 @@ _SLOWEST: Final = 256 << 10
 _REFUSED_AFTER: Final = 0.005
 """Seconds from the request head to its 401, longer than any check of a credential."""
 _ENCODED = re.compile("(?:[^%]|%[0-9A-Fa-f]{2})*")
-_STATELESS: Final = frozenset(("gateway", "hosts", "dns", "certificates"))
-"""Tags of the operations that never write the shared state."""
 
 T = TypeVar("T")
 M = TypeVar("M", bound=BaseModel)
@@ -97,6 +95,7 @@ class Operation:
         metered: the operation charges its callers itself (contract 8.5).
         right, about: see `needs` and `concerns`.
         dry_runs: a body with `dry_run` needs `read` instead. The operation must use `Call.need`.
+        stateless: it does not count as a write of the shared state, although it is not a GET.
         internal: only the internal listener serves it.
         relayed: it takes the parameter `gateway`. See `Relay.extend`.
     """
@@ -119,6 +118,7 @@ class Operation:
     right: Right | None = None
     about: About | None = None
     dry_runs: bool = False
+    stateless: bool = False
     internal: bool = False
     relayed: bool = False
 
@@ -144,9 +144,7 @@ class Operation:
     @property
     def writes(self) -> bool:
         """Whether it may write the shared state, and so takes the parameter `wait`."""
-        return (
-            self.method != "GET" and self.access is not Access.OPEN and self.tag not in _STATELESS
-        )
+        return self.method != "GET" and self.access is not Access.OPEN and not self.stateless
 
     @property
     def pattern(self) -> re.Pattern[str]:

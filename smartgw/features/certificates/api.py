@@ -23,7 +23,7 @@ from smartgw.state.interface import Conflict, StateUnavailable
 
 if TYPE_CHECKING:
     from smartgw.features.certificates.data.records import CertificateRecord
-    from smartgw.features.certificates.wiring import OrderedCertificates
+    from smartgw.features.certificates.service import OrderedCertificates
 
 
 _MOST_CHARACTERS, _MOST_OF_KEY = 24_000, 4_096
@@ -144,6 +144,7 @@ class CertificateControl(Endpoints, tag="certificates"):
         ResponseSpec(404, "There is none of this name.", Error),
         ResponseSpec(409, "It is being ordered.", Error),
         ResponseSpec(503, "The state is not there.", Error),
+        stateless=True,
     )
     async def renew_certificate(self, call: Call) -> Reply:
         """Order a new certificate now.
@@ -170,6 +171,7 @@ class CertificateControl(Endpoints, tag="certificates"):
         ResponseSpec(400, "It has a fault, which `fault` names.", Error),
         ResponseSpec(409, "Another one was stored at the same moment.", Error),
         ResponseSpec(503, "The state is not there.", Error),
+        stateless=True,
     )
     async def replace_certificate(self, call: Call, body: CertificateWrite) -> Reply:
         """Bring a certificate of your own.

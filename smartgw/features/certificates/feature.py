@@ -22,7 +22,7 @@ from smartgw.state.bus import bucket_faults
 from smartgw.state.desired import Desired, StateDifference
 
 if TYPE_CHECKING:
-    from smartgw.features.certificates.wiring import OrderedCertificates
+    from smartgw.features.certificates.service import OrderedCertificates
     from smartgw_certs.pending import PendingOrder
 
 
@@ -105,7 +105,7 @@ class CertificatesFeature(Feature):
 
     def _make_service(self) -> "OrderedCertificates":
         # Imported late, because the `acme` package takes a lot of memory.
-        from smartgw.features.certificates.wiring import OrderedCertificates
+        from smartgw.features.certificates.service import OrderedCertificates
 
         context = self.context
         vault = make_vault(context.settings)

@@ -1,18 +1,24 @@
 """Connects the tenants feature to the gateway."""
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 
 from smartgw.control.api.operations import Bound
 from smartgw.control.context import Context
 from smartgw.control.feature import Feature, PathParameter, Tag
+from smartgw.features.dns.records import is_inventory
 from smartgw.features.hosts.feature import HostsFeature
+from smartgw.features.hosts.trust import Trust
 from smartgw.features.tenants.admission import TenantAdmission
 from smartgw.features.tenants.api.secrets import SecretsApi
+from smartgw.features.tenants.api.self_service import SelfService
 from smartgw.features.tenants.api.tenants import TenantsApi
-from smartgw.features.tenants.checks import tenant_checks
-from smartgw.features.tenants.entitlements import PendingChanges
+from smartgw.features.tenants.entitlements import Entitlements, PendingChanges
 from smartgw.features.tenants.records import KINDS
-from smartgw.state.desired import Desired
+from smartgw.features.tenants.suspension import check_tenant_suspension
+from smartgw.state.desired import Desired, StateChange
+from smartgw.state.interface import ChangeCheck, authorship
+from smartgw.state.kinds import HasFile, kind_at
+from smartgw_hosts.registry.records import HostRecord
 
 
 class TenantsFeature(Feature):
@@ -59,3 +65,38 @@ class TenantsFeature(Feature):
             )
             # These run first, so that a forbidden change is refused before it is examined further.
             context.durable.checks[:0] = checks
+
+
+def tenant_checks(
+    hosts: Callable[[], Iterable[HostRecord]],
+    trust: Trust | None,
+    has_file: HasFile,
+    pending: PendingChanges,
+) -> tuple[ChangeCheck, ...]:
+    """Return the checks of each write (contract 16.16). `trust` is None without enrollment."""
+
+    def hosted() -> Iterator[str]:
+        for host in hosts():
+            yield from host.apps
+        if trust is not None:
+            yield from trust.enrolled_apps()
+
+    return (
+        check_tenant_suspension,
+        SelfService(hosted, has_file).check,
+        Entitlements(pending).check,
+        note_tenants,
+    )
+
+
+def note_tenants(desired: Desired, change: StateChange) -> None:
+    """Note whose records a call of the API writes, so that it waits for their gateways only."""
+    if (by := authorship()) is not None:
+        for key, record in change.items():
+            if is_inventory(key):
+                continue
+            # The rules and domains of a new app are its tenant's too.
+            new_app = change.get(kind_at(key).parent(key) or "")
+            for one in (desired.record(key), new_app or record):
+                if one is not None:
+                    by.tenants.update(desired.tenants_of(one) or (None,))

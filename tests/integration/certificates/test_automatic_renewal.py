@@ -39,8 +39,8 @@ from smartgw.features.certificates.acme.order_lease import HeldOrder
 from smartgw.features.certificates.data.files import CERTIFICATE_EXPIRING
 from smartgw.features.certificates.data.records import CertificateRecord, certificate_key, root_key
 from smartgw.features.certificates.problems import CERTIFICATE_MISSING
+from smartgw.features.certificates.service import OrderedCertificates
 from smartgw.features.certificates.settings import CertsConfig
-from smartgw.features.certificates.wiring import OrderedCertificates
 from smartgw.features.dns.service import Nameserver
 from smartgw.state import jetstream
 from smartgw.state.buckets import BucketKind

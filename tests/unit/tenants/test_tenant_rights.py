@@ -22,8 +22,8 @@ from smartgw.features.domains.lifecycle import ClaimState
 from smartgw.features.domains.records import DomainClaim, domain_key
 from smartgw.features.hosts.tokens import EnrolmentToken
 from smartgw.features.tenants.api.self_service import SelfService
-from smartgw.features.tenants.checks import note_tenants
 from smartgw.features.tenants.entitlements import Entitlements
+from smartgw.features.tenants.feature import note_tenants
 from smartgw.features.tenants.records import Tenant, tenant_key
 from smartgw.proxy.auth.api_keys import ApiKey
 from smartgw.proxy.auth.jwt import Caller, Role

@@ -159,6 +159,7 @@ class Resolve(Endpoints, tag="dns"):
         description=f"{_TEXT} Costs as many queries as it has, all or nothing.",
         access=Access.SIGNED_IN,
         metered=True,
+        stateless=True,
     )
     async def resolve_batch(self, call: Call, body: Batch) -> Reply:
         """Answer up to ten questions about DNS."""
@@ -201,6 +202,7 @@ class Resolve(Endpoints, tag="dns"):
         takes=(WIRE,),
         most=_MOST_WIRE,
         metered=True,
+        stateless=True,
     )
     async def dns_query_post(self, call: Call) -> web.Response:
         """Answer a DNS message."""

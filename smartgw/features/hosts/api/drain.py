@@ -69,6 +69,7 @@ class DrainApi(Endpoints, tag="gateway"):
         ResponseSpec(404, "The host is not known.", models.Error),
         ResponseSpec(409, "The gateway is ending, or `cluster` is needed.", models.Error),
         ResponseSpec(503, "The drain of the host could not be stored.", models.Error),
+        stateless=True,
     )
     async def drain(self, call: Call, body: DrainWrite) -> Reply:
         """Take this gateway, or a host, out of use and back.

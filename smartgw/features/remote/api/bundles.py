@@ -174,6 +174,7 @@ class BundlesApi(Endpoints, tag="bundles"):
         access=Access.GATEWAY,
         takes=("application/json",),
         most=MAX_BYTES,
+        stateless=True,
     )
     async def report_gateway(self, call: Call) -> Reply:
         """The report of a gateway apart.
