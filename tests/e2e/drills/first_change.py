@@ -32,7 +32,7 @@ def main() -> int:
         start, fail, finish = blocks(clone / "CONTRIBUTING.md", "sh")
         test, line = blocks(clone / "CONTRIBUTING.md", "python")
         codes = [typed(start)]
-        with (clone / "tests/unit/cli/test_keygen.py").open("a") as tests:
+        with (clone / "tests/unit/commands/test_keygen.py").open("a") as tests:
             tests.write(f"\n\n{test}")
         codes.append(typed(fail))
         source = clone / "smartgw/commands/keygen.py"

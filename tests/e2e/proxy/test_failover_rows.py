@@ -27,7 +27,8 @@ AWAY = {"refuse": 502, "reset": 502, "die": 502, "drop": 504, "hang": 504, "mute
 
 def each_once(many: Sequence[object], few: Sequence[object]) -> list[tuple[object, object]]:
     """Rows in which each of these occurs. Not all pairs: to the table of failover a method is a
-    read or a write, and it is tried with every fault in tests/unit/routing/test_failover.py.
+    read or a write, and it is tried with every fault in
+    tests/unit/routing/clusters/test_failover.py.
     """
     return list(zip(many, itertools.cycle(few), strict=False))
 
