@@ -2,12 +2,11 @@
 
 `python -m tests.support.generate_docs` writes them into the pages.
 
-Owns the worked examples of the wire, the tables of metrics and modules, and the settings of apps. A
+Owns the worked examples of the wire, the table of metrics, and the settings of apps. A
 part stands between `<!-- made: NAME -->` and `<!-- end -->`; tests/e2e/project/test_docs.py says
 when one is out of date. All else in the pages is written by hand.
 """
 
-import ast
 import json
 import re
 import shutil
@@ -34,14 +33,12 @@ from tests.e2e.drills.frameworks import APPS, FOLDER
 from tests.support.budget_gateway import CHAT, model
 from tests.support.dns.secondaries import secondary_table
 from tests.support.gateway import BASE_DOMAIN, Cluster, Config, Gateway, seed_file, wait_until
-from tests.support.layering import PACKAGES, does_io, module_name
 from tests.support.paths import REPO
 from tests.support.servers import Nats
 from tests.support.upstreams import each
 
 DOCS = REPO / "docs"
 LANGUAGES = {".py": "python", ".js": "js", ".conf": "nginx"}
-BY_ITSELF = {"__init__.py", "__main__.py"}
 SEED = bytes(range(32))
 IDENTITY = Identity.from_seed(SEED)
 ADDRESS = "http://10.0.0.5:9000"
@@ -207,22 +204,7 @@ def metrics() -> str:
     return "\n".join(rows)
 
 
-# ---- modules ----
-
-
-def modules() -> str:
-    """One table a package: each module that is not only a package's `__init__`."""
-    parts: list[str] = []
-    for package, root in PACKAGES.items():
-        rows = []
-        for path in tracked(root, ".py"):
-            if path.name not in BY_ITSELF:
-                mark = "●" if does_io(module_name(package, path)) else "○"
-                rows.append(f"| `{path.relative_to(root)}` | {mark} | {_first_words(path)} |")
-        if rows:
-            parts += [f"### {root.relative_to(REPO)}", "", "| module | | what |", "|---|---|---|"]
-            parts += [*rows, ""]
-    return "\n".join(parts).rstrip()
+# ---- files ----
 
 
 def tracked(root: Path, end: str) -> list[Path]:
@@ -233,14 +215,6 @@ def tracked(root: Path, end: str) -> list[Path]:
         listed = subprocess.run(argv, cwd=REPO, capture_output=True, text=True).stdout
     found = [REPO / line for line in listed.splitlines()] or list(root.rglob("*"))
     return sorted(path for path in found if path.suffix == end and path.exists())
-
-
-def _first_words(path: Path) -> str:
-    # To parse the whole of each module would take seconds.
-    head = re.match(r'(?:#.*\n)*r?"""(?s:.*?)"""', path.read_text())
-    docstring = ast.get_docstring(ast.parse(head[0] if head else "")) or ""
-    words = " ".join(docstring.partition("\n\n")[0].split())
-    return re.sub(r" \((?:contract )?[\d., -]+(?:to [\d.]+)?(?:, [\d.]+)*\)", "", words).rstrip(".")
 
 
 # ---- apps ----
@@ -266,7 +240,6 @@ def settings(file: str) -> str:
 PARTS: dict[str, dict[str, Callable[[], str]]] = {
     "hosts.md": {"key": key, "announcement": announcement, "challenge": challenge},
     "operations.md": {"metrics": metrics},
-    "architecture.md": {"modules": modules},
     "apps.md": {
         "flask": app("flask", "flask_app.py"),
         "django-settings": app("", "django_settings.py"),
