@@ -26,8 +26,17 @@ from josepy.jwk import JWKEC
 
 from smartgw_certs.admission import Way
 from smartgw_certs.local import pem_of
-from smartgw_certs.refusals import MOST_AGAIN, Consequence, Step, Then, consequence
-from smartgw_certs.schedule import DAY, HOUR, MINUTE, Period
+from smartgw_certs.schedule import (
+    DAY,
+    HOUR,
+    MINUTE,
+    MOST_AGAIN,
+    Consequence,
+    Period,
+    Step,
+    Then,
+    consequence,
+)
 
 LONGEST: Final = timedelta(minutes=10)
 """After which an order is given up."""

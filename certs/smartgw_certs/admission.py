@@ -1,4 +1,8 @@
-"""Decides whether to order a certificate for a domain now, and by which proof (contract 9.2)."""
+"""Decides whether a gateway may start or continue a certificate order (contract 9.2, 9.3).
+
+Each step of an order is a write at the revision of the previous step. So a gateway that was
+suspended can no longer write after another has taken over.
+"""
 
 from collections.abc import Collection, Iterable
 from dataclasses import dataclass
@@ -6,7 +10,20 @@ from enum import StrEnum
 from typing import Final
 
 from smartgw_certs.choice import Certificate
-from smartgw_certs.lease import is_held
+
+EVERY: Final = 20.0
+"""Seconds within which a holder writes again."""
+LOST_AFTER: Final = 60.0
+"""Seconds without a write after which another may take over."""
+
+
+def is_held(written: float | None, now: float) -> bool:
+    """Return whether a gateway holds an order.
+
+    `written` is its last write, None without an order.
+    """
+    return written is not None and now - written < LOST_AFTER
+
 
 WILDCARD: Final = "*."
 

@@ -14,7 +14,7 @@ import dns.message
 import dns.rcode
 
 from smartgw_dns.cookies import CLIENT_BYTES, SERVER_BYTES, is_ours, server_cookie
-from smartgw_dns.dnssec.gaps import GapProofs
+from smartgw_dns.dnssec.proofs import GapProofs
 from smartgw_dns.dnssec.signed_zone import SignedZone
 from smartgw_dns.encoded_answer import (
     MOST_BYTES,
@@ -37,8 +37,7 @@ from smartgw_dns.zones.catalog import (
     Catalog,
 )
 from smartgw_dns.zones.names import label_rank, parent, rank
-from smartgw_dns.zones.table import BytesMap
-from smartgw_dns.zones.zone import CNAME, NSEC, RRSIG, Entry, Fit, Match, Zone
+from smartgw_dns.zones.zone import CNAME, NSEC, RRSIG, BytesMap, Entry, Fit, Match, Zone
 
 PAYLOAD = 1_232
 """Octets of UDP that pass unfragmented nearly everywhere, which we take and send at most."""

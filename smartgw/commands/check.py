@@ -124,7 +124,7 @@ def _tried(settings: "Settings") -> "tuple[list[str], tuple[ConfigProblem, ...]]
     folder = settings.plugins.dir
     if folder is None:
         return [], ()
-    from smartgw.proxy.plugins.python.files import command
+    from smartgw.proxy.plugins.python.process import command
 
     sample: dict[str, object] = {
         **{"hook": "before_request", "method": "GET", "target": "/", "fields": "Host: localhost"},

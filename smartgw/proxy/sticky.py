@@ -7,7 +7,7 @@ from functools import lru_cache
 from hashlib import sha256
 from itertools import islice
 
-from smartgw.base.client_key import caller_of
+from smartgw.base.client_ip import caller_of
 from smartgw.proxy.load_balancer import keep
 from smartgw.routing.policy import CALLER_COOKIE, STICKY_COOKIE, Sticky, StickyBy
 from smartgw.routing.snapshot import HostEntry, VirtualHost

@@ -8,9 +8,9 @@ from typing import Final, cast
 
 from smartgw.base.errors import Reason
 from smartgw.proxy import sticky
-from smartgw.proxy.plugins.header_values import escape_path
+from smartgw.proxy.plugins.header_syntax import escape_path
 from smartgw.proxy.plugins.headers import FieldChanges, change_request
-from smartgw.proxy.plugins.templates import placeholder_value
+from smartgw.proxy.plugins.rewrite import placeholder_value
 from smartgw.routing.policy import AppState, StickyBy
 from smartgw.routing.rules.document import HOSTS, OtherApp
 from smartgw.routing.rules.paths import behind

@@ -7,8 +7,7 @@ from dataclasses import dataclass, field
 from enum import StrEnum
 from typing import Final
 
-from smartgw.routing.model_catalogue import Catalogue
-from smartgw.routing.model_prices import ModelPrice
+from smartgw.routing.model_catalogue import Catalogue, ModelPrice
 
 CALLER_KINDS: Final = ("anyone", "keys", "sessions")
 MAX_TEXT: Final = 256

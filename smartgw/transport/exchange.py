@@ -11,7 +11,7 @@ from enum import Enum, IntEnum, auto
 from typing import Final
 
 from smartgw.base.capacity import CapacityLimit
-from smartgw.base.client_key import caller_of, identity_key
+from smartgw.base.client_ip import caller_of, identity_key
 from smartgw.base.errors import Reason
 from smartgw.base.telemetry.counters import Counters
 from smartgw.base.telemetry.labels import TokenKind

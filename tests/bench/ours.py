@@ -13,7 +13,7 @@ from pathlib import Path
 from smartgw.base.os.scratch import write_private
 from smartgw.cli.client import ApiEndpoint, ask, done
 from smartgw_hosts import keyfile
-from smartgw_hosts.ownership.formula import owner
+from smartgw_hosts.ownership.clusters import owner
 from tests.bench.cases import APP, BASE_DOMAIN, RULED, Case
 from tests.bench.site import Launch, Site
 from tests.bench.together import together

@@ -7,7 +7,7 @@ from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict
 
-from smartgw_hosts.ownership.formula import owner
+from smartgw_hosts.ownership.clusters import owner
 from tests.bench.cases import (
     APP,
     CALLED,

@@ -49,7 +49,7 @@ DOES_IO = {
     "smartgw.features.clusters.directory",
     "smartgw.features.clusters.sources",
     "smartgw.transport.peer_tls",
-    "smartgw.transport.upstream.peer_resolver",
+    "smartgw.transport.upstream.peer_addresses",
     *("smartgw.installation", "smartgw.base.build.native"),
     "smartgw.proxy.plugins.python.interpreter",
     *(
@@ -88,13 +88,12 @@ DOES_IO = {
     "smartgw_hosts.tasks",
     *("smartgw_hosts.sidecar.deployments", "smartgw_hosts.sidecar.server"),
     *("smartgw_hosts.sidecar.provider", "smartgw_hosts.sidecar.replies"),
-    "smartgw_hosts.sidecar.checks",
     "smartgw_hosts.sidecar.upstream",
     "smartgw_hosts.sidecar.http",
     "smartgw_hosts.sidecar.raw",
     *("smartgw_hosts.http.relay", "smartgw_hosts.http.http2_session", "smartgw_hosts.http.writer"),
-    *("smartgw_hosts.http.http2_roles", "smartgw_hosts.tunnel.http2_app"),
-    "smartgw_hosts.tunnel.known_gateways",
+    *("smartgw_hosts.http.http2_session", "smartgw_hosts.tunnel.http2_app"),
+    "smartgw_hosts.tunnel.agent",
     *("smartgw_hosts.tunnel.agent", "smartgw_hosts.tunnel.connection", "smartgw_hosts.tunnel.dial"),
 }
 # Within a package that does I/O, what is pure all the same.
@@ -113,7 +112,7 @@ PURE = {
     *("smartgw.state.desired", "smartgw.state.interface", "smartgw.state.jetstream"),
     *("smartgw.features.dns.records", "smartgw.features.domains.records"),
     "smartgw.features.hosts.drain_records",
-    *("smartgw.proxy.worker.messages", "smartgw.control.workers.reload"),
+    "smartgw.control.workers.reload",
 }
 
 

@@ -1,22 +1,28 @@
-"""A zone with its keys, NSEC records and signatures (RFC 4035 2; contract 8.9, 8.11).
+"""A signed zone: keys, NSEC chain, signatures and delegations (RFC 4035 2; contract 8.9-8.11).
 
-All of them follow from the zone and its `Signing`. None is stored.
+Keys, NSEC records and signatures are derived from the zone and its `Signing`, and never stored.
+Names are kept in canonical order (RFC 4034 6.1) in short runs, so that a change copies only the
+affected runs.
+
+A signed zone denies every zone below it that it does not delegate. So resolvers would take the
+answers of such a zone for forged.
 """
 
-from collections.abc import Callable, Iterable, Iterator
+import heapq
+from bisect import bisect_left, bisect_right
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from functools import lru_cache
-from itertools import takewhile
+from itertools import islice, takewhile
 from typing import Final
 
 import dns.rdata
 
-from smartgw_dns.dnssec.name_order import NameOrder
 from smartgw_dns.dnssec.signer import ZoneSigner, ds_of
-from smartgw_dns.dnssec.signing import DAY, Signing
-from smartgw_dns.zones.catalog import DS
+from smartgw_dns.dnssec.signing import DAY, Signing, UnsafeStep
+from smartgw_dns.zones.catalog import DS, Catalog
 from smartgw_dns.zones.edits import Change, EditRefused, Why, apply
-from smartgw_dns.zones.names import ASTERISK, ROOT, key_of_rank, rank, within
+from smartgw_dns.zones.names import ASTERISK, ROOT, key_of_rank, parent, rank, text_of, within
 from smartgw_dns.zones.zone import (
     DNAME,
     DNSKEY,
@@ -30,6 +36,62 @@ from smartgw_dns.zones.zone import (
     Zone,
     type_text,
 )
+
+_RUN = 256
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class NameOrder:
+    """The ranks of a zone's names (see `names.rank`). The apex is always the first."""
+
+    _runs: list[list[bytes]]
+    _firsts: list[bytes]
+
+    @classmethod
+    def of(cls, keys: Iterable[bytes]) -> "NameOrder":
+        """Return the order of these names."""
+        # A sort in one piece would keep other threads waiting.
+        merged = heapq.merge(*map(sorted, _cut(map(rank, keys), 16 * _RUN)))
+        runs = list(_cut(merged, _RUN))
+        return cls(runs, [run[0] for run in runs])
+
+    def changed(self, present: Mapping[bytes, bool]) -> "NameOrder":
+        """Return the order with new names (True) and without present ones (False)."""
+        if not present:
+            return self
+        runs, firsts = self._runs.copy(), self._firsts.copy()
+        for key, wanted in present.items():
+            ranked = rank(key)
+            number = bisect_right(firsts, ranked) - 1
+            run = runs[number].copy()
+            at = bisect_left(run, ranked)
+            if wanted:
+                run.insert(at, ranked)
+            else:
+                del run[at]
+            pieces = list(_cut(iter(run), _RUN if len(run) == 2 * _RUN else 2 * _RUN))
+            runs[number : number + 1] = pieces
+            firsts[number : number + 1] = [piece[0] for piece in pieces]
+        return NameOrder(runs, firsts)
+
+    def floor(self, ranked: bytes) -> bytes:
+        """Return the highest rank up to this one, which must lie in the zone."""
+        run = self._runs[bisect_right(self._firsts, ranked) - 1]
+        return run[bisect_right(run, ranked) - 1]
+
+    def after(self, ranked: bytes) -> Iterator[bytes]:
+        """Yield the keys of all names with a higher rank."""
+        first = max(0, bisect_right(self._firsts, ranked) - 1)
+        for number in range(first, len(self._runs)):
+            run = self._runs[number]
+            for at in range(bisect_right(run, ranked), len(run)):
+                yield key_of_rank(run[at])
+
+
+def _cut(ranks: Iterator[bytes], size: int) -> Iterator[list[bytes]]:
+    while run := list(islice(ranks, size)):
+        yield run
+
 
 CDS: Final = 59
 CDNSKEY: Final = 60
@@ -204,3 +266,75 @@ def _is_signed(place: Match, key: bytes, rdtype: int) -> bool:
 def _bitmap(types: tuple[int, ...]) -> bytes:
     names = " ".join(map(type_text, (*types, RRSIG, NSEC)))
     return dns.rdata.from_text("IN", "NSEC", f". {names}").to_digestable().removeprefix(ROOT)
+
+
+def own_parent(catalog: Catalog, origin: bytes) -> Zone | None:
+    """Return our zone in which the DS of a zone belongs, or None if others serve the parent."""
+    above = None if origin == ROOT else catalog.find(parent(origin), 0)
+    if above is None:
+        return None
+    place = above.place(origin)
+    return None if place.fit is Fit.CUT and place.key != origin else above
+
+
+def matches(origin: bytes, dnskey: bytes, ds: bytes) -> bool:
+    """Return whether DS rdata names a key."""
+    return ds == ds_of(origin, dnskey, ds[3])
+
+
+def check_delegation(above: Zone, child: Zone) -> None:
+    """Check that resolvers get from a signed zone to a zone below it. Raises UnsafeStep."""
+    place = above.place(child.origin)
+    upper, lower = text_of(above.origin), text_of(child.origin)
+    if place.fit is not Fit.CUT:
+        servers = child.apex.get(NS)
+        names = " ".join(map(text_of, servers.rdatas if servers else ()))
+        raise UnsafeStep(
+            "not_delegated",
+            f"with DNSSEC, {upper} has to delegate the zone {lower}; "
+            f"run: smartgw zones set {upper} {lower} NS {names}",
+        )
+    found = place.entry.get(DS) if place.key == child.origin else None
+    keys = child.signing.keys if isinstance(child, SignedZone) else ()
+    dnskeys = [key.dnskey for key in keys if key.offered]
+    if found and not any(matches(child.origin, key, ds) for key in dnskeys for ds in found.rdatas):
+        raise UnsafeStep(
+            "ds_mismatch",
+            f"the DS of {lower} in {upper} matches no key that resolvers know of that zone; "
+            "leave it out, because the gateways set it",
+        )
+
+
+def check_children(catalog: Catalog, zone: Zone) -> None:
+    """Check that a version of a signed zone delegates our zones below it. Raises UnsafeStep."""
+    for child in _children(catalog, zone):
+        check_delegation(zone, child)
+
+
+def keep_ds(catalog: Catalog, before: Zone, imported: Zone) -> Zone:
+    """Return an imported zone with the present DS records of our signed zones below it."""
+    changes = []
+    for key, entry in imported.leading.items():
+        old = before.entries.get(key) if entry.get(NS) and key != imported.origin else None
+        if old is not None and isinstance(catalog.zones.get(key), SignedZone):
+            changes.append(Change(key, DS, old.get(DS)))
+    return apply(imported, changes) if changes else imported
+
+
+def keep_delegations(before: Zone, restored: Zone, is_ours: Callable[[bytes], bool]) -> Zone:
+    """Return the zone of a backup with the present NS and DS records of our zones below it."""
+    changes = [
+        Change(entry.owner, rdtype, entry.get(rdtype))
+        for key, entry in before.leading.items()
+        if entry.get(NS) and key != before.origin and is_ours(key)
+        for rdtype in (NS, DS)
+    ]
+    return apply(restored, changes)
+
+
+def _children(catalog: Catalog, zone: Zone) -> Iterator[Zone]:
+    for child in catalog:
+        if child.known and child.origin != zone.origin and child.origin.endswith(zone.origin):
+            above = catalog.find(parent(child.origin), 0)
+            if above is not None and above.origin == zone.origin:
+                yield child

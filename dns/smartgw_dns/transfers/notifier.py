@@ -21,7 +21,7 @@ import dns.rdatatype
 import dns.tsig
 
 from smartgw_dns.authority import serial_in
-from smartgw_dns.transfers.secondary import Secondary
+from smartgw_dns.transfers.primary import Secondary
 from smartgw_dns.zones.catalog import Owned
 from smartgw_dns.zones.edits import is_higher
 from smartgw_dns.zones.names import name_of

@@ -1,29 +1,180 @@
-"""Answers the signed queries of secondaries: SOA, AXFR and IXFR (contract 8.7).
+"""Secondaries, their catalog zones, and their TSIG-signed SOA, AXFR and IXFR queries (8.7).
 
 A transfer holds one immutable version of its zone, so writes do not affect it.
 """
 
 from collections import Counter, deque
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import dataclass, replace
-from typing import Final
+from dataclasses import dataclass, field, replace
+from hashlib import blake2b
+from typing import Any, Final
 from weakref import WeakSet, WeakValueDictionary
 
+import dns.exception
 import dns.flags
+import dns.name
 import dns.rcode
+import dns.rdata
+import dns.rdataclass
+import dns.rdatatype
+import dns.tsig
 
 from smartgw_dns.dnssec.signed_zone import SignedZone
 from smartgw_dns.encoded_answer import EncodedAnswer
-from smartgw_dns.query import AXFR, FORMERR, IN, IXFR, NOERROR, NOTAUTH, Query
+from smartgw_dns.query import (
+    AXFR,
+    FORMERR,
+    HEADER,
+    IN,
+    IXFR,
+    NOERROR,
+    NOTAUTH,
+    Query,
+    QuerySignature,
+)
 from smartgw_dns.respond import Responder, Transfer
 from smartgw_dns.transfers import contents
 from smartgw_dns.transfers.contents import Body, SharedBodies
-from smartgw_dns.transfers.secondary import Secondary, empty_catalog, member_changes
-from smartgw_dns.transfers.tsig import TsigExchange, has_algorithm
 from smartgw_dns.zones.catalog import REFUSED, SERVFAIL
-from smartgw_dns.zones.edits import apply, edit_serial, is_higher
-from smartgw_dns.zones.names import wire_of
-from smartgw_dns.zones.zone import SOA, Zone
+from smartgw_dns.zones.edits import Change, apply, build, edit_serial, is_higher
+from smartgw_dns.zones.names import ASTERISK, ROOT, parent, starts, text_of, wire_of
+from smartgw_dns.zones.records import read_rrset
+from smartgw_dns.zones.zone import RECORD_HEAD, SOA, RRset, Zone
+
+_PTR = 12
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class Secondary:
+    """The servers that share one TSIG key.
+
+    Attributes:
+        name: name of the key, without the last dot.
+        addresses: IP addresses and ports that get NOTIFY.
+        zones: keys of its zones, where `*.x` stands for all below x; None for all zones.
+        catalog: key of its catalog zone, or None.
+    """
+
+    name: str
+    secret: bytes = field(repr=False)
+    algorithm: str = "hmac-sha256"
+    addresses: tuple[tuple[str, int], ...] = ()
+    zones: frozenset[bytes] | None = None
+    catalog: bytes | None = None
+
+    @property
+    def key(self) -> dns.tsig.Key:
+        """The key for dnspython."""
+        return dns.tsig.Key(self.name, self.secret, self.algorithm)
+
+    def takes(self, origin: bytes) -> bool:
+        """Return whether it may have a zone of the gateway."""
+        if origin == self.catalog:
+            return False
+        if self.zones is None or origin in self.zones:
+            return True
+        return any(ASTERISK + parent(origin[at:]) in self.zones for at in starts(origin))
+
+
+def empty_catalog(origin: bytes) -> Zone:
+    """Return a catalog zone without members. It does not expire, and is refreshed each hour."""
+    name = text_of(origin)
+    records = (
+        (name, "SOA", "invalid. invalid. 1 3600 60 2147483646 0"),
+        (name, "NS", "invalid."),
+        (f"version.{name}", "TXT", "2"),
+    )
+    return build(origin, (read_rrset(owner, kind, 0, [rdata]) for owner, kind, rdata in records))
+
+
+def member_changes(catalog: Zone, members: Iterable[tuple[bytes, bool]]) -> list[Change]:
+    """Return the changes after which a catalog zone lists these origins (True), or does not."""
+    changes = []
+    for origin, listed in members:
+        label = blake2b(origin, digest_size=16).hexdigest().encode()
+        owner = b"\x20" + label + b"\x05zones" + catalog.origin
+        if listed != (catalog.entries.get(owner) is not None):
+            changes.append(Change(owner, _PTR, RRset(_PTR, 0, (origin,)) if listed else None))
+    return changes
+
+
+_ANY, _TSIG = dns.rdataclass.ANY, dns.rdatatype.TSIG
+_FUDGE: Final = 300
+"""Seconds that two clocks may differ, whatever the query allows (RFC 8945 10)."""
+_library: Any = dns.tsig  # its functions have no types
+
+
+def has_algorithm(packet: bytes, found: QuerySignature, algorithm: str) -> bool:
+    """Return whether a query names this algorithm. dnspython takes milliseconds for a long name."""
+    wanted = len(algorithm).to_bytes() + algorithm.encode() + ROOT
+    return packet[found.rdata_at : found.rdata_at + len(wanted)].lower() == wanted
+
+
+class TsigExchange:
+    """One query that `has_algorithm` of the key. Raises ValueError for a malformed signature.
+
+    `now` is in Unix seconds.
+
+    Attributes:
+        error: 0, BADSIG or BADTIME.
+        size: octets that `sign` adds to the response to a valid query.
+    """
+
+    _asked: Any
+
+    def __init__(self, packet: bytes, found: QuerySignature, key: dns.tsig.Key, now: int) -> None:
+        self._key = key
+        self._owner = found.key_name
+        self._mac = self._algorithm = b""
+        self.error = dns.rcode.NOERROR
+        try:
+            self._asked = dns.rdata.from_wire(
+                _ANY, _TSIG, packet, found.rdata_at, len(packet) - found.rdata_at
+            )
+            # The MAC comes first, whatever the library does: BADTIME is signed (RFC 8945 5.2).
+            signed_at = self._asked.time_signed
+            _library.validate(packet, key, key.name, self._asked, signed_at, b"", found.at)
+            if abs(signed_at - now) > min(_FUDGE, self._asked.fudge):
+                self.error = dns.rcode.BADTIME
+        except dns.tsig.BadSignature:
+            self.error = dns.rcode.BADSIG
+        except dns.exception.DNSException as error:
+            raise ValueError("a malformed TSIG record") from error
+        self.size = len(self._owner) + RECORD_HEAD.size + len(self._asked.to_wire())
+
+    def sign(self, message: bytes, now: int) -> bytes:
+        """Return the next response with its TSIG record."""
+        wire = self._later(message, now) if self._mac else self._first(message, now)
+        additional = (int.from_bytes(message[HEADER - 2 : HEADER]) + 1).to_bytes(2)
+        record = self._owner + RECORD_HEAD.pack(_TSIG, _ANY, 0, len(wire)) + wire
+        return b"".join((message[: HEADER - 2], additional, message[HEADER:], record))
+
+    def _first(self, message: bytes, now: int) -> bytes:
+        rdata = self._asked
+        if self.error == dns.rcode.BADTIME:
+            # Signed at the client's time, so that it can verify ours (RFC 8945 5.2.3).
+            rdata, now = rdata.replace(error=self.error, other=now.to_bytes(6)), rdata.time_signed
+        if self.error == dns.rcode.BADSIG:
+            rdata = rdata.replace(error=self.error, mac=b"", other=b"")
+        else:
+            rdata, _ = _library.sign(message, self._key, rdata, now, self._asked.mac)
+            self._mac = _sized(rdata.mac)
+            self._algorithm = rdata.algorithm.to_wire()
+        return bytes(rdata.to_wire())
+
+    def _later(self, message: bytes, now: int) -> bytes:
+        """RFC 8945 5.3.1. Queries wait meanwhile, and `dns.tsig.sign` takes far longer."""
+        ident = self._asked.original_id.to_bytes(2)
+        timers = now.to_bytes(6) + self._asked.fudge.to_bytes(2)
+        context = _library.get_context(self._key)
+        context.update(b"".join((self._mac, ident, message[2:], timers)))
+        self._mac = _sized(context.sign())
+        return b"".join((self._algorithm, timers, self._mac, ident, bytes(4)))
+
+
+def _sized(mac: bytes) -> bytes:
+    return len(mac).to_bytes(2) + mac
+
 
 VERSIONS: Final = 10
 """Former versions of a zone from which a secondary gets a difference."""

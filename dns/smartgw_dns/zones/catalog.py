@@ -13,8 +13,7 @@ import dns.rdatatype
 import dns.rrset
 
 from smartgw_dns.zones.names import LONGEST, name_of, parent, starts, wire_of, within
-from smartgw_dns.zones.table import BytesMap
-from smartgw_dns.zones.zone import CNAME, DNAME, NS, Entry, Fit, Match, RRset, Zone
+from smartgw_dns.zones.zone import CNAME, DNAME, NS, BytesMap, Entry, Fit, Match, RRset, Zone
 
 NOERROR, NXDOMAIN = int(dns.rcode.NOERROR), int(dns.rcode.NXDOMAIN)
 SERVFAIL = int(dns.rcode.SERVFAIL)

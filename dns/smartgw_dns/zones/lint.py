@@ -1,4 +1,4 @@
-"""Warns of likely mistakes in a zone."""
+"""Warns of likely mistakes in a zone, such as names that hide a wildcard (RFC 4592 4.2)."""
 
 import re
 from collections.abc import Iterator
@@ -135,3 +135,29 @@ def _targets(zone: Zone, key: bytes, entry: Entry) -> Iterator[Finding]:
                 yield _finding(Advice.TARGET_IS_ALIAS, entry, f"has {name}, which is an alias")
             elif place.fit is Fit.MISSING or (found and not (found.get(A) or found.get(AAAA))):
                 yield _finding(Advice.NO_ADDRESS, entry, f"has {name}, which has no address")
+
+
+_LEADING = frozenset({A, AAAA, CNAME, DNAME, NS})
+
+Shadow = tuple[str, tuple[str, ...]]
+"""A label below the wildcard's domain, and the types of its records."""
+
+
+def shadows(zone: Zone, base: bytes) -> Iterator[Shadow | None]:
+    """Yield the names one label below `base` that lead nowhere because of their own records.
+
+    It also yields None for each other name, so that the caller can pause in a large zone.
+    """
+    wildcard = zone.entries.get(ASTERISK + base)
+    if wildcard is None or not _leads(wildcard):
+        return
+    for key, entry in zone.entries.items():
+        if len(key) <= len(base) or parent(key) != base or _leads(entry):
+            yield None
+        else:
+            label = key[1 : 1 + key[0]].decode("ascii", "replace")
+            yield label, tuple(type_text(rrset.rdtype) for rrset in entry.rrsets)
+
+
+def _leads(entry: Entry) -> bool:
+    return any(rrset.rdtype in _LEADING for rrset in entry.rrsets)

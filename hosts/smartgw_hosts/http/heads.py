@@ -8,19 +8,22 @@ import re
 from collections.abc import Callable
 from typing import Final
 
-from smartgw_hosts.http import field_faults
-from smartgw_hosts.http.start_line import (
+from smartgw_hosts.http.syntax import LINE_BYTES as LINE_BYTES
+from smartgw_hosts.http.syntax import (
     MAX_METHOD,
     METHODS,
+    describe_bad_header,
+    members,
+    name_as_read,
+    only,
+    repair_headers,
     request_line,
     split_target,
     status_line,
 )
-from smartgw_hosts.http.syntax import LINE_BYTES as LINE_BYTES
 from smartgw_hosts.http.syntax import Bounds as Bounds
 from smartgw_hosts.http.syntax import MessageRefused as MessageRefused
 from smartgw_hosts.http.syntax import is_token as is_token
-from smartgw_hosts.http.syntax import members, name_as_read, only
 
 # Kinds of field. From NOTED up those that a caller wants to read; from KEPT up they pass as well;
 # from ALIKE up also in an unusual spelling, which apps could take for the same name.
@@ -528,10 +531,10 @@ def parse_response(
     except MessageRefused as refused:
         if len(head) > bounds.head or head.count(b"\r\n") > bounds.fields:
             raise  # too large to be looked at again
-        better = field_faults.mended(head)
+        better = repair_headers(head)
         if better is not None:
             return _parse_response(better, names, bounds, request_method)
-        fault = field_faults.named(head)
+        fault = describe_bad_header(head)
         raise MessageRefused(refused.status, fault or refused.reason) from None
 
 

@@ -21,7 +21,7 @@ from smartgw_hosts.protocol.enrolment import Enrolment
 from smartgw_hosts.protocol.identity import PublicKey
 from smartgw_hosts.protocol.messages import Message, MessageFault, SignedMessage
 from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
-from smartgw_hosts.registry.duplicates import Duplicates
+from smartgw_hosts.registry.anomalies import Duplicates, WrongClocks
 from smartgw_hosts.registry.loop_lag import Lag
 from smartgw_hosts.registry.pool import Pool
 from smartgw_hosts.registry.records import (
@@ -35,7 +35,6 @@ from smartgw_hosts.registry.records import (
     Verify,
 )
 from smartgw_hosts.registry.token_bucket import TokenBucket
-from smartgw_hosts.registry.wrong_clocks import WrongClocks
 from smartgw_hosts.tasks import end
 
 PROOFS: Final = 64

@@ -1,20 +1,61 @@
-"""Knows which host is enrolled for which apps at a given time (contract 1.4).
+"""The state of each host, and the apps that it is enrolled for at a given time (contract 1.4).
 
-It applies the enrolment list, its expiry dates and, in development, the trust on first use. An
-announcement alone never gives trust.
+`Grants` applies the enrolment list, its expiry dates and, in development, the trust on first use.
+An announcement alone never gives trust.
 """
 
 from collections.abc import Iterable, Mapping
-from typing import Any, Literal
+from typing import Any, Literal, Self
 
 from smartgw_hosts.protocol.enrolment import Enrolment
 from smartgw_hosts.protocol.identity import PublicKey
-from smartgw_hosts.protocol.messages import BusMessageRefused, Message, MessageFault, SignedMessage
+from smartgw_hosts.protocol.messages import (
+    BusMessageRefused,
+    Description,
+    Message,
+    MessageFault,
+    SignedMessage,
+)
 from smartgw_hosts.registry.clock import WallClock
-from smartgw_hosts.registry.host import Host
-from smartgw_hosts.registry.records import HostState
-from smartgw_hosts.registry.serialize import enrolment_of
+from smartgw_hosts.registry.records import HostRecord, HostState
+from smartgw_hosts.registry.serialize import description_of, enrolment_of, record_of
 from smartgw_hosts.registry.timers import Timers
+
+
+class Host:
+    """The public record of a host, and its internal state.
+
+    Attributes:
+        description, sequence: content and number of the last message.
+        heard: monotonic time of that message.
+        cost: bytes that count towards the limits for hosts without enrolment, or 0.
+    """
+
+    __slots__ = ("cost", "description", "heard", "record", "sequence", "trusted")
+
+    def __init__(self, record: HostRecord, described: Description, sequence: int) -> None:
+        self.record = record
+        self.description = described
+        self.sequence = sequence
+        self.heard = record.since
+        self.trusted = False
+        self.cost = 0
+
+    def dump(self) -> tuple[object, ...]:
+        """Return the state for `load`."""
+        record, described = self.record, self.description
+        return record, described, self.sequence, self.heard, self.trusted, self.cost
+
+    @classmethod
+    def load(cls, data: Any) -> Self:
+        """Return the host from a `dump`, which may have been converted to JSON."""
+        record, described, sequence, heard, trusted, cost = data
+        host = cls(record_of(record), description_of(described), sequence)
+        host.heard = heard
+        host.trusted = trusted
+        host.cost = cost
+        return host
+
 
 Grant = Enrolment | MessageFault
 """The enrolment of a host, or why it is not trusted."""

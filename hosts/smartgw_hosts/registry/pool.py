@@ -21,9 +21,8 @@ from smartgw_hosts.protocol.messages import (
     SignedMessage,
 )
 from smartgw_hosts.registry.clock import WallClock
-from smartgw_hosts.registry.grants import Grant, Grants, authenticate, divide, signer
+from smartgw_hosts.registry.grants import Grant, Grants, Host, authenticate, divide, signer
 from smartgw_hosts.registry.health_checks import CheckIds, HealthCheckSchedule
-from smartgw_hosts.registry.host import Host
 from smartgw_hosts.registry.leases import Leases
 from smartgw_hosts.registry.records import (
     TRANSITIONS,

@@ -1,7 +1,8 @@
-"""Makes an app that nobody can dial a host: it opens tunnels to all gateways (contract 13)."""
+"""Opens tunnels to all gateways, and stores their URLs for a restart (contract 13, 13.13)."""
 
 import asyncio
 import contextlib
+import json
 import logging
 import random
 import ssl
@@ -27,22 +28,70 @@ from smartgw_hosts.tasks import end, wait_at_most
 from smartgw_hosts.tunnel.connection import TunnelConnection
 from smartgw_hosts.tunnel.dial import GatewayDialler, TunnelRefused
 from smartgw_hosts.tunnel.http2_app import Http2Apps
-from smartgw_hosts.tunnel.known_gateways import KnownGateways
 from smartgw_hosts.tunnel.opening import Greeting, OpeningFault, encode_opening
 from smartgw_hosts.tunnel.pins import PinnedKeys, state_directory
 from smartgw_hosts.tunnel.places import MOST_UNMET, TunnelPlan
 from smartgw_hosts.tunnel.windows import Windows
 from smartgw_hosts.write_guard import WriteGuard
 
-TUNNELS: Final = range(1, 9)
-"""Tunnels to each gateway process (contract 13.6)."""
+_log = logging.getLogger(__name__)
+
+
+class KnownGateways:
+    """The file with the gateway URLs that a host has learned over its tunnels.
+
+    Args:
+        path: the file, or None to store nothing.
+        configured: the URLs that the host was started with. A file that was written for other URLs
+            may describe another installation, and is ignored.
+
+    Attributes:
+        urls: the stored URLs. A missing or damaged file counts as empty.
+    """
+
+    def __init__(self, path: Path | None, configured: Sequence[str]) -> None:
+        self._path = path
+        self._configured = sorted(configured)
+        self.urls = self._load()
+
+    def _load(self) -> list[str]:
+        if self._path is None:
+            return []
+        try:
+            stored = json.loads(self._path.read_bytes())
+            if stored["configured"] != self._configured:
+                return []
+            return [str(parse_address(url)) for url in stored["learned"] if isinstance(url, str)]
+        except FileNotFoundError:
+            return []
+        except (OSError, ValueError, LookupError, TypeError) as error:
+            _log.warning("ignoring the gateway list in %s: %s", self._path, error)
+            return []
+
+    def save(self, urls: Iterable[str]) -> None:
+        """Replace the stored URLs if they have changed. Errors are logged."""
+        learned = sorted(urls)
+        if self._path is None or learned == self.urls:
+            return
+        self.urls = learned
+        temporary = self._path.with_name(f"{self._path.name}.new")
+        try:
+            temporary.write_text(json.dumps({"configured": self._configured, "learned": learned}))
+            temporary.replace(self._path)
+        except OSError as error:
+            _log.warning(
+                "cannot store the gateway list in %s: %s. If this host restarts while NATS is "
+                "down, it may not find every gateway",
+                self._path,
+                error.strerror,
+            )
+
+
 DIAL_SECONDS: Final = 10.0
 """Timeout from the connection to the tunnel."""
 FIRST_LOOK: Final = 0.5
 """Seconds that the start waits to learn whether the app accepts connections."""
 LOG_SECONDS: Final = 30.0
-
-_log = logging.getLogger(__name__)
 
 
 class Superseded(Exception):

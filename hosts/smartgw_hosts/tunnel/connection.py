@@ -13,8 +13,13 @@ import ngh2
 
 from smartgw_hosts.guard import FLAG, Accept, NotOwner
 from smartgw_hosts.http.heads import MessageRefused, RequestHead, ResponseHead, parse_request
-from smartgw_hosts.http.http2_roles import Http2ServerSession, Pairs
-from smartgw_hosts.http.http2_session import INTERNAL_ERROR, REFUSED_STREAM, StreamTransport
+from smartgw_hosts.http.http2_session import (
+    INTERNAL_ERROR,
+    REFUSED_STREAM,
+    Http2ServerSession,
+    Pairs,
+    StreamTransport,
+)
 from smartgw_hosts.http.relay import PipeEnd
 from smartgw_hosts.http.writer import BufferedWriter, FlushQueue
 from smartgw_hosts.protocol.identity import PublicKey

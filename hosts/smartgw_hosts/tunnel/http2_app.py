@@ -7,8 +7,7 @@ import ngh2
 
 from smartgw_hosts.http.connection_auth import without_connection_auth
 from smartgw_hosts.http.heads import DROP, RequestHead
-from smartgw_hosts.http.http2_roles import Http2ClientSession, Pairs
-from smartgw_hosts.http.http2_session import CANCEL, REFUSED_STREAM
+from smartgw_hosts.http.http2_session import CANCEL, REFUSED_STREAM, Http2ClientSession, Pairs
 from smartgw_hosts.http.writer import BufferedWriter, FlushQueue
 from smartgw_hosts.sidecar.upstream import BOUNDS, CONNECT_TIMEOUT, NAMES, AppPool, Client
 

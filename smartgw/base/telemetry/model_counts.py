@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
 from smartgw.base.table_quota import TableQuota
-from smartgw.base.telemetry.histogram import Histogram
+from smartgw.base.telemetry.counters import Histogram
 
 MAX_LABEL_SETS: Final = 500
 """Label combinations of one tenant."""

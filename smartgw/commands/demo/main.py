@@ -50,7 +50,7 @@ from smartgw.commands.demo.faults import FAULTS, cause
 from smartgw.commands.demo.introduction import introduction
 from smartgw.commands.host.join import STARTED_AS
 from smartgw.proxy.auth.api_keys import id_in
-from smartgw_hosts.ownership.formula import owner
+from smartgw_hosts.ownership.clusters import owner
 
 EXAMPLES = """\
 Everything listens on loopback only. Ctrl-C ends it and leaves no process and no port behind;

@@ -25,20 +25,25 @@ from smartgw.cli.errors import CommandError
 from smartgw.cli.output import beside, folded, width
 from smartgw.commands.host import join
 from smartgw_hosts import keyfile
-from smartgw_hosts.agent import HostAgent
+from smartgw_hosts.agent import FIRST_SECONDS, HostAgent
 from smartgw_hosts.bus.client import BusAway
 from smartgw_hosts.bus.user_key import user_key
-from smartgw_hosts.challenge_watch import FIRST_SECONDS
 from smartgw_hosts.pinned_tls import key_hash
 from smartgw_hosts.protocol import challenge
 from smartgw_hosts.protocol.addresses import Address
 from smartgw_hosts.protocol.enrolment import enrolment_entry
-from smartgw_hosts.sidecar.checks import health_failure, host_header_advice
 from smartgw_hosts.sidecar.deployments import ANY
 from smartgw_hosts.sidecar.options import format_pinned_key, read_app_address
 from smartgw_hosts.sidecar.provider import Provider, unverified_tls
 from smartgw_hosts.sidecar.server import Sidecar
-from smartgw_hosts.sidecar.upstream import TRUST_REMEDY, AppPool, KeyMismatch, speaks_http2
+from smartgw_hosts.sidecar.upstream import (
+    TRUST_REMEDY,
+    AppPool,
+    KeyMismatch,
+    health_failure,
+    host_header_advice,
+    speaks_http2,
+)
 
 BUS_SECONDS = 7.0
 """For the first connection to the bus: one attempt may take 6 s."""

@@ -10,7 +10,7 @@ from typing import Any, Final
 
 from aiohttp import web
 
-from smartgw.base.client_key import caller_of, identity_key
+from smartgw.base.client_ip import caller_of, identity_key
 from smartgw.base.clock import SECOND
 from smartgw.base.errors import counted
 from smartgw.base.settings.core import RatesConfig

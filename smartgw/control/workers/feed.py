@@ -9,9 +9,8 @@ from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
 
-from smartgw.proxy.worker.channel import Channel
+from smartgw.proxy.worker.channel import Ack, Channel, Message, Publication, Signal
 from smartgw.proxy.worker.drain import DrainStep
-from smartgw.proxy.worker.messages import Ack, Message, Publication, Signal
 from smartgw.proxy.worker.topics import (
     APPS,
     APPS_COMMITTED,

@@ -17,11 +17,9 @@ from smartgw.base.settings.core import Settings
 from smartgw.base.telemetry.counters import Counters, add, exported
 from smartgw.base.telemetry.traffic_counts import TrafficCounts
 from smartgw.control.workers.feed import Feed, Retained
-from smartgw.proxy.worker.channel import Channel
-from smartgw.proxy.worker.data_plane import ProcessConfig, new_place_id
-from smartgw.proxy.worker.drain import DrainStep
-from smartgw.proxy.worker.messages import (
+from smartgw.proxy.worker.channel import (
     Ack,
+    Channel,
     Configure,
     Message,
     Publication,
@@ -30,6 +28,8 @@ from smartgw.proxy.worker.messages import (
     Response,
     Signal,
 )
+from smartgw.proxy.worker.data_plane import ProcessConfig, new_place_id
+from smartgw.proxy.worker.drain import DrainStep
 from smartgw.proxy.worker.topics import WORKER_EXITED, Handlers, Topic
 
 _log = logging.getLogger(__name__)

@@ -36,8 +36,8 @@ from smartgw.routing.model_catalogue import (
     MAX_WEIGHT,
     Catalogue,
     Deployment,
+    ModelPrice,
 )
-from smartgw.routing.model_prices import ModelPrice
 from smartgw_hosts.protocol.ids import check_app_id, check_text
 
 _MAX_NUMBER: Final = 1_000

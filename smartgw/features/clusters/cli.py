@@ -20,8 +20,7 @@ from smartgw.cli.output import abbreviate, complain, listing, plural, print_resu
 from smartgw.cli.parser import Command, argument, check_cluster, checked
 from smartgw.cli.suggest import did_you_mean
 from smartgw.features.clusters.forecast import moves, share
-from smartgw_hosts.ownership.clusters import PATH
-from smartgw_hosts.ownership.formula import epoch, owner, sorted_ids
+from smartgw_hosts.ownership.clusters import PATH, epoch, owner, sorted_ids
 
 EXAMPLES = f"""\
 The list of clusters is that of a running gateway; with --clusters it is what you write, and

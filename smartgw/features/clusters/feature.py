@@ -21,7 +21,7 @@ from smartgw.features.clusters.problems import (
 )
 from smartgw.proxy.worker import topics
 from smartgw.routing.clusters.view import ClusterView
-from smartgw.transport.upstream.peer_reach import PeerReach
+from smartgw.transport.upstream.peer_addresses import PeerReach
 from smartgw_hosts.tasks import end
 
 

@@ -4,7 +4,7 @@ import math
 from collections.abc import Iterable
 from dataclasses import dataclass
 
-from smartgw_hosts.ownership.formula import owner, sorted_ids
+from smartgw_hosts.ownership.clusters import owner, sorted_ids
 
 
 @dataclass(frozen=True, slots=True)

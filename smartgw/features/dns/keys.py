@@ -16,8 +16,13 @@ from smartgw.features.dns.store import ZoneStore
 from smartgw.features.dns.survey import Answers, ZoneSurvey, parent_view
 from smartgw.state.interface import Conflict
 from smartgw_dns.dnssec import signing as steps
-from smartgw_dns.dnssec.delegations import check_children, check_delegation, own_parent
-from smartgw_dns.dnssec.signed_zone import KEY_TTL, check_signable
+from smartgw_dns.dnssec.signed_zone import (
+    KEY_TTL,
+    check_children,
+    check_delegation,
+    check_signable,
+    own_parent,
+)
 from smartgw_dns.dnssec.signer import ds_of, generate, key_tag
 from smartgw_dns.dnssec.signing import ParentView, Signing, UnsafeStep, ZoneKey
 from smartgw_dns.zones.catalog import DS

@@ -21,8 +21,7 @@ from smartgw_dns.authority import ask_at
 from smartgw_dns.dns_answer import DnsAnswer
 from smartgw_dns.respond import Responder
 from smartgw_dns.transfers.notifier import Notifier
-from smartgw_dns.transfers.primary import Primary
-from smartgw_dns.transfers.secondary import Secondary
+from smartgw_dns.transfers.primary import Primary, Secondary
 from smartgw_dns.zones.records import absolute, read_name
 from smartgw_hosts.tasks import end
 

@@ -7,7 +7,7 @@ from typing import Final
 from smartgw.base.telemetry.problem import PartFault, Subject, SubjectKind
 from smartgw.features.dns.problems import HOSTNAME_SHADOWED
 from smartgw_dns.zones.catalog import Catalog
-from smartgw_dns.zones.shadows import Shadow, shadows
+from smartgw_dns.zones.lint import Shadow, shadows
 from smartgw_dns.zones.zone import Zone
 
 NAMES_AT_ONCE: Final = 1000

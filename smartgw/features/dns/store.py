@@ -29,8 +29,7 @@ from smartgw.state.desired import Desired, Skipped, Stored
 from smartgw.state.interface import ChangeRefused, Conflict, DurableState, StateUnavailable
 from smartgw.state.jetstream import LARGEST
 from smartgw.state.kinds import encode
-from smartgw_dns.dnssec.delegations import keep_delegations
-from smartgw_dns.dnssec.signed_zone import check_signable
+from smartgw_dns.dnssec.signed_zone import check_signable, keep_delegations
 from smartgw_dns.dnssec.signing import Signing
 from smartgw_dns.zones.edits import EditRefused, Why, edit_serial, next_serial
 from smartgw_dns.zones.names import ROOT, text_of

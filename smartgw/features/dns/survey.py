@@ -7,7 +7,7 @@ from typing import Final
 
 from smartgw_dns.authority import OURS, Authority
 from smartgw_dns.dns_answer import DnsAnswer
-from smartgw_dns.dnssec.delegations import matches, own_parent
+from smartgw_dns.dnssec.signed_zone import matches, own_parent
 from smartgw_dns.dnssec.signing import ParentView
 from smartgw_dns.zones.catalog import DS, Catalog
 from smartgw_dns.zones.edits import is_higher

@@ -9,8 +9,7 @@ from smartgw.control.api.models import Id, Model, Writable, judged
 from smartgw.features.apps.records import Labels
 from smartgw.features.apps.terms import BudgetForm, Units, write_budget
 from smartgw.features.hosts.records import AppPatterns, Digest, OptionalExpiry
-from smartgw.proxy.auth.api_keys import ID_ALPHABET, ApiKey
-from smartgw.proxy.auth.scopes import MAX_SCOPE, read_scope
+from smartgw.proxy.auth.api_keys import ID_ALPHABET, MAX_SCOPE, ApiKey, read_scope
 from smartgw.routing.access_policy import UnitBudgets
 from smartgw.state.kinds import Kind
 

@@ -6,7 +6,7 @@ from decimal import Decimal
 from typing import Final
 
 from smartgw.features.metering.usage import NUMBERS, UsageKey, UsageSums
-from smartgw.routing.model_prices import COST_SCALE
+from smartgw.routing.model_catalogue import COST_SCALE
 
 DIMENSIONS: Final = {
     "day": "day",

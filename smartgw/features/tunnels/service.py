@@ -14,7 +14,7 @@ from dataclasses import replace
 from ipaddress import ip_address
 from typing import Final, NamedTuple, cast
 
-from smartgw.base.client_key import caller_of
+from smartgw.base.client_ip import caller_of
 from smartgw.base.fair_share import may_have_more
 from smartgw.base.identity import identity_of
 from smartgw.base.readiness import Phase

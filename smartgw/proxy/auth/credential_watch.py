@@ -11,8 +11,7 @@ from typing import Final
 
 from smartgw.base.errors import Reason
 from smartgw.base.rights import DEFAULT_TENANT
-from smartgw.proxy.auth.api_keys import ApiKey, refusal_of
-from smartgw.proxy.auth.scopes import may_use
+from smartgw.proxy.auth.api_keys import ApiKey, may_use, refusal_of
 from smartgw.proxy.plugins import consumers
 from smartgw.routing.consumer import (
     WRONG_KIND,

@@ -11,17 +11,18 @@ from smartgw.base.errors import Reason
 from smartgw.base.header_names import LINE_NAMES
 from smartgw.base.rights import DEFAULT_TENANT
 from smartgw.proxy.auth.api_keys import (
+    EVERYTHING,
     PREFIX,
     ApiKey,
     digest_of,
     end_of,
     id_in,
     judge_key,
+    may_use,
     refusal_of,
 )
 from smartgw.proxy.auth.credential_watch import CredentialWatch, requires_caller
 from smartgw.proxy.auth.issued_tokens import IssuedTokens
-from smartgw.proxy.auth.scopes import EVERYTHING, may_use
 from smartgw.routing.access_policy import AppTerms
 from smartgw.routing.consumer import (
     WRONG_KIND,

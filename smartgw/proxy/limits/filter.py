@@ -10,7 +10,7 @@ import time
 from collections.abc import Hashable, Sequence
 from typing import TYPE_CHECKING, Final
 
-from smartgw.base.client_key import caller_of
+from smartgw.base.client_ip import caller_of
 from smartgw.base.clock import SECOND
 from smartgw.base.errors import ANSWERS, Reason, counted
 from smartgw.proxy.limits.budget_counters import BudgetCounters

@@ -18,8 +18,13 @@ from smartgw.base.clock import SECOND
 from smartgw.base.fair_share import FairShare, may_have_more
 from smartgw.base.telemetry.counters import StoreFault
 from smartgw.proxy.limits import redis_discovery
-from smartgw.proxy.limits.breaker import StoreBreaker, fault_of
-from smartgw.proxy.limits.redis_connection import StoreConnection, StoreError, pack
+from smartgw.proxy.limits.redis_connection import (
+    StoreBreaker,
+    StoreConnection,
+    StoreError,
+    fault_of,
+    pack,
+)
 from smartgw.proxy.limits.redis_discovery import Places
 
 if TYPE_CHECKING:

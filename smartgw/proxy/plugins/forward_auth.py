@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Final
 
 from smartgw.base.errors import Reason
 from smartgw.base.header_names import LINE_NAMES, ours_in_requests, ours_in_responses, without_names
-from smartgw.proxy.plugins.header_names import read_names
+from smartgw.proxy.plugins.header_syntax import read_names
 from smartgw.proxy.plugins.headers import FieldChanges, change_request
 from smartgw.proxy.plugins.plugin import Ask, Outcome, Plugin, PluginForm, PluginRefusal
 from smartgw.routing.rules.document import UpstreamUrl

@@ -5,8 +5,7 @@ from typing import TYPE_CHECKING, Final
 
 from smartgw.base.header_names import LINE_NAMES, ours_in_requests, ours_in_responses, without_names
 from smartgw.base.secrets import secret_in
-from smartgw.proxy.plugins.header_names import IsReserved, read_name, read_names
-from smartgw.proxy.plugins.header_values import HeaderTemplate
+from smartgw.proxy.plugins.header_syntax import HeaderTemplate, IsReserved, read_name, read_names
 from smartgw.proxy.plugins.plugin import Ask, Outcome, Plugin, PluginForm
 from smartgw.routing.rules.form import RulesForm, shown
 from smartgw.routing.rules.routed import PluginResponse, Routed

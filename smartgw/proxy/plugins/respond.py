@@ -4,7 +4,7 @@ from http import HTTPStatus
 from typing import TYPE_CHECKING, Final
 
 from smartgw.proxy.plugins.plugin import Ask, Outcome, Plugin, PluginForm
-from smartgw.proxy.plugins.templates import reject_placeholders
+from smartgw.proxy.plugins.rewrite import reject_placeholders
 from smartgw.routing.rules.networks import Networks
 from smartgw.routing.rules.routed import PluginAnswer, PluginResponse, Routed
 

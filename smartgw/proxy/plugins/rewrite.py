@@ -1,15 +1,192 @@
-"""The plugins `rewrite` and `redirect`: another path for the app, or for the client."""
+"""The plugins `rewrite` and `redirect`, and the templates for their targets."""
 
+import re
 from http import HTTPStatus
 from typing import TYPE_CHECKING, Final
+from urllib.parse import quote, quote_from_bytes
 
 from smartgw.base.errors import Reason
 from smartgw.proxy.plugins.plugin import Outcome, Plugin, PluginForm, PluginRefusal
-from smartgw.proxy.plugins.templates import Template
+from smartgw.routing.rules.paths import behind, has_dots, may_have_dots, segments_of
+from smartgw.routing.rules.patterns import TAKEN
 from smartgw.routing.rules.routed import PluginAnswer, Routed
 
 if TYPE_CHECKING:
     from smartgw.transport.exchange import Exchange
+
+PLACEHOLDERS: Final = TAKEN | {
+    "authority",
+    "client",
+    "method",
+    "prefix",
+    "request_id",
+    "scheme",
+    "user",
+}
+"""The values of a request that rules can use, in addition to the variables of its route."""
+_IN_URLS: Final = PLACEHOLDERS - {"user"}
+_IN_BODY: Final = re.compile(rf"(?<![${{])\{{(?:{'|'.join(sorted(PLACEHOLDERS))})\}}".encode())
+_FOREIGN: Final = re.compile(r"\$(?:[0-9{]|(?:request_uri|uri|args|is_args|host|scheme)\b)")
+"""Capture groups and variables in the syntax of other proxies."""
+_MAX_BYTES: Final = 2_048
+_MAX_PIECES: Final = 16
+"""Each may be as long as the request's target."""
+_PIECE: Final = re.compile(r"\{([^{}]*)\}")
+_AUTHORITY: Final = (
+    r"(?:\{authority\}|(?:\{host\}|[A-Za-z0-9.-]+|\[[0-9A-Fa-f:.]+\])(?::[0-9]{1,5})?)"
+)
+# What follows the authority must not be able to continue it.
+_URL: Final = re.compile(
+    rf"((?:https?|\{{scheme\}})://{_AUTHORITY})((?:[/?#]|\{{(?:path|prefix|rest|query)\}}).*)?",
+    re.DOTALL,
+)
+_PATH: Final = re.compile(r"(?:/|\{path\}|\{prefix\}|\{rest\}).*", re.DOTALL)
+_SEGMENT: Final = "!$&'()*+,;=:@"
+"""What a path segment may have besides letters, digits and `-._~` (RFC 3986 3.3)."""
+_ANY: Final = _SEGMENT + "/?#[]%"
+
+
+class Template:
+    """The `to` of a plugin.
+
+    `{path}` is the path as sent, `{rest}` what follows the segments that the route has matched,
+    `{query}` the query with its `?`, `{host}` the hostname. See `PLACEHOLDERS` for the others.
+    A variable of the route takes precedence over a placeholder with the same name.
+
+    Attributes:
+        has_query: it says itself what the query is.
+        copies_path: it contains `{path}` or `{rest}`.
+    """
+
+    def __init__(self, settings: PluginForm, *, url: bool) -> None:
+        """`url`: it may be a URL."""
+        text = settings.text("to", _MAX_BYTES)
+        found = _URL.fullmatch(text) if url else None
+        origin, path = (found[1], found[2] or "") if found is not None else ("", text)
+        if text and found is None and not _PATH.fullmatch(path):
+            wanted = 'a path, such as "/new{rest}"' + (", or an http or https URL" if url else "")
+            settings.refuse("to", f"must be {wanted}")
+        elif re.search(r"[\0-\x20\x7f\\{}]", _PIECE.sub("", text)):
+            wrong = "a space, a backslash, a single brace or a control character"
+            settings.refuse("to", f"has {wrong}: write %XX")
+        elif text.count("{") > _MAX_PIECES:
+            settings.refuse("to", f"has too many parts of the request: write {_MAX_PIECES} at most")
+        elif settings.strict and (foreign := _FOREIGN.search(text)):
+            fix = "use {path}, {rest}, {query} or a path variable, or %24 for a literal $"
+            settings.refuse("to", f"{foreign[0]} is not supported; {fix}")
+        self._variables = settings.variables
+        self.copies_path = "{path}" in path or "{rest}" in path
+        self._origin = _pieces(origin)
+        self._path = _pieces(path)
+        self.has_query = "?" in path or "{query}" in path
+        known = {*_IN_URLS, *settings.variables}
+        for name in _PIECE.findall(text):
+            if name not in known:
+                names = ", ".join(f"{{{each}}}" for each in sorted(known))
+                settings.refuse("to", f"there is no {{{name}}} here; there are {names}")
+        if has_dots(segments_of(path.partition("?")[0].encode(errors="replace"))):
+            settings.refuse("to", "has a dot segment: write the path without it")
+
+    def target(self, exchange: "Exchange", routed: Routed) -> bytes | None:
+        """Return path and query for the app, or None if a variable would make a dot segment."""
+        filled = _fill(self._path, self._variables, exchange, routed)
+        path, mark, query = filled.partition(b"?")
+        if path[:1] != b"/":
+            path = b"/" + path
+        table = None if exchange.vhost is None else exchange.vhost.policy.rules
+        literal = table is not None and table.rules.literal_paths
+        if has_dots(segments_of(path)) if literal else may_have_dots(path):
+            return None
+        return path + (mark + query if self.has_query else query_of(exchange.request.target))
+
+    def location(self, exchange: "Exchange", routed: Routed) -> bytes:
+        """Return the value of a Location field.
+
+        A path begins with one slash, because browsers take `//x` and `/\\x` for another site.
+        """
+        filled = _fill(self._path, self._variables, exchange, routed)
+        if not self._origin:
+            return b"/" + filled.lstrip(b"/\\")
+        if filled and filled[:1] not in b"/?#":
+            filled = b"/" + filled
+        return _fill(self._origin, frozenset(), exchange, routed) + filled
+
+
+def query_of(target: bytes) -> bytes:
+    """Return the query of a target with its `?`, or nothing."""
+    place = target.find(b"?")
+    return b"" if place < 0 else target[place:]
+
+
+def _pieces(text: str) -> tuple[bytes | str, ...]:
+    """Return literal parts as bytes, and names as text."""
+    parts = _PIECE.split(text)
+    literals = [quote(part, safe=_ANY, errors="replace").encode() for part in parts[::2]]
+    pieces: list[bytes | str] = [literals[0]]
+    for name, literal in zip(parts[1::2], literals[1:], strict=True):
+        pieces += [name, literal]
+    return tuple(piece for piece in pieces if piece)
+
+
+def _fill(
+    pieces: tuple[bytes | str, ...], variables: frozenset[str], exchange: "Exchange", routed: Routed
+) -> bytes:
+    """Put the parts of a request in. Behind a written `?` they are values of parameters."""
+    filled, asks = [], False
+    for piece in pieces:
+        if isinstance(piece, bytes):
+            filled.append(piece)
+            asks = asks or b"?" in piece
+            continue
+        if piece in variables:
+            assert routed.found is not None
+            part = routed.found.variables[piece]
+            part = part if asks else quote_from_bytes(part, safe=_SEGMENT).encode()
+        else:
+            part = placeholder_value(piece, exchange, routed)
+        filled.append(quote_from_bytes(part, safe="/").encode() if asks else part)
+    return b"".join(filled)
+
+
+def placeholder_value(name: str, exchange: "Exchange", routed: Routed) -> bytes:
+    """Return the unescaped value of one of the `PLACEHOLDERS` for a request."""
+    request = exchange.request
+    match name:
+        case "client":
+            return exchange.client.encode()
+        case "host":
+            return exchange.hostname
+        case "authority":
+            _, colon, port = request.authority.rpartition(b":")
+            has_port = colon and port.isdigit() and len(port) <= 5
+            return exchange.hostname + colon + port if has_port else exchange.hostname
+        case "scheme":
+            return exchange.downstream.client_address.caller_scheme(request)
+        case "method":
+            return request.method
+        case "request_id":
+            return exchange.request_id
+        case "user":
+            consumer = exchange.consumer
+            if routed.user or consumer is None:
+                return routed.user
+            return consumer.name.encode(errors="surrogatepass")
+        case "query":
+            return query_of(request.target)
+    path = b"/" if request.target == b"*" else request.target.partition(b"?")[0]
+    if name == "path":
+        return path
+    rest = path if routed.found is None else behind(path, routed.found.matched_segments)
+    return rest if name == "rest" else path[: len(path) - len(rest)]
+
+
+def reject_placeholders(settings: PluginForm, field: str, body: bytes) -> None:
+    """Record an error if a fixed response body contains a placeholder, which would not expand."""
+    if settings.strict and (found := _IN_BODY.search(body)):
+        name = found[0].decode()[1:-1]
+        fix = f"remove it, or write {{ {name} }} with spaces if it is part of a script"
+        settings.refuse(field, f"placeholders such as {{{name}}} do not work in a body; {fix}")
+
 
 _REDIRECTS: Final = (301, 302, 303, 307, 308)
 

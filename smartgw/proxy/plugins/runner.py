@@ -6,12 +6,10 @@ from functools import partial
 from typing import TYPE_CHECKING, Final, cast
 
 from smartgw.base.errors import Reason
-from smartgw.proxy.plugins.basic_auth import CheckPassword
+from smartgw.proxy.plugins.basic_auth import CheckPassword, PasswordChecks
 from smartgw.proxy.plugins.caching import keep_uncacheable
 from smartgw.proxy.plugins.forward_auth import AskService
-from smartgw.proxy.plugins.limit import Charge
-from smartgw.proxy.plugins.limit_counters import PluginLimits
-from smartgw.proxy.plugins.passwords import PasswordChecks
+from smartgw.proxy.plugins.limit import Charge, PluginLimits
 from smartgw.proxy.plugins.plugin import Ask, Plugin, PluginRefusal
 from smartgw.proxy.plugins.python.plugin import CallPython
 from smartgw.routing import cors
@@ -26,7 +24,7 @@ if TYPE_CHECKING:
     from smartgw.base.settings.core import PluginsConfig
     from smartgw.proxy.limits.shared_counters import SharedCounters
     from smartgw.proxy.plugins.login_services import LoginServices
-    from smartgw.proxy.plugins.python.files import PythonFiles
+    from smartgw.proxy.plugins.python.process import PythonFiles
     from smartgw.transport.upstream.dialler import Dialler
 
 Then = Callable[[Exchange, object], None]
@@ -135,7 +133,7 @@ class PluginRunner:
             return self._passwords.check(exchange, ask, then)
         if isinstance(ask, CallPython):
             if self._files is None:
-                from smartgw.proxy.plugins.python.files import PythonFiles
+                from smartgw.proxy.plugins.python.process import PythonFiles
 
                 assert self._settings is not None
                 self._files = PythonFiles(self._settings)

@@ -16,11 +16,9 @@ from smartgw.base.os.listeners import ListeningSocket, address_of
 from smartgw.base.readiness import FILL_SECONDS
 from smartgw.base.settings.core import Settings
 from smartgw.base.telemetry.counters import exported
-from smartgw.proxy.worker.channel import Channel
-from smartgw.proxy.worker.data_plane import LocalDataPlane
-from smartgw.proxy.worker.drain import DrainStep
-from smartgw.proxy.worker.messages import (
+from smartgw.proxy.worker.channel import (
     Ack,
+    Channel,
     Configure,
     Message,
     Publication,
@@ -29,6 +27,8 @@ from smartgw.proxy.worker.messages import (
     Response,
     Signal,
 )
+from smartgw.proxy.worker.data_plane import LocalDataPlane
+from smartgw.proxy.worker.drain import DrainStep
 from smartgw.proxy.worker.table_updater import POLL_SECONDS
 from smartgw.proxy.worker.topics import APPS, IN_FORCE
 

@@ -1,12 +1,220 @@
-"""The order of an app's matches, and their index by path (contract 15.5)."""
+"""Finds the route of a request by path, headers, cookies and query (contract 15.3, 15.15).
 
-from collections.abc import Iterable, Iterator
+Work is counted in looks, before it is done. A look takes about as long as a search in a set.
+"""
+
+from collections import Counter
+from collections.abc import Iterable, Iterator, Sequence
 from typing import Final
 
-from smartgw.routing.rules.criteria import Check, checks_of
-from smartgw.routing.rules.document import Route, RouteMatch
+from smartgw.base.header_names import LINE_NAMES
+from smartgw.routing.rules.document import Glob, Route, RouteMatch, fits
 from smartgw.routing.rules.networks import Networks
-from smartgw.routing.rules.paths import VARIABLE, Segments, folded
+from smartgw.routing.rules.paths import VARIABLE, Segments, decoded, folded
+from smartgw_hosts.http.syntax import name_as_read
+
+MAX_LOOKS: Final = 20_000
+"""Of one request: enough to try thousands of matches of one path. Usual are some ten."""
+_AS_READ: Final = name_as_read(bytes(range(256)))
+_HEADER: Final = 0
+_COOKIE: Final = 1
+_QUERY: Final = 2
+# Looks for a pair of name and value, an escape, and a part of a text with `*`.
+_PAIR: Final = 12
+_ESCAPE: Final = 5
+_PART: Final = 4
+_LOOK_BYTES: Final = 8
+"""Bytes whose search takes as long as one look, at worst."""
+
+
+class TooManyLooksError(Exception):
+    """A request has more than can be compared."""
+
+
+class Check:
+    """A criterion, ready for requests.
+
+    Attributes:
+        source: whether it is about a header, a cookie or the query.
+        piece: three bytes that all fitting values have, and few other criteria. 0 for none.
+        passes: how often a comparison may read each byte of a value.
+    """
+
+    __slots__ = ("glob", "name", "passes", "piece", "source")
+
+    def __init__(self, source: int, name: bytes, glob: Glob | None) -> None:
+        self.source = source
+        self.name = name
+        self.glob = glob
+        self.piece = 0
+        # A search begins again and again within a text that repeats itself.
+        inner = () if glob is None else glob[1:-1]
+        self.passes: int = max([0, *[1 + part.count(part[:1]) // 4 for part in inner]])
+
+
+def checks_of(match: RouteMatch) -> list[Check]:
+    """Return all criteria of a match."""
+    sources = {_HEADER: match.headers, _COOKIE: match.cookies, _QUERY: match.query}
+    return [Check(source, one.name, one.value) for source, some in sources.items() for one in some]
+
+
+def choose_pieces(checks: Iterable[Check]) -> None:
+    """Give each text with `*` the piece that is the rarest among these."""
+    starred = {one: _pieces(one.glob) for one in checks if one.glob and len(one.glob) > 1}
+    counts = Counter([piece for pieces in starred.values() for piece in pieces])
+    for check, pieces in starred.items():
+        check.piece = min(pieces, key=counts.__getitem__, default=0)
+
+
+def _pieces(texts: Iterable[bytes]) -> set[int]:
+    """Return each three bytes in a row as a number. That takes a look a byte."""
+    found: set[int] = set()
+    for text in texts:
+        for start in range(len(text) - 2):
+            found.add(text[start] << 16 | text[start + 1] << 8 | text[start + 2])
+    return found
+
+
+class _Given:
+    """The values of one name. Of several one is enough.
+
+    Attributes:
+        size: their bytes.
+        spent: the looks that texts with `*` have taken for them.
+        pieces: all that they have, once it pays to know them.
+    """
+
+    __slots__ = ("pieces", "size", "spent", "values")
+
+    def __init__(self) -> None:
+        self.values: set[bytes] = set()
+        self.size = 0
+        self.spent = 0
+        self.pieces: set[int] | None = None
+
+
+_Values = dict[bytes, _Given]
+
+
+class AskedNames:
+    """The names that the matches of an app ask for.
+
+    Attributes:
+        begins: for each byte, whether a header with one of the names may begin with it.
+    """
+
+    __slots__ = ("all", "begins")
+
+    def __init__(self, checks: list[Check]) -> None:
+        self.all = {check.name for check in checks}
+        firsts = {check.name[0] for check in checks if check.source == _HEADER}
+        self.begins = bytes([byte in firsts for byte in _AS_READ]) if firsts else b""
+
+
+class RequestValues:
+    """The values of a request, parsed when the first match asks for them.
+
+    All methods raise TooManyLooksError when `looks` are used up.
+    """
+
+    __slots__ = ("_cookies", "_headers", "_lines", "_names", "_query", "_text", "looks")
+
+    def __init__(self, query: bytes, lines: Sequence[bytes], names: AskedNames) -> None:
+        self.looks = MAX_LOOKS
+        self._text = query
+        self._lines = lines
+        self._names = names
+        self._headers: _Values | None = None
+        self._cookies: _Values | None = None
+        self._query: _Values | None = None
+
+    def spend(self, looks: int) -> None:
+        """Count work for this request."""
+        self.looks -= looks
+        if self.looks < 0:
+            raise TooManyLooksError
+
+    def meets(self, checks: list[Check]) -> bool:
+        """Return whether the request meets all of these."""
+        for check in checks:
+            self.spend(1)
+            given, glob = self._values(check.source).get(check.name), check.glob
+            if glob is None or given is None:
+                if glob is not None or given is not None:
+                    return False
+            elif len(glob) == 1:
+                if glob[0] not in given.values:
+                    return False
+            elif not self._search(check, glob, given):
+                return False
+        return True
+
+    def _search(self, check: Check, glob: Glob, given: _Given) -> bool:
+        """Return whether a value fits a text with `*`. Of many, most are ruled out by a piece."""
+        if given.pieces is None and given.size < min(2 * given.spent, self.looks):
+            self.spend(given.size)
+            given.pieces = _pieces(given.values)
+        if given.pieces is not None and check.piece and check.piece not in given.pieces:
+            return False
+        looks = _PART * len(glob) * len(given.values) + check.passes * given.size // _LOOK_BYTES
+        self.spend(looks)
+        given.spent += looks
+        return any(fits(glob, value) for value in given.values)
+
+    def _values(self, source: int) -> _Values:
+        if source == _HEADER:
+            if self._headers is None:
+                self._headers = self._read_headers()
+            return self._headers
+        if source == _COOKIE:
+            if self._cookies is None:
+                self._cookies = self._read_cookies()
+            return self._cookies
+        if self._query is None:
+            self._query = self._read_query()
+        return self._query
+
+    def _read_headers(self) -> _Values:
+        found: _Values = {}
+        for line in self._lines:
+            # The first byte rules out most lines, and a lookup takes 500 instructions.
+            if self._names.begins[line[0]] and (name := LINE_NAMES[line]) in self._names.all:
+                self.spend(_PAIR)
+                _add(found, name, line.partition(b":")[2].strip(b" \t"))
+        return found
+
+    def _read_cookies(self) -> _Values:
+        found: _Values = {}
+        for line in self._lines:
+            if line[:7].lower() == b"cookie:":
+                self.spend(_PAIR * (1 + line.count(b";")))
+                for pair in line[7:].split(b";"):
+                    name, equals, value = pair.strip(b" \t").partition(b"=")
+                    if equals and name in self._names.all:
+                        _add(found, name, value)
+        return found
+
+    def _read_query(self) -> _Values:
+        found: _Values = {}
+        query = self._text
+        self.spend(_PAIR * query.count(b"&") + _ESCAPE * query.count(b"%"))
+        for pair in query.replace(b"+", b" ").split(b"&"):
+            if pair:
+                name, _, value = pair.partition(b"=")
+                name = decoded(name)
+                if name in self._names.all:
+                    self.spend(_PAIR)
+                    _add(found, name, decoded(value))
+        return found
+
+
+def _add(found: _Values, name: bytes, value: bytes) -> None:
+    given = found.get(name)
+    if given is None:
+        given = found[name] = _Given()
+    given.values.add(value)
+    given.size += len(value)
+
 
 _ENDLESS: Final = 1 << 60
 _STEP_BYTES: Final = 128

@@ -11,7 +11,7 @@ Segments = tuple[bytes, ...]
 VARIABLE: Final = b"\0"
 """Stands in a segment of a pattern for its variable."""
 MAX_WORK: Final = 15_000
-"""Of all readings of a path, in the looks of criteria.py. Usual are some hundred."""
+"""Of all readings of a path, in the looks of index.py. Usual are some hundred."""
 # Numbers, because Python searches bytes for bytes only after it has raised and caught an error.
 _PERCENT: Final = 37
 _DOT: Final = 46

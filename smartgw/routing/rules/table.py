@@ -9,14 +9,17 @@ from dataclasses import dataclass
 from typing import Final
 
 from smartgw.base.errors import Reason
-from smartgw.routing.rules.criteria import (
+from smartgw.routing.rules.document import HOSTS, MAX_WITHOUT, Route, RouteMatch, Rules, SomeHosts
+from smartgw.routing.rules.index import (
     AskedNames,
     RequestValues,
+    RouteIndex,
+    Row,
     TooManyLooksError,
     choose_pieces,
+    hosts_above,
+    in_order,
 )
-from smartgw.routing.rules.document import HOSTS, MAX_WITHOUT, Route, RouteMatch, Rules, SomeHosts
-from smartgw.routing.rules.index import RouteIndex, Row, hosts_above, in_order
 from smartgw.routing.rules.paths import (
     VARIABLE,
     Segments,

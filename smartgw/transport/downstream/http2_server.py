@@ -21,10 +21,10 @@ from smartgw.transport.sockets import unsent
 from smartgw.transport.timeouts import NEVER, TimedDownstream
 from smartgw.transport.tls import TlsLayer
 from smartgw_hosts.http.heads import HTTP_2, MessageRefused, ResponseHead
-from smartgw_hosts.http.http2_roles import Http2ServerSession
 from smartgw_hosts.http.http2_session import (
     INTERNAL_ERROR,
     REFUSED_STREAM,
+    Http2ServerSession,
     SessionStream,
     StreamTransport,
 )

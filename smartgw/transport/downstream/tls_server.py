@@ -12,8 +12,7 @@ from smartgw.base.fair_share import holder_of, may_have_more
 from smartgw.base.os import descriptors
 from smartgw.base.telemetry.counters import HandshakeFault
 from smartgw.transport.client_address import address_of
-from smartgw.transport.downstream.certificates import ServerTls
-from smartgw.transport.downstream.key_exchange import has_hello
+from smartgw.transport.downstream.certificates import ServerTls, has_hello
 from smartgw.transport.downstream.listener import Listener
 from smartgw.transport.tls import TlsLayer, at_once
 

@@ -30,8 +30,7 @@ from smartgw_hosts.http.heads import (
     RequestHead,
     ResponseHead,
 )
-from smartgw_hosts.http.http2_roles import Http2ClientSession
-from smartgw_hosts.http.http2_session import REFUSED_STREAM, StreamTransport
+from smartgw_hosts.http.http2_session import REFUSED_STREAM, Http2ClientSession, StreamTransport
 from smartgw_hosts.http.writer import BufferedWriter
 from smartgw_hosts.tunnel.windows import GROWN, GrowingWindow, Windows
 

@@ -1,16 +1,289 @@
-"""The tunnels of one host to this process. Nobody dials: requests wait for the host (13.7)."""
+"""The tunnels that a host has opened to this process, and their pool (contract 13, 13.7)."""
+
+import contextlib
+from typing import Final, Protocol
+
+import ngh2
 
 from smartgw.base.capacity import CapacityLimit
 from smartgw.base.errors import Reason
 from smartgw.base.telemetry.labels import TunnelEnd
 from smartgw.routing.snapshot import HostEntry
-from smartgw.routing.tunnels import RETURN_SECONDS
+from smartgw.routing.tunnels import PING_SECONDS, RETURN_SECONDS, AdmittedTunnel
 from smartgw.transport.exchange import Exchange, UpstreamStream
 from smartgw.transport.upstream.fair_queue import Shares
 from smartgw.transport.upstream.http1_client import UpstreamConnection
-from smartgw.transport.upstream.http2_client import Http2Client
+from smartgw.transport.upstream.http2_client import (
+    ClientOwner,
+    ClientStream,
+    Http2Client,
+    Opened,
+)
 from smartgw.transport.upstream.pool import HostPool, PoolEndpoint, Pools
-from smartgw.transport.upstream.tunnel_client import TunnelClient
+from smartgw_hosts.http.http2_session import CANCEL, NO_ERROR, SessionStream
+from smartgw_hosts.tunnel.windows import (
+    FIRST_WINDOW,
+    MAX_STREAMS,
+    GrowingWindow,
+    Windows,
+)
+
+_MAX_MISSED: Final = 3
+"""PINGs in a row after which a silent tunnel ends. They are counted, for while this process stood
+still it could hear nothing."""
+_PATIENCE: Final = 10.0
+"""Seconds for the host's SETTINGS and its answer about the places."""
+_RESETS_SECONDS: Final = 0.1
+"""Between two looks whether resets that wait may be sent."""
+_PLACES: Final = b"/.well-known/smartgw/places"
+
+
+class TunnelHolder(ClientOwner, Protocol):
+    """The events of a tunnel, for the pool of its host."""
+
+    def joined(self, tunnel: "TunnelClient") -> None:
+        """Use a tunnel that takes requests from now on."""
+
+    def fell_silent(self, tunnel: "TunnelClient") -> None:
+        """Handle a host that does not answer a PING while requests wait."""
+
+
+class TunnelClient(Http2Client):
+    """A tunnel. The host is told the places first, and gets no request before it has answered.
+
+    Attributes:
+        boot: that of the host's process.
+        end: why it has ended, or will.
+        round_trip: seconds between the last PING and its answer, 0 before the first.
+    """
+
+    __slots__ = (
+        "_any_resets",
+        "_asked_at",
+        "_due",
+        "_holder",
+        "_late",
+        "_max_requests",
+        "_missed",
+        "_pinged",
+        "_places",
+        "_telling",
+        "_tunnel_owner",
+        "_untold",
+        "boot",
+        "end",
+        "round_trip",
+    )
+
+    def __init__(
+        self,
+        opened: Opened,
+        owner: TunnelHolder,
+        admitted: AdmittedTunnel,
+        windows: Windows,
+        places: bytes,
+        most: int,
+    ) -> None:
+        """Args:
+        places: the body of the request that tells the places.
+        most: maximum number of requests, not counting long-lived streams.
+        """
+        self.boot = admitted.boot
+        self.end = TunnelEnd.LOST
+        self.round_trip = 0.0
+        self._any_resets = admitted.resets == 0
+        self._asked_at = 0.0
+        self._due = 0.0
+        self._holder = admitted.holder
+        self._late: dict[SessionStream, int] = {}
+        self._max_requests = most
+        self._missed = 0
+        self._pinged = 0.0
+        self._places = places
+        self._telling = False
+        self._tunnel_owner = owner
+        self._untold = True
+        super().__init__(
+            opened,
+            owner,
+            windows,
+            b"http",
+            _PATIENCE,
+            MAX_STREAMS,
+            FIRST_WINDOW,
+            any_resets=self._any_resets,
+        )
+        self.reports = True
+        self.speaks_grpc = admitted.http2
+
+    def new_window(self, tenant: str) -> GrowingWindow:
+        return super().new_window(self._holder)
+
+    @property
+    def takes_requests(self) -> bool:
+        """Whether it takes requests, now or when others have ended."""
+        return self.ready and not (self._leaving or self._closing)
+
+    @property
+    def has_stream(self) -> bool:
+        """Whether it takes another request now."""
+        return self.takes_requests and not self.is_busy and len(self.streams) < self._most
+
+    @property
+    def is_busy(self) -> bool:
+        """Whether it carries `tunnels.streams` requests. Long-lived streams do not count."""
+        return len(self.streams) - len(self.long_lived) >= self._max_requests
+
+    # ---- places ----
+
+    def agreed(self) -> None:
+        self._tell()
+
+    def tell(self, places: bytes) -> None:
+        """Tell the host which places there are now."""
+        self._places = places
+        self._untold = True
+        if self.ready:
+            self._tell()
+
+    def _tell(self) -> None:
+        # One at a time: the last of several changes is enough.
+        if self._untold and not self._telling and self._h2.can_send_request:
+            self._untold = False
+            self._telling = True
+            PlacesStream(self, self._h2).tell(self._places)
+            if not self.ready:
+                self.deadline = self.loop.time() + _PATIENCE
+
+    def told(self) -> None:
+        """Continue after the host has answered about the places, by whatever status."""
+        self._telling = False
+        if not self.ready:
+            super().agreed()
+            self._tunnel_owner.joined(self)
+        self._tell()
+
+    # ---- liveness (13.7) ----
+
+    def data_received(self, data: bytes) -> None:
+        self._missed = 0
+        super().data_received(data)
+
+    def expire(self, now: float) -> None:
+        if self._closing or not self.ready or self._missed >= _MAX_MISSED:
+            self.transport.abort()
+            return
+        if now >= self._due:
+            self._missed += 1
+            self._due = now + PING_SECONDS
+            self._ping(now)
+        self._look_after(now)
+        self.deadline = min(self.deadline, self._due)
+        self.deadlines.hasten(self)
+
+    def _ping(self, now: float) -> None:
+        self._pinged = now
+        self._h2.ping()
+        self.flush_soon()
+
+    def ponged(self) -> None:
+        self.round_trip = self.loop.time() - self._pinged
+
+    def ask(self, now: float, patience: float) -> None:
+        """Check a host that keeps requests waiting. It has `patience` seconds for any byte."""
+        if not self._asked_at and self.ready and not self._closing:
+            self._asked_at = now
+            self._ping(now)
+            self.loop.call_later(patience, self._judge)
+
+    def _judge(self) -> None:
+        asked_at, self._asked_at = self._asked_at, 0.0
+        if self.heard < asked_at and not self._closing:
+            self._tunnel_owner.fell_silent(self)
+
+    # ---- the end ----
+
+    def finish(self, end: TunnelEnd) -> None:
+        """Take no more requests, and close after the present ones."""
+        self.end = end
+        self.leave()
+
+    def cut(self, end: TunnelEnd) -> None:
+        """Abort the tunnel and all requests on it."""
+        if self.end is TunnelEnd.LOST:
+            self.end = end
+        self.transport.abort()
+
+    def _end(self) -> None:
+        if not self._closing:
+            # So that the host does not take it for a broken connection.
+            with contextlib.suppress(ngh2.NGH2Error):
+                self._h2.terminate_connection(NO_ERROR)
+                self.transport.post(self._h2.data_to_send())
+        super()._end()
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        if self.end is TunnelEnd.LOST and self._leaving:
+            self.end = TunnelEnd.DRAINED
+        self._late.clear()
+        super().connection_lost(exc)
+
+    # ---- what clients give up (13.10) ----
+
+    def cancel(self, stream: SessionStream, error: int = CANCEL) -> None:
+        """Abort a stream. Some hosts end the connection after many, so these wait."""
+        if not self.has(stream):
+            return
+        if self._any_resets or (not self._late and not self._resets.take(self.loop.time())):
+            self._reset(stream.number, error)
+            return
+        if not self._late:
+            self.loop.call_later(_RESETS_SECONDS, self._cancel_late)
+        self._late[stream] = error
+
+    def _cancel_late(self) -> None:
+        """Send the resets that may be sent now. Streams that have ended meanwhile need none."""
+        late, self._late = self._late, {}
+        for stream, error in late.items():
+            self.cancel(stream, error)
+
+
+class PlacesStream(ClientStream):
+    """The request that tells a host the places of all gateways (13.6)."""
+
+    __slots__ = ("_tunnel",)
+
+    def __init__(self, tunnel: TunnelClient, h2: ngh2.Connection) -> None:
+        super().__init__(tunnel, h2)
+        self._tunnel = tunnel
+
+    @property
+    def app_id(self) -> str | None:
+        return None
+
+    @property
+    def unanswered(self) -> Exchange | None:
+        return None
+
+    def tell(self, places: bytes) -> None:
+        """Send the request."""
+        fields = [
+            (b":method", b"PUT"),
+            (b":scheme", b"http"),
+            (b":authority", b"smartgw"),
+            (b":path", _PLACES),
+            (b"content-type", b"application/json"),
+            (b"content-length", b"%d" % len(places)),
+        ]
+        self.number = self._client.begin(self, fields, False)
+        self._h2.send_data(self.number, places, end_stream=True)
+
+    def take_head(self, fields: tuple[tuple[bytes, bytes], ...], done: bool) -> None:
+        """Ignore the head: any answer will do."""
+
+    def closed(self, error: int) -> None:
+        self._tunnel.told()
+
 
 _AWAY = "no tunnel leads to this process"
 # Streams are not counted by app: there are few.

@@ -20,7 +20,7 @@ from smartgw.commands.host import join
 from smartgw.commands.main import main
 from smartgw.features.apps.api.models import AppWrite
 from smartgw.features.apps.cli.options import MEMBERS
-from smartgw_hosts.ownership.formula import owner
+from smartgw_hosts.ownership.clusters import owner
 from smartgw_hosts.protocol import enrolment
 from tests.support.demo import Demo
 from tests.support.gateway import wait_until

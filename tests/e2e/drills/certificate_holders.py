@@ -24,7 +24,7 @@ import nats
 from nats.aio.msg import Msg
 
 from smartgw.features.certificates.data.records import CertificateRecord
-from smartgw_certs.lease import LOST_AFTER
+from smartgw_certs.admission import LOST_AFTER
 from tests.support.certs.pebble import Pebble
 from tests.support.gateway import Cluster, Config, Gateway, seed_file, wait_until
 from tests.support.servers import Nats, free_port

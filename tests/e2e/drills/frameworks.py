@@ -28,7 +28,7 @@ from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 
-from smartgw_hosts.ownership.formula import owner
+from smartgw_hosts.ownership.clusters import owner
 from tests.e2e.drills import visits
 from tests.e2e.drills.beside import Beside, Program
 from tests.e2e.drills.visits import CLIENT, Place, Wrong, check

@@ -13,7 +13,7 @@ import sys
 import time
 from collections.abc import Callable, Iterator, Sequence
 
-from smartgw.base.client_key import caller_of
+from smartgw.base.client_ip import caller_of
 from smartgw.base.clock import SECOND
 from smartgw.proxy.limits.span import Span
 from smartgw.proxy.limits.table import SHARED, Table

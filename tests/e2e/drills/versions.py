@@ -24,7 +24,7 @@ import aiohttp
 from infra.release.artefacts import call, environment
 from smartgw.commands.demo.cluster import issuer_keys, write_issuer
 from smartgw.proxy.auth.jwt import AUDIENCE, ISSUER
-from smartgw_hosts.ownership.formula import owner
+from smartgw_hosts.ownership.clusters import owner
 from tests.support.gateway import (
     BASE_DOMAIN,
     Cluster,

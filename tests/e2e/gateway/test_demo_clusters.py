@@ -11,8 +11,7 @@ from typing import Any
 
 import pytest
 
-from smartgw_hosts.ownership.clusters import parse
-from smartgw_hosts.ownership.formula import owner
+from smartgw_hosts.ownership.clusters import owner, parse
 from tests.support.demo import Demo, ask, ask_fully, left_by, pids
 from tests.support.gateway import wait_until
 from tests.support.programs import run

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from smartgw_hosts.ownership.formula import epoch, owner
+from smartgw_hosts.ownership.clusters import epoch, owner
 from tests.support.gateway import BASE_DOMAIN, Cluster, Gateway, Sidecar, seed_file, wait_until
 from tests.support.raw_http import Answer, Downstream
 from tests.support.raw_peer import entry, write_list

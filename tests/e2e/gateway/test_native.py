@@ -78,7 +78,7 @@ from smartgw import native; assert native.install()
 from smartgw.proxy.auth.api_keys import ApiKey
 
 from smartgw.features.apps.terms import read_terms
-from smartgw.proxy.worker.messages import Frames, encode
+from smartgw.proxy.worker.channel import Frames, encode
 from smartgw.routing.access_policy import UnitBudgets
 from smartgw.routing.policy import AppPolicy
 

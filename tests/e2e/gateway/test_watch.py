@@ -6,7 +6,7 @@ import signal
 from pathlib import Path
 
 from smartgw.commands.main import main
-from smartgw_hosts.ownership.formula import owner
+from smartgw_hosts.ownership.clusters import owner
 from tests.support.cluster_lists import config, listed
 from tests.support.directory_server import list_text
 from tests.support.gateway import BASE_DOMAIN, Cluster, Gateway, wait_until

@@ -8,8 +8,8 @@ from collections.abc import Iterator
 import pytest
 
 from smartgw_hosts.protocol.messages import MessageKind
+from smartgw_hosts.registry.anomalies import MOST, REMIND, TERM, WrongClocks
 from smartgw_hosts.registry.records import HostRecord, HostState
-from smartgw_hosts.registry.wrong_clocks import MOST, REMIND, TERM, WrongClocks
 from tests.support.gateway import Cluster, Gateway, Sidecar, wait_until
 from tests.support.hosts.bus_messages import Speaker
 from tests.support.upstreams import Upstream, serve

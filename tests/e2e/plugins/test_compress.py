@@ -12,7 +12,7 @@ import brotli
 import pytest
 from backports import zstd
 
-from smartgw.proxy.plugins.encoders import MAX_ENCODERS, coding_for, new_encoder
+from smartgw.proxy.plugins.compress import MAX_ENCODERS, coding_for, new_encoder
 from tests.support.browser import Chromium
 from tests.support.gateway import BROWSER_DOMAIN, Host
 from tests.support.http2 import Http2Client

@@ -14,8 +14,7 @@ import pytest
 
 from smartgw.routing.clusters.failover import Failover
 from smartgw.routing.clusters.view import ClusterView, Mode
-from smartgw_hosts.ownership.clusters import parse
-from smartgw_hosts.ownership.formula import epoch
+from smartgw_hosts.ownership.clusters import epoch, parse
 from tests.support import federation
 from tests.support.faulty_networks import DEADLINE, TIMEOUTS, Wired, answering_as, arrived
 from tests.support.gateway import wait_until

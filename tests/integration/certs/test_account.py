@@ -18,8 +18,7 @@ from smartgw_certs.account import (
 from smartgw_certs.admission import Way
 from smartgw_certs.checks import read
 from smartgw_certs.identifier import identifier
-from smartgw_certs.refusals import Step, Then, consequence
-from smartgw_certs.schedule import Issued, Period, renewal
+from smartgw_certs.schedule import Issued, Period, Step, Then, consequence, renewal
 from tests.support.certs.acme2certifier import EXTERNAL_KEY, PROFILES, SIGNS_AS, Acme2Certifier
 from tests.support.certs.pebble import Pebble
 

@@ -13,9 +13,9 @@ from dns.dnssecalgs.ecdsa import PrivateECDSAP256SHA256
 from hypothesis import given
 from hypothesis import strategies as st
 
-from smartgw_dns.dnssec import gaps
-from smartgw_dns.dnssec.name_order import NameOrder
+from smartgw_dns.dnssec import proofs
 from smartgw_dns.dnssec.proofs import prove
+from smartgw_dns.dnssec.signed_zone import NameOrder
 from smartgw_dns.respond import Responder
 from smartgw_dns.zones import master
 from smartgw_dns.zones.catalog import Catalog
@@ -131,7 +131,7 @@ def test_a_proof_is_made_once_for_each_gap(monkeypatch: pytest.MonkeyPatch) -> N
     responder.catalog = responder.catalog.changed([Zone.unknown(wire("other."))])
     assert made("A", 2) == 0
     responder.catalog = responder.catalog.changed([signed(zone(GAPS), first)])
-    monkeypatch.setattr(gaps, "_MOST_BYTES", 300)
+    monkeypatch.setattr(proofs, "_MOST_BYTES", 300)
     assert made("A", 2) == 8
 
 

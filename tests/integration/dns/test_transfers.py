@@ -24,9 +24,7 @@ from smartgw_dns.dnssec.signing import WEEK
 from smartgw_dns.respond import Responder, Transfer
 from smartgw_dns.server import Server, bind
 from smartgw_dns.transfers import contents, notifier
-from smartgw_dns.transfers.primary import AT_ONCE, Primary
-from smartgw_dns.transfers.secondary import Secondary
-from smartgw_dns.transfers.tsig import TsigExchange
+from smartgw_dns.transfers.primary import AT_ONCE, Primary, Secondary, TsigExchange
 from smartgw_dns.zones.catalog import Catalog
 from smartgw_dns.zones.edits import Change, EditRefused, edit
 from smartgw_dns.zones.records import read_rrset

@@ -5,9 +5,9 @@ import logging
 
 import pytest
 
+from smartgw_hosts import agent
 from smartgw_hosts import agent as agent_module
-from smartgw_hosts import challenge_watch
-from smartgw_hosts.challenge_watch import AGAIN_SECONDS, ChallengeWatch
+from smartgw_hosts.agent import AGAIN_SECONDS, ChallengeWatch
 from smartgw_hosts.protocol import enrolment
 from tests.support.hosts.agents import make
 from tests.support.hosts.bus_messages import identity_of
@@ -72,7 +72,7 @@ async def test_a_host_that_nobody_asks_says_why(
     caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """17.31: not enrolled, with the very entry to add; another cluster; another bus."""
-    monkeypatch.setattr(challenge_watch, "FIRST_SECONDS", 0.3)
+    monkeypatch.setattr(agent, "FIRST_SECONDS", 0.3)
     monkeypatch.setattr(agent_module, "WATCH_INTERVAL", 0.05)
     caplog.set_level(logging.INFO)
 

@@ -21,8 +21,8 @@ from smartgw_hosts.protocol.enrolment import Enrolment
 from smartgw_hosts.protocol.identity import PublicKey
 from smartgw_hosts.protocol.messages import MessageKind
 from smartgw_hosts.registry import discovery as listener_module
+from smartgw_hosts.registry.anomalies import DUPLICATE_TTL, LASTING
 from smartgw_hosts.registry.discovery import AT_ONCE, MANY_APPS, SLOW, Discovery, EnrolmentSource
-from smartgw_hosts.registry.duplicates import LASTING, TERM
 from smartgw_hosts.registry.pool import Pool
 from smartgw_hosts.registry.records import HostRecord, HostState, PoolSettings, Update
 from tests.support.hosts.bus_messages import CLUSTER, Speaker, identity_of
@@ -246,7 +246,7 @@ async def test_two_processes_with_one_id() -> None:
         await heard.later(LASTING)
         await ignored(2)
         assert found() == [("h1", older.address)]
-        await heard.later(TERM)
+        await heard.later(DUPLICATE_TTL)
         assert found() == []
 
 

@@ -8,7 +8,7 @@ from contextlib import contextmanager
 
 import pytest
 
-from smartgw_hosts.ownership.formula import epoch, owner
+from smartgw_hosts.ownership.clusters import epoch, owner
 from smartgw_hosts.protocol import challenge
 from tests.support.directory_server import LiveValidator, answer, list_text
 from tests.support.gateway import wait_until

@@ -5,8 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from smartgw_hosts.tunnel.agent import TunnelAgent
-from smartgw_hosts.tunnel.known_gateways import KnownGateways
+from smartgw_hosts.tunnel.agent import KnownGateways, TunnelAgent
 from tests.support.hosts.tunnels import APP, HOST, IDENTITY
 from tests.support.servers import PATIENCE
 

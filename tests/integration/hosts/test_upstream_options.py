@@ -16,7 +16,7 @@ import pytest
 from smartgw.commands import main
 from smartgw.commands.host.check import CheckResult, check_app
 from smartgw_certs.local import new_authority
-from smartgw_hosts.sidecar import checks, upstream
+from smartgw_hosts.sidecar import upstream
 from smartgw_hosts.sidecar.options import read_app_address, read_pinned_key
 from smartgw_hosts.sidecar.provider import FieldFile, Provider
 from smartgw_hosts.tasks import end
@@ -44,7 +44,7 @@ def local_only(connection: Connection, request: Request) -> None:
 @pytest.fixture
 def fast_checks(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(upstream, "CHECK_INTERVAL", 0.02)
-    monkeypatch.setattr(checks, "CHECK_TIMEOUT", 0.5)
+    monkeypatch.setattr(upstream, "CHECK_TIMEOUT", 0.5)
 
 
 @pytest.fixture

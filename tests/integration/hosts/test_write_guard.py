@@ -13,7 +13,7 @@ import pytest
 from smartgw_hosts import guard as rules
 from smartgw_hosts import write_guard
 from smartgw_hosts.guard import Accept, NotOwner
-from smartgw_hosts.ownership.formula import epoch, owner
+from smartgw_hosts.ownership.clusters import epoch, owner
 from smartgw_hosts.write_guard import WriteGuard
 from tests.support.directory_server import answer, list_text, validator
 from tests.support.servers import PATIENCE, free_port

@@ -16,7 +16,7 @@ from pathlib import Path
 
 import pytest
 
-from smartgw_hosts.ownership.formula import owner
+from smartgw_hosts.ownership.clusters import owner
 from smartgw_hosts.protocol.challenge import Challenge, judge, request
 from smartgw_hosts.protocol.challenge import ChallengeResponder as ChallengeResponder
 from smartgw_hosts.protocol.identity import Identity

@@ -25,12 +25,12 @@ from tests.support.paths import REPO
 LAZY_IMPORTS = {
     "smartgw_hosts.middleware": {"aiohttp"},
     "smartgw.transport.peer_tls": {"cryptography"},
-    "smartgw.routing.rules.upstreams": {"cryptography"},
+    "smartgw.routing.rules.reader": {"cryptography"},
     "smartgw.proxy.limits.redis_discovery": {"redis"},
     "smartgw.commands.completion": {"shtab"},
     "smartgw.features.dashboard.cli.top": {"textual"},
     "smartgw.features.domains.public_suffixes": {"publicsuffixlist"},
-    "smartgw.proxy.plugins.encoders": {"backports", "brotli", "compression"},
+    "smartgw.proxy.plugins.compress": {"backports", "brotli", "compression"},
     "smartgw.proxy.plugins.scrypt": {"bcrypt"},
 }
 IO_MODULES = {

@@ -12,7 +12,7 @@ from unittest.mock import Mock
 import pytest
 
 from smartgw.proxy.limits import table
-from smartgw.proxy.plugins import limit_counters, login_services, passwords
+from smartgw.proxy.plugins import basic_auth, limit, login_services
 from smartgw.proxy.plugins.scrypt import hash_password
 from smartgw.transport.downstream.listener import Listener
 from smartgw.transport.exchange import Exchange
@@ -143,7 +143,7 @@ async def test_a_slow_app_leaves_requests_for_its_own_tenant() -> None:
 async def test_a_full_window_table_refuses_no_caller_of_another_tenant(
     monkeypatch: pytest.MonkeyPatch, by_plugin: bool
 ) -> None:
-    monkeypatch.setattr(limit_counters, "_MAX_WINDOWS", 1_000)
+    monkeypatch.setattr(limit, "_MAX_WINDOWS", 1_000)
     monkeypatch.setattr(table, "SHARED", 4)
     rules = plugin(limit={"requests": 1, "window": 300}) if by_plugin else None
     async with running(rates={"callers": 1_000, "requests": 600 if by_plugin else 1}) as gateway:
@@ -159,7 +159,7 @@ async def test_a_full_window_table_refuses_no_caller_of_another_tenant(
 async def test_overflow_windows_refuse_only_if_redis_cannot_decide(
     monkeypatch: pytest.MonkeyPatch, tenant_keys: int, admitted: int
 ) -> None:
-    monkeypatch.setattr(limit_counters, "_MAX_WINDOWS", 0)
+    monkeypatch.setattr(limit, "_MAX_WINDOWS", 0)
     monkeypatch.setattr(table, "SHARED", 1)
     with Valkey() as server:
         async with asking(at(server)) as asker, running() as gateway:
@@ -177,7 +177,7 @@ async def test_overflow_windows_refuse_only_if_redis_cannot_decide(
 async def test_a_password_flood_neither_refuses_nor_starves_another_tenant(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(passwords, "_NICE", os.nice(0))
+    monkeypatch.setattr(basic_auth, "_NICE", os.nice(0))
     rules = plugin(basic_auth={"users": {"anna": hash_password(b"right", bytes(16))}})
     async with running() as gateway:
         gateway.put_app("shop", "quiet", rules)

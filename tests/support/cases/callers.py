@@ -10,9 +10,8 @@ from typing import Any
 from smartgw.base.errors import ANSWERS
 from smartgw.base.jwks import parse_keys
 from smartgw.features.apps.terms import read_terms
-from smartgw.proxy.auth.api_keys import ApiKey, id_in, judge_key
+from smartgw.proxy.auth.api_keys import ApiKey, id_in, judge_key, may_use
 from smartgw.proxy.auth.jwt import Issuer, Refusal, Role, consumer_of, judge, refused
-from smartgw.proxy.auth.scopes import may_use
 from smartgw.routing.access_policy import OPEN
 from smartgw.routing.consumer import CallerRefusal, may_ask
 from smartgw.routing.credentials import shown, without_keys

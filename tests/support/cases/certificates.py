@@ -17,8 +17,7 @@ from smartgw_certs.admission import Obstacle, Used, Wanted, admit, unwanted
 from smartgw_certs.caa import Caa, CaaLook, CaaQuestion, CaaVerdict
 from smartgw_certs.checks import CertificateRefused, read
 from smartgw_certs.choice import Certificate, CertificateIndex, choose
-from smartgw_certs.refusals import Step, Then, consequence
-from smartgw_certs.schedule import Failures, Issued, Period
+from smartgw_certs.schedule import Failures, Issued, Period, Step, Then, consequence
 from tests.support.cases.domains import Outcome, Part, lines, rows, run
 
 NOW = 1_800_000_000

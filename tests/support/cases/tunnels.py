@@ -14,7 +14,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from smartgw.base.client_key import caller_of
+from smartgw.base.client_ip import caller_of
 from smartgw.base.errors import Reason
 from smartgw.base.telemetry.outcomes import outcome_of
 from smartgw.features.hosts.tokens import EnrolmentToken

@@ -26,8 +26,7 @@ from smartgw.state.desired import Desired, Draft, KeyValueEntry
 from smartgw.state.kinds import encode
 from smartgw.transport.headers import request_names
 from smartgw_dns.respond import Responder
-from smartgw_dns.transfers.primary import Primary
-from smartgw_dns.transfers.secondary import Secondary
+from smartgw_dns.transfers.primary import Primary, Secondary
 from smartgw_dns.zones import master
 from smartgw_hosts.http.heads import Bounds, parse_request
 from smartgw_hosts.http.syntax import MessageRefused

@@ -23,9 +23,8 @@ from smartgw.routing import cors
 from smartgw.routing.policy import AppPolicy
 from smartgw.routing.wellknown import is_reserved
 from smartgw.transport import forwarded, headers
-from smartgw_hosts.http.field_faults import mended
 from smartgw_hosts.http.heads import Bounds, parse_request, parse_response
-from smartgw_hosts.http.syntax import name_as_read
+from smartgw_hosts.http.syntax import name_as_read, repair_headers
 from tests.support.fuzzing.http1_inputs import Inputs
 from tests.support.fuzzing.http1_readers import Field, Reading, Verdict, by_h11, by_llhttp, ours
 
@@ -157,7 +156,7 @@ def differences(case: Case) -> tuple[list[Difference], Reading]:
     found: list[Difference] = []
     head, end, body = case.data.partition(b"\r\n\r\n")
     if case.method is not None and end and _may_be_mended(head, case.bounds):
-        case = Case((mended(head) or head) + end + body, case.method, case.bounds)
+        case = Case((repair_headers(head) or head) + end + body, case.method, case.bounds)
 
     def differ(what: str, reader: str, mine: Reading, theirs: Reading) -> None:
         difference = Difference(what, reader, case, mine, theirs)

@@ -2,7 +2,7 @@
 
 import pytest
 
-from smartgw.base.client_key import caller_of
+from smartgw.base.client_ip import caller_of
 
 
 @pytest.mark.parametrize(

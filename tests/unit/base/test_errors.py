@@ -22,7 +22,7 @@ from smartgw.base.errors import (
     proxy_status,
     wants_html,
 )
-from smartgw_hosts.http import chunked, heads, start_line
+from smartgw_hosts.http import chunked, heads, syntax
 
 # RFC 9209 2.3: the error types that a field may name.
 ERROR_TYPES = frozenset(
@@ -85,7 +85,7 @@ def test_statuses_of_the_contract(reason: Reason, status: int) -> None:
 def test_refused_messages() -> None:
     """3.2: whatever heads.py refuses has its answer, after which the connection is closed."""
     refused: set[int] = set()
-    for module in (heads, start_line, chunked):
+    for module in (heads, syntax, chunked):
         source = Path(module.__file__ or "").read_text()
         refused |= {int(status) for status in re.findall(r"MessageRefused\((\d+)", source)}
     # A 502 is what becomes of an answer that is refused.

@@ -5,7 +5,6 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from smartgw_certs.caa import Caa, CaaLook, CaaQuestion, CaaVerdict
-from smartgw_certs.refusals import Then, consequence
 from smartgw_certs.schedule import (
     DAY,
     LONGEST_WAIT,
@@ -13,6 +12,8 @@ from smartgw_certs.schedule import (
     Failures,
     Issued,
     Period,
+    Then,
+    consequence,
     next_attempt,
     renewal,
 )

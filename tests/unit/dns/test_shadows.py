@@ -2,7 +2,7 @@
 
 import pytest
 
-from smartgw_dns.zones.shadows import shadows
+from smartgw_dns.zones.lint import shadows
 from tests.support.dns.zones import wire, zone
 
 

@@ -1,9 +1,9 @@
-"""Proves smartgw_dns/zones/table.py: maps that share nearly all with the map they came from."""
+"""Tests the persistent map of smartgw_dns/zones/zone.py."""
 
 from hypothesis import given
 from hypothesis import strategies as st
 
-from smartgw_dns.zones.table import BytesMap
+from smartgw_dns.zones.zone import BytesMap
 
 KEYS = st.binary(min_size=1, max_size=2)
 CHANGES = st.dictionaries(KEYS, st.one_of(st.none(), st.integers()), max_size=300)

@@ -17,9 +17,10 @@ from smartgw_hosts.ownership.clusters import (
     ClusterState,
     Gateway,
     ListRefused,
+    epoch,
+    owner,
     parse,
 )
-from smartgw_hosts.ownership.formula import epoch, owner
 from smartgw_hosts.protocol.identity import Identity, PublicKey
 
 

@@ -1,7 +1,7 @@
 """Hosts with two processes (contract 17.7)."""
 
 from smartgw_hosts.protocol.messages import MessageKind
-from smartgw_hosts.registry.duplicates import LASTING, MOST, TERM, Duplicates
+from smartgw_hosts.registry.anomalies import DUPLICATE_TTL, LASTING, MAX_DUPLICATES, Duplicates
 from tests.support.hosts.bus_messages import Speaker
 
 
@@ -13,13 +13,13 @@ def test_two_processes_with_one_id() -> None:
     duplicates.note(speaker.message(), LASTING)
     duplicates.note(speaker.message(MessageKind.LEAVE), LASTING + 1)
     assert list(duplicates.lasting(LASTING)) == [("h1", speaker.address)]
-    assert list(duplicates.lasting(LASTING + TERM)) == []
+    assert list(duplicates.lasting(LASTING + DUPLICATE_TTL)) == []
 
 
 def test_they_are_few() -> None:
     """House rule: whatever is said, memory is bounded; the newest are kept."""
     duplicates = Duplicates()
     for now in (0.0, LASTING):
-        for number in range(MOST + 1):
+        for number in range(MAX_DUPLICATES + 1):
             duplicates.note(Speaker(f"h{number}").message(), now)
-    assert len(duplicates._hosts) == MOST
+    assert len(duplicates._hosts) == MAX_DUPLICATES

@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from smartgw_hosts.ownership.formula import epoch, owner, place, sorted_ids
+from smartgw_hosts.ownership.clusters import epoch, owner, place, sorted_ids
 from tests.support.paths import DATA_DIR
 
 CASES: dict[str, Any] = json.loads((DATA_DIR / "owner.json").read_text())

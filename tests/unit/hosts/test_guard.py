@@ -9,8 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from smartgw_hosts.guard import GRACE, Accept, Guard, NotOwner, app_line, app_of, is_write
-from smartgw_hosts.ownership.clusters import ClusterList, parse
-from smartgw_hosts.ownership.formula import owner
+from smartgw_hosts.ownership.clusters import ClusterList, owner, parse
 from smartgw_hosts.protocol.identity import Identity
 
 IDS = ("c1", "c2", "c3")

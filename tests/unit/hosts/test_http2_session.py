@@ -9,8 +9,12 @@ from typing import Any
 import ngh2
 
 from smartgw_hosts.http.heads import Bounds
-from smartgw_hosts.http.http2_roles import Http2ClientSession, Http2ServerSession, Pairs
-from smartgw_hosts.http.http2_session import Http2Session
+from smartgw_hosts.http.http2_session import (
+    Http2ClientSession,
+    Http2ServerSession,
+    Http2Session,
+    Pairs,
+)
 from smartgw_hosts.http.writer import FlushQueue
 
 _PART = 100_000

@@ -5,9 +5,9 @@ import json
 import pytest
 
 from smartgw_hosts.registry import serialize
+from smartgw_hosts.registry.anomalies import WrongClocks
 from smartgw_hosts.registry.pool import Pool
 from smartgw_hosts.registry.records import Action, Verify
-from smartgw_hosts.registry.wrong_clocks import WrongClocks
 from tests.support.hosts.bus_messages import CLUSTER, Speaker
 from tests.support.hosts.pool import (
     BAD,

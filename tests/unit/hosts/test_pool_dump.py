@@ -10,9 +10,8 @@ from smartgw_hosts.protocol.challenge import Proof, Verdict
 from smartgw_hosts.protocol.enrolment import Enrolment
 from smartgw_hosts.protocol.messages import MessageKind
 from smartgw_hosts.registry.clock import WallClock
-from smartgw_hosts.registry.grants import Grants
+from smartgw_hosts.registry.grants import Grants, Host
 from smartgw_hosts.registry.health_checks import CheckIds, HealthCheckSchedule, _Check
-from smartgw_hosts.registry.host import Host
 from smartgw_hosts.registry.leases import Leases
 from smartgw_hosts.registry.pool import Pool
 from smartgw_hosts.registry.records import PoolSettings, Verify

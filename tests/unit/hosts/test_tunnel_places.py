@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from smartgw_hosts.tunnel.known_gateways import KnownGateways
+from smartgw_hosts.tunnel.agent import KnownGateways
 from smartgw_hosts.tunnel.places import MOST_UNMET, RETIRED_SECONDS, TunnelPlan, read_places
 
 URL = "https://gw-2.example:8443"

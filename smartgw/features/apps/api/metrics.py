@@ -8,7 +8,7 @@ from typing import Final
 from aiohttp import web
 
 from smartgw.base.telemetry import metrics
-from smartgw.base.telemetry.histogram import Histogram
+from smartgw.base.telemetry.counters import Histogram
 from smartgw.base.telemetry.metrics import Family, Labels
 from smartgw.base.telemetry.model_counts import ModelHistograms, ModelLabels
 from smartgw.control.api.operations import (

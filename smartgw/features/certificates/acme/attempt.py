@@ -28,8 +28,7 @@ from smartgw_certs.admission import Obstacle, Used, Wanted, Way, admit
 from smartgw_certs.caa import CaaQuestion, CaaVerdict, persists
 from smartgw_certs.checks import CertificateRefused, read
 from smartgw_certs.identifier import identifier
-from smartgw_certs.refusals import Consequence, Then
-from smartgw_certs.schedule import DAY
+from smartgw_certs.schedule import DAY, Consequence, Then
 
 MOST_ISSUES: Final = 5
 

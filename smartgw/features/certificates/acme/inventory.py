@@ -11,8 +11,7 @@ from smartgw.features.certificates.bucket import RecordBucket
 from smartgw.features.certificates.data.records import CertificateRecord, certificate_key
 from smartgw.features.certificates.sites import Site, TenantSites
 from smartgw.state.desired import Desired
-from smartgw_certs.admission import Obstacle
-from smartgw_certs.lease import LOST_AFTER
+from smartgw_certs.admission import LOST_AFTER, Obstacle
 
 PLATFORM: Final = ""
 """Stands in for a tenant, for the gateway's own names and for apps without a tenant."""

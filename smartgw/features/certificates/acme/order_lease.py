@@ -11,7 +11,7 @@ from typing import Final, TypeVar
 from smartgw.features.certificates.bucket import RecordBucket
 from smartgw.features.certificates.data.records import CertificateRecord, certificate_key
 from smartgw.state.interface import Conflict, StateUnavailable
-from smartgw_certs.lease import EVERY, LOST_AFTER
+from smartgw_certs.admission import EVERY, LOST_AFTER
 
 T = TypeVar("T")
 

@@ -12,9 +12,9 @@ from typing import Annotated, Any, Final, Self
 from pydantic import Field
 
 from smartgw.base.codec import OPTIONAL, Codec
-from smartgw_certs.refusals import Consequence
 from smartgw_certs.schedule import (
     MOST_FAILURES,
+    Consequence,
     Failures,
     Issued,
     Period,

@@ -26,8 +26,7 @@ from smartgw.features.dns.api.writes import ZoneWrites
 from smartgw.features.dns.service import Nameserver
 from smartgw.state.interface import Conflict, StateUnavailable
 from smartgw_dns.dns_answer import DnsAnswer
-from smartgw_dns.dnssec.delegations import matches, own_parent
-from smartgw_dns.dnssec.signed_zone import SignedZone
+from smartgw_dns.dnssec.signed_zone import SignedZone, matches, own_parent
 from smartgw_dns.dnssec.signer import ALGORITHM, SHA256, ds_of, key_tag
 from smartgw_dns.dnssec.signing import WEEK, SigningState, UnsafeStep, ZoneKey, next_step
 from smartgw_dns.zones.edits import is_higher

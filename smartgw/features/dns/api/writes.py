@@ -36,8 +36,13 @@ from smartgw.features.dns.service import Nameserver
 from smartgw.features.dns.store import ZoneStore
 from smartgw.state.desired import Skipped, Stored, is_newer
 from smartgw.state.interface import Conflict, StateUnavailable
-from smartgw_dns.dnssec.delegations import check_children, check_delegation, own_parent
-from smartgw_dns.dnssec.signed_zone import SignedZone, check_signable
+from smartgw_dns.dnssec.signed_zone import (
+    SignedZone,
+    check_children,
+    check_delegation,
+    check_signable,
+    own_parent,
+)
 from smartgw_dns.dnssec.signing import UnsafeStep
 from smartgw_dns.doh_json import differences_json, octets_of
 from smartgw_dns.zones.catalog import DS, Catalog

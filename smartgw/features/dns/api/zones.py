@@ -51,7 +51,7 @@ from smartgw.features.dns.api.writes import LARGE, Plan, ZoneChange, ZoneWrites,
 from smartgw.features.dns.catalog import Version
 from smartgw.features.dns.records import HEADS, head_key
 from smartgw.features.dns.service import Nameserver
-from smartgw_dns.dnssec.delegations import keep_ds
+from smartgw_dns.dnssec.signed_zone import keep_ds
 from smartgw_dns.zones.edits import Change, build
 from smartgw_dns.zones.lint import Finding
 from smartgw_dns.zones.names import text_of

@@ -22,8 +22,7 @@ from smartgw.cli.output import listing, print_result
 from smartgw.cli.parser import Command, argument, checked
 from smartgw.features.apps.cli.apps import change
 from smartgw.features.apps.cli.options import CALLERS, METERING_OPTIONS, changed_fields
-from smartgw.routing.model_catalogue import ERROR_STATUSES, MAX_WEIGHT
-from smartgw.routing.model_prices import ANY_MODEL
+from smartgw.routing.model_catalogue import ANY_MODEL, ERROR_STATUSES, MAX_WEIGHT
 from smartgw_hosts.protocol.ids import check_id
 
 _APP_OPTIONS = (CALLERS, *METERING_OPTIONS)

@@ -11,7 +11,7 @@ from typing import Final
 from urllib.parse import unquote_to_bytes
 
 from smartgw.base.capacity import CapacityLimit
-from smartgw.base.client_key import identity_key
+from smartgw.base.client_ip import identity_key
 from smartgw.base.clock import SECOND
 from smartgw.base.errors import Reason, counted, quoted_names
 from smartgw.base.fair_share import holder_of

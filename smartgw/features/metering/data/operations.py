@@ -7,7 +7,7 @@ from urllib.parse import unquote_to_bytes
 
 from smartgw.features.metering.data import layouts
 from smartgw.features.metering.data.layouts import Layout
-from smartgw.proxy.auth.scopes import is_odd
+from smartgw.proxy.auth.api_keys import is_odd
 from smartgw.routing.access_policy import AppProtocol, AppTerms
 from smartgw.routing.rules.routed import Routed
 

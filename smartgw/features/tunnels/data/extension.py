@@ -7,8 +7,7 @@ import time
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Final, cast
 
-from smartgw.base.client_ip import ip_of
-from smartgw.base.client_key import caller_of
+from smartgw.base.client_ip import caller_of, ip_of
 from smartgw.base.errors import Reason
 from smartgw.base.fair_share import may_have_more
 from smartgw.base.settings.core import Settings
@@ -50,7 +49,7 @@ from smartgw_hosts.tunnel.opening import (
 from smartgw_hosts.tunnel.windows import Windows
 
 if TYPE_CHECKING:
-    from smartgw.transport.upstream.tunnel_client import TunnelClient
+    from smartgw.transport.upstream.tunnel_pool import TunnelClient
 
 PLACES: Final = Topic[Sequence[TunnelPlace]]("tunnel places", Stage.IMMEDIATE)
 """The processes that need tunnels."""
@@ -254,8 +253,7 @@ class Tunnels(Extension):
         self, exchange: Exchange, downstream: Http1Downstream, number: int, admitted: AdmittedTunnel
     ) -> None:
         # Imported late, because most gateways have no host that dials them.
-        from smartgw.transport.upstream.tunnel_client import TunnelClient
-        from smartgw.transport.upstream.tunnel_pool import TunnelPool
+        from smartgw.transport.upstream.tunnel_pool import TunnelClient, TunnelPool
 
         pool = self.pools.link(
             HostEntry(admitted.host_id, TUNNEL, admitted.key, admitted.weight, http2=admitted.http2)

@@ -1,14 +1,20 @@
-"""A process that runs one plugin in Python. See `plugins/interpreter.py` for its side."""
+"""Runs each Python plugin file in its own process and handles its failures (contract 15.14)."""
 
 import asyncio
 import json
+import logging
+import os
+import sys
 from collections import deque
 from collections.abc import Callable
-from typing import Final, cast
+from pathlib import Path
+from typing import TYPE_CHECKING, Final, cast
 
-from smartgw.proxy.plugins.python.plugin import CallPython
+from smartgw.proxy.plugins.python.circuit import SECONDS, Circuit
+from smartgw.proxy.plugins.python.plugin import FAILED, CallPython
 from smartgw.transport.exchange import Exchange
 from smartgw.transport.upstream.fair_queue import FairQueue
+from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
 
 _START_SECONDS: Final = 10.0
 _MAX_RESULT: Final = 1 << 20
@@ -191,3 +197,193 @@ class PythonProcess(asyncio.SubprocessProtocol):
                 self.call(call)
             else:
                 self._on_result(call, {})
+
+
+if TYPE_CHECKING:
+    from smartgw.base.settings.core import PluginsConfig
+
+_LOOK_SECONDS: Final = 1.0
+_LOG_SECONDS: Final = 10.0
+_MAX_RAISING: Final = 1_000
+"""Apps of one tenant whose exceptions are counted for one file."""
+_INTERPRETER: Final = Path(__file__).with_name("interpreter.py")
+
+_log = RateLimitedLogger(_LOG_SECONDS, logging.getLogger(__name__))
+
+
+def command(file: Path, settings: "PluginsConfig") -> list[str]:
+    """Return the command that runs a plugin file."""
+    limits = str(settings.timeout), str(settings.memory)
+    return [sys.executable, "-IBu", str(_INTERPRETER), str(file.absolute()), *limits]
+
+
+class _File:
+    """A file that exists. `version` changes with its content, `looked` is when it was read.
+
+    `circuit` counts processes that do not start. `crashing` counts timeouts and crashes by the
+    tenant whose call was running, and `raising` counts exceptions by tenant and app, because the
+    settings or the clients of one app can cause them.
+    """
+
+    __slots__ = ("circuit", "crashing", "looked", "process", "raising", "restarted", "version")
+
+    def __init__(self, version: int) -> None:
+        self.version = version
+        self.looked = 0.0
+        self.restarted = float("-inf")
+        self.circuit = Circuit()
+        self.crashing: dict[str, Circuit] = {}
+        self.raising: dict[str, dict[str, Circuit]] = {}
+        self.process: PythonProcess | None = None
+
+    def is_circuit_open(self, tenant: str, app_id: str, now: float) -> bool:
+        """Return whether an app's calls fail without being tried."""
+        crashing = self.crashing.get(tenant)
+        if self.circuit.is_open(now) or (crashing is not None and crashing.is_open(now)):
+            return True
+        raising = self.raising[tenant].get(app_id) if tenant in self.raising else None
+        return raising is not None and raising.is_open(now)
+
+
+class PythonFiles:
+    """Calls the functions of these files. A failure costs no request but its own."""
+
+    def __init__(self, settings: "PluginsConfig") -> None:
+        self._settings = settings
+        self._files: dict[str, _File] = {}
+        self._loop = asyncio.get_running_loop()
+        self._starting: set[asyncio.Task[None]] = set()
+        self._retired = False
+
+    def call(self, exchange: Exchange, asked: CallPython, then: Then) -> object:
+        """Return the result of a call, or None: then `then` gets it later."""
+        now = self._loop.time()
+        file = self._files.get(asked.file)
+        if file is None or now - file.looked >= _LOOK_SECONDS:
+            file = self._look(asked.file, now)
+        if file is None or file.is_circuit_open(exchange.tenant, _app_of(exchange), now):
+            return FAILED
+        process = file.process
+        if process is None:
+            process = file.process = self._start(asked.file, file)
+        elif process.hooks is not None and asked.hook not in process.hooks:
+            return {}
+        elif not process.has_room(self._settings.waiting, exchange.tenant, _app_of(exchange)):
+            _log(logging.WARNING, asked.file, f"too many requests wait for {asked.file}")
+            return FAILED
+        process.call(Call(exchange, asked, then))
+        return None
+
+    def retire(self) -> None:
+        """End each process after its last call, also one that still has to start for it."""
+        self._retired = True
+        for file in self._files.values():
+            if file.process is not None:
+                file.process.retire()
+
+    def stop(self) -> None:
+        """Kill all processes. Waiting requests get no result."""
+        files, self._files = self._files, {}
+        for file in files.values():
+            if file.process is not None:
+                file.process.take_calls()
+                file.process.end()
+
+    def _look(self, name: str, now: float) -> _File | None:
+        """Return a file as it is now. A changed one gets a new process."""
+        file, folder = self._files.get(name), self._settings.dir
+        try:
+            if folder is None:
+                raise FileNotFoundError("plugins.dir is not set")
+            version = (folder / name).stat().st_mtime_ns
+        except OSError as error:
+            _log(logging.WARNING, name, f"there is no plugin {name}: {error}")
+            if file is not None and file.process is not None:
+                file.process.retire()
+            self._files.pop(name, None)
+            return None
+        if file is None or file.version != version:
+            if file is not None and file.process is not None:
+                file.process.retire()
+            file = self._files[name] = _File(version)
+        file.looked = now
+        return file
+
+    def _start(self, name: str, file: _File) -> PythonProcess:
+        def on_result(call: Call, result: object) -> None:
+            if isinstance(result, dict) and "failed" in result:
+                self._raised(name, file, call, result["failed"])
+                result = FAILED
+            call.then(call.exchange, result)
+
+        def on_end(process: PythonProcess) -> None:
+            self._ended(name, file, process)
+
+        process = PythonProcess(self._settings.timeout, on_result, on_end)
+        process.retired = self._retired
+        task = self._loop.create_task(self._run(name, process), name=f"plugin {name}")
+        self._starting.add(task)
+        task.add_done_callback(self._starting.discard)
+        return process
+
+    async def _run(self, name: str, process: PythonProcess) -> None:
+        assert self._settings.dir is not None
+        # Settings of the gateway may be secrets.
+        env = {key: value for key, value in os.environ.items() if not key.startswith("SMARTGW_")}
+        try:
+            await self._loop.subprocess_exec(
+                lambda: process,
+                *command(self._settings.dir / name, self._settings),
+                stderr=None,
+                env=env,
+            )
+        except OSError as error:
+            _log(logging.WARNING, name, f"the plugin {name} does not start: {error}")
+            process.end()
+
+    def _ended(self, name: str, file: _File, process: PythonProcess) -> None:
+        """Fail the call that a process was busy with. Another process gets the others."""
+        if file.process is process:
+            file.process = None
+        calls = process.take_calls()
+        if not calls:
+            return
+        ready = process.hooks is not None
+        if ready:
+            circuit = file.crashing.setdefault(calls[0].tenant, Circuit())
+            self._failed(name, file, circuit, "took too long or ended")
+        else:
+            self._failed(name, file, file.circuit, "does not start")
+        for place, call in enumerate(calls):
+            result = self.call(call.exchange, call.asked, call.then) if ready and place else FAILED
+            if result is not None:
+                call.then(call.exchange, result)
+
+    def _raised(self, name: str, file: _File, call: Call, error: object) -> None:
+        _log(logging.WARNING, name, f"the plugin {name} raised {error}")
+        app_id = call.app_id
+        raising = file.raising.setdefault(call.tenant, {})
+        if len(raising) >= _MAX_RAISING:
+            raising.clear()
+        if raising.setdefault(app_id, Circuit()).failed(self._loop.time()):
+            text = f"the plugin {name} keeps failing for {app_id} and is left alone"
+            _log(logging.WARNING, f"{name} alone", f"{text} for {SECONDS:.0f} s")
+            now = self._loop.time()
+            # Its state may be what is broken. Other apps wait for a restart, so restarts are rare.
+            if file.process is not None and now - file.restarted >= SECONDS:
+                file.restarted = now
+                process, file.process = file.process, None
+                process.retire()
+
+    def _failed(self, name: str, file: _File, circuit: Circuit, what: str) -> None:
+        _log(logging.WARNING, name, f"the plugin {name} {what}")
+        if circuit.failed(self._loop.time()):
+            logging.getLogger(__name__).warning(
+                "the plugin %s keeps failing and is left alone for %d s", name, SECONDS
+            )
+            if file.process is not None:
+                file.process.retire()
+
+
+def _app_of(exchange: Exchange) -> str:
+    return "" if exchange.vhost is None else exchange.vhost.app_id

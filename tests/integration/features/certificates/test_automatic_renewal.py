@@ -48,13 +48,12 @@ from smartgw.state.bus import make_bus
 from smartgw.state.desired import StateDifference
 from smartgw.state.interface import Conflict
 from smartgw.state.problems import BUCKET_LOST
-from smartgw_certs import account, lease, schedule
+from smartgw_certs import account, admission, schedule
 from smartgw_certs.checks import CertificateRefused, read
 from smartgw_certs.choice import Certificate
 from smartgw_certs.local import SITE_TERM, new_authority
 from smartgw_certs.pending import PendingOrder
-from smartgw_certs.refusals import Consequence, Then
-from smartgw_certs.schedule import DAY
+from smartgw_certs.schedule import DAY, Consequence, Then
 from smartgw_dns.zones.catalog import Catalog
 from tests.support.api.stores import MemoryStore
 from tests.support.certs.acme2certifier import Acme2Certifier
@@ -671,7 +670,7 @@ async def test_the_order_of_a_dead_gateway_is_taken_over_when_its_lease_expires(
         await gateway.orders.renew(name)
 
     monkeypatch.setattr(inventory, "LOST_AFTER", 1.0)
-    monkeypatch.setattr(lease, "LOST_AFTER", 1.0)
+    monkeypatch.setattr(admission, "LOST_AFTER", 1.0)
     await gateway.store(CertificateRecord((name,), holder="dead"))
     assert not (await gateway.certificate(name)).holder
 

@@ -21,8 +21,7 @@ from smartgw.features.certificates.data.records import CertificateRecord, certif
 from smartgw.features.dns.service import Nameserver
 from smartgw_certs.admission import Obstacle, Used, Wanted, Way, admit
 from smartgw_certs.caa import CaaQuestion, CaaVerdict
-from smartgw_certs.refusals import Consequence, Then
-from smartgw_certs.schedule import DAY, HOUR
+from smartgw_certs.schedule import DAY, HOUR, Consequence, Then
 from smartgw_dns.authority import Authority
 from smartgw_dns.update import UpdatedZone
 from smartgw_dns.zones.catalog import Catalog

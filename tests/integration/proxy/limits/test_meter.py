@@ -9,7 +9,7 @@ from contextlib import AsyncExitStack
 
 import pytest
 
-from smartgw.base.client_key import identity_key
+from smartgw.base.client_ip import identity_key
 from smartgw.base.telemetry.counters import Counters
 from smartgw.proxy.limits import budgets
 from smartgw.proxy.limits.budgets import Budget, Charged, Left, MemoryBudgets, Refused, Unavailable

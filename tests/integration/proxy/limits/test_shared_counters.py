@@ -10,7 +10,7 @@ import pytest
 
 from smartgw.base.telemetry.counters import StoreFault
 from smartgw.proxy.limits import shared_counters
-from smartgw.proxy.limits.breaker import StoreBreaker
+from smartgw.proxy.limits.redis_connection import StoreBreaker
 from smartgw.proxy.limits.redis_discovery import Places, StoreAddress
 from smartgw.proxy.limits.shared_counters import BROKEN
 from tests.support.relays import Relay

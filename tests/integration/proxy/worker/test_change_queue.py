@@ -15,9 +15,8 @@ from smartgw.features.apps.queries import changed_apps, routing_update
 from smartgw.features.apps.records import PLATFORM, RulesHead, register
 from smartgw.proxy.app_rules import ruled
 from smartgw.proxy.worker import change_queue
-from smartgw.proxy.worker.channel import Channel
+from smartgw.proxy.worker.channel import Ack, Channel, Message, Publication
 from smartgw.proxy.worker.main import Worker
-from smartgw.proxy.worker.messages import Ack, Message, Publication
 from smartgw.proxy.worker.topics import APPS, APPS_COMMITTED, IN_FORCE
 from smartgw.routing.table import AppUpdate
 from smartgw.state.kinds import Record

@@ -17,9 +17,9 @@ import pytest
 from smartgw.base.settings.core import Settings
 from smartgw.control.workers.data_plane import DataPlane
 from smartgw.features.apps.records import RulesHead, register
+from smartgw.proxy.worker.channel import Ack, Message, Signal
 from smartgw.proxy.worker.drain import DrainStep
 from smartgw.proxy.worker.main import Worker
-from smartgw.proxy.worker.messages import Ack, Message, Signal
 from smartgw.proxy.worker.topics import IN_FORCE
 from smartgw.routing.table import HostUpdate
 from smartgw.state.desired import Desired, Draft, KeyValueEntry

@@ -12,7 +12,7 @@ WORKER = """
 import asyncio, importlib, json, pkgutil, sys
 from smartgw.proxy.worker.data_plane import ProcessConfig
 from smartgw.proxy.worker.main import Worker
-from smartgw.proxy.worker.messages import Configure
+from smartgw.proxy.worker.channel import Configure
 
 settings, modules = json.loads(sys.argv[1])
 
@@ -49,7 +49,7 @@ def test_a_worker_imports_no_control_plane() -> None:
     late = {
         "smartgw.features.certificates.data.store",
         "smartgw.features.rollouts.data.split",
-        "smartgw.transport.upstream.tunnel_client",
+        "smartgw.transport.upstream.tunnel_pool",
         "smartgw.transport.upstream.url_pool",
     }
     assert not late & set(idle)

@@ -4,7 +4,7 @@ import math
 
 import pytest
 
-from smartgw.base.telemetry.histogram import Histogram
+from smartgw.base.telemetry.counters import Histogram
 from smartgw.base.telemetry.metrics import Family, by_label, counter, gauge, render
 
 

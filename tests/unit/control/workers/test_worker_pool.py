@@ -14,9 +14,9 @@ from smartgw.base.settings.core import Settings
 from smartgw.control.workers.data_plane import WorkerPool
 from smartgw.control.workers.feed import Feed
 from smartgw.proxy.worker import topics
+from smartgw.proxy.worker.channel import Ack, Message, Publication, Request, Signal
 from smartgw.proxy.worker.data_plane import ProcessConfig
 from smartgw.proxy.worker.drain import DrainStep
-from smartgw.proxy.worker.messages import Ack, Message, Publication, Request, Signal
 from smartgw.proxy.worker.topics import Call, KeyedTopic, Stage, Topic
 from tests.support.servers import PATIENCE
 

@@ -6,7 +6,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from smartgw.features.clusters.forecast import Move, moves, share
-from smartgw_hosts.ownership.formula import owner
+from smartgw_hosts.ownership.clusters import owner
 
 IDS = st.lists(st.sampled_from([f"c{n}" for n in range(9)]), min_size=1, unique=True)
 

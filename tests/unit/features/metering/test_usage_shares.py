@@ -7,7 +7,7 @@ from smartgw.features.metering import usage
 from smartgw.features.metering.usage import UsageBook, UsageKey
 from smartgw.proxy.access_log import AccessLog
 from smartgw.proxy.log_line import count, entry_of
-from smartgw.proxy.worker.messages import Frames, Report, encode
+from smartgw.proxy.worker.channel import Frames, Report, encode
 from tests.support.access_log import entry
 from tests.support.in_process_proxy import InProcessProxy, bearer, key_id_of
 

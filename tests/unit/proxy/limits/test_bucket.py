@@ -11,8 +11,16 @@ from hypothesis import strategies as st
 
 from smartgw.base.clock import SECOND
 from smartgw.proxy.limits import budgets
-from smartgw.proxy.limits.bucket import MOST_OWED, REFILL_MS, UnitBucket
-from smartgw.proxy.limits.budgets import Budget, Charged, MemoryBudgets, Refused, Unavailable
+from smartgw.proxy.limits.budgets import (
+    MOST_OWED,
+    REFILL_MS,
+    Budget,
+    Charged,
+    MemoryBudgets,
+    Refused,
+    Unavailable,
+    UnitBucket,
+)
 from smartgw.proxy.limits.span import Span
 from smartgw.proxy.limits.table import Table
 

@@ -13,7 +13,7 @@ from smartgw.proxy.limits.budgets import Budget, Charged, MemoryBudgets, Unavail
 from smartgw.proxy.limits.span import Span
 from smartgw.proxy.limits.table import Table, TenantTables
 from smartgw.proxy.limits.window import DAY
-from smartgw.proxy.plugins.encoders import MAX_ENCODERS, new_encoder
+from smartgw.proxy.plugins.compress import MAX_ENCODERS, new_encoder
 from smartgw.transport.body_memory import BodyRoom
 
 MINUTE = Span.of(60)

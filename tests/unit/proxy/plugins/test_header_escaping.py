@@ -3,7 +3,7 @@
 import sys
 from urllib.parse import unquote_to_bytes
 
-from smartgw.proxy.plugins.header_values import escape_path
+from smartgw.proxy.plugins.header_syntax import escape_path
 
 
 def test_every_byte_is_safe_and_survives() -> None:

@@ -8,9 +8,15 @@ from typing import Any
 
 import pytest
 
-from smartgw.proxy.worker.channel import HIGH_WATER, MOST_WAITING, Channel
+from smartgw.proxy.worker.channel import (
+    HIGH_WATER,
+    MOST_WAITING,
+    Channel,
+    Publication,
+    Request,
+    Signal,
+)
 from smartgw.proxy.worker.main import Worker
-from smartgw.proxy.worker.messages import Publication, Request, Signal
 from tests.support.servers import PATIENCE
 
 PART = "x" * 16_000

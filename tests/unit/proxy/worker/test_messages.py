@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 
 from smartgw.features.apps.queries import routing_update
 from smartgw.features.apps.records import register
-from smartgw.proxy.worker.messages import Frames, Publication, encode
+from smartgw.proxy.worker.channel import Frames, Publication, encode
 from smartgw.proxy.worker.topics import APPS, HOSTS, PART_BYTES, partition
 from smartgw.routing.clusters.view import ClusterView, Mode
 from smartgw.routing.table import AppUpdate, HostUpdate

@@ -13,7 +13,7 @@ from unittest.mock import Mock
 import ngh2
 from ngh2.events import StreamClosed
 
-from smartgw.transport.upstream.tunnel_client import TunnelClient
+from smartgw.transport.upstream.tunnel_pool import TunnelClient
 from smartgw_hosts.http.heads import Bounds
 from smartgw_hosts.http.http2_session import StreamTransport
 from smartgw_hosts.http.writer import FlushQueue

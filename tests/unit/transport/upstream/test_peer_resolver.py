@@ -4,7 +4,7 @@ import asyncio
 from collections.abc import Callable
 
 from smartgw.routing.clusters.view import ClusterView, Mode
-from smartgw.transport.upstream.peer_resolver import Endpoints, GatewayResolver
+from smartgw.transport.upstream.peer_addresses import Endpoints, GatewayResolver
 from smartgw_hosts.ownership.clusters import ClusterList, parse
 from smartgw_hosts.resolver import CachingResolver
 from tests.support.raw_peer import entry, list_text

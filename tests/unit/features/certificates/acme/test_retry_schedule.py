@@ -5,8 +5,7 @@ from dataclasses import replace
 import pytest
 
 from smartgw.features.certificates.data.records import CertificateRecord
-from smartgw_certs.refusals import Consequence, Then
-from smartgw_certs.schedule import DAY, HOUR, MINUTE
+from smartgw_certs.schedule import DAY, HOUR, MINUTE, Consequence, Then
 
 NOW = 1_800_000_000
 MISSING = CertificateRecord(("shop.example.com",))

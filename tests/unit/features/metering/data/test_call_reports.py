@@ -32,8 +32,8 @@ from smartgw.features.metering.data.output_counter import OutputCounter
 from smartgw.features.metering.data.usage import UsageReader
 from smartgw.features.metering.report import UsageReport, csv_line
 from smartgw.features.metering.usage import UsageKey, UsageSums
-from smartgw.proxy.worker.messages import Report, encode
-from smartgw.routing.model_prices import COST_SCALE
+from smartgw.proxy.worker.channel import Report, encode
+from smartgw.routing.model_catalogue import COST_SCALE
 from smartgw.transport.exchange import Exchange
 
 PRICES = {"llama": {"input": 2, "cached": 0.5, "output": 10}, "*": {"input": 1, "output": 1}}
