@@ -14,7 +14,7 @@ if TYPE_CHECKING:
 
     from smartgw.base.settings.core import Settings
     from smartgw.control.api.operations import AccessGuard, Bound
-    from smartgw.control.workers.handover import Taking
+    from smartgw.control.handover import Taking
     from smartgw.state.desired import Desired, StateDifference
 
 

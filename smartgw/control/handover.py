@@ -1,30 +1,264 @@
 """Replaces a running gateway without dropping connections (contract 11.1).
 
-`workers/handover.py` has the protocol between the two generations.
+The generations talk over a Unix socket. The old one sends its sockets, the ids of its hosts, and
+the state of its features. When the new one has started, it may send `sync` to exchange current
+state. It sends `take` when it serves. Then the old one closes its listening sockets,
+releases its files, sends `done` and drains. Only processes of the same user can take part
+(SO_PEERCRED).
 """
 
 import asyncio
+import contextlib
 import errno
+import json
+import logging
+import os
+import socket
+import struct
 import time
 from collections.abc import Callable, Mapping, Sequence
+from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from smartgw.base.os.listeners import Listeners, ListeningSocket, acquire
 from smartgw.base.settings.core import Settings
 from smartgw.control.context import Context
-from smartgw.control.workers import handover
 from smartgw.proxy.worker.drain import DrainStep
+from smartgw_hosts.tasks import end
 
 if TYPE_CHECKING:
     from smartgw.control.api.server import ApiListeners
 
+
+_HEAD = struct.Struct("!I")
+_MAX_BYTES = 16 << 20
+_MAX_SOCKETS = 64
+_TIMEOUT = 5.0
+_SYNC = b"sync"
+_TAKE = b"take"
+_DONE = b"done"
+_ATTEMPTS = 3
 _BIND_SECONDS = 5.0
 """Time for the workers of a generation that was just killed to exit and free its addresses."""
+
+_log = logging.getLogger(__name__)
+
+
+class HandoverFailed(OSError):
+    """The handover cannot take place. The message says why."""
+
+
+class Offer:
+    """The old generation's side. It offers `listeners` at `path`."""
+
+    def __init__(self, path: str, listeners: Listeners, gateway: "Handover") -> None:
+        self._path = path
+        self._listeners = listeners
+        self._gateway = gateway
+        self._socket: socket.socket | None = None
+        self._inode = 0
+        self._taken = False
+        self._task: asyncio.Task[None] | None = None
+
+    def open(self, *, needed: bool) -> None:
+        """Listen at the path, and replace a previous listener.
+
+        Raises OSError if that fails and `needed` is true. After a handover it is false: the old
+        gateway has ended, so this one runs without an offer.
+        """
+        sock = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
+        fresh = f"{self._path}.new"
+        try:
+            Path(fresh).unlink(missing_ok=True)
+            mask = os.umask(0o177)
+            try:
+                sock.bind(fresh)
+            finally:
+                os.umask(mask)
+            sock.listen(4)
+            sock.setblocking(False)
+            self._inode = os.stat(fresh).st_ino
+            os.replace(fresh, self._path)
+        except OSError as error:
+            sock.close()
+            what = f"processes.handover: {error.strerror}"
+            if needed:
+                raise OSError(error.errno, what, self._path) from None
+            _log.error("%s: %s; cannot hand over later", self._path, what)
+            return
+        self._socket = sock
+        self._task = asyncio.create_task(self._accept(sock), name="handover")
+
+    async def close(self) -> None:
+        """End the offer. Remove the path, unless another process has replaced it."""
+        if self._task is not None and self._taken:
+            # The new generation waits for the locks on the state files.
+            await asyncio.wait([self._task], timeout=_TIMEOUT)
+        await end(self._task)
+        self._withdraw()
+
+    def _withdraw(self) -> None:
+        if self._socket is not None:
+            with contextlib.suppress(OSError):
+                if os.stat(self._path).st_ino == self._inode:
+                    os.unlink(self._path)
+            self._socket.close()
+            self._socket = None
+
+    async def _accept(self, sock: socket.socket) -> None:
+        loop = asyncio.get_running_loop()
+        while True:
+            # One after the other: two next generations would both take.
+            peer, _ = await loop.sock_accept(sock)
+            with peer:
+                if not _same_user(peer):
+                    _log.warning("handover: refused a process of another user")
+                    continue
+                try:
+                    await self._negotiate(peer)
+                except (OSError, ValueError, LookupError, TypeError) as error:
+                    self._gateway.handover_aborted()
+                    _log.warning("handover: the next generation is gone (%s); going on", error)
+                    continue
+                self._taken = True
+                await self._gateway.release_sockets()
+                # If the new generation dies now, the next start must find the addresses free and
+                # no offer that nobody answers.
+                self._withdraw()
+                await self._gateway.release_files()
+                with contextlib.suppress(OSError):
+                    await loop.sock_sendall(peer, _DONE)
+                return
+
+    async def _negotiate(self, peer: socket.socket) -> None:
+        """Send the sockets, and wait until the new generation serves.
+
+        Raises:
+            OSError: the new generation ended first.
+        """
+        loop = asyncio.get_running_loop()
+        peer.setblocking(False)
+        # A gateway that is shutting down has closed its public sockets. The new one binds those.
+        listeners = [one for one in self._listeners.all if one.socket.fileno() >= 0]
+        body = json.dumps(
+            {
+                "listeners": [[listener.name, listener.address] for listener in listeners],
+                "sync": True,
+                **self._gateway.state(),
+            }
+        ).encode()
+        fds = [listener.socket.fileno() for listener in listeners]
+        socket.send_fds(peer, [_HEAD.pack(len(body))], fds)
+        async with asyncio.timeout(_TIMEOUT):
+            await loop.sock_sendall(peer, body)
+        _log.info("handover: the next generation is starting")
+        # Its own bound is the limit of this wait; it ends when that process does.
+        command = await _exactly(peer, len(_TAKE))
+        if command == _SYNC:
+            answer = self._gateway.on_sync(await _receive(peer))
+            # If this process stalled, the new one has given up on the answer and sent `take`.
+            with contextlib.suppress(OSError):
+                async with asyncio.timeout(_TIMEOUT):
+                    await loop.sock_sendall(peer, _frame(answer))
+            command = await _exactly(peer, len(_TAKE))
+        if command != _TAKE:
+            raise ConnectionAbortedError("it ended before it served")
+
+
+class Taking:
+    """The new generation's side, with the received sockets."""
+
+    def __init__(
+        self, sock: socket.socket, listeners: Sequence[ListeningSocket], state: dict[str, Any]
+    ) -> None:
+        self._socket = sock
+        self.listeners = tuple(listeners)
+        self.state = state
+        self.hosts = frozenset(map(str, state["hosts"]))
+
+    async def sync(self, fields: Mapping[str, Any]) -> None:
+        """Send JSON fields to the old generation, and update `state` with its answer. Call it once.
+
+        The state may have changed while this generation was starting. If the old generation does
+        not answer, its first state stays in use.
+        """
+        if self.state.get("sync") is not True:
+            return
+        request = _frame(fields)
+        try:
+            async with asyncio.timeout(_TIMEOUT):
+                await asyncio.get_running_loop().sock_sendall(self._socket, _SYNC + request)
+                self.state.update(await _receive(self._socket))
+        except (OSError, ValueError, LookupError, TypeError) as error:
+            _log.warning("handover: the old generation did not list its tunnel hosts: %r", error)
+
+    async def take(self) -> None:
+        """Tell the old generation that this one serves.
+
+        An old generation that has ended is ignored.
+        """
+        loop = asyncio.get_running_loop()
+        try:
+            async with asyncio.timeout(_TIMEOUT):
+                await loop.sock_sendall(self._socket, _TAKE)
+                await _exactly(self._socket, len(_DONE))
+        except (OSError, TimeoutError) as error:
+            _log.warning("handover: the old generation did not answer: %s", error)
+        self.close()
+
+    def close(self) -> None:
+        """End the conversation. Before `take`, the old generation continues to serve."""
+        self._socket.close()
+
+
+async def ask(path: str) -> Taking | None:
+    """Get the sockets of the gateway at `path`, or None if there is none.
+
+    Raises:
+        HandoverFailed: it runs, but does not hand over.
+    """
+    for _ in range(_ATTEMPTS):
+        # A gateway that ends or withdraws its offer drops the connections that are still queued.
+        with contextlib.suppress(ConnectionResetError):
+            return await _ask_once(path)
+    raise _failed(ConnectionResetError("it closes the connection"), path)
+
+
+async def _ask_once(path: str) -> Taking | None:
+    loop = asyncio.get_running_loop()
+    with contextlib.ExitStack() as undo:
+        sock = undo.enter_context(socket.socket(socket.AF_UNIX, socket.SOCK_STREAM))
+        sock.setblocking(False)
+        try:
+            await loop.sock_connect(sock, path)
+        except (FileNotFoundError, ConnectionRefusedError):
+            return None
+        except OSError as error:
+            raise _failed(error, path) from None
+        if not _same_user(sock):
+            raise HandoverFailed(0, "the gateway at processes.handover is another user's", path)
+        try:
+            async with asyncio.timeout(_TIMEOUT):
+                await _readable(sock)
+                head, fds, _, _ = socket.recv_fds(sock, _HEAD.size, _MAX_SOCKETS)
+                received = [undo.enter_context(one) for one in _adopted(fds)]
+                said = await _receive_body(sock, head)
+            listeners = [
+                ListeningSocket(str(name), str(address), listening)
+                for (name, address), listening in zip(said["listeners"], received, strict=True)
+            ]
+            taking = Taking(sock, listeners, said)
+        except ConnectionResetError:
+            raise
+        except (OSError, ValueError, LookupError, TypeError) as error:
+            raise _failed(error, path) from None
+        undo.pop_all()
+        return taking
 
 
 async def open_listeners(
     settings: Settings, activated: Sequence[ListeningSocket], addresses: Sequence[str]
-) -> tuple[Listeners, handover.Taking | None]:
+) -> tuple[Listeners, Taking | None]:
     """Get the listening sockets from the running gateway, or bind them. Raises OSError.
 
     Args:
@@ -34,7 +268,7 @@ async def open_listeners(
     path = settings.processes.handover
     deadline = time.monotonic() + _BIND_SECONDS
     while True:
-        taking = None if path is None else await handover.ask(path)
+        taking = None if path is None else await ask(path)
         try:
             handed = () if taking is None else taking.listeners
             return acquire(settings, activated, handed, dns_addresses=addresses), taking
@@ -59,9 +293,9 @@ class Handover:
         self.on_sync: Callable[[Mapping[str, Any]], Mapping[str, Any]] = lambda request: {}
         self._context = context
         self._api_listeners = api_listeners
-        self._offer: handover.Offer | None = None
+        self._offer: Offer | None = None
 
-    async def take_over(self, taking: handover.Taking) -> None:
+    async def take_over(self, taking: Taking) -> None:
         """Replace the running gateway once this one, which has started, can serve its hosts."""
         context = self._context
         await context.readiness.wait_for(taking.hosts)
@@ -78,7 +312,7 @@ class Handover:
     def offer(self, *, needed: bool) -> None:
         """Listen for the next generation, if the settings allow a handover. See `Offer.open`."""
         if (path := self._context.settings.processes.handover) is not None:
-            self._offer = handover.Offer(path, self._context.listeners, self)
+            self._offer = Offer(path, self._context.listeners, self)
             self._offer.open(needed=needed)
 
     async def close(self) -> None:
@@ -86,7 +320,7 @@ class Handover:
         if self._offer is not None:
             await self._offer.close()
 
-    # ---- the old generation's side: see `handover.OldGeneration` ----
+    # ---- the old generation's side, called by `Offer` ----
 
     def state(self) -> Mapping[str, Any]:
         """Return the ids of the healthy hosts, and the fields that features add."""
@@ -118,3 +352,72 @@ class Handover:
             await feature.release_files()
         if self._context.shared is not None:
             await self._context.shared.hand_over()
+
+
+def _frame(message: object) -> bytes:
+    body = json.dumps(message).encode()
+    return _HEAD.pack(len(body)) + body
+
+
+async def _receive(sock: socket.socket) -> Any:
+    return await _receive_body(sock, await _exactly(sock, _HEAD.size))
+
+
+async def _receive_body(sock: socket.socket, head: bytes) -> Any:
+    """Read the JSON message whose length is in `head`. Raises OSError, ValueError."""
+    if len(head) == _HEAD.size:
+        size = _HEAD.unpack(head)[0]
+        if size > _MAX_BYTES:
+            raise ValueError("the message is too long")
+        body = await _exactly(sock, size)
+        if len(body) == size:
+            return json.loads(body)
+    raise ConnectionResetError("the other generation closed the connection")
+
+
+def _adopted(fds: Sequence[int]) -> list[socket.socket]:
+    """Return the sockets of these descriptors. If one is invalid, close all. Raises OSError."""
+    adopted: list[socket.socket] = []
+    for fd in fds:
+        try:
+            adopted.append(socket.socket(fileno=fd))
+        except OSError:
+            for sock in adopted:
+                sock.close()
+            for other in fds[len(adopted) :]:
+                os.close(other)
+            raise
+    for sock in adopted:
+        sock.setblocking(False)
+        # Otherwise child processes, such as the built-in Redis, would keep the addresses in use.
+        sock.set_inheritable(False)
+    return adopted
+
+
+def _failed(error: Exception, path: str) -> HandoverFailed:
+    why = "it is busy with another, or stuck" if isinstance(error, TimeoutError) else error
+    return HandoverFailed(0, f"the running gateway does not hand over: {why}", path)
+
+
+async def _readable(sock: socket.socket) -> None:
+    loop = asyncio.get_running_loop()
+    ready = asyncio.Event()
+    loop.add_reader(sock, ready.set)
+    try:
+        await ready.wait()
+    finally:
+        loop.remove_reader(sock)
+
+
+async def _exactly(sock: socket.socket, count: int) -> bytes:
+    """Read `count` bytes, or fewer if the peer has closed the connection."""
+    loop = asyncio.get_running_loop()
+    data = b""
+    while len(data) < count and (part := await loop.sock_recv(sock, min(count - len(data), 65536))):
+        data += part
+    return data
+
+
+def _same_user(sock: socket.socket) -> bool:
+    credentials = sock.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, struct.calcsize("3i"))
+    return bool(struct.unpack("3i", credentials)[1] == os.getuid())

@@ -13,8 +13,8 @@ from pathlib import Path
 from typing import Any
 
 from smartgw.app import SmartGateway
+from smartgw.control import handover
 from smartgw.control.handover import Handover
-from smartgw.control.workers import handover
 
 _HOOKS = {
     "ask": (handover, "ask"),

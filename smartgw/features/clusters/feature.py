@@ -10,7 +10,7 @@ from smartgw.base.telemetry.problem import PartFault
 from smartgw.control.api.operations import Bound
 from smartgw.control.context import Context
 from smartgw.control.feature import Feature, Tag
-from smartgw.control.workers.handover import HandoverFailed, Taking
+from smartgw.control.handover import HandoverFailed, Taking
 from smartgw.features.clusters.api import ClustersApi
 from smartgw.features.clusters.directory import DirectoryFollower
 from smartgw.features.clusters.monitor import ClusterMonitor

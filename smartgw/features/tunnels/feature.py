@@ -9,7 +9,7 @@ from smartgw.base.telemetry.problem import PartFault
 from smartgw.control.api.operations import Bound
 from smartgw.control.context import Context
 from smartgw.control.feature import Feature
-from smartgw.control.workers.handover import Taking
+from smartgw.control.handover import Taking
 from smartgw.features.hosts.feature import HostsFeature
 from smartgw.features.hosts.records import ENROLMENTS, TOKENS
 from smartgw.features.tunnels.api import ClusterKeysApi

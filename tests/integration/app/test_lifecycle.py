@@ -11,7 +11,7 @@ from aiohttp import ClientSession
 
 from smartgw import app
 from smartgw.base.os.listeners import Listeners
-from smartgw.base.settings.load import Settings
+from smartgw.base.settings.core import Settings
 from smartgw.control.core import Core
 from smartgw.control.feature import Feature
 from smartgw.features.apps.records import register

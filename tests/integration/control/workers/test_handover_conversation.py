@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from smartgw.control.workers import handover
+from smartgw.control import handover
 
 
 def descriptors() -> set[str]:
