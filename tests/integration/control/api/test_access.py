@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 from aiohttp import ClientSession
 
+from smartgw.app import feature_classes
 from smartgw.control.api.operations import Access, Operation
 from tests.support.api import issuer as issuing
 from tests.support.api.fakes import FakeGateway, FakeHost, api_of
@@ -15,6 +16,7 @@ from tests.support.api.server import serving
 from tests.support.api.stores import MemoryStore
 
 PARAMETERS = {
+    **{one.name: one.example for feature in feature_classes() for one in feature.path_parameters},
     **{"tenant": "acme", "secret": "stripe", "gateway": "edge-1"},
     **{"app_id": "shop", "host_id": "h1", "cluster": "east", "token_id": "t1"},
     **{"zone": "z", "name": "www.z", "type": "A", "domain": "shop.example.com"},
