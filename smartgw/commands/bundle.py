@@ -17,14 +17,16 @@ from smartgw.features.changes.cli.files import differing
 from smartgw.state.disk.bundle import (
     ALL_TENANTS,
     BUNDLE,
+    COUNTS,
     MEDIA_TYPE,
     Bundle,
     BundleHead,
+    Checksums,
+    FileFault,
     HighestSeen,
+    SnapshotRefused,
     read_bundle,
 )
-from smartgw.state.disk.checksums import Checksums
-from smartgw.state.disk.signed import COUNTS, FileFault, SnapshotRefused
 from smartgw_hosts.protocol.identity import PublicKey
 
 EXAMPLES = f"""\

@@ -12,8 +12,7 @@ from smartgw.base.settings.core import Settings
 from smartgw.base.settings.values import split_host_port
 from smartgw.control.api.application import Api
 from smartgw.control.api.audit import Audit
-from smartgw.control.api.authentication import Credentials
-from smartgw.control.api.operator import Operator
+from smartgw.control.api.authentication import Credentials, Operator
 from smartgw.control.api.server import ApiListeners
 from smartgw.control.context import Context
 from smartgw.control.feature import Feature

@@ -14,7 +14,7 @@ from itertools import islice
 from typing import Any, Final, Generic, TypeVar
 
 from smartgw.base.persistent_map import MapBuilder, PersistentMap
-from smartgw.state.disk.checksums import Checksums
+from smartgw.state.disk.bundle import Checksums
 from smartgw.state.kinds import Kind, Record, Unreadable, decode, encode, kind_at, kind_for
 
 T = TypeVar("T")

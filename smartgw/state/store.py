@@ -42,10 +42,9 @@ from smartgw.state.interface import (
     without_authorship,
 )
 from smartgw.state.jetstream import JetStreamError
-from smartgw.state.keyvalue import KeyValue
+from smartgw.state.keyvalue import AnswerLost, BusRequests, KeyValue
 from smartgw.state.kinds import Record, all_kinds, claims_of, encode, key_of, kind_at, subject_of
 from smartgw.state.problems import NAMES_CONTESTED, STATE_DOWN, STATE_UNREADABLE, STATE_UNREPLICATED
-from smartgw.state.requests import AnswerLost, BusRequests
 from smartgw.state.tenant_queue import TenantQueue
 from smartgw.state.view import TURN, OnChange, StateCache
 from smartgw.state.watcher import BucketFollower, Lost, bucket_lost

@@ -18,9 +18,8 @@ from smartgw.state import jetstream
 from smartgw.state.buckets import RESTORE_KEY, BucketKind
 from smartgw.state.desired import FullSync, KeyValueEntry
 from smartgw.state.jetstream import Bucket, JetStreamError
-from smartgw.state.keyvalue import KeyValue
+from smartgw.state.keyvalue import AnswerLost, BusRequests, KeyValue, Nobody
 from smartgw.state.problems import BUCKET_LOST
-from smartgw.state.requests import AnswerLost, BusRequests, Nobody
 from smartgw_hosts.bus.client import Bus, BusAway
 from smartgw_hosts.bus.queue import Delivery
 from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger

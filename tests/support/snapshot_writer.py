@@ -9,12 +9,12 @@ import os
 import sys
 
 from smartgw.commands import main
-from smartgw.features.hosts import cache_file
+from smartgw.features.hosts import cache
 
 if __name__ == "__main__":
-    defaults = cache_file.LastGood.__init__.__kwdefaults__
+    defaults = cache.LastGood.__init__.__kwdefaults__
     assert defaults is not None
     defaults["interval"] = 0.001
-    vars(cache_file).update(REFRESH=0)
+    vars(cache).update(REFRESH=0)
     vars(os).update(fsync=lambda _: None)
     sys.exit(main.main(sys.argv[1:]))

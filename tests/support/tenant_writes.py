@@ -18,8 +18,7 @@ from smartgw.control.api.responses import REQUEST_ID, ApiError
 from smartgw.features.apps.queries import changed_apps, get_app, routing_update
 from smartgw.features.changes.api.apply import ApplyApi
 from smartgw.features.changes.api.deletions import Deletions
-from smartgw.features.changes.api.document import read_document
-from smartgw.features.changes.api.models import ChangeWrite, RollbackWrite
+from smartgw.features.changes.api.document import ChangeWrite, RollbackWrite, read_document
 from smartgw.features.domains.lifecycle import ClaimState
 from smartgw.features.domains.prober import Seen
 from smartgw.features.domains.proofs import (
@@ -34,12 +33,10 @@ from smartgw.features.domains.service import DomainWatcher
 from smartgw.features.hosts.trust import Trust
 from smartgw.features.rollouts.api import RolloutsApi
 from smartgw.features.rollouts.data.split import SideChooser, TrialTable
-from smartgw.features.rollouts.leader import advance, finish, reauthorize
 from smartgw.features.rollouts.machine import ActRefused, RolloutMachine
-from smartgw.features.rollouts.participant import trial_of
-from smartgw.features.rollouts.progress import WaveAnswer
+from smartgw.features.rollouts.records import Rollout, WaveAnswer, under_way
 from smartgw.features.rollouts.reports import Hearing
-from smartgw.features.rollouts.rollout import Rollout, under_way
+from smartgw.features.rollouts.service import advance, finish, reauthorize, trial_of
 from smartgw.features.rollouts.writes import check_pins, pending_changes
 from smartgw.features.tenants.feature import tenant_checks
 from smartgw.proxy.auth.jwt import Caller, Role

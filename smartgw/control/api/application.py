@@ -33,8 +33,7 @@ from smartgw.control.api.responses import ApiError, Handler, answer_errors, json
 from smartgw.control.api.wait import Waits
 from smartgw.control.context import Context
 from smartgw.control.feature import Feature
-from smartgw.control.health.api import Observed, ProblemsApi
-from smartgw.control.health.installation_api import InstallationApi
+from smartgw.control.health.api import InstallationApi, Observed, ProblemsApi
 from smartgw_hosts.resolver import is_address
 
 DESCRIPTION = Operation(

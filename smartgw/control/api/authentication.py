@@ -1,39 +1,161 @@
-"""Authenticates the callers of the API by their token, never by their address (contract 10.1,
-10.2).
+"""Authenticates API callers by their token, never by their address (contract 10.1, 10.2).
+
+A token comes from an issuer, from the operator's token file, or from a dashboard sign-in.
+
+So `smartgw status` and `smartgw drain` work without an issuer, though others can reach the internal
+listener (contract 10.1). The token is valid at that listener only. The listener first proves that
+it knows the token, then the command sends it.
+
+It may only read, or do what its maker may. No token is stored: every gateway with the same identity
+verifies it, also after a restart.
 
 It follows the keys of each issuer, and reads them again for an unknown key. Refusals are counted by
 reason. Tokens never appear in logs or metrics.
 """
 
 import asyncio
+import contextlib
+import hmac
+import json
 import logging
+import re
+import secrets
 import time
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from functools import cached_property
+from hashlib import blake2b
 from pathlib import Path
+from typing import Final
 
 import aiohttp
 
 from smartgw.base.http_client import fetch
 from smartgw.base.jwks import MAX_JWKS_BYTES, NO_KEYS, KeySet, KeysRefused, parse_keys
-from smartgw.base.rights import Right
+from smartgw.base.os.scratch import write_private
+from smartgw.base.rights import EVERY_RIGHT, Right, ServiceRights
 from smartgw.base.settings.core import AuthConfig
 from smartgw.base.settings.values import is_keys_url
 from smartgw.base.telemetry.problem import PartFault, Severity
-from smartgw.control.api.operator import Operator
-from smartgw.control.api.sign_in import PageSignIn
+from smartgw.cli.operator_proof import FILE_NAME, proof
 from smartgw.control.health.problems import ISSUER_DOWN
 from smartgw.proxy.auth.jwt import Caller, Issuer, Refusal, Role, bearer, claimed, judge
 from smartgw_hosts.file_watch import FileWatch
 from smartgw_hosts.keyfile import open_at_once
-from smartgw_hosts.protocol.identity import Identity
+from smartgw_hosts.protocol.identity import Identity, decode64, encode64
 from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
 from smartgw_hosts.protocol.strict_json import parse_object
 from smartgw_hosts.resolver import CachingResolver
 from smartgw_hosts.tasks import end
 
 _log = logging.getLogger(__name__)
+
+
+class Operator:
+    """The operator's token. `path` is its file, or None. `caller` identifies the operator."""
+
+    caller = Caller(Role.SERVICE, "operator", "operator", "operator")
+
+    def __init__(self) -> None:
+        self.path: Path | None = None
+        self._token = f"smartgw-operator-{secrets.token_urlsafe(32)}"
+
+    def write(self, folders: Sequence[Path], endpoint: str) -> None:
+        """Write the file into the first writable folder. Failures are ignored.
+
+        `endpoint` is the address of the internal listener, which the file names.
+        """
+        text = json.dumps({"endpoint": endpoint, "token": self._token}) + "\n"
+        for folder in folders:
+            try:
+                folder.mkdir(mode=0o700, exist_ok=True)
+                write_private(folder / FILE_NAME, text)
+                self.path = folder / FILE_NAME
+                return
+            except OSError as error:
+                _log.warning(
+                    "%s: the operator's token cannot be written (%s)", folder, error.strerror
+                )
+
+    def remove(self) -> None:
+        """Remove the file, unless a new generation has replaced it."""
+        path, self.path = self.path, None
+        if path is not None:
+            with contextlib.suppress(OSError, ValueError, LookupError, TypeError):
+                if json.loads(path.read_text())["token"] == self._token:
+                    path.unlink()
+
+    def holds(self, fields: Sequence[str]) -> bool:
+        """Return whether the Authorization fields of a request have the operator's token."""
+        wanted = f"Bearer {self._token}".encode()
+        given = fields[0] if len(fields) == 1 else ""
+        return hmac.compare_digest(given.encode("utf-8", "surrogateescape"), wanted)
+
+    def proof(self, nonce: str, host: str, port: int) -> str | None:
+        """Return the proof that this listener knows the token."""
+        return proof(self._token, nonce, host, port)
+
+
+CODE_SECONDS: Final = 120.0
+TOKEN_SECONDS: Final = 12 * 3600.0
+MAX_CODES: Final = 64
+READER: Final = "page"
+"""The issuer of a caller that may only read."""
+_CONTEXT: Final = b"smartgw/page/v1"
+_FIELD: Final = re.compile(
+    r"Bearer (smartgw-page-([0-9]{1,12})-([0-9a-f]{16})(?:\.([\w-]{1,8000}))?)-([0-9a-f]{64})",
+    re.ASCII,
+)
+
+
+class PageSignIn:
+    """Makes codes and tokens, and verifies them. `identity` is None for tokens that end with this
+    process. Times are in Unix seconds.
+    """
+
+    def __init__(self, identity: Identity | None) -> None:
+        # The signature of a context that is signed for nothing else is known to nobody else.
+        secret = secrets.token_bytes(32) if identity is None else identity.sign(_CONTEXT, b"")
+        self._key = blake2b(secret, digest_size=32).digest()
+        self._codes: dict[str, tuple[float, Caller | None]] = {}
+
+    def code(self, now: float, maker: Caller | None = None) -> str:
+        """Return a new code. The oldest one ends if there are too many.
+
+        `maker`: the page may do what this caller may. Without one it may only read.
+        """
+        if len(self._codes) >= MAX_CODES:
+            del self._codes[next(iter(self._codes))]
+        code = secrets.token_urlsafe(32)
+        self._codes[code] = now + CODE_SECONDS, maker
+        return code
+
+    def token(self, code: str, now: float) -> str | None:
+        """Exchange a code for a token. Return None for one that is unknown, used or too old."""
+        end, maker = self._codes.pop(code, (0.0, None))
+        if end <= now:
+            return None
+        text = f"smartgw-page-{int(now + TOKEN_SECONDS)}-{secrets.token_hex(8)}"
+        if maker is not None:
+            named = [maker.issuer, maker.subject, *sorted(EVERY_RIGHT - maker.rights.may)]
+            text += f".{encode64(json.dumps(named).encode())}"
+        return f"{text}-{self._proof(text)}"
+
+    def caller(self, field: str, now: float) -> Caller | None:
+        """Return the page that sends this Authorization field, or None."""
+        found = _FIELD.fullmatch(field)
+        if found is None or not hmac.compare_digest(self._proof(found[1]), found[5]):
+            return None
+        if int(found[2]) <= now:
+            return None
+        reader = (READER, found[3], *EVERY_RIGHT - {Right.READ})
+        named = reader if found[4] is None else json.loads(decode64(found[4]))
+        issuer, subject, *denied = named
+        rights = ServiceRights(may=EVERY_RIGHT.difference(denied))
+        return Caller(Role.SERVICE, issuer, subject, subject, rights=rights)
+
+    def _proof(self, text: str) -> str:
+        return hmac.new(self._key, text.encode(), "sha256").hexdigest()
 
 
 FILE_POLL_SECONDS = 1.0

@@ -21,7 +21,7 @@ from pydantic_core import ErrorDetails
 
 from smartgw.base.rights import Right, ServiceRights
 from smartgw.cli.operator_proof import NONCE_FIELD
-from smartgw.control.api.authentication import Credentials
+from smartgw.control.api.authentication import READER, Credentials
 from smartgw.control.api.quotas import ServiceRates
 from smartgw.control.api.responses import (
     CALLER,
@@ -30,10 +30,11 @@ from smartgw.control.api.responses import (
     ApiError,
     BadBody,
     Handler,
+    allow,
+    need,
     unauthorized,
+    unknown,
 )
-from smartgw.control.api.rights import allow, need, unknown
-from smartgw.control.api.sign_in import READER
 from smartgw.proxy.auth.jwt import Caller, Role
 from smartgw_hosts.protocol.strict_json import parse_object
 

@@ -37,8 +37,8 @@ from smartgw.control.api.responses import (
     rfc3339,
     tags,
     unchanged,
+    unknown,
 )
-from smartgw.control.api.rights import unknown
 from smartgw.control.context import Context
 from smartgw.state.desired import Desired, Skipped, StateChange, Stored, is_newer
 from smartgw.state.interface import (

@@ -29,7 +29,7 @@ from smartgw.base.os import descriptors
 from smartgw.base.os.scratch import ENDPOINT_FILE, ScratchFolder, write_private
 from smartgw.base.settings.core import DeadlinesConfig
 from smartgw.control.api.application import Api
-from smartgw.control.api.operator import Operator
+from smartgw.control.api.authentication import Operator
 from smartgw.control.api.responses import ApiError
 from smartgw.transport.timeouts import Deadlines
 from smartgw_hosts.protocol.addresses import authority_of

@@ -1,19 +1,21 @@
-"""The API's operations on health, status, metrics and problems (contract 11.3, 10.1, 17)."""
+"""The API for health, status, metrics, problems and the installation (contract 11.3, 10.1, 17)."""
 
 import resource
 import time
 from collections import Counter
-from collections.abc import Iterable
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 from dataclasses import asdict
-from typing import Any
+from typing import Any, Final, Literal
 
 from aiohttp import web
+from pydantic import ConfigDict, Field, ValidationError
 
 from smartgw.base.errors import ANSWERS, Reason
 from smartgw.base.telemetry import metrics
 from smartgw.base.telemetry.failed_requests import WrongRequest
 from smartgw.base.telemetry.metrics import Family
 from smartgw.base.telemetry.traffic_counts import median_ms
+from smartgw.control.api.models import MAX_PAGE, Model, Time
 from smartgw.control.api.operations import (
     Access,
     Call,
@@ -26,9 +28,435 @@ from smartgw.control.api.relay import ReadCall, Relay
 from smartgw.control.api.responses import rfc3339
 from smartgw.control.context import Context
 from smartgw.control.feature import problem_types
-from smartgw.control.health import models
-from smartgw.control.health.heartbeat import SharedProblem
+from smartgw.control.health.heartbeat import (
+    FORGOTTEN,
+    MAX_GATEWAYS,
+    Count,
+    Name,
+    Presence,
+    Reported,
+    SharedProblem,
+)
 from smartgw.control.health.traffic import STEP
+
+
+class Alive(Model):
+    """The process is running."""
+
+    status: Literal["alive"]
+
+
+class StateDigest(Model):
+    """A digest of the shared state, to compare gateways."""
+
+    digest: str = Field(
+        examples=["5f1d7a84db735b3a1b1d9c2a4e8a7c11"],
+        description="The same wherever the same records are in force at the same revisions.",
+    )
+    revision: int = Field(examples=[42], description="Of the last write in force.")
+    age: float | None = Field(
+        examples=[0.0],
+        description="Seconds for which it may be out of date: 0 while changes are heard of, null "
+        "when it was never read.",
+    )
+
+
+class Ready(Model):
+    """Whether the gateway is ready for traffic."""
+
+    ready: bool
+    missing: list[str] = Field(examples=[["bus: not connected"]])
+    degraded: list[str] = Field(examples=[[]])
+    state: StateDigest | None = Field(
+        default=None, description="What the platform has decided; null where nothing is shared."
+    )
+
+
+class ProblemSubject(Model):
+    """What a problem is about."""
+
+    kind: str = Field(examples=["cluster"])
+    name: str = Field(examples=["us-1"])
+
+
+class ListedProblem(Model):
+    """A problem of one gateway or of several."""
+
+    id: str = Field(examples=["cluster_unreachable"], description="From a fixed set.")
+    subject: ProblemSubject
+    severity: Literal["critical", "warning", "info"]
+    since: Time
+    seconds: float = Field(examples=[120.0], description="For how long it has lasted, or did.")
+    times: int = Field(examples=[1], description="How often it has begun.")
+    resolved_at: Time | None = Field(description="It stays listed for 10 minutes.")
+    message: str = Field(examples=["us-1 does not answer: 2 of 2 gateways fail (unreachable)."])
+    effect: str = Field(description="What clients notice.")
+    next: str = Field(description="A command, or what to do on which machine.")
+    runbook: str = Field(examples=["docs/runbooks.md#cluster_unreachable"])
+    requests: int = Field(examples=[312], description="How many it has affected.")
+    gateways: list[str] = Field(
+        examples=[["eu-1/gw-1"]], description="The gateways that report it: cluster and id."
+    )
+
+
+class ProblemList(Model):
+    """The problems of all gateways that share the state, the most urgent first."""
+
+    problems: list[ListedProblem]
+
+
+class EventsAfter(Model):
+    """Which events to list. Without a parameter, all kept ones."""
+
+    after: int = Field(default=0, ge=0, description="Only events with a higher number.")
+    match: str = Field(default="", max_length=300, description="Only events with this text.")
+    last: int = Field(default=MAX_PAGE, ge=1, le=MAX_PAGE, description="At most so many, the last.")
+
+
+class ListedEvent(Model):
+    """Something that changed."""
+
+    number: int = Field(examples=[1766534400000], description="It rises with each event.")
+    time: Time
+    kind: Literal["change", "clusters", "elsewhere", "gateway", "host", "problem"]
+    text: str = Field(examples=["shop-1, shop-2: healthy (verified)"])
+
+
+class EventList(Model):
+    """The last 1,000 events of this gateway, the oldest first."""
+
+    events: list[ListedEvent]
+    found: int = Field(examples=[1], description="How many match.")
+
+
+class HostTraffic(Model):
+    """The answers of one host to the requests for an app."""
+
+    host_id: str | None = Field(
+        examples=["shop-1"], description="null: other clusters or the gateway itself answered."
+    )
+    requests: int = Field(examples=[120])
+    failed: int = Field(examples=[2], description="The app's own 5xx.")
+    median_ms: float | None = Field(examples=[12.0])
+
+
+class TrafficSteps(Model):
+    """The steps before the present one, the oldest first."""
+
+    ended: Time = Field(description="The end of the last step.")
+    step_seconds: float = Field(examples=[10.0])
+    requests: list[float] = Field(examples=[[118.0, 120.0]])
+    failed: list[float] = Field(
+        examples=[[0.0, 2.0]], description="5xx, and errors of the gateway without refusals."
+    )
+    median_ms: list[float] = Field(examples=[[11.3, 11.3]])
+    p95_ms: list[float] = Field(examples=[[90.5, 90.5]])
+    errors: dict[str, list[float]] = Field(
+        examples=[{"no_upstream": [0.0, 2.0]}], description="Of the gateway, by reason."
+    )
+
+
+class GatewayTraffic(Model):
+    """The requests of the last hour."""
+
+    gateway: str = Field(examples=["gw-1"])
+    history: TrafficSteps
+
+
+class TrafficAt(Model):
+    """Whose history is shown."""
+
+    host: str | None = Field(default=None, max_length=64, description="Only that at this host.")
+
+
+class AppTraffic(Model):
+    """The requests for an app in the last minute, as this gateway has counted them."""
+
+    gateway: str = Field(examples=["gw-1"])
+    app_id: str = Field(examples=["shop"])
+    requests: int = Field(examples=[120])
+    errors: dict[str, int] = Field(
+        examples=[{"no_upstream": 3}], description="Of the gateway, by reason."
+    )
+    hosts: list[HostTraffic]
+    history: TrafficSteps = Field(description="The last 15 minutes.")
+
+
+class WrongRequests(Model):
+    """Which requests to list. Without a parameter, all kept ones."""
+
+    id: str = Field(default="", max_length=64, description="The X-Request-Id of an error page.")
+    app: str = Field(default="", max_length=256, description="Only of this app.")
+    host: str = Field(default="", max_length=64, description="Only of this host.")
+    limit: int = Field(default=20, ge=1, le=MAX_PAGE)
+
+
+class WrongRequestSeen(Model):
+    """A request that failed, was refused or took over a second."""
+
+    request_id: str = Field(examples=["5f0c1e2d3b4a5968"])
+    time: Time
+    seconds: float = Field(examples=[0.012], description="To the last byte of the answer.")
+    client: str = Field(examples=["203.0.113.7"])
+    method: str = Field(examples=["GET"])
+    hostname: str = Field(examples=["shop.smart-app.example"])
+    path: str = Field(examples=["/cart"], description="Without the query, up to 200 characters.")
+    status: int = Field(examples=[503], description="0: the client left before an answer.")
+    reason: str = Field(
+        examples=["no_upstream"],
+        description="Of an error of the gateway; else `app_error` or `slow`.",
+    )
+    message: str = Field(examples=["No healthy host serves this app now."])
+    app_id: str | None = Field(examples=["shop"])
+    host_id: str | None = Field(examples=["shop-1"])
+    cluster: str | None = Field(examples=["eu-1"], description="The cluster that answered.")
+    sender: str | None = Field(examples=[None], description="The cluster that forwarded it here.")
+    attempts: int = Field(examples=[1], description="Hosts and clusters that were tried.")
+
+
+class WrongRequestList(Model):
+    """The requests of this gateway, the newest first."""
+
+    requests: list[WrongRequestSeen]
+
+
+class Status(Model):
+    """The status of the gateway, by section."""
+
+    model_config = ConfigDict(frozen=True, extra="allow")
+
+    time: Time
+    readiness: Ready
+    hosts: dict[str, Any]
+    apps: dict[str, Any]
+
+
+GatewayState = Literal[
+    "ready", "not_ready", "drained", "not_responding", "silent", "stopped", "unknown"
+]
+MAX_ABSENT: Final = 200
+"""Silent or stopped gateways that a gateway names in its summary."""
+
+
+class RedisUse(Reported):
+    """Where a gateway counts rate limits and budgets."""
+
+    kind: Name = Field(examples=["single"], description="`memory` without Redis.")
+    servers: str = Field(examples=["10.0.0.5:6379"])
+    available: bool = Field(examples=[True])
+
+
+class GatewayFigures(Reported):
+    """The current figures of a gateway."""
+
+    missing: list[str] = Field(examples=[[]], description="Why it is not ready.")
+    hosts: Count = Field(examples=[3])
+    healthy_hosts: Count = Field(examples=[3])
+    apps: Count = Field(examples=[2], description="Apps that its hosts announce.")
+    requests: Count = Field(examples=[1200], description="Since it started.")
+    failed: Count = Field(examples=[0], description="Responses with status 5xx since it started.")
+    redis: RedisUse | None
+
+
+class InstalledGateway(Model):
+    """A gateway of the installation."""
+
+    cluster: str = Field(examples=["eu-1"])
+    gateway: str = Field(examples=["gw-1"])
+    state: GatewayState = Field(
+        examples=["ready"],
+        description="`not_responding`: it did not answer just now. `silent`: its reports have "
+        "stopped, too. `stopped`: it shut down gracefully. `unknown`: NATS is unavailable.",
+    )
+    last_seen: Time
+    last_seen_seconds: float = Field(examples=[0.0])
+    release: str = Field(examples=["1.0.0"])
+    remote: bool = Field(examples=[False], description="It serves only some tenants.")
+    figures: GatewayFigures | None = Field(description="Null unless it answered just now.")
+
+
+class InstalledCluster(Model):
+    """A cluster of the directory."""
+
+    id: str = Field(examples=["eu-1"])
+    state: str = Field(examples=["active"])
+    addresses: int = Field(examples=[2], description="Gateway URLs that the directory lists.")
+
+
+class Installation(Model):
+    """All clusters and gateways."""
+
+    answered_by: str = Field(examples=["eu-1/gw-1"])
+    connected: bool = Field(
+        examples=[True], description="False without NATS or a shared state: others are unknown."
+    )
+    clusters: list[InstalledCluster]
+    gateways: list[InstalledGateway]
+
+
+class _Absent(Reported):
+    """A gateway that has stopped reporting. Gateways that started later never heard of it."""
+
+    cluster: Name
+    gateway: Name
+    release: Name
+    seconds: float = Field(ge=0, le=2 * FORGOTTEN)
+    stopped: bool
+
+
+class _Summary(Reported):
+    """What a gateway tells the gateway that assembles the overview."""
+
+    state: GatewayState
+    figures: GatewayFigures
+    absent: list[_Absent] = Field(max_length=MAX_ABSENT)
+
+
+class InstallationApi(Endpoints, tag="gateway"):
+    """The status of all gateways. `status` returns the body of `GET /api/v3/status`."""
+
+    def __init__(
+        self, gateway: Context, relay: Relay, status: Callable[[], Awaitable[dict[str, Any]]]
+    ) -> None:
+        self._gateway = gateway
+        self._relay = relay
+        self._status = status
+        relay.offer(self.operations["read_installation"], self._summarize)
+
+    async def _summarize(self, call: ReadCall) -> Reply:
+        return Reply(self._summary(await self._status()).model_dump())
+
+    def _summary(self, status: Mapping[str, Any]) -> _Summary:
+        absent = [
+            _Absent(
+                cluster=one.report.cluster,
+                gateway=one.report.gateway,
+                release=one.report.version,
+                seconds=min(one.seconds, FORGOTTEN),
+                stopped=one.report.leaving,
+            )
+            for one in self._gateway.heartbeat.presence()
+            if (one.silent or one.report.leaving) and not one.report.tenants
+        ]
+        state: GatewayState = "ready"
+        if status["gateway"].get("phase", "serving") != "serving":
+            state = "drained"
+        elif not status["readiness"]["ready"]:
+            state = "not_ready"
+        return _Summary(state=state, figures=_figures(status), absent=absent[:MAX_ABSENT])
+
+    @endpoint("GET", "/api/v3/installation", ResponseSpec(200, "The installation.", Installation))
+    async def read_installation(self, call: Call) -> Reply:
+        """All clusters and gateways.
+
+        Queries every gateway over NATS, and waits up to 1.5 s for their answers.
+        """
+        heartbeat = self._gateway.heartbeat
+        summaries: dict[str, _Summary] = {}
+        for name, body in (
+            await self._relay.survey(self.operations["read_installation"], {})
+        ).items():
+            try:
+                summaries[name] = _Summary.model_validate(body)
+            except ValidationError:
+                continue
+        status = await self._status()
+        own = status["gateway"]
+        own_name = self._relay.own_name
+        summary = self._summary(status)
+        now = time.time()
+        rows = {
+            own_name: InstalledGateway(
+                cluster=own["cluster"],
+                gateway=own["id"],
+                state=summary.state,
+                last_seen=rfc3339(now),
+                last_seen_seconds=0.0,
+                release=own.get("version", ""),
+                remote=bool(self._gateway.settings.state.sources),
+                figures=summary.figures,
+            )
+        }
+        for presence in heartbeat.presence():
+            name = presence.report.name
+            rows[name] = _row(presence, summaries.get(name), now, connected=heartbeat.connected)
+        for absent in (one for summary in summaries.values() for one in summary.absent):
+            if len(rows) < 2 * MAX_GATEWAYS:
+                rows.setdefault(f"{absent.cluster}/{absent.gateway}", _absent_row(absent, now))
+        clusters = [
+            InstalledCluster(id=one["id"], state=one["state"], addresses=len(one["gateways"]))
+            for one in (status.get("peers") or {}).get("clusters", ())
+        ]
+        return Reply(
+            Installation(
+                answered_by=own_name,
+                connected=heartbeat.connected,
+                clusters=clusters,
+                gateways=[rows[name] for name in sorted(rows)],
+            )
+        )
+
+
+def _figures(status: Mapping[str, Any]) -> GatewayFigures:
+    traffic = status.get("traffic", {})
+    redis = None
+    if store := status.get("store"):
+        redis = RedisUse(kind=store["kind"], servers=store["servers"], available=not store["away"])
+    return GatewayFigures(
+        missing=list(status["readiness"]["missing"]),
+        hosts=status["hosts"]["total"],
+        healthy_hosts=status["hosts"]["by_state"].get("healthy", 0),
+        apps=status["apps"]["total"],
+        requests=traffic.get("requests", 0),
+        failed=traffic.get("by_status", {}).get("5xx", 0),
+        redis=redis,
+    )
+
+
+def _row(
+    presence: Presence, summary: _Summary | None, now: float, *, connected: bool
+) -> InstalledGateway:
+    seconds = presence.seconds if summary is None else 0.0
+    return InstalledGateway(
+        cluster=presence.report.cluster,
+        gateway=presence.report.gateway,
+        state=_state(presence, connected=connected) if summary is None else summary.state,
+        last_seen=rfc3339(now - seconds),
+        last_seen_seconds=round(seconds, 1),
+        release=presence.report.version,
+        remote=bool(presence.report.tenants),
+        figures=None if summary is None else summary.figures,
+    )
+
+
+def _state(presence: Presence, *, connected: bool) -> GatewayState:
+    """Return the state of a gateway that has not answered the query, from its last report."""
+    report = presence.report
+    if report.leaving:
+        return "stopped"
+    if not connected:
+        return "unknown"
+    if presence.silent:
+        return "silent"
+    if report.answers_queries:
+        return "not_responding"
+    if report.drained:
+        return "drained"
+    return "not_ready" if report.mode == "starting" else "ready"
+
+
+def _absent_row(absent: _Absent, now: float) -> InstalledGateway:
+    return InstalledGateway(
+        cluster=absent.cluster,
+        gateway=absent.gateway,
+        state="stopped" if absent.stopped else "silent",
+        last_seen=rfc3339(now - absent.seconds),
+        last_seen_seconds=round(absent.seconds, 1),
+        release=absent.release,
+        remote=False,
+        figures=None,
+    )
+
 
 RUNBOOK = "docs/runbooks.md"
 
@@ -40,7 +468,7 @@ class Observed(Endpoints, tag="health"):
         self._gateway = gateway
         self.bounds = relay.extend(self.bounds)
 
-    @endpoint("GET", "/healthz", ResponseSpec(200, "It is.", models.Alive), access=Access.OPEN)
+    @endpoint("GET", "/healthz", ResponseSpec(200, "It is.", Alive), access=Access.OPEN)
     async def healthz(self, call: Call) -> Reply:
         """Is the process alive.
 
@@ -51,8 +479,8 @@ class Observed(Endpoints, tag="health"):
     @endpoint(
         "GET",
         "/readyz",
-        ResponseSpec(200, "Ready.", models.Ready),
-        ResponseSpec(503, "Not ready: `missing` says why.", models.Ready),
+        ResponseSpec(200, "Ready.", Ready),
+        ResponseSpec(503, "Not ready: `missing` says why.", Ready),
         access=Access.OPEN,
         internal=True,
     )
@@ -87,7 +515,7 @@ class Observed(Endpoints, tag="health"):
     @endpoint(
         "GET",
         "/api/v3/status",
-        ResponseSpec(200, "The status.", models.Status),
+        ResponseSpec(200, "The status.", Status),
         name="status",
         tag="gateway",
         relayed=True,
@@ -163,7 +591,7 @@ class ProblemsApi(Endpoints, tag="gateway"):
     @endpoint(
         "GET",
         "/api/v3/problems",
-        ResponseSpec(200, "The problems, the most urgent first.", models.ProblemList),
+        ResponseSpec(200, "The problems, the most urgent first.", ProblemList),
     )
     async def list_problems(self, call: Call) -> Reply:
         """What is wrong now, and what to do.
@@ -179,9 +607,9 @@ class ProblemsApi(Endpoints, tag="gateway"):
     @endpoint(
         "GET",
         "/api/v3/events",
-        ResponseSpec(200, "The events, the oldest first.", models.EventList),
+        ResponseSpec(200, "The events, the oldest first.", EventList),
     )
-    async def list_events(self, call: Call, query: models.EventsAfter) -> Reply:
+    async def list_events(self, call: Call, query: EventsAfter) -> Reply:
         """What has changed.
 
         The last events of this gateway: its hosts, problems, reloads, and changes with their
@@ -208,8 +636,8 @@ class ProblemsApi(Endpoints, tag="gateway"):
     @endpoint(
         "GET",
         "/api/v3/traffic/{app_id}",
-        ResponseSpec(200, "The counts; 0 for an app without requests.", models.AppTraffic),
-        query=models.TrafficAt,
+        ResponseSpec(200, "The counts; 0 for an app without requests.", AppTraffic),
+        query=TrafficAt,
     )
     async def read_traffic(self, call: Call) -> Reply:
         """The last minute of an app.
@@ -239,7 +667,7 @@ class ProblemsApi(Endpoints, tag="gateway"):
             }
         )
 
-    @endpoint("GET", "/api/v3/traffic", ResponseSpec(200, "The steps.", models.GatewayTraffic))
+    @endpoint("GET", "/api/v3/traffic", ResponseSpec(200, "The steps.", GatewayTraffic))
     async def read_gateway_traffic(self, call: Call) -> Reply:
         """The last hour of this gateway.
 
@@ -256,10 +684,10 @@ class ProblemsApi(Endpoints, tag="gateway"):
     @endpoint(
         "GET",
         "/api/v3/requests",
-        ResponseSpec(200, "The requests, the newest first.", models.WrongRequestList),
+        ResponseSpec(200, "The requests, the newest first.", WrongRequestList),
         relayed=True,
     )
-    async def list_wrong_requests(self, call: ReadCall, query: models.WrongRequests) -> Reply:
+    async def list_wrong_requests(self, call: ReadCall, query: WrongRequests) -> Reply:
         """The last requests that went wrong.
 
         They failed, were refused or took over a second. This gateway keeps the last 1,000 of each

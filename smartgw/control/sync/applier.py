@@ -1,18 +1,23 @@
-"""Puts changes in force, and says what has become of them (contract 16.4, 16.7).
+"""Applies changes and reports the outcome (contract 16.4, 16.7).
+
+Rejected changes, and the change on trial, are saved in a file that survives a restart.
 
 `refusals.py` decides. A change is acknowledged once it is on disk and in all processes.
 """
 
 import asyncio
 import contextlib
+import fcntl
 import heapq
+import json
 import logging
 import os
 import time
 from collections import deque
 from collections.abc import Callable, Iterator, Reversible, Sequence
 from functools import cached_property, partial
-from typing import Final, Protocol
+from pathlib import Path
+from typing import Any, Final, Protocol
 
 from smartgw.base.identity import own_identity
 from smartgw.base.settings.core import Settings
@@ -20,14 +25,108 @@ from smartgw.base.telemetry.problem import PartFault, Severity
 from smartgw.base.vault import Vault, make_vault, sealed_by
 from smartgw.control.health.heartbeat import MAX_REFUSALS, ReportedRefusal, StateReport
 from smartgw.control.health.problems import CHANGE_REFUSED, GATEWAY_OUTDATED
-from smartgw.control.sync.nack_file import JudgedFile
-from smartgw.control.sync.nacks import NackReason, Refusals
+from smartgw.control.sync.nacks import JudgedChange, NackReason, Refusals
 from smartgw.state.desired import Desired, Skipped, StateDifference
+from smartgw.state.disk.bundle import Form
 from smartgw.state.interface import without_authorship
-from smartgw.state.kinds import all_kinds, subject_of
+from smartgw.state.kinds import all_kinds, decode, encode, subject_of
 from smartgw.state.view import OnChange
 from smartgw_hosts.keyfile import KeyFileError
+from smartgw_hosts.protocol.identity import Identity
+from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
 from smartgw_hosts.tasks import end, wait_at_most
+
+_FORM: Final = Form(b"smartgw-judged", b"smartgw/judged/v1", 1, 512 << 20)
+_log = logging.getLogger(__name__)
+
+
+class JudgedFile:
+    """A signed file with some changes. Raises OSError if it cannot be opened.
+
+    It is written in place, which is quick enough to do before each change. That outlives the
+    process. After `sync` it outlives the machine too.
+
+    Attributes:
+        orphaned: no other process has it open. During a handover one has.
+    """
+
+    def __init__(self, path: Path, identity: Identity) -> None:
+        self._path = path
+        self._identity = identity
+        self._descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW, 0o600)
+        self._written: Sequence[JudgedChange] = ()
+        self._stale = False  # the content is invalid, and would be reported at every start
+        self._synced = True
+        self._log = RateLimitedLogger(60.0, _log)
+        try:
+            fcntl.flock(self._descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            self.orphaned = True
+        except BlockingIOError:
+            self.orphaned = False
+        fcntl.flock(self._descriptor, fcntl.LOCK_SH | fcntl.LOCK_NB)
+
+    def read(self) -> list[JudgedChange]:
+        """Return the changes. An invalid file has none."""
+        try:
+            size = min(os.fstat(self._descriptor).st_size, _FORM.most)
+            if data := os.pread(self._descriptor, size, 0):
+                # The rest of a longer content may follow.
+                body = _FORM.body(next(_FORM.split(data), data), self._identity.public_key)
+                self._written = tuple(map(_change_of, json.loads(body)))
+        except (OSError, ValueError) as error:
+            _log.warning("%s is ignored: %s", self._path, error)
+            self._stale = isinstance(error, ValueError)
+        return [*self._written]
+
+    def write(self, *changes: JudgedChange) -> None:
+        """Replace the content, unless it is the same. A failure is logged."""
+        if changes == self._written and not self._stale:
+            return
+        data = _FORM.seal(json.dumps([*map(_members, changes)]).encode(), self._identity)
+        try:
+            os.pwrite(self._descriptor, data, 0)
+            if os.lseek(self._descriptor, 0, os.SEEK_END) > len(data):
+                os.ftruncate(self._descriptor, len(data))
+            self._written = changes
+            self._synced = False
+            self._stale = False
+        except OSError as error:
+            self._log(logging.ERROR, "write", f"{self._path}: not written: {error.strerror}")
+
+    async def sync(self) -> None:
+        """Wait until the content is on disk. Raises OSError."""
+        if not self._synced:
+            self._synced = True
+            await asyncio.to_thread(os.fsync, self._descriptor)
+
+    def close(self) -> None:
+        """Leave the file as it is."""
+        os.close(self._descriptor)
+
+
+def _members(change: JudgedChange) -> dict[str, Any]:
+    return {
+        "generations": change.generations,
+        "before": change.before,
+        "former": {key: one and encode(one).decode() for key, one in change.former.items()},
+        "reason": change.reason,
+        "detail": change.detail,
+        "deaths": change.deaths,
+    }
+
+
+def _change_of(members: dict[str, Any]) -> JudgedChange:
+    return JudgedChange(
+        generations=tuple(members["generations"]),
+        before=members["before"],
+        former={
+            key: text and decode(key, text.encode()) for key, text in members["former"].items()
+        },
+        reason=members["reason"] and NackReason(members["reason"]),
+        detail=members["detail"],
+        deaths=members["deaths"],
+    )
+
 
 RETRY_SECONDS: Final = 30.0
 LATE_SECONDS: Final = 10.0
@@ -40,8 +139,6 @@ _RECENT_BATCHES: Final = 64
 
 _Batches = Reversible[tuple[int, Sequence[str]]]
 """The generation and keys of recent changes that wrote several records, oldest first."""
-
-_log = logging.getLogger(__name__)
 
 
 class Accepting(Protocol):

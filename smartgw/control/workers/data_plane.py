@@ -11,8 +11,7 @@ from smartgw.base.telemetry.counters import Counters, add, exported
 from smartgw.base.telemetry.problem import PartFault, Severity
 from smartgw.base.telemetry.traffic_counts import TrafficCounts
 from smartgw.control.health.problems import WORKER_CRASHING
-from smartgw.control.workers.feed import Feed, LazyTable, Retained
-from smartgw.control.workers.slot import PoolState, WorkerSlot
+from smartgw.control.workers.slot import Feed, LazyTable, PoolState, Retained, WorkerSlot
 from smartgw.proxy.explain import Question
 from smartgw.proxy.worker.data_plane import LocalDataPlane, ProcessConfig
 from smartgw.proxy.worker.drain import DrainStep

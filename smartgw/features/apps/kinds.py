@@ -1,4 +1,10 @@
-"""Declares the record kinds of apps and their rules."""
+"""Declares the record kinds of apps and their rules.
+
+An app stays internal after its last deployment is removed (contract 13.14).
+
+Otherwise, editing a catalog would publish a model server without any key, and a tenant could do so
+to an app of the platform by dropping the deployment that it was granted.
+"""
 
 from collections.abc import Iterator, Set
 from operator import attrgetter
@@ -7,14 +13,15 @@ from typing import Final
 from smartgw.base.reserved_names import Reserved
 from smartgw.base.rights import DEFAULT_TENANT
 from smartgw.base.secrets import secrets_in
-from smartgw.features.apps.exposure import keep_internal
-from smartgw.features.apps.facts import with_facts, with_later_facts, with_narrower_facts
 from smartgw.features.apps.queries import (
     DEPLOYED,
     ROUTING,
     app_of_claim,
     apps_below,
+    deployments_of,
+    get_app,
     get_rules,
+    is_catalog_only,
     locked_secrets,
     missing_plugin,
     name_holder,
@@ -40,12 +47,42 @@ from smartgw.features.apps.records import (
     rules_key,
     rules_part_key,
     upstream_apps,
+    with_facts,
+    with_later_facts,
+    with_narrower_facts,
     write_app,
 )
-from smartgw.state.desired import Desired, Draft, Entry, record_of
+from smartgw.state.desired import Desired, Draft, Entry, StateChange, record_of
 from smartgw.state.interface import NameTaken
 from smartgw.state.kinds import HasFile, Kind, Staging
 from smartgw_hosts.protocol.ids import check_app_id
+
+
+def keep_internal(desired: Desired, change: StateChange) -> dict[str, App]:
+    """Return the records to write so that a change does not open any deployed app.
+
+    An app that the change itself deletes stays deleted.
+    """
+    dropped: set[str] = set()
+    for key, record in change.items():
+        dropped |= stored_deployments(key, desired.records.get(key)) - deployments_of(record)
+    if not dropped:
+        return {}
+    after, _ = desired.after(change)
+    records = {}
+    for app_id in sorted(dropped):
+        key = app_key(app_id)
+        app = get_app(after, app_id)
+        if app_id in after.index(DEPLOYED) or not is_catalog_only(desired, app_id):
+            continue
+        if app is None:
+            # Hosts may announce an app that has no record. It is served under its default label.
+            if key in change or key in after.records or name_holder(after, app_id) is not None:
+                continue
+            app = App(app_id)
+        if app.follows_catalogs and not (app.terms and app.terms.internal):
+            records[key] = app.as_internal()
+    return records
 
 
 def _index_app(draft: Draft, key: str, old: Entry | None, new: Entry | None) -> None:

@@ -14,8 +14,7 @@ from smartgw.state.buckets import BucketKind
 from smartgw.state.bus import make_bus
 from smartgw.state.desired import FullSync, KeyValueEntry
 from smartgw.state.jetstream import Bucket, JetStreamError
-from smartgw.state.keyvalue import KeyValue
-from smartgw.state.requests import BusRequests, Nobody
+from smartgw.state.keyvalue import BusRequests, KeyValue, Nobody
 from smartgw.state.watcher import BucketFollower
 from smartgw_hosts.bus.client import BusAway
 

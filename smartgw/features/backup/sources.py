@@ -13,9 +13,8 @@ from smartgw.features.certificates.settings import CertsConfig
 from smartgw.state.buckets import DURABLE, LOST_KEY, RESTORE_KEY, BucketKind
 from smartgw.state.desired import KeyValueEntry, Stored
 from smartgw.state.disk import cache
-from smartgw.state.disk.bundle import HighestSeen
+from smartgw.state.disk.bundle import HighestSeen, SnapshotRefused
 from smartgw.state.disk.folder import BundleFolder
-from smartgw.state.disk.signed import SnapshotRefused
 from smartgw.state.kinds import encode
 from smartgw_hosts.keyfile import KeyFileError
 

@@ -20,8 +20,7 @@ from smartgw.state.buckets import BucketKind
 from smartgw.state.desired import FullSync, KeyValueEntry
 from smartgw.state.interface import Conflict, StateUnavailable
 from smartgw.state.jetstream import JetStreamError
-from smartgw.state.keyvalue import KeyValue
-from smartgw.state.requests import AnswerLost, BusRequests
+from smartgw.state.keyvalue import AnswerLost, BusRequests, KeyValue
 from smartgw.state.watcher import BucketFollower, Lost, bucket_lost
 from smartgw_hosts.bus.client import Bus, BusAway
 from smartgw_hosts.tasks import end

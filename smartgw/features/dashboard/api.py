@@ -21,6 +21,7 @@ from pydantic import Field
 from smartgw.base.rights import Right
 from smartgw.base.telemetry.problem import Severity, SubjectKind
 from smartgw.control.api import models
+from smartgw.control.api.authentication import CODE_SECONDS, READER, PageSignIn
 from smartgw.control.api.operations import (
     Access,
     AccessGuard,
@@ -36,9 +37,14 @@ from smartgw.control.api.operations import (
     response_of,
 )
 from smartgw.control.api.resources import first_rows
-from smartgw.control.api.responses import ApiError, add_fields, json_response, or_error, rfc3339
-from smartgw.control.api.rights import allow
-from smartgw.control.api.sign_in import CODE_SECONDS, READER, PageSignIn
+from smartgw.control.api.responses import (
+    ApiError,
+    add_fields,
+    allow,
+    json_response,
+    or_error,
+    rfc3339,
+)
 from smartgw.control.context import Context
 from smartgw.features.apps.records import AppStateName
 from smartgw.features.dashboard.tables import AppTable, Column, HostTable, SortableTable

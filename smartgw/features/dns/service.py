@@ -42,9 +42,8 @@ from smartgw_hosts.protocol.identity import Identity
 
 if TYPE_CHECKING:
     # Imported late, because most gateways have no secondary and no signed zone.
-    from smartgw.features.dns.keys import ZoneKeys
+    from smartgw.features.dns.keys import SigningUpkeep, ZoneKeys
     from smartgw.features.dns.secondaries import Secondaries
-    from smartgw.features.dns.upkeep import SigningUpkeep
 
 SHOWN: Final = 3
 """Zones that a line about faults names."""
@@ -142,9 +141,9 @@ class Nameserver:
             zone = catalog.zones.get(origin)
             needed = isinstance(zone, SignedZone) and self.store is not None and not self._released
             if needed and self._upkeep is None:
-                from smartgw.features.dns import upkeep
+                from smartgw.features.dns.keys import SigningUpkeep
 
-                self._upkeep = upkeep.SigningUpkeep(self.keys)
+                self._upkeep = SigningUpkeep(self.keys)
             if self._upkeep is not None:
                 self._upkeep.follow(origin, zone)
         if self._serving is None and self._server is not None and not self._released:

@@ -1,6 +1,4 @@
-"""The API's operations on custom domains: claim, check, assign and release (contract 7.1, 7.4,
-7.8).
-"""
+"""The API for custom domains: claim, check, assign and release (contract 7.1, 7.4, 7.8)."""
 
 import asyncio
 import base64
@@ -9,12 +7,14 @@ import time
 from collections.abc import Callable, Mapping
 from dataclasses import replace
 from math import ceil
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Annotated, Any, Final
 
 from aiohttp import web
+from pydantic import Field
 
 from smartgw.base.hostnames import WILDCARD
 from smartgw.control.api import models
+from smartgw.control.api.models import Model, NextCursor, Page, Time
 from smartgw.control.api.operations import (
     About,
     Access,
@@ -43,11 +43,11 @@ from smartgw.features.apps.queries import get_app, name_holder
 from smartgw.features.apps.records import App, app_key
 from smartgw.features.domains import hints, lifecycle
 from smartgw.features.domains.lifecycle import ClaimState
-from smartgw.features.domains.models import Domain, DomainList, DomainsPage, DomainWrite
 from smartgw.features.domains.names import NameRefused, canonical_domain, proven_at
 from smartgw.features.domains.proofs import (
     PROVEN,
     DomainProof,
+    ProofFault,
     ProofFinding,
     ProofVerdict,
     cname_target,
@@ -66,6 +66,93 @@ from smartgw.state.interface import Conflict, DurableState, NameTaken, StateUnav
 from smartgw.state.kinds import Record
 from smartgw.state.service import reserved
 from smartgw_hosts.protocol.ids import check_app_id
+
+_DOMAIN_CURSOR = 2_000
+
+
+class DomainsPage(Page):
+    """Selects a page of domains."""
+
+    cursor: Annotated[
+        str,
+        Field(
+            pattern=f"^[a-z0-9.]{{0,{_DOMAIN_CURSOR}}}$",
+            description="The `next_cursor` of the page before.",
+            examples=[""],
+        ),
+    ] = ""
+    app_id: str | None = Field(default=None, description="Only those of this app.")
+    state: ClaimState | None = Field(default=None, description="Only those in this state.")
+
+
+class DomainWrite(Model):
+    """The settings of an app's custom domain."""
+
+    mapped: bool = Field(
+        default=True,
+        description="Serve it once it is proven. false only reserves its records.",
+    )
+    source: str | None = Field(
+        default=None,
+        alias="from",
+        examples=["old-shop"],
+        description="An app of the same tenant that has the domain: it moves at once, and its "
+        "records stay as they are.",
+    )
+
+
+class ExpectedRecord(Model):
+    """A DNS record, in the form that DNS providers ask for. Any one of them proves the domain."""
+
+    proof: DomainProof
+    type: str = Field(description="`file` for one on the domain's web server.", examples=["CNAME"])
+    host: str = Field(description="The name within its zone; `@` is the zone.", examples=["shop"])
+    name: str = Field(description="The whole name.", examples=["shop.example.com"])
+    value: str = Field(examples=["k5h2m7q4x6w3t2r7n5p4b6c3d2f7g5j4.verify.smart-app.example"])
+    text: str = Field(description="What it does.")
+
+
+class SeenProof(Model):
+    """The last new result of one cluster's checks."""
+
+    at: Time
+    proof: DomainProof
+    verdict: ProofVerdict
+    reason: ProofFault | None
+    seen: str = Field(description="The wrong value, name, server or address.")
+
+
+class Domain(Model):
+    """An app's claim to a domain, and what it still lacks."""
+
+    domain: str = Field(examples=["shop.example.com"])
+    app_id: str = Field(examples=["shop"])
+    state: ClaimState
+    served: bool
+    mapped: bool
+    taken: bool = Field(description="Another app has proven the domain since, and has it now.")
+    since: Time
+    zone: str = Field(description="Where the records are to be set.", examples=["example.com"])
+    expected: list[ExpectedRecord]
+    target: str = Field(
+        description="The name that has the gateways' addresses for this domain.",
+        examples=["k5h2m7q4x6w3t2r7n5p4b6c3d2f7g5j4.verify.smart-app.example"],
+    )
+    seen: dict[str, SeenProof] = Field(description="By cluster.")
+    reason: ProofFault | None = Field(description="Why it is not proven.")
+    hint: str = Field(description="What to do about it; empty where nothing is missing.")
+    next_check_at: Time | None
+    etag: str
+    updated_at: Time
+
+
+class DomainList(Model):
+    """A page of domains."""
+
+    domains: list[Domain]
+    next_cursor: NextCursor
+    age_seconds: float
+
 
 if TYPE_CHECKING:
     from smartgw.features.domains.service import DomainWatcher

@@ -1,20 +1,302 @@
-"""The stored state of discovery: the last good hosts and the recording (contract 1.9, 11.2)."""
+"""Keeps discovery's state on disk: the last known hosts and the recording (contract 1.9, 11.2).
+
+The saved hosts let a gateway start while NATS is unavailable.
+"""
 
 import asyncio
+import json
+import logging
+import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from typing import Any
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, Final
 
 from smartgw.base.settings.core import Settings
 from smartgw.base.telemetry.problem import PartFault
 from smartgw.control.health.problems import GATEWAY_OVERLOADED
-from smartgw.features.hosts.cache_file import LastGood
+from smartgw.features.hosts.problems import HOSTS_RESTORED
 from smartgw.features.hosts.recording import Recording
+from smartgw.state.disk.bundle import COUNTS, Form, malformed
+from smartgw.state.disk.folder import FileNames, KeptFolder, SnapshotWriter, Stamp, check, stamp_of
 from smartgw.state.problems import DISK_FULL
+from smartgw_hosts.protocol.addresses import parse_address
+from smartgw_hosts.protocol.identity import Identity, PublicKey
+from smartgw_hosts.protocol.ids import check_id
+from smartgw_hosts.protocol.messages import Description, description_members, read_description
+from smartgw_hosts.protocol.strict_json import parse_object
 from smartgw_hosts.registry.discovery import Discovery
 from smartgw_hosts.registry.event_log import RecordedPool
 from smartgw_hosts.registry.pool import Pool
 from smartgw_hosts.registry.records import HostRecord, HostState, KnownHost, PoolSettings
 from smartgw_hosts.resolver import CachingResolver
+
+_log = logging.getLogger(__name__)
+
+
+FORM: Final = Form(b"smartgw-snapshot", b"smartgw/state/v1", 1, 128 << 20)
+"""Members that a reader does not know are ignored, so that more can be kept in the same format.
+50,000 hosts with ten apps each are 25 MB."""
+
+
+@dataclass(frozen=True, slots=True)
+class Contents(Stamp):
+    """The content of the file. `tunnelled`: the number of hosts that had tunnels."""
+
+    hosts: tuple[KnownHost, ...]
+    tunnelled: int = 0
+
+
+def encode_host(host: KnownHost) -> str:
+    """Return a host as JSON. The caller caches it, so unchanged hosts are not encoded again."""
+    return json.dumps(
+        {
+            "id": host.host_id,
+            "boot": host.boot,
+            **description_members(host.description),
+            **({"resolved": host.resolved} if host.resolved else {}),
+        },
+        ensure_ascii=False,
+        separators=(",", ":"),
+    )
+
+
+def encode(
+    hosts: Iterable[str],
+    *,
+    cluster: str,
+    generation: int,
+    time: float,
+    identity: Identity,
+    tunnelled: int = 0,
+) -> bytes:
+    """Return the signed file with hosts from `encode_host`."""
+    head = json.dumps({**Stamp(cluster, generation, time).members(), "tunnelled": tunnelled})
+    body = b'%b, "hosts": [\n%b\n]}\n' % (head[:-1].encode(), ",\n".join(hosts).encode())
+    return FORM.seal(body, identity)
+
+
+def decode(data: bytes, *, cluster: str, key: PublicKey, seen: int) -> Contents:
+    """Read a file. `seen` is the highest generation that was written here.
+
+    Raises:
+        SnapshotRefused: the file is incomplete, outdated, or has another signature or version.
+    """
+    body = FORM.body(data, key)
+    try:
+        members = parse_object(body)
+        stamp = stamp_of(members)
+        entries = members.get("hosts")
+        if not isinstance(entries, list):
+            raise ValueError("hosts: must be a list")
+        hosts, tunnelled = tuple(map(_host, entries)), members.get("tunnelled", 0)
+        if type(tunnelled) is not int or tunnelled not in COUNTS:
+            raise ValueError("tunnelled: must be 0 to 2**53 - 1")
+    except ValueError as error:
+        raise malformed(error) from None
+    check(stamp, cluster, seen)
+    return Contents(stamp.cluster, stamp.generation, stamp.time, hosts, tunnelled)
+
+
+def _host(entry: object) -> KnownHost:
+    """Parse one host. Another version may have written it with other rules."""
+    if not isinstance(entry, dict):
+        raise ValueError("hosts: must be objects")
+    boot, resolved = entry.get("boot"), entry.get("resolved", [])
+    if type(boot) is not int or boot not in COUNTS:
+        raise ValueError("boot: must be 0 to 2**53 - 1")
+    if not isinstance(resolved, list) or not all(isinstance(ip, str) for ip in resolved):
+        raise ValueError("resolved: must be a list of addresses")
+    host_id = check_id("host id", entry.get("id"))
+    return KnownHost(host_id, boot, read_description(entry), tuple(resolved))
+
+
+INTERVAL: Final = 3.0
+"""Seconds between two writes, when something changed."""
+REFRESH: Final = 60.0
+"""Seconds after which a snapshot is written though nothing changed, so that its age is true."""
+SETTLE: Final = 10.0
+"""Seconds after which a start no longer waits for the verdict on every host that it kept."""
+SLICE: Final = 64
+"""Hosts that are encoded before the event loop can have the interpreter again."""
+
+
+class HostsFolder(KeptFolder):
+    """Holds the snapshot of hosts, which is replaced as a whole, and counts its writes."""
+
+    def __init__(self, path: Path, cluster: str, seed_file: Path | None = None) -> None:
+        lost = "hosts will be known when the bus tells of them"
+        names = FileNames(name="snapshot", prefix="", most=FORM.most, lost=lost)
+        super().__init__(path, names, seed_file)
+        self._cluster = cluster
+
+    def load(self) -> Contents | None:
+        """Read the snapshot. An invalid file is renamed and logged."""
+        key = self.identity().public_key
+        seen = self._reached()[0]
+        contents = self._load(
+            lambda: decode(self._read(self.name), cluster=self._cluster, key=key, seen=seen)
+        )
+        if contents is not None:
+            self.generation = contents.generation
+        return contents
+
+    def write(self, hosts: Iterable[str], time: float, tunnelled: int = 0) -> None:
+        """Atomically replace the snapshot with hosts from `encode_host`, as of a Unix time."""
+        identity = self.identity()
+        self._take_lock()
+        # During a handover, the previous process may have written since the snapshot was loaded.
+        generation = max(self.generation, self._reached()[0]) + 1
+        data = encode(
+            hosts,
+            cluster=self._cluster,
+            generation=generation,
+            time=time,
+            identity=identity,
+            tunnelled=tunnelled,
+        )
+        self._replace(self.name, data)
+        self.generation = generation
+        # Written second, so that a crash in between leaves a snapshot that is still accepted.
+        self._replace(self._generation_file, b"%d\n" % generation)
+
+
+class LastGood(SnapshotWriter[Contents]):
+    """Writes the healthy hosts of `records()`, and how many others are `tunnelled`.
+
+    `wall` returns Unix seconds, `clock` monotonic ones.
+    """
+
+    def __init__(
+        self,
+        folder: Path,
+        cluster: str,
+        seed_file: Path | None,
+        records: Callable[[], Iterable[HostRecord]],
+        *,
+        interval: float = INTERVAL,
+        wall: Callable[[], float] = time.time,
+        clock: Callable[[], float] = time.monotonic,
+    ) -> None:
+        self._files = HostsFolder(folder, cluster, seed_file)
+        super().__init__(self._files, interval=interval, refresh=REFRESH, wall=wall)
+        self.tunnelled = 0
+        self._records = records
+        self._clock = clock
+        self._resolver = CachingResolver()
+        self._started = clock()
+        self._proven = False
+        self._encoded: dict[str, tuple[HostRecord, str]] = {}
+
+    async def load(self, resolver: CachingResolver) -> tuple[KnownHost, ...]:
+        """Return the stored hosts, or none. Never raises.
+
+        `resolver` gets their last IP addresses, because no name server may be available.
+        """
+        self._resolver = resolver
+        restored = await self.restore()
+        self._started = self._clock()
+        if restored is None:
+            return ()
+        for host in restored.hosts:
+            name = parse_address(host.description.address).host
+            resolver.learn(name, host.resolved, host.host_id)
+        age = self._wall() - restored.time
+        _log.info("state: %d hosts of %.0f s ago, to be verified", len(restored.hosts), age)
+        return restored.hosts
+
+    def changed(self, records: Iterable[HostRecord]) -> None:
+        """Write the file soon, because hosts have changed."""
+        self.mark_dirty()
+        if not self._proven:
+            self._proven = any(record.state is HostState.HEALTHY for record in records)
+
+    def serves(self, record: Callable[[str], HostRecord | None]) -> bool:
+        """Return whether stored hosts are verified again, so that the gateway can serve."""
+        if self.restored is None or not self._proven:
+            return False
+        known = [record(host.host_id) for host in self.restored.hosts]
+        waiting = any(host is not None and host.reason == "restored" for host in known)
+        if waiting and self._clock() < self._started + SETTLE:
+            return False
+        return any(host is not None and host.state is HostState.HEALTHY for host in known)
+
+    def missing(self) -> str:
+        """Return why there is no valid file, in one line."""
+        if self.fault:
+            return f"snapshot: {self.fault}"
+        if self.folder.refused is not None:
+            return f"snapshot: refused ({self.folder.refused})"
+        if self.restored is None:
+            return "snapshot: none yet"
+        return "snapshot: no host of it has proven itself"
+
+    def outage_faults(self) -> Iterator[PartFault]:
+        """Yield a fault if the hosts are still those from the file."""
+        if self.restored is not None and not self._whole():
+            age = max(0.0, self._wall() - self.restored.time)
+            yield PartFault(HOSTS_RESTORED, {"age": round(age)})
+
+    def faults(self) -> Iterator[PartFault]:
+        """Yield what is wrong now."""
+        if self.fault:
+            yield PartFault(DISK_FULL, {"why": f"the hosts {self.fault}"})
+
+    def status(self) -> dict[str, Any]:
+        """Return the section of the status. Ages are in seconds."""
+        now, restored = self._wall(), self.restored
+        return {
+            **super().status(),
+            "restored": None
+            if restored is None
+            else {"hosts": len(restored.hosts), "age": round(now - restored.time, 1)},
+        }
+
+    def read(self) -> Contents | None:
+        return self._files.load()
+
+    def make(self) -> Callable[[float], None]:
+        # Records never change, so a thread may read them.
+        records = [record for record in self._records() if _was_good(record)]
+        return lambda wall: self._files.write(self._encode(records), wall, self.tunnelled)
+
+    def _encode(self, records: Sequence[HostRecord]) -> list[str]:
+        before, self._encoded = self._encoded, {}
+        for number, record in enumerate(records):
+            kept = before.get(record.host_id)
+            if kept is None or kept[0] is not record:
+                kept = record, encode_host(self._known(record))
+            self._encoded[record.host_id] = kept
+            if number % SLICE == SLICE - 1:
+                time.sleep(0)
+        return [text for _, text in self._encoded.values()]
+
+    def _known(self, record: HostRecord) -> KnownHost:
+        described = Description(
+            record.address,
+            record.apps,
+            record.key,
+            record.weight,
+            record.region,
+            record.version,
+            http2=record.http2,
+        )
+        resolved = self._resolver.known(parse_address(record.address).host, record.host_id)
+        return KnownHost(record.host_id, record.boot, described, resolved)
+
+
+def _was_good(record: HostRecord) -> bool:
+    """Return whether to keep a host.
+
+    An unreachable host is kept, because it must be verified again anyway. A host that left, fell
+    silent or lost its enrolment is not.
+    """
+    return record.state is HostState.HEALTHY or (
+        record.state is HostState.UNHEALTHY
+        and record.verified_at is not None
+        and record.reason.startswith("verification:")
+    )
+
 
 LAGGING = 0.25
 """Seconds of event-loop lag that are told: a request then waits longer than a host takes."""

@@ -31,8 +31,7 @@ from smartgw.control.api.resources import (
     Records,
     first_rows,
 )
-from smartgw.control.api.responses import ApiError, parameter, rfc3339
-from smartgw.control.api.rights import tenant_named, unknown
+from smartgw.control.api.responses import ApiError, parameter, rfc3339, tenant_named, unknown
 from smartgw.features.keys.records import (
     KEY_CODEC,
     KEY_FIELDS,

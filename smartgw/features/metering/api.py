@@ -19,9 +19,15 @@ from smartgw.control.api.operations import (
     endpoint,
 )
 from smartgw.control.api.responses import ApiError
-from smartgw.features.metering.report import UsageReport, amounts, csv_line, json_row, read_group_by
 from smartgw.features.metering.service import KEPT_DAYS, UsageLedger, UsageUnavailable, today
-from smartgw.features.metering.usage import UsageKey
+from smartgw.features.metering.usage import (
+    UsageKey,
+    UsageReport,
+    amounts,
+    csv_line,
+    json_row,
+    read_group_by,
+)
 
 DEFAULT_DAYS: Final = 7
 MAX_ROWS: Final = 10_000

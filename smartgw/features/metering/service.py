@@ -20,8 +20,7 @@ from smartgw.state import jetstream
 from smartgw.state.buckets import LOST_KEY, BucketKind
 from smartgw.state.desired import KeyValueEntry
 from smartgw.state.jetstream import Bucket, JetStreamError
-from smartgw.state.keyvalue import KeyValue
-from smartgw.state.requests import BusRequests
+from smartgw.state.keyvalue import BusRequests, KeyValue
 from smartgw.state.watcher import bucket_lost
 from smartgw_hosts.bus.client import Bus, BusAway
 from smartgw_hosts.tasks import end

@@ -9,15 +9,14 @@ from smartgw.base.telemetry.problem import PartFault
 from smartgw.control.api.operations import Access, Bound, Operation
 from smartgw.control.context import Context
 from smartgw.control.feature import Feature, PathParameter, Tag
-from smartgw.features.remote.api.bundles import BundlesApi
-from smartgw.features.remote.api.gateways import RegistrationsApi
+from smartgw.features.remote.api import BundlesApi, RegistrationsApi
 from smartgw.features.remote.authentication import calling_gateway
 from smartgw.features.remote.records import KINDS, GatewayApart, gateway_key
 from smartgw.features.tenants.feature import TenantsFeature
 from smartgw.proxy.auth.jwt import Caller, Role
 
 if TYPE_CHECKING:
-    from smartgw.features.remote.state import ApartState
+    from smartgw.features.remote.service import ApartState
 
 _PUBLIC_TAGS = frozenset(("health", "discovery"))
 _INTERNAL_TAGS = _PUBLIC_TAGS | {"gateway", "hosts"}
@@ -43,9 +42,9 @@ class RemoteFeature(Feature):
         context.feature(TenantsFeature).admission.gateway_tenants = self._tenants_of
         if context.settings.state.sources:
             # Imported late, because few gateways are remote.
-            from smartgw.features.remote import state
+            from smartgw.features.remote import service
 
-            context.shared = self._state = state.ApartState(
+            context.shared = self._state = service.ApartState(
                 context.settings, context.acceptance, on_loaded=context.readiness.update
             )
             context.api.is_served = _is_served

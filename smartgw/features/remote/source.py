@@ -1,17 +1,169 @@
-"""Makes the bundles of gateways apart, and the differences to what they have (contract 16.9)."""
+"""Selects the records for a remote gateway, and builds its bundles and deltas (contract 16.9).
+
+These are its tenants' records, their apps with rules, domains, keys, secrets and rollouts, the
+plugins of all apps, and the hosts of its cluster as far as they may serve these apps.
+"""
 
 import asyncio
 import threading
 import time
+from collections import defaultdict
+from collections.abc import Collection, Iterable, Iterator
+from dataclasses import replace
 from typing import Final
 
 from smartgw.base.os.executor import BackgroundExecutor
-from smartgw.features.remote.scope import Portion
-from smartgw.state.desired import Desired
-from smartgw.state.disk.bundle import BUNDLE, DIFFERENCE, BundleHead, BundleScope, write_bundle
+from smartgw.base.rights import DEFAULT_TENANT
+from smartgw.base.secrets import SECRETS
+from smartgw.features.apps.queries import DEPLOYED, app_tenant, is_catalog_only, secret_keys_of
+from smartgw.features.apps.records import (
+    APPS,
+    PLATFORM,
+    App,
+    app_key,
+    app_key_of_rules,
+    rules_key,
+)
+from smartgw.features.hosts.records import ENROLMENTS, TOKENS
+from smartgw.features.hosts.tokens import EnrolmentToken
+from smartgw.features.keys.records import KEYS
+from smartgw.features.rollouts.records import keys_for
+from smartgw.features.tenants.records import TENANTS
+from smartgw.state.desired import Desired, Skipped, value_of
+from smartgw.state.disk.bundle import (
+    BUNDLE,
+    DIFFERENCE,
+    BundleHead,
+    BundleScope,
+    Checksums,
+    write_bundle,
+)
 from smartgw.state.disk.cache import in_slices
-from smartgw.state.disk.checksums import Checksums
+from smartgw.state.kinds import encode, key_of, kind_at, kind_of
+from smartgw_hosts.protocol.enrolment import Enrolment, allows
 from smartgw_hosts.protocol.identity import Identity
+from smartgw_hosts.protocol.strict_json import parse_object
+
+_OF_TENANTS: Final = frozenset((APPS, KEYS, SECRETS, TENANTS))
+_PLATFORM_PARENT: Final = app_key_of_rules(rules_key(PLATFORM))
+_OF_HOSTS: Final = frozenset((ENROLMENTS, TOKENS))
+
+
+class Portion:
+    """The part of the state for some tenants in a cluster, as `values` and their `checksums`."""
+
+    def __init__(self, cluster: str, tenants: Collection[str]) -> None:
+        self.values: dict[str, bytes] = {}
+        self.checksums = Checksums()
+        self._cluster = cluster
+        self._tenants = frozenset(tenants)
+        self._desired = Desired()
+        self._apps: set[str] = set()
+        self._with_app: defaultdict[str, set[str]] = defaultdict(set)
+        self._host_keys: set[str] = set()
+        self._matches: dict[str, str | None] = {}
+        self._enrolments: dict[str, bytes] = {}
+        self._derived: dict[str, bytes | None] = {}
+
+    def follow(self, desired: Desired) -> None:
+        """Become the portion of another state, at the cost of what differs."""
+        keys = set(desired.records.differing(self._desired.records))
+        before, self._desired = self._desired, desired
+        moved = self._follow_apps(before, keys)
+        keys.update(map(app_key, desired.index(DEPLOYED).differing(before.index(DEPLOYED))))
+        hosts = {key for key in keys if kind_of(key) in _OF_HOSTS}
+        if hosts or moved:
+            self._host_keys = {key for key in self._host_keys | hosts if key in desired.records}
+            self._follow_hosts(moved & self._apps)
+        keys |= self._follow_dependents(keys)
+        # The plugins of all apps run there too, and need their secrets.
+        copied = (*secret_keys_of(desired, PLATFORM).values(), *keys_for(desired, self._tenants))
+        derived = {key: value_of(desired.records.get(key)) for key in copied} | self._enrolments
+        wanted = {key: self._value(key) if self._has(key) else None for key in keys}
+        wanted |= dict.fromkeys(self._derived) | derived
+        self._derived = derived
+        changed = {key: value for key, value in wanted.items() if self.values.get(key) != value}
+        self.checksums = self.checksums.changed(changed)
+        for key, value in changed.items():
+            if value is None:
+                del self.values[key]
+            else:
+                self.values[key] = value
+
+    def _value(self, key: str) -> bytes | None:
+        record = self._desired.record(key)
+        if isinstance(record, App) and is_catalog_only(self._desired, record.app_id):
+            # The catalog that closes the app may belong to a tenant outside the portion.
+            return encode(record.as_internal())
+        return value_of(self._desired.records.get(key))
+
+    def _has(self, key: str) -> bool:
+        if (app := kind_at(key).parent(key)) is not None:
+            return app == _PLATFORM_PARENT or self._has(app)
+        return kind_of(key) in _OF_TENANTS and _tenant(self._desired, key) in self._tenants
+
+    def _follow_apps(self, before: Desired, keys: Iterable[str]) -> set[str]:
+        """Return the apps that have joined or left the portion."""
+        apps = (self._desired.record(key) or before.record(key) for key in keys)
+        moved = {
+            app.app_id
+            for app in apps
+            if isinstance(app, App)
+            and (app_tenant(self._desired, app.app_id) in self._tenants)
+            != (app.app_id in self._apps)
+        }
+        self._apps ^= moved
+        return moved
+
+    def _follow_dependents(self, keys: Collection[str]) -> set[str]:
+        """Return the keys of the records that go with the apps among `keys`."""
+        for key in keys:
+            if (app := kind_at(key).parent(key)) is not None:
+                dependents = self._with_app[app]
+                (dependents.add if key in self._desired.records else dependents.discard)(key)
+                if not dependents:
+                    del self._with_app[app]
+        return {dependent for key in keys for dependent in self._with_app.get(key, ())}
+
+    def _follow_hosts(self, joined: Collection[str]) -> None:
+        """Cut each enrolment down to the patterns that fit an app of the portion."""
+        enrolments = {key_of(one): one for one in self._enrolled() if one.cluster == self._cluster}
+        patterns = {pattern for one in enrolments.values() for pattern in one.apps}
+        self._matches = {pattern: self._match(pattern, joined) for pattern in patterns}
+        self._enrolments = {
+            key: encode(replace(one, apps=apps))
+            for key, one in enrolments.items()
+            if (apps := tuple(filter(self._matches.get, one.apps)))
+        }
+
+    def _enrolled(self) -> Iterator[Enrolment]:
+        """Yield the enrolments by tokens, then those that count before them."""
+        keys = sorted(self._host_keys, key=lambda key: (kind_of(key) == ENROLMENTS, key))
+        for record in map(self._desired.record, keys):
+            if isinstance(record, EnrolmentToken):
+                yield from record.enrolments
+            elif isinstance(record, Enrolment):
+                yield record
+
+    def _match(self, pattern: str, joined: Collection[str]) -> str | None:
+        """Return an app of the portion that fits a pattern, or None."""
+        known = self._matches.get(pattern, "") if "*" in pattern else pattern
+        if known in self._apps:
+            return known
+        if "*" not in pattern:
+            return None
+        apps = joined if known is None else self._apps
+        return next((app for app in apps if allows((pattern,), app)), None)
+
+
+def _tenant(desired: Desired, key: str) -> str | None:
+    """Return the tenant that a record names. A gateway apart may read more forms than this one."""
+    found = desired.records.get(key)
+    if isinstance(found, Skipped) and found.newer:
+        tenant = parse_object(found.value).get("tenant", DEFAULT_TENANT)
+        return tenant if isinstance(tenant, str) else None
+    return next(iter(desired.tenants_of(desired.record(key))), None)
+
 
 _VERSIONS: Final = 8
 """Of each gateway. It needs more than the last one only if an answer was lost or refused."""

@@ -5,9 +5,16 @@ from dataclasses import dataclass, field
 
 from smartgw.features.apps.queries import app_of_claim
 from smartgw.state.desired import Desired, Draft, Skipped, StateDifference, stored_of
-from smartgw.state.disk.bundle import BUNDLE, DIFFERENCE, BundleHead, HighestSeen, read_bundle
-from smartgw.state.disk.checksums import Checksums
-from smartgw.state.disk.signed import FileFault, SnapshotRefused
+from smartgw.state.disk.bundle import (
+    BUNDLE,
+    DIFFERENCE,
+    BundleHead,
+    Checksums,
+    FileFault,
+    HighestSeen,
+    SnapshotRefused,
+    read_bundle,
+)
 from smartgw.state.kinds import subject_of
 from smartgw_hosts.protocol.identity import PublicKey
 

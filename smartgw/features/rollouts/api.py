@@ -1,16 +1,16 @@
-"""The API's operations that show and steer rollouts (contract 16.12, 16.15)."""
+"""The API that shows and controls rollouts, with its models (contract 16.10 to 16.15)."""
 
 import contextlib
 import re
 import time
 from collections.abc import Callable
 from functools import partial
-from typing import Any, Final
+from typing import Annotated, Any, Final
 
-from pydantic import Field
+from pydantic import BeforeValidator, Field
 
 from smartgw.base.rights import Right
-from smartgw.control.api.models import Error, Model
+from smartgw.control.api.models import Error, Model, Time
 from smartgw.control.api.operations import (
     About,
     Access,
@@ -23,28 +23,26 @@ from smartgw.control.api.operations import (
     json_pointer,
 )
 from smartgw.control.api.resources import no_state, not_stored
-from smartgw.control.api.responses import ApiError, BadBody, rfc3339
-from smartgw.control.api.rights import need, unknown
+from smartgw.control.api.responses import ApiError, BadBody, need, rfc3339, unknown
 from smartgw.control.context import Context
 from smartgw.control.health.events import named
 from smartgw.features.apps.queries import get_app
 from smartgw.features.apps.records import RULE_PARTS, app_key
 from smartgw.features.dns.records import is_inventory
 from smartgw.features.domains.records import DomainClaim
-from smartgw.features.rollouts.leader import RolloutEvents, advance
 from smartgw.features.rollouts.machine import ActRefused, RolloutMachine, planned
-from smartgw.features.rollouts.models import RolloutList, RolloutView
-from smartgw.features.rollouts.progress import RolloutState
-from smartgw.features.rollouts.records import FIRST
-from smartgw.features.rollouts.reports import Hearing
-from smartgw.features.rollouts.rollout import (
+from smartgw.features.rollouts.records import (
+    FIRST,
     MAX_KEPT,
     Rollout,
+    RolloutState,
+    WaveAnswer,
     generation_of,
     rollout_in,
     rollouts_in,
 )
-from smartgw.features.rollouts.service import Rollouts
+from smartgw.features.rollouts.reports import Hearing
+from smartgw.features.rollouts.service import RolloutEvents, Rollouts, advance
 from smartgw.features.rollouts.settings import RolloutsConfig
 from smartgw.features.rollouts.strategy import Strategy, fitted
 from smartgw.features.rollouts.writes import (
@@ -58,6 +56,85 @@ from smartgw.features.rollouts.writes import (
 from smartgw.state.desired import Desired, StateChange
 from smartgw.state.interface import ChangePlan, Committed, DurableState, StateUnavailable
 from smartgw.state.kinds import kind_of, path_of
+
+RolloutWrite = Annotated[
+    Strategy | None,
+    BeforeValidator(lambda value: {"strategy": value} if isinstance(value, str) else value),
+    Field(
+        examples=[None],
+        description="Take the change through the gateways in waves. A text is the `strategy`.",
+    ),
+]
+
+
+class RolloutSummary(Model):
+    """A change on its way through the gateways."""
+
+    id: str = Field(examples=["r-12"])
+    state: RolloutState = Field(examples=["paused"])
+    wave: int = Field(examples=[1], description="The wave told last; 0 before the start.")
+    waves: int = Field(examples=[2])
+    generation: int = Field(
+        examples=[14],
+        description="That of its start or its rollback. Once it is complete, that of its change.",
+    )
+    why: str = Field(
+        examples=[""],
+        description="Why it was stopped or rolled back, or why its promotion is overdue.",
+    )
+    records: list[str] = Field(examples=[["rules/shop"]], description="The first that it changes.")
+    record_count: int = Field(examples=[1])
+    author: str = Field(examples=["deploy"])
+    note: str = Field(examples=["the new checkout"])
+    created_at: Time
+    changed_at: Time
+    acts: list[str] = Field(examples=[["promote", "abort"]], description="What can be done now.")
+
+
+class RolloutGateway(Model):
+    """A gateway in a rollout."""
+
+    gateway: str = Field(examples=["eu-1/gw-1"])
+    wave: int = Field(examples=[1], description="The first wave that it is in.")
+    callers: int = Field(examples=[10], description="Percent that should have the new rules now.")
+    answer: WaveAnswer = Field(examples=["acked"])
+    refusal: str = Field(examples=[""], description="Why it refuses the change.")
+
+
+class SideTraffic(Model):
+    """The requests for the changed apps under one set of rules."""
+
+    requests: int = Field(examples=[1200])
+    wrong: int = Field(examples=[2], description="Those with 5xx, or without a route.")
+
+
+class RolloutTraffic(Model):
+    """The requests at all gateways since the last wave was told."""
+
+    new: SideTraffic
+    old: SideTraffic
+
+
+class RolloutView(RolloutSummary):
+    """A rollout with its gateways and its traffic."""
+
+    strategy: Strategy
+    approved_by: list[str] = Field(examples=[["ops-1"]])
+    leader: str | None = Field(examples=["eu-1/gw-1"], description="The gateway that judges it.")
+    gateways: list[RolloutGateway] = Field(
+        description="A tenant's token sees only the tenant's own remote gateways."
+    )
+    hidden_gateways: int = Field(
+        examples=[0], description="The number of gateways in the rollout that are not listed."
+    )
+    traffic: RolloutTraffic | None = Field(description="null unless two sets of rules are in use.")
+
+
+class RolloutList(Model):
+    """The last rollouts, the newest first."""
+
+    rollouts: list[RolloutSummary]
+
 
 _NAMED: Final = 20
 """Records whose names a rollout keeps."""

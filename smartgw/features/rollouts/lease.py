@@ -12,8 +12,7 @@ from smartgw.state import jetstream
 from smartgw.state.buckets import BucketKind
 from smartgw.state.interface import StateUnavailable
 from smartgw.state.jetstream import JetStreamError
-from smartgw.state.keyvalue import KeyValue
-from smartgw.state.requests import BusRequests
+from smartgw.state.keyvalue import BusRequests, KeyValue
 from smartgw_hosts.bus.client import BusAway
 
 RENEW_SECONDS: Final = 3.0

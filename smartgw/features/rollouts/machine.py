@@ -7,7 +7,7 @@ from collections.abc import Collection, Iterable, Mapping
 from typing import Final
 
 from smartgw.features.rollouts.data.traffic import SideCount, is_worse
-from smartgw.features.rollouts.progress import RolloutProgress, RolloutState, WaveAnswer, WaveMember
+from smartgw.features.rollouts.records import RolloutProgress, RolloutState, WaveAnswer, WaveMember
 from smartgw.features.rollouts.strategy import ALL, Strategy, shares_by_wave
 
 ACTS: Final = ("start", "approve", "promote", "retry", "abort")

@@ -1,12 +1,129 @@
-"""The records in which the shared state keeps a rollout."""
+"""A rollout in the shared state: its head, its progress and its pinned records (16.11, 16.12).
 
+They lie beside the records in force until the rollout is complete. Both are compressed, so that
+the head of a thousand gateways fits into one record.
+"""
+
+import zlib
+from collections.abc import Collection, Iterator
 from dataclasses import dataclass
-from typing import Annotated, Final
+from enum import StrEnum
+from functools import lru_cache
+from itertools import count
+from typing import Annotated, Final, Self
 
-from pydantic import Field
+from pydantic import Field, model_validator
 
 from smartgw.base.codec import Alias, Base64, Codec
-from smartgw.state.kinds import Kind
+from smartgw.base.persistent_map import PersistentMap
+from smartgw.base.rights import ServiceRights
+from smartgw.features.apps.queries import apps_named
+from smartgw.features.apps.records import app_of_key, cut, ruled_app, with_facts
+from smartgw.features.rollouts.strategy import ALL, MAX_WAVES, RolloutValue, Strategy
+from smartgw.state.desired import Desired, StateChange
+from smartgw.state.kinds import Kind, claims_of, decode, encode, key_of
+
+UnixTime = Annotated[float, Field(ge=0, lt=2**36)]
+
+
+class RolloutState(StrEnum):
+    """The states of a rollout."""
+
+    WAITING = "waiting"
+    RUNNING = "running"
+    PAUSED = "paused"
+    STOPPED = "stopped"
+    COMPLETE = "complete"
+    ROLLING_BACK = "rolling_back"
+    ROLLED_BACK = "rolled_back"
+
+    @property
+    def over(self) -> bool:
+        """Whether no other state can follow."""
+        return self in (RolloutState.COMPLETE, RolloutState.ROLLED_BACK)
+
+    @property
+    def undone(self) -> bool:
+        """Whether all gateways should have the old rules again."""
+        return self in (RolloutState.ROLLING_BACK, RolloutState.ROLLED_BACK)
+
+
+class WaveAnswer(StrEnum):
+    """What a gateway has said to the last thing that it was told."""
+
+    UNTOLD = "untold"
+    PENDING = "pending"
+    ACKED = "acked"
+    REFUSED = "refused"
+    SILENT = "silent"
+
+    @property
+    def failed(self) -> bool:
+        """Whether the gateway counts against its wave."""
+        return self in (WaveAnswer.REFUSED, WaveAnswer.SILENT)
+
+
+class WaveMember(RolloutValue):
+    """A gateway in a rollout.
+
+    Attributes:
+        shares: percent of its callers with the change, before the start and then in each wave.
+        joined: when it came, 0 if it was there from the beginning.
+    """
+
+    shares: tuple[Annotated[int, Field(ge=0, le=ALL)], ...]
+    answer: WaveAnswer = WaveAnswer.UNTOLD
+    joined: UnixTime = 0
+
+    def is_in(self, wave: int) -> bool:
+        """Return whether a wave, from 1, gives the change to more of its callers."""
+        return self.shares[wave] > self.shares[wave - 1]
+
+
+class RolloutProgress(RolloutValue):
+    """The part of a rollout that changes.
+
+    Attributes:
+        wave, waves: the wave told last, from 1, and the number of all.
+        step: rises whenever gateways are told something. Their answers name it.
+        generation: that of the start, or of the rollback.
+        since: when the state or the step began.
+        members: by `cluster/gateway`.
+        why: what has stopped it, or rolled it back.
+    """
+
+    state: RolloutState = RolloutState.WAITING
+    wave: int = Field(default=0, ge=0)
+    waves: int = Field(ge=1, le=MAX_WAVES + 1)
+    step: int = 0
+    generation: int
+    since: UnixTime
+    members: dict[str, WaveMember]
+    approved_by: tuple[str, ...] = ()
+    why: str = ""
+
+    @model_validator(mode="after")
+    def _fits(self) -> Self:
+        lengths = {len(member.shares) - 1 for member in self.members.values()}
+        if self.wave > self.waves or lengths - {self.waves}:
+            raise ValueError("must have a share for each wave")
+        return self
+
+    @property
+    def untried(self) -> bool:
+        """Whether it is paused although no gateway has the change: they have left or failed."""
+        answers = (member.answer for member in self.members.values())
+        return self.state is RolloutState.PAUSED and WaveAnswer.ACKED not in answers
+
+    def share(self, gateway: str) -> int:
+        """Return the percent of a gateway's callers that should have the change now."""
+        if self.state.undone:
+            return 0
+        member = self.members.get(gateway)
+        if member is None:
+            return ALL if self.wave == self.waves else 0
+        return member.shares[self.wave]
+
 
 ROLLOUTS: Final = "rollouts"
 HEAD: Final = 0
@@ -43,3 +160,170 @@ KINDS: Final = (
         versioned=False,
     ),
 )
+
+
+MAX_ACTIVE: Final = 20
+MAX_KEPT: Final = 100
+"""Rollouts that the state remembers, those under way included."""
+_MAX_BYTES: Final = 32 << 20
+"""A change of 8 MiB takes less in its stored form."""
+
+
+class Rollout(RolloutValue):
+    """The head of a rollout.
+
+    Attributes:
+        author, request_id: of the call that made it.
+        author_tenants: the tenants that the author's token was limited to, None for the platform.
+        tenants: whose records it changes. None: some of them are the platform's.
+        by_operator: the operator created it, so remote gateways are members only if a wave names
+            them. The others get the change with the last wave, and cannot fail it.
+        keys, records: the first keys of its records, and the number of all.
+        stored_as: the generation of the change that has completed it, 0 before.
+    """
+
+    id: str
+    created: UnixTime
+    strategy: Strategy
+    progress: RolloutProgress
+    author: str = ""
+    author_tenants: tuple[str, ...] | None = None
+    request_id: str = ""
+    note: str = ""
+    tenants: tuple[str, ...] | None = None
+    by_operator: bool = False
+    keys: tuple[str, ...] = ()
+    records: int = 0
+    stored_as: int = 0
+
+    @property
+    def rights(self) -> ServiceRights:
+        """The author's rights, which apply to the rollout's records until they are stored."""
+        tenants = self.author_tenants
+        return ServiceRights(None if tenants is None else frozenset(tenants))
+
+    def piece(self, **changed: object) -> RolloutPiece:
+        """Return the record of the head, with some attributes changed."""
+        text = self.model_copy(update=changed).model_dump_json(exclude_defaults=True)
+        return RolloutPiece(self.id, HEAD, zlib.compress(text.encode()))
+
+
+class Pinned:
+    """The records that a rollout writes or deletes.
+
+    Attributes:
+        apps: the ids of the apps whose record or rules change, or `PLATFORM`.
+        needs: these, and the apps that the new rules and catalogues send requests to.
+        names: the key of the record that claims each label and hostname.
+    """
+
+    def __init__(self, change: StateChange) -> None:
+        self.change = change
+        ids = (app_of_key(key) or ruled_app(key) for key in change)
+        self.apps = frozenset(app_id for app_id in ids if app_id is not None)
+        alone, _ = Desired().after(change)
+        self.needs = self.apps.union(*(apps_named(alone, key) for key in change))
+        self.names = {name: key for key, record in change.items() for name in claims_of(record)}
+
+    def over(self, desired: Desired) -> StateChange:
+        """Return the change with the present facts of a state (16.3)."""
+        return {
+            key: record and with_facts(record, desired.record(key))
+            for key, record in self.change.items()
+        }
+
+
+def takes_part(served: Collection[str], changed: Collection[str] | None) -> bool:
+    """Return whether a gateway is in a rollout, by the tenants of both.
+
+    Only a gateway apart names tenants. It may neither see nor fail a rollout that is not all its
+    own, and gets its part of that at the end.
+    """
+    return not served or (changed is not None and {*changed} <= {*served})
+
+
+def keys_for(desired: Desired, tenants: Collection[str]) -> Iterator[str]:
+    """Yield the keys of the rollouts that a gateway apart takes part in."""
+    for rollout, _ in under_way(desired):
+        if takes_part(tenants, rollout.tenants):
+            yield piece_key(rollout.id, HEAD)
+            yield from map(key_of, stored_pieces(desired, rollout.id))
+
+
+def pieces_of(rollout_id: str, change: StateChange) -> list[RolloutPiece]:
+    """Return the records that pin a change."""
+    lines = (
+        b"%b %b\n" % (key.encode(), encode(one) if one else b"") for key, one in change.items()
+    )
+    contents = cut(zlib.compress(b"".join(lines), 1))
+    return [RolloutPiece(rollout_id, *numbered) for numbered in enumerate(contents, FIRST)]
+
+
+def stored_pieces(desired: Desired, rollout_id: str) -> Iterator[RolloutPiece]:
+    """Yield the pieces with the pinned records of a rollout. There are none after its end."""
+    for number in count(FIRST):
+        if not isinstance(piece := desired.record(piece_key(rollout_id, number)), RolloutPiece):
+            return
+        yield piece
+
+
+def generation_of(desired: Desired, rollout_id: str, number: int = HEAD) -> int:
+    """Return the generation at which a piece was written, or 0 without it."""
+    stored = desired.stored(piece_key(rollout_id, number))
+    return 0 if stored is None else stored.revision + desired.lift
+
+
+def rollout_in(desired: Desired, rollout_id: str) -> Rollout | None:
+    """Return a rollout, or None if there is none that this version reads."""
+    piece = desired.record(piece_key(rollout_id, HEAD))
+    return _head(piece) if isinstance(piece, RolloutPiece) else None
+
+
+def rollouts_in(desired: Desired) -> list[Rollout]:
+    """Return all rollouts, the newest first."""
+    found = (rollout_in(desired, rollout_id) for rollout_id in _ids(desired.listed(ROLLOUTS), HEAD))
+    return [rollout for rollout in found if rollout is not None]
+
+
+def under_way(desired: Desired) -> Iterator[tuple[Rollout, Pinned]]:
+    """Yield the rollouts that still pin records."""
+    if not (ids := _ids(desired.listed(ROLLOUTS), FIRST)):
+        _pinned.cache_clear()
+    for rollout_id in ids:
+        rollout = rollout_in(desired, rollout_id)
+        pinned = _pinned(tuple(stored_pieces(desired, rollout_id)))
+        if rollout is not None and pinned is not None:
+            yield rollout, pinned
+
+
+@lru_cache(4)
+def _ids(keys: PersistentMap[str, None], number: int) -> list[str]:
+    ids = (key.split(".")[1] for key in keys if key.endswith(f".{number}"))
+    return sorted(ids, key=lambda rollout_id: (len(rollout_id), rollout_id), reverse=True)
+
+
+@lru_cache(MAX_KEPT + MAX_ACTIVE)
+def _head(piece: RolloutPiece) -> Rollout | None:
+    try:
+        rollout = Rollout.model_validate_json(_inflated(piece.content))
+    except (ValueError, zlib.error):
+        return None
+    return rollout if rollout.id == piece.rollout_id else None
+
+
+@lru_cache(MAX_ACTIVE + 1)
+def _pinned(pieces: tuple[RolloutPiece, ...]) -> Pinned | None:
+    try:
+        lines = _inflated(b"".join(piece.content for piece in pieces)).splitlines()
+        values = {key.decode(): value for key, value in (line.split(b" ", 1) for line in lines)}
+        return Pinned({key: decode(key, value) if value else None for key, value in values.items()})
+    except (ValueError, zlib.error):
+        return None
+
+
+def _inflated(content: bytes) -> bytes:
+    inflater = zlib.decompressobj()
+    data = inflater.decompress(content, _MAX_BYTES)
+    if not inflater.eof:
+        raise ValueError("cut short, or too large")
+    return data

@@ -15,8 +15,7 @@ from smartgw.control.health.heartbeat import (
 )
 from smartgw.features.rollouts.data.traffic import SideCount, total
 from smartgw.features.rollouts.machine import ActRefused, RolloutMachine, is_pause_over
-from smartgw.features.rollouts.progress import RolloutState, WaveAnswer
-from smartgw.features.rollouts.rollout import Rollout, takes_part
+from smartgw.features.rollouts.records import Rollout, RolloutState, WaveAnswer, takes_part
 
 _REPORTS_A_SECOND: Final = 25
 """Of all gateways together, during a rollout. Each gateway verifies each of them."""

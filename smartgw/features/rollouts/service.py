@@ -1,4 +1,7 @@
-"""Runs the rollouts at one gateway: it takes part in all, and leads them while it has the lease.
+"""Runs rollouts at one gateway (contract 16.10 to 16.15).
+
+Every gateway applies its part of each rollout and reports the result. The gateway that holds the
+lease also leads: it decides and writes the next step.
 
 Without a rollout, both of its tasks sleep.
 """
@@ -9,36 +12,321 @@ import logging
 import time
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
+from dataclasses import replace
 from typing import Any, Final
 
 from smartgw.base.readiness import Phase
 from smartgw.base.secrets import SECRETS
 from smartgw.base.telemetry.metrics import Family, by_label
 from smartgw.base.telemetry.problem import PartFault, Subject
+from smartgw.base.telemetry.traffic_counts import SideKey, TrafficCounts
 from smartgw.control.context import Context
 from smartgw.control.health.changes import ReportedChange
 from smartgw.control.health.events import EventKind, named
-from smartgw.control.health.heartbeat import GatewayReport
+from smartgw.control.health.heartbeat import GatewayReport, ReportedRollout
+from smartgw.control.health.traffic import STEP
+from smartgw.control.health.traffic_history import TrafficHistory
+from smartgw.control.sync.applier import Acceptance
+from smartgw.control.sync.nacks import NackReason
 from smartgw.control.workers.data_plane import DataPlane
-from smartgw.features.apps.queries import changed_apps
+from smartgw.features.apps.queries import changed_apps, missing_plugin, routing_update
+from smartgw.features.apps.records import PLATFORM, app_key, rules_key
 from smartgw.features.domains.records import DOMAINS
-from smartgw.features.rollouts.leader import advance, finish, reauthorize
+from smartgw.features.rollouts.data.extension import TRIALS
+from smartgw.features.rollouts.data.traffic import MISROUTED, SideCount, total
 from smartgw.features.rollouts.lease import LeaderLease
 from smartgw.features.rollouts.machine import RolloutMachine
-from smartgw.features.rollouts.participant import Participant
 from smartgw.features.rollouts.problems import ROLLOUT_STUCK
-from smartgw.features.rollouts.progress import RolloutState
-from smartgw.features.rollouts.records import ROLLOUTS
+from smartgw.features.rollouts.records import (
+    FIRST,
+    HEAD,
+    ROLLOUTS,
+    Pinned,
+    Rollout,
+    RolloutState,
+    generation_of,
+    piece_key,
+    rollout_in,
+    stored_pieces,
+    under_way,
+)
 from smartgw.features.rollouts.reports import Hearing, report_seconds
-from smartgw.features.rollouts.rollout import Rollout, rollout_in, under_way
 from smartgw.features.rollouts.settings import RolloutsConfig
-from smartgw.features.rollouts.writes import check_pins, check_required
+from smartgw.features.rollouts.writes import (
+    check_later_facts,
+    check_pins,
+    check_required,
+    written_by,
+)
+from smartgw.features.tenants.entitlements import tenant_in
+from smartgw.routing.canary import Trial
+from smartgw.routing.table import AppUpdate, PlatformUpdate
 from smartgw.state.desired import Desired, StateChange, StateDifference
-from smartgw.state.interface import ChangeRefused, StateUnavailable
-from smartgw.state.kinds import subject_of
+from smartgw.state.interface import (
+    AUTHORSHIP,
+    Authorship,
+    ChangeRefused,
+    Conflict,
+    DurableState,
+    NameTaken,
+    StateUnavailable,
+)
+from smartgw.state.kinds import key_of, subject_of
 from smartgw.state.store import Store
 from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
 from smartgw_hosts.tasks import end
+
+_STEPS_BEFORE: Final = round(600 / STEP)
+"""The ten minutes before a rollout, in steps of the traffic's history."""
+
+
+class Participant:
+    """The part that the gateway `name` has in all rollouts."""
+
+    def __init__(
+        self, name: str, acceptance: Acceptance, plane: DataPlane, history: TrafficHistory
+    ) -> None:
+        self._name = name
+        self._acceptance = acceptance
+        self._plane = plane
+        self._history = history
+        self._trials: list[Trial] = []
+        self._answers: dict[str, ReportedRollout] = {}
+        self._counts: dict[SideKey, SideCount] = {}
+
+    async def follow(self, desired: Desired) -> None:
+        """Put the rollouts of a state in force. One call at a time."""
+        trials, answers = [], {}
+        for rollout, pinned in under_way(desired):
+            progress, refusal = rollout.progress, ""
+            if progress.wave and not progress.state.undone:
+                after = await asyncio.to_thread(_after, desired, pinned)
+                if share := progress.share(self._name):
+                    refusal = self._refusal(rollout, pinned, after)
+                trials.append(trial_of(rollout, pinned, after, 0 if refusal else share))
+            if progress.wave:
+                before = self._before(rollout, pinned)
+                answers[rollout.id] = ReportedRollout(
+                    id=rollout.id, step=progress.step, refusal=refusal[:256], before=before
+                )
+        keys = [(one.rollout_id, one.step, new) for one in trials for new in (True, False)]
+        self._counts = {key: self._counts.get(key, SideCount()) for key in keys}
+        if trials != self._trials:
+            # The table must have the records of a complete rollout before its trial ends.
+            await self._plane.in_force()
+            await self._plane.publish_deferred(TRIALS, trials)
+            await self._plane.in_force()
+            self._trials = trials
+        self._answers = answers
+
+    def may_differ(self, desired: Desired) -> bool:
+        """Return whether an answer may change by itself: a plugin has come, or workers die."""
+        crashed = self._acceptance.has_crashed
+        return any(
+            bool(one.refusal) != crashed(generation_of(desired, one.id, FIRST))
+            for one in self._answers.values()
+        )
+
+    def count(self, traffic: TrafficCounts) -> None:
+        """Add the requests of a period."""
+        for key in traffic.sides.keys() & self._counts.keys():
+            self._counts[key] = total((self._counts[key], SideCount(*traffic.sides[key])))
+
+    def answers(self) -> tuple[ReportedRollout, ...]:
+        """Return what this gateway says of each rollout that has started."""
+        return tuple(
+            one.model_copy(
+                update={
+                    side: tuple(self._counts.get((one.id, one.step, side == "new"), SideCount()))
+                    for side in ("new", "old")
+                }
+            )
+            for one in self._answers.values()
+        )
+
+    def _refusal(self, rollout: Rollout, pinned: Pinned, after: Desired) -> str:
+        """Return why this gateway cannot take the new rules, or an empty text."""
+        acceptance = self._acceptance
+        for app_id in sorted(pinned.apps):
+            if file := missing_plugin(after, app_id, acceptance.has_file):
+                return f"{NackReason.MISSING_PLUGIN}: no file {file} in plugins.dir"
+            for key in {app_key(app_id), rules_key(app_id)} - pinned.change.keys():
+                if acceptance.holds_back(key):
+                    return f"it refuses an earlier change ({subject_of(key)})"
+        generation = generation_of(after, rollout.id, FIRST)
+        running = {(one.rollout_id, one.step) for one in self._trials if one.share}
+        if (rollout.id, rollout.progress.step) not in running:
+            acceptance.try_out(generation)
+        if acceptance.has_crashed(generation):
+            return f"{NackReason.CRASHED}: a process died twice soon after taking it"
+        return ""
+
+    def _before(self, rollout: Rollout, pinned: Pinned) -> tuple[int, int]:
+        """Return the traffic of a rollout's apps before this gateway heard of its start."""
+        if rollout.id in self._answers:
+            return self._answers[rollout.id].before
+        apps = None if PLATFORM in pinned.apps else pinned.apps
+        return self._history.wrong(apps, _STEPS_BEFORE, MISROUTED)
+
+
+def _after(desired: Desired, pinned: Pinned) -> Desired:
+    return desired.after(pinned.over(desired))[0]
+
+
+def trial_of(rollout: Rollout, pinned: Pinned, after: Desired, share: int) -> Trial:
+    """Return a rollout for the data path. `after` is the state with its records."""
+    updates = {app_id: routing_update(after, app_id) for app_id in sorted(pinned.apps)}
+    known = [one for one in updates.values() if isinstance(one, AppUpdate | PlatformUpdate)]
+    if not share:
+        # Rules that could do harm reach no process of a gateway outside the waves.
+        known = [replace(one, rules=None) for one in known]
+    return Trial(
+        rollout_id=rollout.id,
+        step=rollout.progress.step,
+        share=share,
+        apps=tuple(one for one in known if isinstance(one, AppUpdate)),
+        gone=tuple(app_id for app_id, one in updates.items() if one is None),
+        platform=next((one for one in known if isinstance(one, PlatformUpdate)), None),
+    )
+
+
+RolloutEvents = Callable[[RolloutMachine, Rollout], None]
+"""Tells the machine of a rollout what has happened."""
+
+
+async def advance(durable: DurableState, rollout_id: str, events: RolloutEvents) -> Rollout | None:
+    """Store what events make of a rollout, and return it. None: it does not exist.
+
+    A rollout that is no longer authorized is rolled back instead of starting its next wave.
+    The events are told again if another gateway writes first. Raises StateUnavailable.
+    """
+    while True:
+        desired = durable.desired
+        rollout, stored = (
+            rollout_in(desired, rollout_id),
+            desired.stored(piece_key(rollout_id, HEAD)),
+        )
+        if rollout is None or stored is None:
+            return None
+        machine = _machine(desired, rollout)
+        events(machine, rollout)
+        if machine.progress.wave > rollout.progress.wave and (why := _refusal(durable, rollout)):
+            machine = _machine(desired, rollout)
+            machine.roll_back(why)
+        if machine.progress == rollout.progress:
+            return rollout
+        rollout = rollout.model_copy(update={"progress": machine.progress})
+        with contextlib.suppress(Conflict):
+            await durable.write(rollout.piece(), stored.revision)
+            return rollout
+        await durable.look()
+
+
+async def reauthorize(durable: DurableState, rollout_id: str) -> None:
+    """Roll back a started rollout if its author could not make the change now.
+
+    Raises StateUnavailable.
+    """
+
+    def check(machine: RolloutMachine, rollout: Rollout) -> None:
+        progress = rollout.progress
+        active = progress.wave and not progress.state.over and not progress.state.undone
+        if active and (why := _refusal(durable, rollout)):
+            machine.roll_back(why)
+
+    await advance(durable, rollout_id, check)
+
+
+async def finish(durable: DurableState, rollout: Rollout, pinned: Pinned, gateway: str) -> bool:
+    """Store the records of a complete rollout, and free those of any that is over.
+
+    Each write can be repeated, so another leader goes on where one has died. Return whether this
+    call has ended the rollout. Raises StateUnavailable.
+    """
+    stored_as = 0
+    if rollout.progress.state is RolloutState.COMPLETE:
+        try:
+            stored_as = await _store(durable, rollout, pinned, gateway)
+        except (ChangeRefused, Conflict, NameTaken) as error:
+            why = f"its records could not be stored: {error}"
+
+            def undo(machine: RolloutMachine, present: Rollout) -> None:
+                if present == rollout:
+                    machine.roll_back(why)
+
+            await advance(durable, rollout.id, undo)
+            return False
+    head = rollout.piece(stored_as=stored_as)
+
+    def release(desired: Desired) -> StateChange:
+        pieces = dict.fromkeys(map(key_of, stored_pieces(desired, rollout.id)))
+        return {**pieces, key_of(head): head} if _stands(desired, rollout) else {}
+
+    return bool((await durable.commit(release)).change)
+
+
+async def _store(durable: DurableState, rollout: Rollout, pinned: Pinned, gateway: str) -> int:
+    """Write the pinned records as one change of their author. Return its generation."""
+
+    def plan(desired: Desired) -> StateChange:
+        if not _stands(desired, rollout):
+            return {}
+        check_later_facts(desired, rollout.id, pinned)
+        return pinned.over(desired)
+
+    approvers = ", ".join(rollout.progress.approved_by)
+    about = f"rollout {rollout.id}" + (f", approved by {approvers}" if approvers else "")
+    note = f"{rollout.note} ({about})" if rollout.note else about
+    with _as_author(rollout, gateway=gateway, note=note):
+        done = await durable.commit(plan)
+    # Without a change, the leader before has stored it. A change is named by its last write.
+    last = None if done.change else done.before.stored([*pinned.change][-1])
+    return done.generation if last is None else last.revision + done.before.lift
+
+
+def _machine(desired: Desired, rollout: Rollout) -> RolloutMachine:
+    return RolloutMachine(rollout.strategy, rollout.progress, desired.generation, time.time())
+
+
+def _refusal(durable: DurableState, rollout: Rollout) -> str:
+    """Return why the records of a rollout may not take effect now, or an empty string."""
+    desired = durable.desired
+    pinned = next((found for one, found in under_way(desired) if one.id == rollout.id), None)
+    if pinned is None:
+        return ""
+    for name in () if rollout.rights.sees(None) else rollout.tenants or ():
+        if tenant_in(desired, name).suspended:
+            return f"its tenant {name} is suspended"
+    try:
+        check_later_facts(desired, rollout.id, pinned)
+        if not rollout.rights.sees(None):
+            change = desired.differing(pinned.over(desired))
+            with _as_author(rollout):
+                for check in durable.checks:
+                    check(desired, change)
+    except (ChangeRefused, NameTaken) as error:
+        return f"its change is no longer allowed: {error}"
+    return ""
+
+
+@contextlib.contextmanager
+def _as_author(rollout: Rollout, *, gateway: str = "", note: str = "") -> Iterator[None]:
+    """Check and record the writes of a block as those of a rollout's author."""
+    by = Authorship(rollout.author, rollout.request_id, gateway, note, rights=rollout.rights)
+    by.assigns_managers = True  # they were assigned when the rollout was created
+    token = AUTHORSHIP.set(by)
+    try:
+        with written_by(rollout.id):
+            yield
+    finally:
+        AUTHORSHIP.reset(token)
+
+
+def _stands(desired: Desired, rollout: Rollout) -> bool:
+    """Return whether no other leader has gone on with a rollout."""
+    pins = generation_of(desired, rollout.id, FIRST) > 0
+    return pins and rollout_in(desired, rollout.id) == rollout
+
 
 LOOK_SECONDS: Final = 0.25
 _STALLED_SECONDS: Final = 3.0

@@ -7,17 +7,28 @@ from dataclasses import replace
 from typing import Final
 
 from smartgw.base.secrets import Secret
-from smartgw.features.apps.facts import is_fact, with_facts, with_narrower_facts
 from smartgw.features.apps.queries import apps_named, secret_keys_of
-from smartgw.features.apps.records import PLATFORM, App, app_key, app_of_key, ruled_app, rules_key
-from smartgw.features.rollouts.progress import RolloutState
-from smartgw.features.rollouts.records import FIRST, HEAD, piece_key
-from smartgw.features.rollouts.rollout import (
+from smartgw.features.apps.records import (
+    PLATFORM,
+    App,
+    app_key,
+    app_of_key,
+    is_fact,
+    ruled_app,
+    rules_key,
+    with_facts,
+    with_narrower_facts,
+)
+from smartgw.features.rollouts.records import (
+    FIRST,
+    HEAD,
     MAX_ACTIVE,
     MAX_KEPT,
     Pinned,
     Rollout,
+    RolloutState,
     generation_of,
+    piece_key,
     pieces_of,
     rollouts_in,
     under_way,

@@ -31,10 +31,10 @@ from smartgw.control.api.operations import (
 )
 from smartgw.control.api.responses import ApiError
 from smartgw.features.apps.queries import app_tenant, is_tenant_suspended
+from smartgw.features.tenants.checks import suspension_message
 from smartgw.features.tenants.entitlements import tenant_in
 from smartgw.features.tenants.quotas import Quota, exceeded_message
 from smartgw.features.tenants.records import Tenant
-from smartgw.features.tenants.suspension import suspension_message
 from smartgw.proxy.auth.jwt import Caller, Role
 from smartgw.proxy.limits.span import Span
 from smartgw.proxy.limits.table import Table

@@ -9,12 +9,10 @@ from smartgw.features.dns.records import is_inventory
 from smartgw.features.hosts.feature import HostsFeature
 from smartgw.features.hosts.trust import Trust
 from smartgw.features.tenants.admission import TenantAdmission
-from smartgw.features.tenants.api.secrets import SecretsApi
-from smartgw.features.tenants.api.self_service import SelfService
-from smartgw.features.tenants.api.tenants import TenantsApi
+from smartgw.features.tenants.api import SecretsApi, TenantsApi
+from smartgw.features.tenants.checks import SelfService, check_tenant_suspension
 from smartgw.features.tenants.entitlements import Entitlements, PendingChanges
 from smartgw.features.tenants.records import KINDS
-from smartgw.features.tenants.suspension import check_tenant_suspension
 from smartgw.state.desired import Desired, StateChange
 from smartgw.state.interface import ChangeCheck, authorship
 from smartgw.state.kinds import HasFile, kind_at

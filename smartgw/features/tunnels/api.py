@@ -14,8 +14,7 @@ from smartgw.control.api.operations import (
     endpoint,
 )
 from smartgw.control.context import Context
-from smartgw.features.tunnels.key_rotation import PinState
-from smartgw.features.tunnels.service import HostTunnels
+from smartgw.features.tunnels.service import HostTunnels, PinState
 
 MAX_LISTED: Final = 1000
 

@@ -1,17 +1,23 @@
-"""Stores the enrollments of hosts that join with a token, and registers their apps (13.5).
+"""Admits hosts that are not enrolled yet, by token or by the platform's verifier (contract 13.5).
+
+Times are monotonic seconds.
 
 All hosts of a token are in one record. Hosts that arrive during a write are therefore stored
 together by the next write, and a write that loses against another gateway is repeated.
 """
 
 import asyncio
+import contextlib
 import logging
 import random
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Container, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final
 
+import aiohttp
+
+from smartgw.base.http_client import fetch
 from smartgw.base.reserved_names import Reserved, default_label
 from smartgw.base.settings.core import Settings
 from smartgw.base.settings.values import split_host_port
@@ -21,6 +27,7 @@ from smartgw.features.hosts.records import token_key
 from smartgw.features.hosts.tokens import EnrolmentToken
 from smartgw.features.rollouts.settings import RolloutsConfig
 from smartgw.features.tunnels.admission import not_enrolled, token_over
+from smartgw.features.tunnels.settings import TunnelsConfig
 from smartgw.state.desired import Desired, Stored
 from smartgw.state.interface import (
     ChangeRefused,
@@ -29,9 +36,90 @@ from smartgw.state.interface import (
     NameTaken,
     StateUnavailable,
 )
-from smartgw_hosts.protocol.enrolment import Enrolment
+from smartgw_hosts.protocol.enrolment import Enrolment, check_patterns
 from smartgw_hosts.protocol.identity import PublicKey
+from smartgw_hosts.protocol.ids import check_app_id
+from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
+from smartgw_hosts.protocol.strict_json import parse_object
+from smartgw_hosts.resolver import CachingResolver
+from smartgw_hosts.tasks import end
 from smartgw_hosts.tunnel.opening import OpeningFault, OpeningRefused
+
+FRESH_SECONDS: Final = 300.0
+"""Time for which a yes counts without another question."""
+KEPT_SECONDS: Final = 3_600.0
+"""Time for which the last yes opens tunnels while the verifier is away."""
+_RETRY_SECONDS: Final = 15.0
+"""Between two questions about a host while there is no answer."""
+_AT_ONCE: Final = 32
+"""Questions that begin together. With two such groups a second, 19,000 hosts have their turn."""
+
+
+@dataclass(frozen=True, slots=True)
+class HostClaim:
+    """What a host shows to the verifier. It has proved the key. `token` is the platform's."""
+
+    host_id: str
+    key: PublicKey
+    token: str | None
+
+
+class _Verified:
+    __slots__ = ("claim", "confirmed", "due", "enrolment")
+
+    def __init__(self, claim: HostClaim, enrolment: Enrolment, now: float) -> None:
+        self.claim = claim
+        self.enrolment = enrolment
+        self.confirmed = now
+        self.due = now + FRESH_SECONDS
+
+
+class VerifiedHosts:
+    """The confirmed hosts by id. A host without tunnels is forgotten after an hour."""
+
+    def __init__(self) -> None:
+        self._hosts: dict[str, _Verified] = {}
+
+    def __len__(self) -> int:
+        return len(self._hosts)
+
+    def enrolment(self, host_id: str) -> Enrolment | None:
+        """Return the enrolment that the last yes stands for, or None."""
+        found = self._hosts.get(host_id)
+        return None if found is None else found.enrolment
+
+    def confirm(self, claim: HostClaim, enrolment: Enrolment, now: float) -> None:
+        """Record a yes."""
+        self._hosts[claim.host_id] = _Verified(claim, enrolment, now)
+
+    def deny(self, claim: HostClaim) -> None:
+        """Record a no. It says nothing about a host that has shown something else."""
+        found = self._hosts.get(claim.host_id)
+        if found is not None and found.claim == claim:
+            del self._hosts[claim.host_id]
+
+    def counts(self, claim: HostClaim, now: float, *, away: bool = False) -> bool:
+        """Return whether the last yes is enough for a new tunnel. `away`: nobody can be asked."""
+        found = self._hosts.get(claim.host_id)
+        if found is None or found.claim.key != claim.key:
+            return False
+        if away:
+            return now < found.confirmed + KEPT_SECONDS
+        return found.claim == claim and now < found.confirmed + FRESH_SECONDS
+
+    def due(self, standing: Container[str], now: float) -> list[HostClaim]:
+        """Return the hosts with tunnels to ask about now. `standing` has the ids of all these."""
+        found: list[HostClaim] = []
+        for host_id, host in list(self._hosts.items()):
+            if now < host.due or len(found) == _AT_ONCE:
+                continue
+            if host_id in standing:
+                host.due = now + _RETRY_SECONDS
+                found.append(host.claim)
+            elif now >= host.confirmed + KEPT_SECONDS:
+                del self._hosts[host_id]
+        return found
+
 
 _MAX_ATTEMPTS: Final = 30
 _MAX_BACKOFF_SECONDS: Final = 0.1
@@ -204,3 +292,111 @@ def app_url(app_id: str, desired: Desired | None, settings: Settings) -> str:
     else:
         origin = f"http://{hostname}:{split_host_port(listen.http[0])[1]}".removesuffix(":80")
     return f"{origin}/"
+
+
+_SECONDS: Final = 5.0
+"""For an answer. The host waits for ten."""
+_BYTES: Final = 65_536
+_DENIALS: Final = frozenset((403, 404))
+
+
+class _VerifierAway(Exception):
+    """The verifier has not said yes or no."""
+
+
+class HostVerifier:
+    """`settings` returns the present settings."""
+
+    def __init__(self, settings: Callable[[], Settings]) -> None:
+        self._settings = settings
+        self._hosts = VerifiedHosts()
+        self._resolver = CachingResolver()
+        self._asking: set[asyncio.Task[None]] = set()
+        self._warn = RateLimitedLogger(60.0, _log)
+
+    @property
+    def is_set(self) -> bool:
+        """Whether the settings name a verifier."""
+        return self._settings().section(TunnelsConfig).verifier is not None
+
+    def enrolment(self, host_id: str) -> Enrolment | None:
+        """Return the enrolment of a host that the verifier has confirmed, or None."""
+        return self._hosts.enrolment(host_id) if self.is_set else None
+
+    async def verify(self, claim: HostClaim) -> Enrolment:
+        """Return the enrolment of a host that wants to open a tunnel. Raises OpeningRefused."""
+        hosts, found = self._hosts, None
+        if hosts.counts(claim, time.monotonic()):
+            found = hosts.enrolment(claim.host_id)
+        else:
+            try:
+                found = await self._ask(claim)
+            except _VerifierAway:
+                if not hosts.counts(claim, time.monotonic(), away=True):
+                    detail = "the verifier of hosts does not answer"
+                    raise OpeningRefused(OpeningFault.STATE_UNAVAILABLE, detail) from None
+                found = hosts.enrolment(claim.host_id)
+        if found is None:
+            raise not_enrolled()
+        return found
+
+    def renew(self, standing: Container[str]) -> None:
+        """Ask again about hosts whose last yes is old. `standing` has those with tunnels."""
+        if len(self._hosts) and self.is_set:
+            for claim in self._hosts.due(standing, time.monotonic()):
+                task = asyncio.create_task(self._ask_again(claim), name="verifier")
+                self._asking.add(task)
+                task.add_done_callback(self._asking.discard)
+
+    async def stop(self) -> None:
+        """Ask no more."""
+        await end(*self._asking)
+
+    async def _ask_again(self, claim: HostClaim) -> None:
+        with contextlib.suppress(_VerifierAway):  # no tunnel ends for that
+            await self._ask(claim)
+
+    async def _ask(self, claim: HostClaim) -> Enrolment | None:
+        """Ask about a host, and record the answer. Raises _VerifierAway."""
+        try:
+            apps = await self._answer(claim)
+        except _VerifierAway as away:
+            self._warn(logging.WARNING, "away", f"tunnels.verifier {away}; its last answers count")
+            raise
+        if apps is None:
+            self._hosts.deny(claim)
+            return None
+        enrolment = Enrolment(claim.host_id, claim.key, self._settings().cluster, apps)
+        self._hosts.confirm(claim, enrolment, time.monotonic())
+        return enrolment
+
+    async def _answer(self, claim: HostClaim) -> tuple[str, ...] | None:
+        """Return the apps that a host may serve, None if it is denied. Raises _VerifierAway."""
+        own = self._settings().section(TunnelsConfig)
+        asked = {
+            "cluster": self._settings().cluster,
+            "host": claim.host_id,
+            "key": claim.key.text,
+            "token": claim.token,
+        }
+        try:
+            path = own.verifier_token_file
+            token = "" if path is None else path.read_text().strip()
+            status, body, _ = await fetch(
+                own.verifier or "", self._resolver, _BYTES, _SECONDS, asked=asked, token=token
+            )
+        except TimeoutError:
+            raise _VerifierAway(f"does not answer within {_SECONDS:g} s") from None
+        except (aiohttp.ClientError, OSError, ValueError) as error:
+            raise _VerifierAway(f"cannot be asked ({type(error).__name__})") from None
+        if status in _DENIALS:
+            return None
+        if status != 200:
+            raise _VerifierAway(f"answers {status}")
+        try:
+            apps = parse_object(body)["apps"]
+            if not isinstance(apps, list):
+                raise ValueError
+            return check_patterns(tuple(map(check_app_id, apps)))
+        except (LookupError, ValueError):
+            raise _VerifierAway('answers without a valid list of "apps"') from None

@@ -1,4 +1,9 @@
-"""The hosts that dial this gateway: judges their openings, and tells the routing table of them.
+"""Admits the hosts that dial this gateway, and adds them to the routing table (contract 13).
+
+It also tracks the cluster's other gateways (13.6), and which hosts have its next key (13.4).
+
+A host reports the keys that it has stored in each handshake. The reports are kept in memory, so a
+host that has not connected since the gateway started is `unknown`, never wrongly `ready`.
 
 With several workers, this runs in the control process (contract 13).
 """
@@ -9,8 +14,9 @@ import logging
 import math
 import time
 from collections import Counter
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import replace
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from dataclasses import dataclass, replace
+from enum import StrEnum
 from ipaddress import ip_address
 from typing import Final, NamedTuple, cast
 
@@ -24,7 +30,7 @@ from smartgw.base.telemetry.labels import TunnelEnd
 from smartgw.base.telemetry.problem import PartFault
 from smartgw.control.context import Context
 from smartgw.control.health.events import named
-from smartgw.control.health.heartbeat import MAX_IDLE, REPORT_SECONDS
+from smartgw.control.health.heartbeat import MAX_IDLE, REPORT_SECONDS, GatewayReport
 from smartgw.features.apps.queries import get_app
 from smartgw.features.hosts.cache import DiscoveryState
 from smartgw.features.hosts.dialled import TunnelledHosts
@@ -39,13 +45,15 @@ from smartgw.features.tunnels.admission import (
 )
 from smartgw.features.tunnels.anonymous_limit import StrangerLimit
 from smartgw.features.tunnels.data.extension import ADMIT, ENDED, PLACES, ROUND_TRIPS
-from smartgw.features.tunnels.joining import JoinRequest, JoinWriter, app_url
-from smartgw.features.tunnels.key_rotation import HostPins, PinState, pin_state
+from smartgw.features.tunnels.joining import (
+    HostClaim,
+    HostVerifier,
+    JoinRequest,
+    JoinWriter,
+    app_url,
+)
 from smartgw.features.tunnels.problems import CLUSTER_KEY_PENDING, TUNNELS_MISSING
 from smartgw.features.tunnels.settings import TunnelsConfig
-from smartgw.features.tunnels.siblings import Siblings
-from smartgw.features.tunnels.verified_hosts import HostClaim
-from smartgw.features.tunnels.verifier import HostVerifier
 from smartgw.proxy.worker.topics import WORKER_EXITED, Handlers
 from smartgw.routing.tunnels import (
     HANDOVER_SECONDS,
@@ -70,6 +78,68 @@ from smartgw_hosts.registry.grants import Grant
 from smartgw_hosts.registry.records import HostRecord, KnownHost
 from smartgw_hosts.tasks import end
 from smartgw_hosts.tunnel.opening import OpeningFault, OpeningRefused, TunnelOpening
+
+
+class Siblings:
+    """The other gateways to which the hosts of this cluster open tunnels."""
+
+    def __init__(self, context: Context) -> None:
+        self._context = context
+        self._book = context.heartbeat.book
+        self._cluster = context.settings.cluster
+
+    def reports(self) -> Sequence[GatewayReport]:
+        """Return the last reports of the gateways that still need tunnels."""
+        return list(self._book.dialled(self._cluster, time.monotonic()))
+
+    @property
+    def all_reporting(self) -> bool:
+        """Whether all known gateways of the cluster have reported recently."""
+        return len(self.reports()) == len([*self._book.gateways(self._cluster)])
+
+    def unknown_places(self) -> Sequence[TunnelPlace]:
+        """Return where hosts should search for gateways whose reports do not arrive (13.13)."""
+        heartbeat = self._context.heartbeat
+        # A NATS server that is cut off from the others accepts connections, but has no live state.
+        live = heartbeat.connected and self._context.health.mode != "last_good"
+        if heartbeat.bus is None or (live and self.all_reporting):
+            return ()
+        reports = (report for report, _ in self._book.last(time.monotonic()))
+        siblings = (one for one in reports if one.cluster == self._cluster and not one.tenants)
+        urls = {url for report in siblings for _, url in report.places}
+        return [TunnelPlace(place_id="", url=url) for url in sorted({"", *urls})]
+
+
+class PinState(StrEnum):
+    """How a host's stored keys compare with the cluster's keys."""
+
+    READY = "ready"
+    """It has stored exactly the cluster's keys, or it verifies certificates instead."""
+    MISSING_KEY = "missing_key"
+    RETIRED_KEY = "retired_key"
+    """It has all current keys, but also accepts a key that the cluster no longer lists."""
+    UNKNOWN = "unknown"
+    """It has not connected since this gateway started, or does not report its keys."""
+
+
+@dataclass(frozen=True, slots=True)
+class HostPins:
+    """The cluster keys that a host has stored. `pins` is None if they are unknown."""
+
+    host_id: str
+    connected: bool
+    state: PinState
+    pins: tuple[PublicKey, ...] | None
+
+
+def pin_state(pins: Collection[PublicKey] | None, keys: Sequence[PublicKey]) -> PinState:
+    """Compare the keys that a host has reported with the cluster's keys."""
+    if pins is None:
+        return PinState.UNKNOWN
+    if not pins or set(pins) == set(keys):
+        return PinState.READY
+    return PinState.RETIRED_KEY if set(pins).issuperset(keys) else PinState.MISSING_KEY
+
 
 START_SECONDS: Final = 15.0
 """Time for which a new gateway waits for hosts, and after which missing ones are a problem."""

@@ -1,4 +1,7 @@
-"""Writes, reads and checks bundles, and the differences between two of them (16.5, 16.6, 16.9).
+"""Signed bundles of records, their checksums and their deltas (contract 11.2, 16.5, 16.6, 16.9).
+
+The lines that a checksum covers are kept sorted and joined, in pieces. A change copies only its own
+pieces, so the next version costs little more than SHA-256 itself.
 
 A difference has the head of the later bundle, and only the records that differ. A key without a
 value is deleted. The checksums in the head show whether it was applied to the right bundle.
@@ -6,14 +9,262 @@ value is deleted. The checksums in the head show whether it was applied to the r
 
 import json
 import re
-from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import asdict, dataclass
+from bisect import bisect_left, bisect_right
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import asdict, dataclass, field
+from enum import StrEnum
+from functools import cached_property
+from hashlib import sha256
 from typing import Any, Final
 
-from smartgw.state.disk.checksums import Checksums, RecordValues
-from smartgw.state.disk.signed import COUNTS, FileFault, Form, SnapshotRefused, malformed
-from smartgw_hosts.protocol.identity import Identity, PublicKey
+from smartgw_hosts.protocol.identity import Identity, PublicKey, decode64, encode64
 from smartgw_hosts.protocol.strict_json import check_members, parse_object
+
+_MAX_HEAD: Final = 200
+COUNTS: Final = range(1 << 53)
+
+
+class FileFault(StrEnum):
+    """Why a file was refused. File names and the status show it."""
+
+    OVERSIZE = "oversize"
+    TRUNCATED = "truncated"
+    MALFORMED = "malformed"
+    NEWER_FORMAT = "newer_format"
+    FOREIGN_KEY = "foreign_key"
+    BAD_SIGNATURE = "bad_signature"
+    FOREIGN_CLUSTER = "foreign_cluster"
+    FOREIGN_SCOPE = "foreign_scope"
+    BAD_CHECKSUM = "bad_checksum"
+    ROLLED_BACK = "rolled_back"
+    BAD_RECORD = "bad_record"
+    MISSING_PLUGIN = "missing_plugin"
+    UNREADABLE = "unreadable"
+
+
+class SnapshotRefused(ValueError):
+    """An invalid file. `fault` is the reason. `detail` says more, on one line."""
+
+    def __init__(self, fault: FileFault, detail: str) -> None:
+        super().__init__(f"{fault}: {detail}")
+        self.fault = fault
+        self.detail = detail
+
+
+@dataclass(frozen=True, slots=True)
+class Form:
+    """The format of a file.
+
+    Attributes:
+        context: context of its signature.
+        version: highest version that this gateway can read.
+        most: maximum size in bytes.
+    """
+
+    magic: bytes
+    context: bytes
+    version: int
+    most: int
+    _head: re.Pattern[bytes] = field(init=False)
+
+    def __post_init__(self) -> None:
+        pattern = rb" ([1-9][0-9]{0,5}) ([0-9a-f]{16}) ([1-9][0-9]{0,19}) ([A-Za-z0-9_-]{86})\n"
+        object.__setattr__(self, "_head", re.compile(re.escape(self.magic) + pattern))
+
+    def seal(self, body: bytes, identity: Identity) -> bytes:
+        """Return the signed file with this body."""
+        key_id = identity.public_key.key_id.encode()
+        lead = b"%b %d %b %d" % (self.magic, self.version, key_id, len(body))
+        signature = encode64(identity.sign(self.context, lead + b"\n" + body)).encode()
+        return lead + b" " + signature + b"\n" + body
+
+    def body(self, data: bytes, *keys: PublicKey) -> bytes:
+        """Return the body of a file that one of the keys has signed. Raises SnapshotRefused."""
+        head, body = self._parts(data)
+        key_id = head[2].decode()
+        key = next((key for key in keys if key.key_id == key_id), None)
+        if key is None:
+            ours = " or ".join(key.key_id for key in keys)
+            raise SnapshotRefused(
+                FileFault.FOREIGN_KEY, f"signed by key {key_id}, this cluster's is {ours}"
+            )
+        signed = b"\n".join((data[: head.start(4) - 1], body))
+        if not key.verify(self.context, signed, decode64(head[4].decode())):
+            raise SnapshotRefused(
+                FileFault.BAD_SIGNATURE, "altered, or not written by this cluster's key"
+            )
+        return body
+
+    def unverified(self, data: bytes) -> bytes:
+        """Return the body of a complete file, whoever has signed it. Raises SnapshotRefused."""
+        return self._parts(data)[1]
+
+    def split(self, data: bytes) -> Iterator[bytes]:
+        """Yield the files that were appended to each other, without a last one that a crash cut.
+
+        A power cut may leave zeros in its place. Other damage is for `body` to find.
+        """
+        data, start = data.rstrip(b"\0"), 0
+        while start < len(data):
+            head = self._head.match(data, start)
+            end = len(data) + 1 if head is None else head.end() + int(head[3])
+            if end > len(data) and data.find(b"\n%b " % self.magic, start) < 0:
+                return
+            yield data[start:end]
+            start = end
+
+    def _parts(self, data: bytes) -> tuple[re.Match[bytes], bytes]:
+        head = self._head.match(data)
+        if len(data) > self.most or (head is not None and int(head[3]) > self.most):
+            raise SnapshotRefused(FileFault.OVERSIZE, f"more than {self.most} bytes")
+        if head is None:
+            begun = (self.magic + b" ").startswith(data[: len(self.magic) + 1])
+            if len(data) < _MAX_HEAD and b"\n" not in data and begun:
+                raise SnapshotRefused(FileFault.TRUNCATED, f"ends after {len(data)} bytes")
+            raise SnapshotRefused(FileFault.MALFORMED, "does not begin as it should")
+        form, length, body = int(head[1]), int(head[3]), data[head.end() :]
+        if len(body) < length:
+            raise SnapshotRefused(FileFault.TRUNCATED, f"{len(body)} bytes of {length}")
+        if len(body) > length:
+            raise SnapshotRefused(FileFault.MALFORMED, "goes on after its end")
+        try:
+            decode64(head[4].decode())
+        except ValueError as error:
+            raise SnapshotRefused(FileFault.MALFORMED, f"signature: {error}") from None
+        if form > self.version:
+            raise SnapshotRefused(
+                FileFault.NEWER_FORMAT, f"format {form}, this version reads up to {self.version}"
+            )
+        return head, body
+
+
+def malformed(error: ValueError) -> SnapshotRefused:
+    """Return the refusal of an invalid body."""
+    return SnapshotRefused(FileFault.MALFORMED, ascii(str(error)[:200])[1:-1])
+
+
+def signer_of(data: bytes) -> bytes:
+    """Return the id of the key that has signed a valid file."""
+    return data[:_MAX_HEAD].split()[2]
+
+
+VERSION_DIGITS: Final = 24
+_PIECE_LINES: Final = 128
+_PIECES_AT_ONCE: Final = 64
+"""About a MiB. Each step gives up the GIL, and a busy event loop keeps that for 5 ms. But all
+pieces at once need fresh pages, which cost more than SHA-256."""
+
+RecordValues = Mapping[str, bytes | None]
+"""The stored values of records by their keys. None deletes a record."""
+
+
+class _Collection:
+    """The lines `<key> <sha256 of value>` of all keys with one first word."""
+
+    def __init__(self, pieces: list[bytes], count: int) -> None:
+        self.pieces = pieces
+        self.count = count
+
+    @cached_property
+    def sha256(self) -> str:
+        digest = sha256()
+        for start in range(0, len(self.pieces), _PIECES_AT_ONCE):
+            digest.update(b"".join(self.pieces[start : start + _PIECES_AT_ONCE]))
+        return digest.hexdigest()
+
+    def changed(self, lines: Mapping[bytes, bytes]) -> "_Collection":
+        """Return the collection with these lines by key. An empty line deletes."""
+        pieces, count = [*self.pieces] or [b""], self.count
+        by_piece: dict[int, dict[bytes, bytes]] = {}
+        for key, line in lines.items():
+            by_piece.setdefault(bisect_right(pieces, key, 1, key=_key) - 1, {})[key] = line
+        for number in sorted(by_piece, reverse=True):
+            before = pieces[number].splitlines(keepends=True)
+            edited = [*before, *by_piece[number].values()]
+            for key in by_piece[number]:
+                at = bisect_left(before, key)
+                if at < len(before) and _key(before[at]) == key:
+                    edited[at] = b""
+            after = sorted(filter(None, edited))
+            count += len(after) - len(before)
+            size = _PIECE_LINES if len(after) > 2 * _PIECE_LINES else 2 * _PIECE_LINES
+            pieces[number : number + 1] = [
+                b"".join(after[start : start + size]) for start in range(0, len(after), size)
+            ]
+        return _Collection(pieces, count)
+
+
+def _key(lines: bytes) -> bytes:
+    return lines[: lines.index(b" ")]
+
+
+class Checksums:
+    """The immutable checksums of some records. Keys have no spaces or control characters."""
+
+    def __init__(self) -> None:
+        self._collections: dict[str, _Collection] = {}
+
+    def changed(self, values: RecordValues) -> "Checksums":
+        """Return the checksums after a change, at a cost that depends on the change."""
+        if not values:
+            return self
+        lines: dict[str, dict[bytes, bytes]] = {}
+        for key, value in values.items():
+            line = "" if value is None else f"{key} {sha256(value).hexdigest()}\n"
+            lines.setdefault(key.partition(".")[0], {})[key.encode()] = line.encode()
+        collections = self._collections | {
+            name: self._collections.get(name, _Collection([], 0)).changed(some)
+            for name, some in lines.items()
+        }
+        after = Checksums()
+        after._collections = {name: one for name, one in sorted(collections.items()) if one.count}
+        return after
+
+    @property
+    def counts(self) -> dict[str, int]:
+        """The number of records in each collection that has any."""
+        return {name: one.count for name, one in self._collections.items()}
+
+    @property
+    def sha256(self) -> str:
+        """The checksum of all collections, in hex. The first use takes 7 ms for 100,000 records."""
+        lines = "".join(f"{name} {one.sha256}\n" for name, one in self._collections.items())
+        return sha256(lines.encode()).hexdigest()
+
+    @property
+    def version(self) -> str:
+        """24 hex digits that are equal for equal records."""
+        return self.sha256[:VERSION_DIGITS]
+
+    def members(self) -> dict[str, object]:
+        """Return the members of a bundle's head that follow from its records."""
+        collections = {
+            name: {"records": one.count, "sha256": one.sha256}
+            for name, one in self._collections.items()
+        }
+        return {"collections": collections, "sha256": self.sha256, "version": self.version}
+
+    def __iter__(self) -> Iterator[str]:
+        """Yield the keys in order."""
+        # As keys, `a-b.x` comes before `a.x`.
+        for name in sorted(self._collections, key=lambda name: f"{name}."):
+            yield from self.keys_in(name)
+
+    def keys_in(self, collection: str) -> Iterator[str]:
+        """Yield the keys of one collection in order."""
+        for piece in self._collections.get(collection, _Collection([], 0)).pieces:
+            yield from (_key(line).decode() for line in piece.splitlines())
+
+    def differing(self, other: "Checksums") -> list[str]:
+        """Return the sorted keys that only one of the two has, or whose values differ."""
+        ours, theirs = self._pieces(), other._pieces()
+        lines = {line for piece in ours - theirs for line in piece.splitlines()}
+        lines ^= {line for piece in theirs - ours for line in piece.splitlines()}
+        return sorted({_key(line).decode() for line in lines})
+
+    def _pieces(self) -> set[bytes]:
+        return {piece for one in self._collections.values() for piece in one.pieces}
+
 
 BUNDLE: Final = Form(b"smartgw-bundle", b"smartgw/bundle/v1", 1, 512 << 20)
 """100,000 apps with ten hostnames each are 40 MB."""

@@ -16,17 +16,22 @@ from smartgw.state.desired import Desired, Draft, Skipped, Stored, stored_of, va
 from smartgw.state.disk.bundle import (
     ALL_TENANTS,
     BUNDLE,
+    COUNTS,
     BundleHead,
     BundleScope,
+    Checksums,
+    FileFault,
+    Form,
     HighestSeen,
+    RecordValues,
+    SnapshotRefused,
+    malformed,
     read_bundle,
     read_lines,
     write_bundle,
     write_lines,
 )
-from smartgw.state.disk.checksums import Checksums, RecordValues
 from smartgw.state.disk.folder import BundleWriter, Stamp, check, stamp_of
-from smartgw.state.disk.signed import COUNTS, FileFault, Form, SnapshotRefused, malformed
 from smartgw.state.kinds import kind_at
 from smartgw_hosts.protocol.identity import Identity, PublicKey
 

@@ -20,8 +20,7 @@ from typing import Any, Final, Generic, TypeVar
 
 from smartgw.base.identity import _FRESH_SEED, SEED
 from smartgw.state import predecessor
-from smartgw.state.disk.bundle import BUNDLE, HighestSeen
-from smartgw.state.disk.signed import COUNTS, FileFault, SnapshotRefused
+from smartgw.state.disk.bundle import BUNDLE, COUNTS, FileFault, HighestSeen, SnapshotRefused
 from smartgw_hosts import keyfile
 from smartgw_hosts.keyfile import KeyFileError
 from smartgw_hosts.protocol.identity import Identity

@@ -18,7 +18,7 @@ import pytest
 from smartgw.cli.errors import CommandError
 from smartgw.commands.host import join
 from smartgw.commands.main import main
-from smartgw.features.apps.api.models import AppWrite
+from smartgw.features.apps.api.apps import AppWrite
 from smartgw.features.apps.cli.options import MEMBERS
 from smartgw_hosts.ownership.clusters import owner
 from smartgw_hosts.protocol import enrolment

@@ -17,7 +17,7 @@ from collections.abc import Sequence
 
 import nats
 
-from smartgw.features.apps.api.models import AppWrite
+from smartgw.features.apps.api.apps import AppWrite
 from smartgw.features.domains.lifecycle import ClaimState
 from smartgw.features.domains.proofs import PROVEN, DomainProof
 from smartgw.features.domains.records import DomainClaim, Look

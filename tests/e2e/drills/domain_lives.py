@@ -18,9 +18,9 @@ from pydantic import BaseModel
 
 from smartgw.control.api.operations import Call, Reply
 from smartgw.control.api.responses import REQUEST_ID, ApiError
-from smartgw.features.apps.api.models import AppWrite
+from smartgw.features.apps.api.apps import AppWrite
 from smartgw.features.apps.queries import get_app, name_holder
-from smartgw.features.domains.models import DomainWrite
+from smartgw.features.domains.api import DomainWrite
 from smartgw.features.domains.prober import Claim, ProofProber, Seen
 from smartgw.features.domains.proofs import (
     PROVEN,

@@ -14,8 +14,7 @@ from concurrent.futures import ThreadPoolExecutor
 import nats
 
 from smartgw.app import load_kinds
-from smartgw.features.rollouts.records import HEAD, piece_key
-from smartgw.features.rollouts.rollout import rollout_in
+from smartgw.features.rollouts.records import HEAD, piece_key, rollout_in
 from smartgw.state.desired import Desired
 from smartgw.state.kinds import decode
 from tests.support.gateway import Cluster, Gateway, Publisher, wait_until

@@ -31,16 +31,16 @@ from smartgw.commands.config import settings_model
 from smartgw.commands.main import COMMANDS, _parser, main
 from smartgw.control.feature import problem_types
 from smartgw.control.workers.reload import fixed_settings
-from smartgw.features.changes.api.document import read_document
-from smartgw.features.changes.api.models import ChangeWrite
-from smartgw.features.hosts import cache_file, dialled
+from smartgw.features.changes.api.document import ChangeWrite, read_document
+from smartgw.features.hosts import cache as cache_file
+from smartgw.features.hosts import dialled
 from smartgw.proxy import app_rules
 from smartgw.proxy.log_line import Formatter
 from smartgw.routing.clusters import view
 from smartgw.routing.policy import STICKY_COOKIE
 from smartgw.state import service
 from smartgw.state.disk import cache
-from smartgw.state.disk.signed import FileFault
+from smartgw.state.disk.bundle import FileFault
 from smartgw_hosts import keyfile
 from smartgw_hosts.ownership.clusters import parse as parse_clusters
 from smartgw_hosts.protocol import messages

@@ -10,7 +10,7 @@ from dns.rdatatype import SOA
 
 from smartgw.control.api import authentication
 from smartgw.control.api.authentication import IssuerKeys
-from smartgw.features.dns import upkeep
+from smartgw.features.dns import keys
 from smartgw_dns.dnssec.signed_zone import SignedZone
 from smartgw_dns.dnssec.signing import WEEK
 from smartgw_hosts.sidecar.http import HEAD_TIMEOUT
@@ -73,7 +73,7 @@ async def test_a_signed_zone_is_signed_again_every_week(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """8.9: without any write to the zone."""
-    monkeypatch.setattr(upkeep, "_TICK", 0.01)
+    monkeypatch.setattr(keys, "_TICK", 0.01)
     _, nameserver = with_zones(with_vault(tmp_path))
     origin = wire("a.z.")
     now = time.time()

@@ -15,8 +15,7 @@ from smartgw.base.telemetry.failed_requests import WrongRequest
 from smartgw.base.telemetry.traffic_counts import TrafficCounts
 from smartgw.commands.main import main
 from smartgw.control.api.audit import Audit
-from smartgw.control.api.authentication import Credentials
-from smartgw.control.api.operator import Operator
+from smartgw.control.api.authentication import Credentials, Operator
 from smartgw.control.health.history import judge
 from smartgw.features.apps.terms import LlmForm
 from smartgw.proxy.explain import Question

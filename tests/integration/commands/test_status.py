@@ -15,8 +15,7 @@ from smartgw.base.settings.core import AuthConfig
 from smartgw.cli import installation
 from smartgw.commands import main, status
 from smartgw.control.api.audit import Audit
-from smartgw.control.api.authentication import Credentials
-from smartgw.control.api.operator import Operator
+from smartgw.control.api.authentication import Credentials, Operator
 from smartgw.control.health.history import judge
 from tests.support.api.fakes import FakeGateway, FakeHost
 from tests.support.api.server import serving

@@ -13,8 +13,8 @@ from pathlib import Path
 
 import pytest
 
-from smartgw.features.hosts.cache_file import HostsFolder, encode, encode_host
-from smartgw.state.disk.signed import FileFault
+from smartgw.features.hosts.cache import HostsFolder, encode, encode_host
+from smartgw.state.disk.bundle import FileFault
 from smartgw_hosts import keyfile
 from tests.support.gateway import identity_of, seed_file
 from tests.support.paths import REPO

@@ -25,13 +25,11 @@ from hypothesis.stateful import (
 from smartgw.base.reserved_names import Reserved
 from smartgw.features.apps.queries import app_tenant, get_app, get_rules
 from smartgw.features.apps.records import App, ruled_app
-from smartgw.features.changes.api.document import read_document
-from smartgw.features.changes.api.models import ChangeWrite
+from smartgw.features.changes.api.document import ChangeWrite, read_document
 from smartgw.features.changes.history import past_change
 from smartgw.features.domains.lifecycle import EXPIRES, ClaimState
 from smartgw.features.domains.records import DomainClaim, get_claim
-from smartgw.features.rollouts.progress import RolloutState
-from smartgw.features.rollouts.rollout import rollout_in
+from smartgw.features.rollouts.records import RolloutState, rollout_in
 from smartgw.features.tenants.records import Tenant
 from smartgw.routing.policy import AppState
 from smartgw.state.desired import Desired

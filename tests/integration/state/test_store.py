@@ -10,8 +10,8 @@ from smartgw.features.hosts.records import ENROLMENTS, TOKENS, enrolment_key
 from smartgw.routing.policy import AppState
 from smartgw.state import jetstream
 from smartgw.state.interface import Conflict, NameTaken, StateUnavailable
+from smartgw.state.keyvalue import Nobody
 from smartgw.state.kinds import VERSION, encode
-from smartgw.state.requests import Nobody
 from smartgw_hosts.bus.queue import Delivery
 from smartgw_hosts.protocol.enrolment import Enrolment
 from smartgw_hosts.protocol.identity import Identity

@@ -13,8 +13,7 @@ from smartgw.base.telemetry.counters import Counters
 from smartgw.base.telemetry.metrics import Family, counter
 from smartgw.control.api.application import Api
 from smartgw.control.api.audit import Audit
-from smartgw.control.api.authentication import Credentials
-from smartgw.control.api.operator import Operator
+from smartgw.control.api.authentication import Credentials, Operator
 from smartgw.control.context import Context, F
 from smartgw.control.health.changes import ChangeLog
 from smartgw.control.health.heartbeat import (

@@ -11,7 +11,7 @@ from typing import Any
 
 from smartgw.features.rollouts.data.traffic import SideCount, has_new_rules
 from smartgw.features.rollouts.machine import ACTS, ActRefused, RolloutMachine, planned
-from smartgw.features.rollouts.progress import WaveAnswer
+from smartgw.features.rollouts.records import WaveAnswer
 from smartgw.features.rollouts.strategy import Strategy
 from tests.support.cases.domains import Outcome, lines, run
 

@@ -1,11 +1,14 @@
-"""The API's operations on apps (contract 10.1, 1.4, 3.3, 3.4, 3.9)."""
+"""The API for apps, with its models (contract 10.1, 1.4, 3.3, 3.4, 3.9)."""
 
 from collections.abc import Awaitable, Callable
 from dataclasses import replace
 from functools import partial
-from typing import Any
+from typing import Any, Literal
+
+from pydantic import Field
 
 from smartgw.control.api import models
+from smartgw.control.api.models import Model, Page, StoredObject, StoredPage, request_model
 from smartgw.control.api.operations import (
     About,
     Call,
@@ -19,24 +22,77 @@ from smartgw.control.api.resources import (
     UNAVAILABLE,
     Records,
 )
-from smartgw.control.api.responses import BadBody, parameter
-from smartgw.control.api.rights import tenant_named
+from smartgw.control.api.responses import BadBody, parameter, tenant_named
 from smartgw.control.context import Context
-from smartgw.features.apps.api.models import AppResource, Apps, AppsPage, AppWrite
 from smartgw.features.apps.queries import app_names, is_internal_app
 from smartgw.features.apps.records import (
     APP_CODEC,
     APPS,
+    LABEL_DESCRIPTION,
     RULE_PARTS,
+    STICKY_DESCRIPTION,
     App,
+    AppDeadlines,
+    AppStateName,
+    StickyName,
     app_key,
     register,
     rules_key,
     rules_part_key,
 )
-from smartgw.features.apps.terms import TERMS, parse_terms, write_terms
+from smartgw.features.apps.terms import TERMS, TermsForm, parse_terms, write_terms
 from smartgw.state.desired import Desired, StateChange
 from smartgw_hosts.protocol.ids import check_app_id
+
+
+class AppWrite(request_model(App), TermsForm):  # type: ignore[misc]
+    """The settings of an app. Missing members get their default."""
+
+
+class PolicyResource(Model):
+    """The routing policy of an app."""
+
+    state: AppStateName | Literal["unreadable"] = Field(examples=["active"])
+    origins: list[str] = Field(examples=[["https://app.example"]])
+    own_cors: bool = Field(examples=[False])
+    limit: int | None = Field(examples=[600])
+    deadlines: AppDeadlines = Field(examples=[{"head": 300, "gap": None}])
+    sticky: StickyName = Field(examples=["cookie"], description=STICKY_DESCRIPTION)
+    plain_http: bool = Field(examples=[False])
+
+
+# A response has every field of `AppWrite`. Those that are redeclared are documented as required.
+class AppResource(StoredObject, PolicyResource, AppWrite):
+    """A registered app, as in force at this gateway."""
+
+    app_id: str = Field(examples=["shop"])
+    label: str | None = Field(examples=["shop"], description=LABEL_DESCRIPTION)
+    hostnames: list[str] = Field(examples=[["www.shop.example"]])
+    labels: dict[str, str] = Field(examples=[{"tier": "gold"}])
+    tenant: str | None = Field(examples=["acme"])
+    internal: bool = Field(
+        examples=[False],
+        description="Whether the app is internal now, by its `exposure` or as a deployment.",
+    )
+    served: list[str] = Field(
+        examples=[["shop.smart-app.example", "www.shop.example"]],
+        description="The hostnames that are the app's now.",
+    )
+
+
+class Apps(StoredPage):
+    """A page of apps."""
+
+    apps: list[AppResource]
+
+
+class AppsPage(Page):
+    """Selects a page of apps."""
+
+    state: AppStateName | None = Field(
+        default=None, description="Only apps in this state.", examples=["active"]
+    )
+
 
 _TAKEN = ResponseSpec(409, "A name is another app's, or others changed it at once.", models.Error)
 

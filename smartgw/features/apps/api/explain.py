@@ -25,7 +25,7 @@ from smartgw.control.api.operations import (
 from smartgw.control.api.relay import ReadCall, Relay
 from smartgw.control.api.responses import ApiError
 from smartgw.control.context import Context
-from smartgw.features.apps.api.models import PolicyResource
+from smartgw.features.apps.api.apps import PolicyResource
 from smartgw.features.apps.queries import get_app
 from smartgw.features.hosts.feature import HostsFeature
 from smartgw.features.hosts.status import HOSTS_AT_ONCE

@@ -48,7 +48,7 @@ from smartgw.features.apps.records import (
     rules_key,
     rules_part_key,
 )
-from smartgw.features.apps.shadows import RouteAdvice, advice_on
+from smartgw.features.apps.route_analysis import RouteAdvice, advice_on
 from smartgw.features.dns.records import ID_BYTES, part_name
 from smartgw.features.dns.store import ABANDONED
 from smartgw.proxy import app_rules

@@ -174,7 +174,7 @@ def _order(table: "RouteTable") -> Iterator[str]:
 
 def _try(args: argparse.Namespace, table: "RouteTable") -> int:
     """Print what other rules would change."""
-    from smartgw.features.apps.shadows import advice_on
+    from smartgw.features.apps.route_analysis import advice_on
 
     advice = [*advice_on(table)]
     notes = [f"note: {each.message}" for each in advice]
@@ -203,7 +203,7 @@ def _replay(
 
     Also return the number of those that may, and of all.
     """
-    from smartgw.features.apps.replay import outcomes, past_outcome
+    from smartgw.features.apps.route_analysis import outcomes, past_outcome
 
     elsewhere: Counter[tuple[str, str, str]] = Counter()
     unsure = total = 0

@@ -1,5 +1,7 @@
 """Decides whether a certificate can be ordered and from which CA, and runs the order (9.2, 9.3).
 
+Recent orders are counted from the stored records, to stay within each CA's rate limits.
+
 The record of a certificate names the gateway that orders it. All gateways serve the result.
 """
 
@@ -14,7 +16,6 @@ from smartgw.base.settings.core import Settings
 from smartgw.base.vault import Vault
 from smartgw.features.certificates.acme.attempt import Orderer
 from smartgw.features.certificates.acme.authorities import KNOWN, LOCAL
-from smartgw.features.certificates.acme.ca_limits import RecentOrders
 from smartgw.features.certificates.acme.dns_challenge import SPREAD, DnsProofs
 from smartgw.features.certificates.acme.inventory import PLATFORM, CertificateInventory
 from smartgw.features.certificates.acme.order_lease import HeldOrder
@@ -22,12 +23,53 @@ from smartgw.features.certificates.data.cache import SleepingCertificates
 from smartgw.features.certificates.data.records import CertificateRecord, certificate_key
 from smartgw.features.certificates.settings import CertsConfig
 from smartgw.features.certificates.sites import Site, is_retired
+from smartgw.features.domains.names import proven_at
+from smartgw.features.domains.public_suffixes import registered
 from smartgw.state.interface import Conflict
 from smartgw_certs.admission import Obstacle, Used, Wanted, Way, unwanted
 from smartgw_certs.checks import read
 from smartgw_certs.choice import Certificate
 from smartgw_certs.identifier import identifier
-from smartgw_certs.schedule import turn
+from smartgw_certs.schedule import DAY, HOUR, turn
+
+_DOMAIN_TERM: Final = 7 * DAY
+_ORDER_TERM: Final = 3 * HOUR
+
+
+class RecentOrders:
+    """The names with an order in the last 7 days."""
+
+    def __init__(self) -> None:
+        self._times: dict[str, tuple[Sequence[int], Sequence[int], str]] = {}
+
+    def note(self, record: CertificateRecord, now: float) -> None:
+        """Record the present state of a certificate."""
+        if max((*record.issues, *record.lately), default=0) > now - _DOMAIN_TERM:
+            self._times[record.names[0]] = record.issues, record.lately, record.tenant
+
+    def used(self, name: str, now: float, tenant: str = "") -> Used:
+        """Return the counts that apply to a name of a tenant, or of the platform if that is empty.
+
+        The first call loads the list of public suffixes.
+        """
+        domain = registered(proven_at(name))
+        orders = of_domain = of_name = of_tenant = 0
+        for other, (issued, failed, ordered_for) in [*self._times.items()]:
+            times = (*issued, *failed)
+            if max(times) < now - _DOMAIN_TERM:
+                del self._times[other]
+                continue
+            recent = sum(at > now - _ORDER_TERM for at in times)
+            orders += recent
+            if tenant and ordered_for == tenant:
+                of_tenant += recent
+            issues = sum(at > now - _DOMAIN_TERM for at in issued)
+            if f".{proven_at(other)}".endswith(f".{domain}"):
+                of_domain += issues
+            if other == name:
+                of_name = issues
+        return Used(orders, of_domain, of_name, of_tenant)
+
 
 RECHECK_SECONDS: Final = 60.0
 """Delay before a name that cannot be ordered yet is checked again."""

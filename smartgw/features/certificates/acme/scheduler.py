@@ -1,4 +1,9 @@
-"""Tracks when each certificate is due, and starts its order (contract 9.2, 9.3).
+"""Tracks when each certificate is due, and starts its order (contract 9.2, 9.3, 9.9).
+
+Due times follow the renewal windows that the CA suggests (RFC 9773). Large numbers of changes are
+processed in slices, so that traffic is not held up.
+
+An authority changes the time of a certificate that it is going to revoke.
 
 All gateways compute the same due times from the same records.
 """
@@ -7,40 +12,181 @@ import asyncio
 import heapq
 import logging
 import time
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
+from dataclasses import replace
 from typing import Final
 
 from smartgw.base.settings.core import Settings
+from smartgw.base.vault import Locked
 from smartgw.features.apps.queries import changed_apps
-from smartgw.features.certificates.acme.backlog import Backlog
+from smartgw.features.certificates.acme.authorities import LOCAL, Authorities
 from smartgw.features.certificates.acme.dns_challenge import SPREAD
 from smartgw.features.certificates.acme.inventory import (
     PLATFORM,
     CertificateInventory,
     StoredCertificate,
 )
+from smartgw.features.certificates.acme.order_lease import in_thread
 from smartgw.features.certificates.acme.orders import RECHECK_SECONDS, OrderRunner
 from smartgw.features.certificates.acme.propagation import GATEWAYS, Witnesses
-from smartgw.features.certificates.acme.renewal_windows import RenewalWindows
-from smartgw.features.certificates.bucket import TELL_SECONDS
+from smartgw.features.certificates.bucket import TELL_SECONDS, RecordBucket
 from smartgw.features.certificates.data.records import (
     ACCOUNT,
     CERTIFICATES,
+    CertificateRecord,
     NewerVersion,
     certificate_key,
     name_of,
 )
-from smartgw.features.certificates.overview import Overview
 from smartgw.features.certificates.settings import CertsConfig
 from smartgw.features.certificates.sites import own_sites
+from smartgw.features.certificates.status import Overview
 from smartgw.features.dns.records import changed_zones
 from smartgw.features.domains.records import DOMAINS
 from smartgw.features.domains.scheduler import LookTurns
 from smartgw.state.desired import StateDifference
 from smartgw.state.interface import Conflict, StateUnavailable
+from smartgw_certs.account import OrderFailed
 from smartgw_certs.admission import Obstacle
 from smartgw_certs.pending import PendingOrder
+from smartgw_certs.schedule import HOUR
 from smartgw_hosts.tasks import end, wait_at_most
+
+_SLICE: Final = 0.004
+_SLICE_PAUSE: Final = 0.016
+"""Seconds of work, and seconds for others."""
+
+
+class Backlog:
+    """Create it in its loop, and `stop` it.
+
+    It begins after `delay` seconds. `on_done` is called when nothing is left.
+    """
+
+    def __init__(self, on_done: Callable[[], None], delay: float) -> None:
+        self._on_done = on_done
+        self._due: dict[tuple[Callable[[str], None], str], None] = {}
+        self._loop = asyncio.get_running_loop()
+        self._begin = self._loop.time() + delay
+        self._next: asyncio.Handle | None = None
+
+    def __bool__(self) -> bool:
+        """Return whether something is left."""
+        return bool(self._due)
+
+    def add(self, handle: Callable[[str], None], keys: Iterable[str]) -> None:
+        """Call `handle` soon for each of these. Until then, a repetition counts once."""
+        self._due.update(dict.fromkeys((handle, key) for key in keys))
+        if self._due and self._next is None:
+            self._next = self._loop.call_at(self._begin, self._go_on)
+
+    def stop(self) -> None:
+        """Forget what is left."""
+        self._due.clear()
+
+    def _go_on(self) -> None:
+        end = time.monotonic() + _SLICE
+        try:
+            while self._due and time.monotonic() < end:
+                (handle, key), _ = self._due.popitem()
+                handle(key)
+        finally:
+            self._next = self._loop.call_later(_SLICE_PAUSE, self._go_on) if self._due else None
+            if not self._due:
+                self._on_done()
+
+
+EVERY: Final = 6 * HOUR
+_PAUSE: Final = 0.05
+"""Seconds between two questions: 100,000 certificates take less than two hours."""
+
+_log = logging.getLogger(__name__)
+
+
+class RenewalWindows:
+    """Create it in its loop, pass each new certificate, and `stop` it."""
+
+    def __init__(
+        self,
+        bucket: RecordBucket,
+        authorities: Authorities,
+        witnesses: Witnesses,
+        wall: Callable[[], float],
+    ) -> None:
+        self._bucket = bucket
+        self._authorities = authorities
+        self._witnesses = witnesses
+        self._wall = wall
+        self._due: list[tuple[float, str, str]] = []
+        self._followed: dict[str, str] = {}
+        self._wake = asyncio.Event()
+        self._task: asyncio.Task[None] | None = None
+
+    def start(self) -> None:
+        """Start to ask."""
+        self._task = asyncio.create_task(self._run(), name="renewal windows")
+
+    async def stop(self) -> None:
+        """Stop asking."""
+        await end(self._task)
+
+    def follow(self, record: CertificateRecord, *, fresh: bool) -> None:
+        """Ask about a certificate: at once if it is `fresh`, otherwise within 6 hours."""
+        name = record.names[0]
+        if record.authority not in ("", LOCAL) and self._followed.get(name) != record.id:
+            self._followed[name] = record.id
+            wait = 0.0 if fresh else EVERY * self._witnesses.share(record.id)
+            self._plan(name, record.id, wait)
+
+    def _plan(self, name: str, id: str, wait: float) -> None:
+        heapq.heappush(self._due, (self._wall() + wait, name, id))
+        self._wake.set()
+
+    async def _run(self) -> None:
+        while True:
+            self._wake.clear()
+            wait = self._due[0][0] - self._wall() if self._due else EVERY
+            if wait <= 0:
+                _, name, id = heapq.heappop(self._due)
+                again = await self._ask(name, id)
+                if again is not None:
+                    self._plan(name, id, again)
+                elif self._followed.get(name) == id:
+                    del self._followed[name]
+                await asyncio.sleep(_PAUSE)
+                continue
+            try:
+                async with asyncio.timeout(wait):
+                    await self._wake.wait()
+            except TimeoutError:
+                continue
+
+    async def _ask(self, name: str, id: str) -> float | None:
+        """Return the seconds until the next question, or None if the certificate was replaced."""
+        key = certificate_key(name)
+        entry = self._bucket.records.get(key)
+        if entry is None or entry.value is None:
+            return None
+        try:
+            record = CertificateRecord.decode(key, entry.value)
+        except ValueError:
+            return None  # another one is ordered in its place
+        if record.id != id:
+            return None
+        if not self._witnesses.is_ours(key) or record.not_after < self._wall():
+            return EVERY
+        try:
+            account = await self._authorities.account(record.authority)
+            window, again = await in_thread(lambda: account.renewal_window(id))
+            # A time before 1970 would make the record unreadable, and its certificate with it.
+            span = (0, 0) if window is None else (max(0, window.start), max(0, window.end))
+            if span != record.window and not record.holder:
+                await self._bucket.write(key, replace(record, window=span).encode(), entry.revision)
+        except (OrderFailed, Conflict, StateUnavailable, Locked) as error:
+            _log.info("certificates: no renewal window for %s: %s", name, error)
+            return HOUR
+        return again
+
 
 MAX_ATTEMPTS: Final = 16
 """Concurrent attempts for apps, of which one tenant gets half at most. The gateway's own names
@@ -50,8 +196,6 @@ RETENTION_SECONDS: Final = 30 * 86_400.0
 _MAX_STALE: Final = 1_000
 """Outdated entries that the queue may hold before it is rebuilt."""
 _BATCH: Final = 50
-
-_log = logging.getLogger(__name__)
 
 
 class OrderScheduler:

@@ -1,13 +1,18 @@
-"""The API's operations that store many records as one, and undo that (contract 16.2, 16.14)."""
+"""The API that authorizes, applies and rolls back multi-record changes (16.2, 16.14, 16.16).
 
+Zones are applied through the zone API, one zone at a time.
+"""
+
+import contextlib
 import json
 import shlex
-from collections.abc import Callable, Iterator, Sequence
-from dataclasses import dataclass
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field, replace
 from functools import cache, partial
 from hashlib import sha256
 from typing import Any, Final
 
+from smartgw.base.rights import Right
 from smartgw.control.api import models
 from smartgw.control.api.operations import (
     About,
@@ -19,23 +24,14 @@ from smartgw.control.api.operations import (
     validated,
 )
 from smartgw.control.api.resources import name_taken, newer_version, no_state, not_stored
-from smartgw.control.api.responses import ApiError, BadBody
+from smartgw.control.api.responses import ApiError, BadBody, need, tenant_named, unknown
 from smartgw.control.context import Context
 from smartgw.control.health.events import named
 from smartgw.features.apps.api.rules import advice_for, read_body
-from smartgw.features.apps.queries import is_closed_app
-from smartgw.features.apps.records import App, rules_key
-from smartgw.features.changes.api.deletions import Deletions
-from smartgw.features.changes.api.document import (
-    ChangeDocument,
-    content_in,
-    key_named,
-    pointer_to,
-    read_document,
-)
-from smartgw.features.changes.api.models import AppliedChange, ChangeWrite, RollbackWrite
-from smartgw.features.changes.api.names import authorize_names
-from smartgw.features.changes.api.pruning import (
+from smartgw.features.apps.queries import app_tenant, get_app, is_closed_app
+from smartgw.features.apps.records import App, app_key, app_of_key, rules_key
+from smartgw.features.changes.api.deletions import (
+    Deletions,
     assignments_for_apply,
     assignments_for_rollback,
     find_orphans,
@@ -43,12 +39,21 @@ from smartgw.features.changes.api.pruning import (
     stale_keys,
     takeover_advice,
 )
-from smartgw.features.changes.api.rights import authorise, sees_past, sees_record
-from smartgw.features.changes.api.zones import ZoneResults, apply_zones
-from smartgw.features.changes.history import Content, PastRecord, past_change
+from smartgw.features.changes.api.document import (
+    AppliedChange,
+    ChangeDocument,
+    ChangeWrite,
+    RollbackWrite,
+    ZoneFile,
+    content_in,
+    key_named,
+    pointer_to,
+    read_document,
+)
+from smartgw.features.changes.history import Content, PastRecord, past_app, past_change
 from smartgw.features.changes.managers import Assignments, Inventories, Manager, is_live
 from smartgw.features.dns.api.zones import ZonesApi
-from smartgw.features.dns.records import is_inventory
+from smartgw.features.dns.records import head_key, is_inventory
 from smartgw.features.domains.feature import DomainsFeature
 from smartgw.features.domains.records import DomainClaim, claim_of_key
 from smartgw.features.rollouts.api import RolloutsApi
@@ -64,9 +69,177 @@ from smartgw.state.interface import (
     authorship,
     note_standing,
 )
-from smartgw.state.kinds import encode, path_of
+from smartgw.state.kinds import encode, kind_at, path_of
 from smartgw.state.service import reserved
 from smartgw.state.tenant_queue import TenantExecutor
+from smartgw_hosts.protocol.ids import check_app_id
+
+
+@dataclass(slots=True)
+class ZoneResults:
+    """What a change did to zones, or would do.
+
+    Attributes:
+        changed: Each changed zone as a `ChangedRecord`.
+        advice: Warnings about the changed zones.
+    """
+
+    changed: list[dict[str, Any]] = field(default_factory=list)
+    advice: list[str] = field(default_factory=list)
+
+    def explain(self, error: ApiError) -> ApiError:
+        """Return an error that also names the zones that were stored before it occurred."""
+        if not self.changed:
+            return error
+        stored = ", ".join(one["record"] for one in self.changed)
+        return error.saying(f"{error.message} (already stored: {stored}; apply the change again)")
+
+
+async def apply_zones(
+    api: ZonesApi, call: Call, zones: Mapping[bytes, ZoneFile], *, dry_run: bool
+) -> ZoneResults:
+    """Import or delete zones.
+
+    Raises:
+        ApiError: A zone is invalid or could not be stored.
+    """
+    results = ZoneResults()
+
+    def order(origin: bytes) -> tuple[bool, int]:
+        # A child needs its parent's delegation: write parents first, and delete them last.
+        deleted = zones[origin].text is None
+        return deleted, -len(origin) if deleted else len(origin)
+
+    for origin in sorted(zones, key=order):
+        zone = zones[origin]
+        name = path_of(head_key(origin))
+        existed = api.exists(origin)
+        try:
+            if zone.text is not None:
+                reply = await api.import_file(call, origin, zone.text, dry_run=dry_run)
+            elif existed:
+                reply = await api.delete(call, origin, dry_run=dry_run)
+            else:
+                continue
+        except ApiError as error:
+            located = error.saying(f"{name}: {error.message}")
+            if zone.pointer is not None:
+                located.members["pointer"] = zone.pointer
+            raise (located if dry_run else results.explain(located)) from None
+        if not reply.body["changed"]:
+            continue
+        action = "delete" if zone.text is None else "replace" if existed else "create"
+        entry: dict[str, Any] = {"record": name, "action": action}
+        if dry_run:
+            entry["before"] = _answers(reply.body, "before") if existed else None
+            entry["after"] = None if zone.text is None else _answers(reply.body, "after")
+        results.changed.append(entry)
+        results.advice += (f"{name}: {one['message']}" for one in reply.body["advice"])
+    return results
+
+
+def _answers(result: Mapping[str, Any], when: str) -> dict[str, Any]:
+    """Return the records of the DNS answers that change, by name and type."""
+    return {f"{one['name']} {one['type']}": one[when]["records"] for one in result["own"]}
+
+
+async def authorize_names(call: Call, body: ChangeWrite, durable: DurableState) -> None:
+    """Raise ApiError if the names in a change already show that the caller may not make it.
+
+    This only saves work. The parsed change is authorized again when it is stored.
+    """
+    if call.tenants is not None and len(body.apps) + len(body.rules) <= MAX_CHANGE:
+        if body.enrolments or body.zones or body.tenants or body.plugins is not None:
+            call.allow(None)
+        if _foreign_app(call, body, durable.desired) is not None:
+            # It may have been registered at another gateway a moment ago.
+            with contextlib.suppress(StateUnavailable):
+                await durable.look()
+            if (app_id := _foreign_app(call, body, durable.desired)) is not None:
+                raise unknown("app", app_id)
+    need(call.service.rights, Right.READ if body.dry_run else Right.WRITE)
+    if body.rollout is not None:
+        need(call.service.rights, Right.ROLLOUT)
+
+
+def _foreign_app(call: Call, body: ChangeWrite, desired: Desired) -> str | None:
+    """Return an app in the change that is neither the caller's nor created by the change."""
+    for app_id in (*body.apps, *body.rules):
+        try:
+            key = app_key(check_app_id(app_id))
+        except ValueError:
+            continue  # reported as an invalid name, without parsing the record
+        is_new = app_id in body.apps and key not in desired.records
+        if not is_new and not call.sees(app_tenant(desired, app_id)):
+            return app_id
+    return None
+
+
+def authorise(call: Call, document: ChangeDocument, desired: Desired, *, dry_run: bool) -> None:
+    """Raise ApiError unless a caller may make a change. Apps without a tenant become its own."""
+    # A dry run shows the present records, and changes none.
+    rights, right = call.service.rights, Right.READ if dry_run else Right.WRITE
+    if rights.tenants is None:
+        need(rights, right)
+        return
+    if document.zones:
+        call.allow(None)
+    apps = {
+        key: replace(app, tenant=tenant_named(rights, app.tenant))
+        for key, app in document.wanted.items()
+        if isinstance(app, App)
+    }
+    document.wanted.update(apps)
+    # Rejecting a move from a foreign app would reveal which app serves the domain.
+    document.sources = {
+        key: app_id
+        for key, app_id in document.sources.items()
+        if call.sees(app_tenant(desired, app_id))
+    }
+    for key, content in [*document.wanted.items()]:
+        if not (app_id := _app_of(key)):
+            call.allow(None)
+        elif not call.sees(app_tenant(desired, app_id)):
+            own = app_key(app_id)
+            is_new = own not in desired.records and (own in apps or own in document.invalid)
+            if content is None and not is_new:
+                del document.wanted[key]  # to delete what is missing is no fault
+            elif not is_new:
+                raise unknown("app", app_id)
+    need(rights, right)
+
+
+async def sees_past(
+    call: Call, past: Sequence[PastRecord], durable: DurableState, generation: int
+) -> bool:
+    """Return whether all records of a past change were the caller's, and still are.
+
+    Raises ChangeRefused, StateUnavailable.
+    """
+    if call.sees(None):
+        return True
+    app_ids = {_app_of(one.key) for one in past if not is_inventory(one.key)}
+    if not app_ids:
+        return False
+    apps = [app for one in past for app in (one.before, one.after) if isinstance(app, App)]
+    # Rules name no tenant, and the id of their app may have been another tenant's then.
+    for app_id in app_ids - {app.app_id for app in apps}:
+        if not app_id or (app := await past_app(durable, app_id, generation)) is None:
+            return False
+        apps.append(app)
+    apps += filter(None, map(partial(get_app, durable.desired), app_ids))
+    return all(call.sees(app.belongs_to) for app in apps)
+
+
+def sees_record(call: Call, desired: Desired, key: str) -> bool:
+    """Return whether a record is one that the caller's token covers."""
+    app_id = _app_of(key)
+    return call.sees(app_tenant(desired, app_id) if app_id else None)
+
+
+def _app_of(key: str) -> str:
+    return app_of_key(kind_at(key).parent(key) or key) or ""
+
 
 MAX_BYTES: Final = 8 << 20
 _ZONES_STAY: Final = "a rollback does not restore zones; to undo a zone, apply its earlier file"

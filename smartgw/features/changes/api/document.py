@@ -1,4 +1,4 @@
-"""Reads the document of a change, and plans its records for a state (contract 16.2).
+"""Parses the document of a change, and plans its records for a state (contract 16.2).
 
 A record is named by its section and id: `apps/shop`, `rules/shop`, `enrolments/eu-1/shop-1`,
 `domains/shop/www.example.com`, `zones/example.com`, `tenants/acme`, and `plugins` for those of all
@@ -11,19 +11,17 @@ from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from hashlib import sha256
-from typing import Any, Final
+from typing import Annotated, Any, Final, Literal
 
 from pydantic import Field
 
 from smartgw.base.hostnames import WILDCARD, is_hostname
 from smartgw.base.reserved_names import Reserved
-from smartgw.control.api.models import Model
+from smartgw.control.api.models import Model, judged
 from smartgw.control.api.operations import json_pointer, validated
 from smartgw.control.api.responses import BadBody, Fault
-from smartgw.features.apps.api.apps import app_of
-from smartgw.features.apps.api.models import AppWrite
+from smartgw.features.apps.api.apps import AppWrite, app_of
 from smartgw.features.apps.api.rules import canonical
-from smartgw.features.apps.facts import with_facts, with_later_facts
 from smartgw.features.apps.queries import get_app, get_rules, name_holder
 from smartgw.features.apps.records import (
     PLATFORM,
@@ -36,20 +34,21 @@ from smartgw.features.apps.records import (
     rules_key,
     rules_part_key,
     upstream_apps,
+    with_facts,
+    with_later_facts,
 )
-from smartgw.features.changes.api.models import ChangeWrite
 from smartgw.features.changes.history import Content
 from smartgw.features.changes.managers import is_live
 from smartgw.features.dns.records import ID_BYTES, head_key, origin_of_key, part_name
-from smartgw.features.domains.api import moved_claims, released_claim, requested_claim
-from smartgw.features.domains.models import DomainWrite
+from smartgw.features.domains.api import DomainWrite, moved_claims, released_claim, requested_claim
 from smartgw.features.domains.names import canonical_domain
 from smartgw.features.domains.public_suffixes import is_public_suffix
 from smartgw.features.domains.records import DomainClaim, claim_of_key, domain_key, get_claim
 from smartgw.features.hosts.api.enrollments import enrolment_of
 from smartgw.features.hosts.api.models import EnrolmentWrite
 from smartgw.features.hosts.records import enrolment_key
-from smartgw.features.tenants.api.tenants import TenantWrite, tenant_of
+from smartgw.features.rollouts.api import RolloutView, RolloutWrite
+from smartgw.features.tenants.api import TenantWrite, tenant_of
 from smartgw.features.tenants.records import Tenant, tenant_key
 from smartgw.proxy import app_rules
 from smartgw.routing.rules.document import Rules, RulesRefused
@@ -59,6 +58,93 @@ from smartgw.state.kinds import MAX_BYTES, Record, encode, key_of, path_of
 from smartgw_dns.zones.names import text_of
 from smartgw_dns.zones.records import absolute, read_name
 from smartgw_hosts.protocol.ids import check_app_id, check_id
+
+Note = Annotated[
+    str, Field(max_length=256, examples=["ticket 4711"], description="Why, for the audit log.")
+]
+DryRun = Annotated[bool, Field(examples=[False], description="Check it all, and store nothing.")]
+
+
+def _check_manager(name: str) -> None:
+    if not name.isprintable():
+        raise ValueError("must contain only printable characters")
+
+
+class ChangeWrite(Model):
+    """Records to write and to delete. Each value is the body of the record's own PUT."""
+
+    apps: dict[str, Any] = Field(default={}, examples=[{"shop": {"limit": 600}}])
+    rules: dict[str, Any] = Field(default={}, examples=[{}], description="By app.")
+    plugins: list[Any] | None = Field(default=None, examples=[None], description="For all apps.")
+    enrolments: dict[str, Any] = Field(default={}, examples=[{}], description="By `cluster/host`.")
+    domains: dict[str, Any] = Field(
+        default={},
+        examples=[{"www.example.com": {"app": "shop"}}],
+        description="By domain: `app`, and optionally `mapped` and `from`.",
+    )
+    zones: dict[str, Any] = Field(
+        default={}, examples=[{}], description="By zone: `text`, the zone's master file."
+    )
+    tenants: dict[str, Any] = Field(default={}, examples=[{}], description="By tenant.")
+    manager: Annotated[str, Field(min_length=1, max_length=255), judged(_check_manager)] | None = (
+        Field(
+            default=None,
+            examples=["platform"],
+            description="The name under which the records are remembered for `prune`.",
+        )
+    )
+    prune: bool = Field(
+        default=False,
+        examples=[False],
+        description="Delete the manager's records that this change does not mention.",
+    )
+    force: bool = Field(
+        default=False,
+        examples=[False],
+        description="Prune even if that deletes all or most of the manager's records.",
+    )
+    delete: list[str] = Field(default=[], examples=[["rules/blog", "apps/blog"]])
+    note: Note = ""
+    dry_run: DryRun = False
+    rollout: RolloutWrite = None
+
+
+class RollbackWrite(Model):
+    """Which change to undo."""
+
+    generation: int = Field(ge=1, lt=1 << 53, examples=[42])
+    force: bool = Field(
+        default=False, examples=[False], description="Also if its records were changed since."
+    )
+    note: Note = ""
+    dry_run: DryRun = False
+    rollout: RolloutWrite = None
+
+
+class ChangedRecord(Model):
+    """A record that a change makes otherwise. Only a dry run tells `before` and `after`."""
+
+    record: str = Field(examples=["apps/shop"])
+    action: Literal["create", "replace", "delete"] = Field(examples=["replace"])
+    before: Any = Field(default=None, examples=[{"limit": 600}])
+    after: Any = Field(default=None, examples=[{"limit": 60}])
+
+
+class AppliedChange(Model):
+    """A change that is stored, or would be."""
+
+    generation: int = Field(examples=[42], description="The present one if nothing was stored.")
+    changed: list[ChangedRecord]
+    unchanged: int = Field(examples=[0], description="Records that were as wanted already.")
+    orphaned: list[str] = Field(
+        examples=[[]], description="The manager's records that the change omits, without `prune`."
+    )
+    advice: list[str] = Field(examples=[[]], description="What is allowed, but may not be meant.")
+    dry_run: DryRun
+    rollout: RolloutView | None = Field(
+        default=None, examples=[None], description="It has all of `changed` but the facts."
+    )
+
 
 PLUGINS: Final = "plugins"
 _NAMES: Final = (

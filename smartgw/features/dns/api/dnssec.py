@@ -19,8 +19,13 @@ from smartgw.control.api.operations import (
     endpoint,
 )
 from smartgw.control.api.responses import ApiError, rfc3339
-from smartgw.features.dns.api.dnssec_models import SigningResource, ZoneCheck
-from smartgw.features.dns.api.models import is_set, origin_of, unknown_zone
+from smartgw.features.dns.api.models import (
+    SigningResource,
+    ZoneCheck,
+    is_set,
+    origin_of,
+    unknown_zone,
+)
 from smartgw.features.dns.api.resolve import Flag
 from smartgw.features.dns.api.writes import ZoneWrites
 from smartgw.features.dns.service import Nameserver

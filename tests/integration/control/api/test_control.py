@@ -12,8 +12,7 @@ import pytest
 from aiohttp import ClientSession
 
 from smartgw.control.api.audit import Audit
-from smartgw.control.api.authentication import Credentials
-from smartgw.control.api.operator import Operator
+from smartgw.control.api.authentication import Credentials, Operator
 from smartgw.features.apps.queries import get_rules
 from smartgw.features.apps.terms import write_terms
 from smartgw.state.interface import Conflict, StateUnavailable

@@ -14,8 +14,7 @@ from aiohttp import web
 
 from smartgw.base.jwks import MAX_JWKS_BYTES
 from smartgw.base.settings.core import AuthConfig
-from smartgw.control.api.authentication import LEAST_SECONDS, Credentials, IssuerKeys
-from smartgw.control.api.operator import Operator
+from smartgw.control.api.authentication import LEAST_SECONDS, Credentials, IssuerKeys, Operator
 from smartgw.proxy.auth.jwt import Refusal, Role
 from tests.support.api import issuer as issuing
 from tests.support.api.server import serving

@@ -12,9 +12,8 @@ from aiohttp import ClientSession
 
 from smartgw.base.settings.core import AuthConfig, RatesConfig
 from smartgw.control.api.application import application
-from smartgw.control.api.authentication import Credentials
+from smartgw.control.api.authentication import Credentials, Operator
 from smartgw.control.api.operations import Access, AccessGuard
-from smartgw.control.api.operator import Operator
 from smartgw.control.api.quotas import Metering, ServiceRates
 from smartgw.features.hosts.api import hosts as hosts_api
 from smartgw.features.hosts.api.hosts import HostsApi

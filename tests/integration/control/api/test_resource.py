@@ -7,10 +7,9 @@ from aiohttp import ClientSession, web
 
 from smartgw.base.settings.core import RatesConfig
 from smartgw.control.api.audit import Audit
-from smartgw.control.api.authentication import Credentials
+from smartgw.control.api.authentication import Credentials, Operator
 from smartgw.control.api.models import Model, StoredObject
 from smartgw.control.api.operations import AccessGuard, mount
-from smartgw.control.api.operator import Operator
 from smartgw.control.api.quotas import ServiceRates
 from smartgw.control.api.resources import Resource
 from smartgw.control.api.responses import answer_errors

@@ -26,15 +26,15 @@ from smartgw.base.telemetry.problem import ProblemType, Severity
 from smartgw.base.vault import Vault, make_vault, sealed_by
 from smartgw.features.apps.queries import ROUTING
 from smartgw.features.apps.records import register
-from smartgw.features.certificates import rotation
+from smartgw.features.certificates import service
 from smartgw.features.certificates.acme import (
     authorities,
     inventory,
     orders,
     propagation,
-    renewal_windows,
     scheduler,
 )
+from smartgw.features.certificates.acme import scheduler as renewal_windows
 from smartgw.features.certificates.acme.order_lease import HeldOrder
 from smartgw.features.certificates.data.files import CERTIFICATE_EXPIRING
 from smartgw.features.certificates.data.records import CertificateRecord, certificate_key, root_key
@@ -709,7 +709,7 @@ async def test_an_idle_gateway_keeps_reporting_that_it_is_present(
 async def test_private_keys_are_encrypted_again_after_a_key_rotation(
     fleet: Fleet, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(rotation, "_EVERY", 0.05)
+    monkeypatch.setattr(service, "_EVERY", 0.05)
     name = PRIVATE_CA_NAME
     old = await fleet.start(hostnames=[name], keys=["old"])
     before = await old.certificate(name)

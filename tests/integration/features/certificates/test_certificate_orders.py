@@ -13,10 +13,10 @@ import dns.rrset
 import pytest
 
 from smartgw.features.certificates.acme import dns_challenge
-from smartgw.features.certificates.acme.ca_limits import RecentOrders
+from smartgw.features.certificates.acme.attempt import OwnLook
 from smartgw.features.certificates.acme.dns_challenge import DnsProofs
 from smartgw.features.certificates.acme.order_lease import NotOrdered
-from smartgw.features.certificates.acme.preflight import OwnLook
+from smartgw.features.certificates.acme.orders import RecentOrders
 from smartgw.features.certificates.data.records import CertificateRecord, certificate_key
 from smartgw.features.dns.service import Nameserver
 from smartgw_certs.admission import Obstacle, Used, Wanted, Way, admit

@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from smartgw.features.clusters import sources
-from smartgw.features.clusters.sources import Failure, Found, ListFile, Source, Validator
+from smartgw.features.clusters import directory
+from smartgw.features.clusters.directory import Failure, Found, ListFile, Source, Validator
 from smartgw.routing.clusters.view import SourceFault
 from smartgw_hosts.ownership.clusters import MAX_BYTES, ClusterListFault
 from tests.support.directory_server import answer, chunked, list_text, validator
@@ -146,7 +146,7 @@ async def test_redirects_are_not_followed() -> None:
 
 async def test_a_slow_validator_is_given_up(monkeypatch: pytest.MonkeyPatch) -> None:
     """4.3: a validator that is silent, or sends a byte now and then, holds nothing up."""
-    monkeypatch.setattr(sources, "TIMEOUT", 0.3)
+    monkeypatch.setattr(directory, "TIMEOUT", 0.3)
     async with validator() as running:
         running.says = None
         assert (await failure(Validator(running.url))).reason is SourceFault.TIMED_OUT

@@ -15,10 +15,15 @@ import pytest
 from aiohttp import ClientResponse, ClientSession, web
 
 from smartgw.base.telemetry.traffic_counts import TrafficCounts
-from smartgw.control.api.authentication import Credentials
+from smartgw.control.api.authentication import (
+    CODE_SECONDS,
+    MAX_CODES,
+    TOKEN_SECONDS,
+    Credentials,
+    Operator,
+    PageSignIn,
+)
 from smartgw.control.api.operations import Call
-from smartgw.control.api.operator import Operator
-from smartgw.control.api.sign_in import CODE_SECONDS, MAX_CODES, TOKEN_SECONDS, PageSignIn
 from smartgw.control.health.events import EventKind
 from smartgw.features.dashboard import api as page
 from smartgw.features.hosts.feature import HostsFeature

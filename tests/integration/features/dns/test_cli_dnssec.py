@@ -13,7 +13,7 @@ import pytest
 from smartgw.base.vault import make_vault
 from smartgw.control.health.heartbeat import DnsReport, GatewayReport
 from smartgw.control.sync.acks import check_readable
-from smartgw.features.dns import upkeep
+from smartgw.features.dns import keys as upkeep
 from smartgw.features.dns.records import head_key
 from smartgw.state.desired import Draft, KeyValueEntry
 from smartgw.state.interface import ChangeRefused

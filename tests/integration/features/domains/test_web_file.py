@@ -8,7 +8,7 @@ from ipaddress import ip_network
 import pytest
 from aiohttp import web
 
-from smartgw.features.domains import web_file
+from smartgw.features.domains import prober
 from smartgw.features.domains.proofs import (
     FILE_FOLDER,
     PROVEN,
@@ -57,7 +57,7 @@ class Site:
 
         look = proof_file("shop.example.com", TOKEN, "shop")
         look.url = f"http://shop.example.com:{self.port}{FILE_FOLDER}{TOKEN}"
-        return await web_file.fetch(look, resolve, judge)
+        return await prober.fetch(look, resolve, judge)
 
 
 @pytest.fixture
@@ -115,7 +115,7 @@ async def test_each_dial_has_its_own_judgement(site: Site) -> None:
 
     look = proof_file("shop.example.com", TOKEN, "shop")
     look.url = f"http://shop.example.com:{site.port}{FILE_FOLDER}{TOKEN}"
-    finding = await web_file.fetch(look, resolve, LOOPBACK)
+    finding = await prober.fetch(look, resolve, LOOPBACK)
     assert (finding.reason, finding.seen) == (ProofFault.ADDRESS_REFUSED, "10.0.0.5")
 
 
@@ -143,7 +143,7 @@ async def test_nobody_there(site: Site) -> None:
         return ()
 
     look = proof_file("shop.example.com", TOKEN, "shop")
-    finding = await web_file.fetch(look, nowhere, LOOPBACK)
+    finding = await prober.fetch(look, nowhere, LOOPBACK)
     assert (finding.reason, finding.seen) == (
         ProofFault.HTTP_UNREACHABLE,
         "the name has no address",

@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from smartgw.control.sync.nack_file import JudgedFile
+from smartgw.control.sync.applier import JudgedFile
 from smartgw.control.sync.nacks import JudgedChange
 from smartgw_hosts import keyfile
 from tests.support.gateway import seed_file

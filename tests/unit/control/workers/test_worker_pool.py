@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 
 from smartgw.base.settings.core import Settings
 from smartgw.control.workers.data_plane import WorkerPool
-from smartgw.control.workers.feed import Feed
+from smartgw.control.workers.slot import Feed
 from smartgw.proxy.worker import topics
 from smartgw.proxy.worker.channel import Ack, Message, Publication, Request, Signal
 from smartgw.proxy.worker.data_plane import ProcessConfig

@@ -5,12 +5,12 @@ from typing import Any
 import pytest
 
 from smartgw.base.telemetry.labels import TokenKind
-from smartgw.features.apps.catalog_bypass import find_bypasses
-from smartgw.features.apps.exposure import keep_internal
+from smartgw.features.apps.kinds import keep_internal
+from smartgw.features.apps.monitor import find_bypasses
 from smartgw.features.apps.queries import changed_apps, get_app, is_internal_app, routing_update
 from smartgw.features.apps.records import App, app_key
 from smartgw.features.apps.terms import read_terms
-from smartgw.features.remote.scope import Portion
+from smartgw.features.remote.source import Portion
 from smartgw.routing.clusters.forward_tokens import ForwardToken
 from smartgw.routing.rules.document import SomeHosts
 from smartgw.routing.table import AppUpdate, RoutingTable

@@ -8,13 +8,13 @@ from smartgw.base.telemetry.problem import Problem
 from smartgw.base.telemetry.traffic_counts import TrafficCounts, section_bit
 from smartgw.control.health.history import judge
 from smartgw.control.health.traffic import TrafficWatch
-from smartgw.features.apps.effects import app_change
 from smartgw.features.apps.records import PLATFORM, App, app_key, rules_key
 from smartgw.features.apps.regressions import (
     ONSET_SECONDS,
     WATCH_SECONDS,
     AppChange,
     RegressionWatch,
+    app_change,
 )
 from smartgw.features.apps.terms import read_terms
 from smartgw.state.desired import Desired

@@ -7,7 +7,7 @@ from typing import Any
 from hypothesis import given
 
 from smartgw.base.errors import Reason
-from smartgw.features.apps.replay import outcomes, past_outcome
+from smartgw.features.apps.route_analysis import outcomes, past_outcome
 from smartgw.proxy.app_rules import read
 from smartgw.routing.rules.document import RulesRefused
 from smartgw.routing.rules.table import FoundRoute, RouteTable

@@ -1,6 +1,6 @@
 """Tenants share the table of hostnames to probe, and take turns (contract 16.18)."""
 
-from smartgw.features.probes.queue import Probed, ProbeQueue
+from smartgw.features.probes.service import Probed, ProbeQueue
 
 
 def add(queue: ProbeQueue, name: str, tenant: str, due: float) -> None:

@@ -11,16 +11,20 @@ from hypothesis import strategies as st
 from smartgw.base.secrets import Secret
 from smartgw.features.apps.records import PLATFORM, App, RulesHead
 from smartgw.features.hosts.tokens import EnrolmentToken
-from smartgw.features.remote.cache import KeptBundle
 from smartgw.features.remote.records import GatewayApart
-from smartgw.features.remote.scope import Portion
-from smartgw.features.remote.source import BundleSource
+from smartgw.features.remote.service import KeptBundle
+from smartgw.features.remote.source import BundleSource, Portion
 from smartgw.features.remote.verify import Addressee, TakenBundle
 from smartgw.features.tenants.records import Tenant
 from smartgw.proxy.auth.api_keys import ApiKey
 from smartgw.state.desired import Desired
-from smartgw.state.disk.bundle import DIFFERENCE, BundleScope, HighestSeen
-from smartgw.state.disk.signed import FileFault, SnapshotRefused
+from smartgw.state.disk.bundle import (
+    DIFFERENCE,
+    BundleScope,
+    FileFault,
+    HighestSeen,
+    SnapshotRefused,
+)
 from smartgw.state.kinds import Record, decode, key_of
 from smartgw_hosts.protocol.enrolment import Enrolment
 from tests.support.gateway import identity_of

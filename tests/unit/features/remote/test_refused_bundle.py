@@ -1,7 +1,7 @@
 """What a remote gateway reports after it has refused a bundle (contract 16.8)."""
 
 from smartgw.control.health.heartbeat import ReportedRefusal, StateReport
-from smartgw.features.remote.state import _with_refusals
+from smartgw.features.remote.service import _with_refusals
 
 
 def test_the_wanted_version_belongs_to_the_wanted_generation() -> None:

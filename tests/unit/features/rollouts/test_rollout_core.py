@@ -12,8 +12,8 @@ from smartgw.control.health.heartbeat import GatewayReport, ReportedRollout
 from smartgw.control.health.traffic_history import TrafficHistory
 from smartgw.features.rollouts.data.traffic import MISROUTED
 from smartgw.features.rollouts.machine import ACTS, ActRefused, RolloutMachine, planned
+from smartgw.features.rollouts.records import Rollout
 from smartgw.features.rollouts.reports import Hearing
-from smartgw.features.rollouts.rollout import Rollout
 from smartgw.features.rollouts.strategy import Strategy
 from smartgw.state.kinds import decode, encode, key_of
 from tests.support.cases.rollouts import ANSWERS, callers, happen, rollouts

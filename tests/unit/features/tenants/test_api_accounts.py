@@ -15,7 +15,7 @@ from smartgw.control.api.responses import ApiError
 from smartgw.features.apps.records import register
 from smartgw.features.domains.api import Domains
 from smartgw.features.keys import api as keys
-from smartgw.features.remote.api.bundles import BundlesApi
+from smartgw.features.remote.api import BundlesApi
 from smartgw.features.remote.records import GatewayApart
 from smartgw.features.tenants.records import Tenant
 from smartgw.proxy.auth.api_keys import ApiKey

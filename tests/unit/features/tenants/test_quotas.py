@@ -19,12 +19,11 @@ from smartgw.features.apps.records import RulesHead, register
 from smartgw.features.domains.lifecycle import ClaimState
 from smartgw.features.domains.records import DomainClaim
 from smartgw.features.remote.records import GatewayApart
-from smartgw.features.tenants import usage
+from smartgw.features.tenants import entitlements as usage
 from smartgw.features.tenants.admission import TenantAdmission
-from smartgw.features.tenants.entitlements import Entitlements, QuotaExceeded
+from smartgw.features.tenants.entitlements import Entitlements, Ledger, QuotaExceeded
 from smartgw.features.tenants.quotas import Quota
 from smartgw.features.tenants.records import Tenant
-from smartgw.features.tenants.usage import Ledger
 from smartgw.proxy.auth.api_keys import ApiKey
 from smartgw.state.desired import Desired
 from smartgw.state.interface import AUTHORSHIP, Authorship, ChangeRefused

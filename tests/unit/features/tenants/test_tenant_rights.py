@@ -11,17 +11,16 @@ import pytest
 from smartgw.base.rights import UNBOUNDED, Right, ServiceRights
 from smartgw.base.secrets import Secret
 from smartgw.control.api.operations import Call
-from smartgw.control.api.responses import ApiError
-from smartgw.control.api.rights import allow, tenant_named
+from smartgw.control.api.responses import ApiError, allow, tenant_named
 from smartgw.features.apps.records import PLATFORM, App, RulesHead, app_key, register, rules_key
 from smartgw.features.apps.terms import read_terms
+from smartgw.features.changes.api.apply import authorise, sees_past
 from smartgw.features.changes.api.document import ChangeDocument
-from smartgw.features.changes.api.rights import authorise, sees_past
 from smartgw.features.changes.history import PastRecord
 from smartgw.features.domains.lifecycle import ClaimState
 from smartgw.features.domains.records import DomainClaim, domain_key
 from smartgw.features.hosts.tokens import EnrolmentToken
-from smartgw.features.tenants.api.self_service import SelfService
+from smartgw.features.tenants.checks import SelfService
 from smartgw.features.tenants.entitlements import Entitlements
 from smartgw.features.tenants.feature import note_tenants
 from smartgw.features.tenants.records import Tenant, tenant_key

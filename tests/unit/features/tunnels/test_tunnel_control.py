@@ -24,11 +24,9 @@ from smartgw.features.hosts.dialled import TunnelledHosts
 from smartgw.features.hosts.known_hosts import pool_settings
 from smartgw.features.hosts.tokens import EnrolmentToken, digest_of
 from smartgw.features.tunnels import service
-from smartgw.features.tunnels.joining import app_url
+from smartgw.features.tunnels.joining import HostClaim, HostVerifier, app_url
 from smartgw.features.tunnels.service import HostTunnels
 from smartgw.features.tunnels.settings import TunnelsConfig
-from smartgw.features.tunnels.verified_hosts import HostClaim
-from smartgw.features.tunnels.verifier import HostVerifier
 from smartgw.routing.access_policy import AppTerms
 from smartgw.routing.clusters.view import ClusterView, Mode
 from smartgw.routing.tunnels import (

@@ -2,12 +2,7 @@
 
 from dataclasses import replace
 
-from smartgw.features.tunnels.verified_hosts import (
-    FRESH_SECONDS,
-    KEPT_SECONDS,
-    HostClaim,
-    VerifiedHosts,
-)
+from smartgw.features.tunnels.joining import FRESH_SECONDS, KEPT_SECONDS, HostClaim, VerifiedHosts
 from smartgw_hosts.protocol.enrolment import Enrolment
 from tests.support.gateway import identity_of
 

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from smartgw.features.apps.shadows import hidden_routes
+from smartgw.features.apps.route_analysis import hidden_routes
 from smartgw.proxy.app_rules import read
 from smartgw.routing.rules.document import RulesRefused
 from smartgw.routing.rules.table import FoundRoute, RouteTable

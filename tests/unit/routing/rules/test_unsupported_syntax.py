@@ -8,7 +8,7 @@ import pytest
 
 from smartgw.base.source_lines import SourceLines
 from smartgw.commands import main
-from smartgw.features.apps.shadows import advice_on
+from smartgw.features.apps.route_analysis import advice_on
 from smartgw.proxy.app_rules import read, ruled
 from smartgw.routing.policy import DEFAULT_POLICY
 from smartgw.routing.rules.document import RulesRefused

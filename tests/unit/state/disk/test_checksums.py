@@ -7,7 +7,7 @@ from hypothesis import strategies as st
 
 from smartgw.features.apps.records import App, app_key
 from smartgw.state.desired import Desired, Draft, KeyValueEntry
-from smartgw.state.disk.checksums import Checksums
+from smartgw.state.disk.bundle import Checksums
 from smartgw.state.kinds import encode
 
 

@@ -11,9 +11,15 @@ from hypothesis import strategies as st
 from smartgw.features.apps.records import app_key, register
 from smartgw.state.desired import Desired, Draft, KeyValueEntry
 from smartgw.state.disk import cache
-from smartgw.state.disk.bundle import ALL_TENANTS, BundleScope, HighestSeen, read_bundle
+from smartgw.state.disk.bundle import (
+    ALL_TENANTS,
+    BundleScope,
+    FileFault,
+    HighestSeen,
+    SnapshotRefused,
+    read_bundle,
+)
 from smartgw.state.disk.cache import ENTRY, LastDesired, bundle_of, read
-from smartgw.state.disk.signed import FileFault, SnapshotRefused
 from smartgw.state.kinds import VERSION, Record, encode, key_of
 from smartgw_hosts.protocol.enrolment import Enrolment
 from tests.support.gateway import identity_of, seed_file

@@ -6,9 +6,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from smartgw.features.hosts import cache_file
-from smartgw.features.hosts.cache_file import Contents, decode, encode, encode_host
-from smartgw.state.disk.signed import FileFault, SnapshotRefused
+from smartgw.features.hosts import cache
+from smartgw.features.hosts.cache import Contents, decode, encode, encode_host
+from smartgw.state.disk.bundle import FileFault, SnapshotRefused
 from smartgw_hosts.protocol.messages import TEXT_BYTES
 from smartgw_hosts.registry.records import KnownHost
 from tests.support.gateway import identity_of
@@ -96,7 +96,7 @@ def test_foreign() -> None:
 def test_newer_format(monkeypatch: pytest.MonkeyPatch) -> None:
     """11.2: A snapshot of a newer version is refused, not misread."""
     with monkeypatch.context() as patch:
-        patch.setattr(cache_file, "FORM", replace(cache_file.FORM, version=2))
+        patch.setattr(cache, "FORM", replace(cache.FORM, version=2))
         data = written(HOST)
     assert fault(data) is FileFault.NEWER_FORMAT
 
@@ -109,9 +109,9 @@ def test_older_generation() -> None:
 
 def test_oversize(monkeypatch: pytest.MonkeyPatch) -> None:
     """11.2: A file that no gateway wrote cannot fill the memory."""
-    monkeypatch.setattr(cache_file, "FORM", replace(cache_file.FORM, most=len(DATA)))
+    monkeypatch.setattr(cache, "FORM", replace(cache.FORM, most=len(DATA)))
     assert read(DATA)
-    monkeypatch.setattr(cache_file, "FORM", replace(cache_file.FORM, most=len(DATA) - 1))
+    monkeypatch.setattr(cache, "FORM", replace(cache.FORM, most=len(DATA) - 1))
     assert fault(DATA) is FileFault.OVERSIZE
 
 

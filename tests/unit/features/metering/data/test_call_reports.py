@@ -30,8 +30,7 @@ from smartgw.features.metering.data.call_reports import (
 from smartgw.features.metering.data.operations import FORMATS, EventStyle
 from smartgw.features.metering.data.output_counter import OutputCounter
 from smartgw.features.metering.data.usage import UsageReader
-from smartgw.features.metering.report import UsageReport, csv_line
-from smartgw.features.metering.usage import UsageKey, UsageSums
+from smartgw.features.metering.usage import UsageKey, UsageReport, UsageSums, csv_line
 from smartgw.proxy.worker.channel import Report, encode
 from smartgw.routing.model_catalogue import COST_SCALE
 from smartgw.transport.exchange import Exchange

@@ -1,4 +1,6 @@
-"""Keeps the token of a tenant from what only the platform decides (contract 16.16).
+"""The tenant checks that the store runs on every write (contract 16.16).
+
+They reject writes by suspended tenants, and changes that only the platform may make.
 
 These are checks of the store, so a PUT, a change, a rollback and a rollout all meet them.
 The store writes only if nothing has changed since they have passed.
@@ -13,6 +15,7 @@ from smartgw.features.apps.queries import (
     app_tenant,
     apps_named,
     get_rules,
+    is_tenant_suspended,
     missing_plugin,
     name_holder,
 )
@@ -24,6 +27,40 @@ from smartgw.features.tenants.grants import NotAllowed, UnknownApp, check_grants
 from smartgw.state.desired import Desired, StateChange
 from smartgw.state.interface import ChangeRefused, NameTaken, authorship
 from smartgw.state.kinds import HasFile, subject_of
+
+
+def suspension_message(tenant: str) -> str:
+    """Return the error message for a write by a suspended tenant."""
+    return (
+        f'Tenant "{tenant}" is suspended, so its tokens cannot make changes. '
+        f"Ask the operator to run: smartgw tenants resume {tenant}"
+    )
+
+
+class TenantSuspended(ChangeRefused):
+    """A change made with a tenant's token touches a record of a suspended tenant."""
+
+    status = 403
+
+    def __init__(self, tenant: str) -> None:
+        super().__init__("not_allowed", suspension_message(tenant))
+
+
+def check_tenant_suspension(desired: Desired, change: StateChange) -> None:
+    """Raise TenantSuspended unless the author may change these records. The platform always may.
+
+    The store runs this at the moment of the write, so it also covers requests that were already in
+    progress, rollouts, and tokens that have other tenants too.
+    """
+    author = authorship()
+    if author is None or author.rights.tenants is None:
+        return
+    for key, record in change.items():
+        versions = [one for one in (desired.record(key), record) if one is not None]
+        for version in versions:
+            for tenant in author.rights.tenants.intersection(desired.tenants_of(version)):
+                if is_tenant_suspended(desired, tenant):
+                    raise TenantSuspended(tenant)
 
 
 class SelfService:

@@ -1,1 +1,0 @@
-"""API operations for remote gateways and their bundles."""

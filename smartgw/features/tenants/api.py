@@ -1,0 +1,404 @@
+"""The API for tenants and their secrets (contract 16.16, 16.17). Secret values are write-only."""
+
+import contextlib
+import hmac
+from collections.abc import Callable
+from dataclasses import asdict, replace
+from functools import partial
+from typing import Annotated, Any, Final
+
+from pydantic import Field
+
+from smartgw.base.rights import DEFAULT_TENANT
+from smartgw.base.secrets import SECRETS, Secret, check_secret_name, secret_key
+from smartgw.base.vault import Locked, Vault, make_vault, sealed_by
+from smartgw.control.api.audit import Audit
+from smartgw.control.api.models import (
+    Id,
+    Model,
+    Page,
+    StoredObject,
+    StoredPage,
+    judged,
+    request_model,
+)
+from smartgw.control.api.operations import (
+    About,
+    Call,
+    Endpoints,
+    Reply,
+    ResponseSpec,
+    endpoint,
+)
+from smartgw.control.api.resources import (
+    AWAY,
+    DELETED,
+    REFUSED,
+    DurableSource,
+    Records,
+    no_state,
+    unavailable,
+)
+from smartgw.control.api.responses import ApiError, BadBody, parameter, unknown
+from smartgw.control.context import Context
+from smartgw.features.tenants.admission import TenantAdmission
+from smartgw.features.tenants.entitlements import Ledger, PendingChanges, tenant_in
+from smartgw.features.tenants.quotas import QUOTAS, Quota
+from smartgw.features.tenants.records import TENANT_CODEC, TENANTS, Tenant, tenant_key
+from smartgw.state.desired import Desired
+from smartgw.state.kinds import Record
+from smartgw_hosts.protocol.ids import check_id
+
+_SECRET_PATH: Final = "/api/v3/secrets/{secret}"
+
+
+def _check_value(value: str) -> None:
+    # Any secret may become the value of a header field.
+    if not value.isprintable():
+        raise ValueError("must be one line without control characters; encode it in base64")
+
+
+class SecretWrite(Model):
+    """The value of a secret."""
+
+    value: Annotated[str, Field(min_length=1, max_length=8_000), judged(_check_value)] = Field(
+        examples=["correct-horse"], repr=False
+    )
+
+
+class WhoseSecret(Model):
+    """Whose rules can name a secret."""
+
+    tenant: Id | None = Field(
+        default=None,
+        examples=["acme"],
+        description="By default the only tenant of the token, or else `default`.",
+    )
+    platform: bool = Field(default=False, description="It is for the plugins of all apps.")
+
+
+class SecretResource(StoredObject):
+    """A secret, without its value."""
+
+    name: str = Field(examples=["stripe"])
+    tenant: str | None = Field(examples=["acme"], description="null: the platform's.")
+    sealed_by: str = Field(examples=["fe812c12f3ab4ce6"], description="The id of the vault's key.")
+
+
+class SecretList(StoredPage):
+    """A page of secrets."""
+
+    secrets: list[SecretResource]
+
+
+_STORED: Final = ResponseSpec(200, "Replaced, or the same as before.", SecretResource)
+
+
+class SecretsApi(Endpoints, tag="tenants"):
+    """Secrets of tenants and of the platform."""
+
+    def __init__(self, gateway: Context, audit: Audit) -> None:
+        self._gateway = gateway
+        self._records = Records(
+            durable=lambda: gateway.durable,
+            audit=audit,
+            kind=SECRETS,
+            name="secret",
+            shown=_secret_json,
+        )
+
+    @endpoint(
+        "GET",
+        "/api/v3/secrets",
+        ResponseSpec(200, "A page of secrets.", SecretList),
+        AWAY,
+        query=Page,
+        about=About.TENANTS,
+    )
+    async def list_secrets(self, call: Call) -> Reply:
+        """The names of secrets.
+
+        No operation returns their values.
+        """
+        return await self._records.page(call, "secrets")
+
+    @endpoint(
+        "PUT",
+        _SECRET_PATH,
+        _STORED,
+        ResponseSpec(201, "Created.", SecretResource),
+        REFUSED,
+        AWAY,
+        query=WhoseSecret,
+        body=SecretWrite,
+        versioned=True,
+        about=About.TENANTS,
+    )
+    async def put_secret(self, call: Call) -> Reply:
+        """Store a secret.
+
+        Plugins name it as `secret:NAME`. A new value is in force everywhere within two seconds.
+        """
+        (tenant, name), vault = _named(call), self._vault()
+        key, value = secret_key(tenant, name), call.body.value.encode()
+
+        def sealed(before: Record | None) -> Record:
+            if isinstance(before, Secret) and sealed_by(before.sealed) == vault.key_id:
+                with contextlib.suppress(Locked):
+                    if hmac.compare_digest(vault.open(key, before.sealed), value):
+                        return before
+            return Secret(tenant, name, vault.seal(key, value))
+
+        return await self._records.change(call, key, sealed, {"secret": name})
+
+    @endpoint(
+        "POST",
+        f"{_SECRET_PATH}/reseal",
+        _STORED,
+        REFUSED,
+        AWAY,
+        query=WhoseSecret,
+        versioned=True,
+        about=About.TENANTS,
+    )
+    async def reseal_secret(self, call: Call) -> Reply:
+        """Encrypt a secret with the vault's present key.
+
+        Do this after a change of `vault.key_file`, while the key before is the second one.
+        """
+        (tenant, name), vault = _named(call), self._vault()
+        key = secret_key(tenant, name)
+
+        def sealed(before: Record | None) -> Record:
+            if not isinstance(before, Secret):
+                raise unknown("secret", name)
+            if sealed_by(before.sealed) == vault.key_id:
+                return before
+            try:
+                return replace(before, sealed=vault.seal(key, vault.open(key, before.sealed)))
+            except Locked as error:
+                raise ApiError(409, "no_key", f"secret {name} is {error}") from None
+
+        return await self._records.change(call, key, sealed, {"secret": name}, "reseal")
+
+    @endpoint(
+        "DELETE",
+        _SECRET_PATH,
+        DELETED,
+        REFUSED,
+        AWAY,
+        query=WhoseSecret,
+        versioned=True,
+        about=About.TENANTS,
+    )
+    async def delete_secret(self, call: Call) -> Reply:
+        """Delete a secret.
+
+        409 `in_use` while rules name it.
+        """
+        tenant, name = _named(call)
+        return await self._records.delete(call, secret_key(tenant, name), {"secret": name})
+
+    def _vault(self) -> Vault:
+        if (vault := make_vault(self._gateway.settings)) is None:
+            message = (
+                "this gateway has no key to encrypt secrets; run `smartgw keygen --vault "
+                "vault.seed`, and name the file as vault.key_file at all gateways"
+            )
+            raise ApiError(409, "no_key", message)
+        return vault
+
+
+def _named(call: Call) -> tuple[str | None, str]:
+    """Return the tenant and the name of the secret of a call. Raises ApiError."""
+    name = parameter(check_secret_name, call.path["secret"], "secret")
+    whose: WhoseSecret = call.query
+    if whose.platform and whose.tenant is not None:
+        raise ApiError(400, "bad_parameter", "name a tenant or the platform", parameter="tenant")
+    own = call.service.rights.only_tenant or DEFAULT_TENANT
+    tenant = None if whose.platform else whose.tenant or own
+    call.allow(tenant, unknown("secret", name))
+    return tenant, name
+
+
+def _secret_json(_: Desired, secret: Secret) -> dict[str, Any]:
+    return {
+        "name": secret.name,
+        "tenant": secret.tenant,
+        "sealed_by": sealed_by(secret.sealed),
+    }
+
+
+_TENANT_PATH: Final = "/api/v3/tenants/{tenant}"
+
+
+class TenantWrite(request_model(Tenant)):  # type: ignore[misc]
+    """What a tenant may have."""
+
+
+class QuotaUsage(Model):
+    """A quota of a tenant, and how much of it is used."""
+
+    name: str = Field(examples=["checked_urls"])
+    counts: str = Field(examples=["upstream URLs with a health check"])
+    limit: int = Field(examples=[100])
+    usage: int = Field(examples=[4])
+    is_default: bool = Field(examples=[True], description="The operator has not set this limit.")
+
+
+class TenantQuotas(Model):
+    """All quotas of a tenant."""
+
+    tenant: str = Field(examples=["acme"])
+    quotas: list[QuotaUsage]
+
+
+class TenantResource(TenantWrite, StoredObject):
+    """The record of a tenant."""
+
+    tenant: str = Field(examples=["acme"])
+
+
+class TenantList(StoredPage):
+    """A page of tenants."""
+
+    tenants: list[TenantResource]
+
+
+class TenantsApi(Endpoints, tag="tenants"):
+    """Tenants and their quotas. `durable` returns the store, or None without one."""
+
+    def __init__(
+        self,
+        durable: DurableSource,
+        audit: Audit,
+        admission: TenantAdmission,
+        pending_changes: PendingChanges,
+        count_rollouts: Callable[[Desired, str], int],
+    ) -> None:
+        self._pending_changes = pending_changes
+        self._count_rollouts = count_rollouts
+        self._durable = durable
+        self._admission = admission
+        self._ledger = Ledger()
+        self._records = Records(durable, audit, kind=TENANTS, name="tenant", shown=_tenant_json)
+
+    @endpoint(
+        "GET",
+        "/api/v3/tenants",
+        ResponseSpec(200, "A page of tenants.", TenantList),
+        AWAY,
+        query=Page,
+        about=About.TENANTS,
+    )
+    async def list_tenants(self, call: Call) -> Reply:
+        """Tenants that have a record.
+
+        Any other tenant has the default quotas.
+        """
+        return await self._records.page(call, "tenants")
+
+    @endpoint(
+        "GET",
+        _TENANT_PATH,
+        ResponseSpec(200, "The tenant.", TenantResource),
+        AWAY,
+        versioned=True,
+        about=About.TENANTS,
+    )
+    async def read_tenant(self, call: Call) -> Reply:
+        """What a tenant may have.
+
+        As it is in force at this gateway.
+        """
+        name = _name(call)
+        return self._records.read(call, tenant_key(name), name)
+
+    @endpoint(
+        "GET",
+        f"{_TENANT_PATH}/quotas",
+        ResponseSpec(200, "The quotas.", TenantQuotas),
+        AWAY,
+        about=About.TENANTS,
+    )
+    async def read_quotas(self, call: Call) -> Reply:
+        """The quotas of a tenant and their usage.
+
+        Also for a tenant without a record. The usage of API request quotas is this gateway's.
+        """
+        name = _name(call)
+        call.allow(name)
+        if (durable := self._durable()) is None:
+            raise no_state()
+        if durable.age is None:
+            raise unavailable("The shared state has not been loaded yet. Retry later.")
+        desired = durable.desired
+        tenant = tenant_in(desired, name)
+        usage = self._ledger.usage(desired, name, self._pending_changes(desired, name))
+        usage.update(self._admission.usage(name))
+        usage[Quota.ROLLOUTS] = self._count_rollouts(desired, name)
+        quotas = [
+            QuotaUsage(
+                name=quota,
+                counts=spec.counts,
+                limit=tenant.limit(quota),
+                usage=usage[quota],
+                is_default=tenant.override(quota) is None,
+            )
+            for quota, spec in QUOTAS.items()
+        ]
+        return Reply(TenantQuotas(tenant=name, quotas=quotas))
+
+    @endpoint(
+        "PUT",
+        _TENANT_PATH,
+        ResponseSpec(200, "Replaced, or the same as before.", TenantResource),
+        ResponseSpec(201, "Created.", TenantResource),
+        REFUSED,
+        AWAY,
+        versioned=True,
+    )
+    async def put_tenant(self, call: Call, body: TenantWrite) -> Reply:
+        """Set the quotas and entitlements of a tenant.
+
+        A write beyond these bounds is 403 `not_entitled`. What the tenant has already stays.
+        """
+        tenant = tenant_of(_name(call), body)
+
+        def make(current: Record | None) -> Tenant:
+            suspended = body.suspended
+            if suspended is None:
+                suspended = isinstance(current, Tenant) and current.suspended
+            return replace(tenant, suspended=suspended)
+
+        return await self._records.change(call, tenant.key, make, {"tenant": tenant.tenant})
+
+    @endpoint("DELETE", _TENANT_PATH, DELETED, REFUSED, AWAY, versioned=True)
+    async def delete_tenant(self, call: Call) -> Reply:
+        """Delete the record of a tenant.
+
+        409 `in_use` while it has apps.
+        """
+        name = _name(call)
+        return await self._records.delete(call, tenant_key(name), {"tenant": name})
+
+
+def tenant_of(name: str, wanted: TenantWrite) -> Tenant:
+    """Return the record for a request body. Raises BadBody."""
+    if wanted.suspended and name == DEFAULT_TENANT:
+        fix = "suspend its apps one by one"
+        raise BadBody(("/suspended", f"the tenant default belongs to the platform; {fix}"))
+    plugins = wanted.plugins and sorted({*wanted.plugins})
+    normalized = {"tenant": name, "plugins": plugins, "suspended": bool(wanted.suspended)}
+    return TENANT_CODEC.load(wanted.model_dump() | normalized)
+
+
+def _name(call: Call) -> str:
+    return parameter(partial(check_id, "tenant"), call.path["tenant"], "tenant")
+
+
+def _tenant_json(_: Desired, tenant: Tenant) -> dict[str, Any]:
+    return {
+        **asdict(tenant),
+        "quotas": dict(tenant.quotas),
+    }

@@ -1,1 +1,0 @@
-"""API operations for tenants and their secrets."""
