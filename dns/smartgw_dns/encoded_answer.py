@@ -213,9 +213,8 @@ def _usual(qname: bytes, sections: tuple[tuple[Owned, ...], ...]) -> bytes | Non
     message = dns.message.QueryMessage(0)
     name, rdtype = name_of(qname), dns.rdatatype.A
     message.question.append(dns.rrset.RRset(name, dns.rdataclass.IN, rdtype))
-    message.answer, message.authority, message.additional = (
-        [rrset for owned in section for rrset in owned.to_dnspython()] for section in sections
-    )
+    for rrsets, section in zip(message.sections[1:], sections, strict=True):
+        rrsets.extend(rrset for owned in section for rrset in owned.to_dnspython())
     # In the order of the zone: what is kept would else be one order by chance, for long.
     try:
         wire = message.to_wire(max_size=MOST_BYTES, want_shuffle=False)

@@ -127,9 +127,16 @@ def _tried(settings: "Settings") -> "tuple[list[str], tuple[ConfigProblem, ...]]
     from smartgw.proxy.plugins.python.process import command
 
     sample: dict[str, object] = {
-        **{"hook": "before_request", "method": "GET", "target": "/", "fields": "Host: localhost"},
-        **{"hostname": "localhost", "scheme": "http", "client": "127.0.0.1", "route": None},
-        **{"variables": {}, "settings": {}},
+        "hook": "before_request",
+        "method": "GET",
+        "target": "/",
+        "fields": "Host: localhost",
+        "hostname": "localhost",
+        "scheme": "http",
+        "client": "127.0.0.1",
+        "route": None,
+        "variables": {},
+        "settings": {},
     }
     call = json.dumps(sample).encode() + b"\n"
     lines, faults = [], []

@@ -86,10 +86,15 @@ class SiteFiles:
         """Return the commands for the bus, the gateway and the sidecar, by name."""
         gateway = [sys.executable, "-m", "smartgw"]
         host = {
-            **{"app": APP, "to": self.to, "listen": f"127.0.0.1:{self.host_port}"},
-            **{"cluster": APP, "id": HOST, "key": str(self.folder / "host.seed")},
-            **{"bus": self._bus, "bus-nkey": str(self._bus_seed)},
-            **{"gateway": f"http://{self.internal}"},
+            "app": APP,
+            "to": self.to,
+            "listen": f"127.0.0.1:{self.host_port}",
+            "cluster": APP,
+            "id": HOST,
+            "key": str(self.folder / "host.seed"),
+            "bus": self._bus,
+            "bus-nkey": str(self._bus_seed),
+            "gateway": f"http://{self.internal}",
         }
         options = (word for name, value in host.items() for word in (f"--{name}", value))
         return {

@@ -150,7 +150,9 @@ class Filters:
         sent = noted.get(headers.FORWARD)
         mark = None if sent is None else address.mark(request, sent)
         if mark is None:
-            exchange.client, exchange.forwarding = address.forwarding(request)
+            client, forwarding = address.forwarding(request)
+            exchange.client = client
+            exchange.forwarding = forwarding
             if sent is not None and address.cluster and not is_reserved(request.target):
                 return Reason.FORWARD_REFUSED  # whose it is we do not know: not the gateway's own
         else:

@@ -368,7 +368,8 @@ class BucketFollower:
         self._taker.begin(sweep)
         try:
             reader = self._sweep = await self._open(None)
-            reader.pause, reader.window = (0.0, FIRST_WINDOW) if replace else (GENTLY, WINDOW)
+            reader.pause = 0.0 if replace else GENTLY
+            reader.window = FIRST_WINDOW if replace else WINDOW
             await self._until(self._drain(reader))
             reader.pause = 0.0
             reader.window = WINDOW

@@ -29,7 +29,8 @@ class WallClock:
 
     def load(self, data: tuple[float | None, int]) -> None:
         """Restore a state from `dump`."""
-        self._offset, self._doubts = data
+        self._offset = data[0]
+        self._doubts = data[1]
 
     def guess(self, now: float, wall: float) -> float:
         """Return the same as `believed`, without changing the state."""

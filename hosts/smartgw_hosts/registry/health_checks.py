@@ -58,7 +58,10 @@ class _Check:
     @classmethod
     def load(cls, data: Any) -> Self:
         check = cls()
-        check.ticket, started, check.failures, check.passes = data
+        ticket, started, failures, passes = data
+        check.ticket = ticket
+        check.failures = failures
+        check.passes = passes
         check.started = dict(started)
         return check
 

@@ -136,8 +136,12 @@ def _responses(call: Mapping[str, Any]) -> ModelAnswer:
         "total_tokens": asked + len(words),
     }
     base = {
-        **{"id": "resp-demo", "object": "response", "created_at": 0},
-        **{"model": call.get("model", MODEL), "tools": [], "tool_choice": "auto"},
+        "id": "resp-demo",
+        "object": "response",
+        "created_at": 0,
+        "model": call.get("model", MODEL),
+        "tools": [],
+        "tool_choice": "auto",
         "parallel_tool_calls": True,
     }
     output = [{**item, "content": [{**part, "text": text}]}]

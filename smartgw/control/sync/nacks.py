@@ -284,7 +284,9 @@ class Refusals:
         }
         released, self._holding = self._holding, StateDifference()
         if held:
-            self.in_force, self._holding = wanted.after(held)
+            state, holding = wanted.after(held)
+            self.in_force = state
+            self._holding = holding
         if held == self._held and released == self._holding:
             return difference
         self._held = held

@@ -58,7 +58,9 @@ class RecordBucket:
         self._write_back: set[str] = set()
         self.unkept = ""
         self._on_change = on_change
-        self._identity, self._revision = records.known
+        identity, revision = records.known
+        self._identity = identity
+        self._revision = revision
         self._before = self._revision
         self._untidy = False
         self._caught_up = self._told = False

@@ -13,10 +13,18 @@ from pydantic import Field
 from smartgw.base.codec import Codec, sorted_pairs, stored_as
 from smartgw.base.hostnames import WILDCARD, is_hostname
 from smartgw.control.api.models import AppId, Id, Model, judged
-from smartgw.features.apps.queries import ROUTING, app_of_claim, apps_below
+from smartgw.features.apps.queries import (
+    ROUTING,
+    app_of_claim,
+    app_tenant,
+    apps_below,
+    get_app,
+    serving_app,
+)
 from smartgw.features.apps.records import APPS, app_key
 from smartgw.features.domains.lifecycle import SERVED, ClaimState, Life
 from smartgw.features.domains.proofs import DomainProof, ProofFault, ProofFinding, ProofVerdict
+from smartgw.routing.policy import AppState
 from smartgw.routing.table import domain_id
 from smartgw.state.desired import Desired, Draft, Entry, record_of
 from smartgw.state.kinds import Kind, claims_of
@@ -202,3 +210,11 @@ KINDS: Final = (
         baseline=True,
     ),
 )
+
+
+def suspended_holder(desired: Desired, claim: DomainClaim) -> str | None:
+    """Return the suspended app of the same tenant that gets the requests for a claim's domain."""
+    app = get_app(desired, serving_app(desired, claim.domain) or "")
+    if app is None or app.state is not AppState.SUSPENDED:
+        return None
+    return app.app_id if app.belongs_to == app_tenant(desired, claim.app_id) else None

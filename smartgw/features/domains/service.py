@@ -18,11 +18,9 @@ from weakref import WeakValueDictionary
 from smartgw.base.rights import DEFAULT_TENANT
 from smartgw.base.telemetry.problem import PartFault, Subject, SubjectKind
 from smartgw.features.apps.queries import (
-    app_tenant,
     changed_apps,
     get_app,
     name_holder,
-    serving_app,
 )
 from smartgw.features.apps.records import app_key
 from smartgw.features.domains import hints, lifecycle
@@ -41,9 +39,9 @@ from smartgw.features.domains.records import (
     Look,
     domain_key,
     prober_key,
+    suspended_holder,
 )
 from smartgw.features.domains.scheduler import LookTurns
-from smartgw.routing.policy import AppState
 from smartgw.state.desired import Desired, StateDifference
 from smartgw.state.interface import (
     Conflict,
@@ -563,11 +561,3 @@ def _course(claim: DomainClaim) -> tuple[object, ...]:
 def _row(claim: DomainClaim) -> float:
     """Return the start of the present series of checks: that of the state, or the last request."""
     return max(claim.since, claim.asked) if claim.state is ClaimState.PENDING else claim.since
-
-
-def suspended_holder(desired: Desired, claim: DomainClaim) -> str | None:
-    """Return the suspended app of the same tenant that gets the requests for a claim's domain."""
-    app = get_app(desired, serving_app(desired, claim.domain) or "")
-    if app is None or app.state is not AppState.SUSPENDED:
-        return None
-    return app.app_id if app.belongs_to == app_tenant(desired, claim.app_id) else None

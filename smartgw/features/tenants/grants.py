@@ -13,8 +13,7 @@ from smartgw.base.rights import DEFAULT_TENANT, UNBOUNDED, ServiceRights
 from smartgw.features.apps.queries import app_tenant, get_app, get_rules, name_holder
 from smartgw.features.apps.records import APPS, App, app_key, app_of_key, ruled_app
 from smartgw.features.domains.lifecycle import OVER
-from smartgw.features.domains.records import DomainClaim
-from smartgw.features.domains.service import suspended_holder
+from smartgw.features.domains.records import DomainClaim, suspended_holder
 from smartgw.features.tenants.entitlements import rules_in
 from smartgw.routing.access_policy import LlmTerms
 from smartgw.routing.model_catalogue import Catalogue

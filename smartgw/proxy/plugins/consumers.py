@@ -16,7 +16,7 @@ _MAX_NAMES: Final = 1_000
 class ConsumersPlugin(Plugin):
     """Lets only consumers pass: any, or those with one of these ids or groups.
 
-    `proxy/authenticator.py` has found out who calls, before the first plugin runs.
+    `proxy/auth/filter.py` has found out who calls, before the first plugin runs.
 
     The id of a key is its own. That of a token or a session is its issuer and its subject, with a
     space between.

@@ -192,7 +192,8 @@ class ServerCertificates:
         if found is None:
             tls.unrecognized = True
             return ssl.ALERT_DESCRIPTION_UNRECOGNIZED_NAME
-        tls.certificate, tls.context = found
+        tls.certificate = found[0]
+        tls.context = found[1]
         tls.server_name = (name or "").lower().encode(errors="replace")
         return None
 

@@ -38,7 +38,9 @@ class Option:
         flag: str = "",
         **settings: Any,
     ) -> None:
-        self.field, _, self.subfield = field.partition(".")
+        parent, _, subfield = field.partition(".")
+        self.field = parent
+        self.subfield = subfield
         self.convert = convert
         self.dest = field.replace(".", "_")
         flag = flag or f"--{self.dest.replace('_', '-')}"
