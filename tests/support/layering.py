@@ -1,5 +1,7 @@
 """The packages of the project, and which of their modules may do I/O."""
 
+import functools
+from fnmatch import fnmatchcase
 from pathlib import Path
 
 from tests.support.paths import REPO
@@ -10,110 +12,80 @@ PACKAGES = {
     "smartgw_certs": REPO / "certs/smartgw_certs",
     "smartgw": REPO / "smartgw",
 }
-# Modules, or packages with all in them, that do I/O and decide nothing.
-DOES_IO = {
-    "smartgw.__main__",
-    "smartgw.transport",
-    "smartgw.proxy.limits.budget_counters",
-    "smartgw.proxy.limits.meter",
-    *("smartgw.proxy.limits.shared_counters", "smartgw.proxy.limits.redis_connection"),
-    "smartgw.proxy.limits.redis_discovery",
-    *("smartgw.apart", "smartgw.api"),
-    *("smartgw.app", "smartgw.features.certificates.data.files", "smartgw.certificates"),
-    "smartgw.base.os.executor",
-    *(
-        "smartgw.control.sync.applier",
-        "smartgw.features.changes.history",
-        "smartgw.control.sync.nack_file",
-    ),
-    "smartgw.commands.main",
-    "smartgw.base.settings.load",
-    "smartgw.base.settings.core",
-    *(
-        "smartgw.features.domains.public_suffixes",
-        "smartgw.features.domains.prober",
-        "smartgw.features.domains.service",
-    ),
-    *("smartgw.features.domains.web_file", "smartgw.features.domains.wiring"),
-    *(
-        "smartgw.demo",
-        "smartgw.base.os.descriptors",
-        "smartgw.base.os.exhaustion",
-        "smartgw.state.bus",
-    ),
-    "smartgw.backup",
-    "smartgw.control.health.queries",
-    "smartgw.base.http_client",
-    "smartgw.base.os.listeners",
-    *("smartgw.base.os.memory", "smartgw.features.dns.service"),
-    "smartgw.features.clusters.directory",
-    "smartgw.features.clusters.sources",
-    "smartgw.transport.peer_tls",
-    "smartgw.transport.upstream.peer_addresses",
-    *("smartgw.installation", "smartgw.base.build.native"),
-    "smartgw.proxy.plugins.python.interpreter",
-    *(
-        "smartgw.features.probes.data.extension",
-        "smartgw.features.probes.client",
-        "smartgw.features.probes.service",
-    ),
-    "smartgw.features.probes.addresses",
-    *("smartgw.features.rollouts.leader", "smartgw.features.rollouts.lease"),
-    *("smartgw.features.rollouts.participant", "smartgw.features.rollouts.service"),
-    "smartgw.processes",
-    "smartgw.proxy",
-    "smartgw.state",
-    *("smartgw.base.os.scratch", "smartgw.features.hosts.trust"),
-    "smartgw.features.metering.service",
-    *("smartgw.base.identity", "smartgw.control.health.monitor"),
-    "smartgw_certs.account",
-    *("smartgw_dns.authority", "smartgw_dns.forwarder", "smartgw_dns.server"),
-    *("smartgw_dns.update", "smartgw_dns.transfers.notifier", "smartgw.zones"),
-    *("smartgw_hosts.agent", "smartgw_hosts.boot", "smartgw_hosts.pinned_tls"),
-    "smartgw_hosts.ownership.source",
-    "smartgw_hosts.tunnel.pins",
-    "smartgw_hosts.write_guard",
-    "smartgw.control.health.nats_monitor",
-    "smartgw_hosts.bus.client",
-    "smartgw_hosts.bus.connection",
-    "smartgw_hosts.bus.queue",
-    "smartgw.state.requests",
-    "smartgw_hosts.bus.user_key",
-    "smartgw_hosts.file_watch",
-    "smartgw_hosts.registry.enrolment_file",
-    "smartgw_hosts.keyfile",
-    "smartgw_hosts.registry.discovery",
-    "smartgw_hosts.middleware",
-    *("smartgw_hosts.protocol.rate_limited_log", "smartgw_hosts.resolver"),
-    "smartgw_hosts.tasks",
-    *("smartgw_hosts.sidecar.deployments", "smartgw_hosts.sidecar.server"),
-    *("smartgw_hosts.sidecar.provider", "smartgw_hosts.sidecar.replies"),
-    "smartgw_hosts.sidecar.upstream",
-    "smartgw_hosts.sidecar.http",
-    "smartgw_hosts.sidecar.raw",
-    *("smartgw_hosts.http.relay", "smartgw_hosts.http.http2_session", "smartgw_hosts.http.writer"),
-    *("smartgw_hosts.http.http2_session", "smartgw_hosts.tunnel.http2_app"),
-    "smartgw_hosts.tunnel.agent",
-    *("smartgw_hosts.tunnel.agent", "smartgw_hosts.tunnel.connection", "smartgw_hosts.tunnel.dial"),
-}
-# Within a package that does I/O, what is pure all the same.
-PURE = {
-    *("smartgw.transport.headers", "smartgw.proxy.load_balancer", "smartgw.proxy.log_line"),
-    "smartgw.proxy.plugins.python.circuit",
-    *("smartgw.transport.upstream.fair_queue", "smartgw.proxy.sticky"),
-    "smartgw.transport.upstream.url_health",
-    *("smartgw.transport.websocket", "smartgw.control.api.models"),
-    "smartgw.api.forms",
-    *("smartgw.features.remote.scope", "smartgw.features.remote.verify", "smartgw.state.tenants"),
-    "smartgw.features.dashboard.tables",
-    "smartgw.state.buckets",
-    *("smartgw.features.certificates.data.records", "smartgw.features.certificates.sites"),
-    *("smartgw.base.hostnames", "smartgw.state.kinds", "smartgw.features.apps.rule_records"),
-    *("smartgw.state.desired", "smartgw.state.interface", "smartgw.state.jetstream"),
-    *("smartgw.features.dns.records", "smartgw.features.domains.records"),
-    "smartgw.features.hosts.drain_records",
-    "smartgw.control.workers.reload",
-}
+
+
+def _patterns(table: str) -> list[str]:
+    """Expand entries of the form `package: child child` into dotted names."""
+    patterns = []
+    package = ""
+    for word in table.split():
+        if word.endswith(":"):
+            package = word.removesuffix(":")
+        else:
+            patterns.append(f"{package}.{word}")
+    return patterns
+
+
+# Modules and whole subpackages that may do I/O. `*` stands for any one name, so the conventional
+# files of a new feature need no entry.
+DOES_IO = _patterns("""
+    smartgw: __main__ app cli commands transport
+    smartgw.base: build http_client identity os vault
+    smartgw.base.settings: core load values
+    smartgw.control: api core handover readiness workers
+    smartgw.control.health: api heartbeat_service monitor nats_monitor queries status
+    smartgw.control.sync: acks applier
+    smartgw.features: backup
+    smartgw.features.*: api cli data feature service settings
+    smartgw.features.apps: monitor
+    smartgw.features.certificates: acme bucket bucket_file status
+    smartgw.features.changes: history
+    smartgw.features.clusters: directory monitor
+    smartgw.features.dns: catalog keys secondaries shadows store survey
+    smartgw.features.domains: prober
+    smartgw.features.hosts: cache known_hosts recording status trust
+    smartgw.features.probes: addresses client
+    smartgw.features.remote: authentication client source
+    smartgw.features.rollouts: lease
+    smartgw.features.tenants: admission
+    smartgw.features.tunnels: joining
+    smartgw.proxy: access_log app_rules explain filters hooks https local_reply proxy router tracer
+        upstreams worker
+    smartgw.proxy.auth: credential_watch filter token_cache
+    smartgw.proxy.limits: budget_counters filter meter redis_connection redis_discovery
+        shared_counters
+    smartgw.proxy.plugins: basic_auth limit login_services runner
+    smartgw.proxy.plugins.python: interpreter process
+    smartgw.state: bus keyvalue predecessor service store tenant_queue view watcher
+    smartgw.state.disk: cache folder
+    smartgw_certs: account
+    smartgw_dns: authority forwarder server
+    smartgw_dns.transfers: notifier
+    smartgw_hosts: agent boot bus file_watch keyfile middleware pinned_tls resolver tasks
+        write_guard
+    smartgw_hosts.http: http2_session relay writer
+    smartgw_hosts.ownership: source
+    smartgw_hosts.protocol: rate_limited_log
+    smartgw_hosts.registry: discovery enrolment_file
+    smartgw_hosts.sidecar: deployments http provider raw replies server upstream
+    smartgw_hosts.tunnel: agent connection dial http2_app pins
+""")
+# Modules that match DOES_IO but must stay pure.
+PURE = _patterns("""
+    smartgw.base.os: record_file
+    smartgw.cli: errors operator_proof suggest
+    smartgw.control.api: models
+    smartgw.control.workers: reload
+    smartgw.features.certificates.data: records
+    smartgw.features.hosts.api: models
+    smartgw.features.metering.data: body_reader call call_reports caller_budgets cap_refusal
+        event_stream fallback held_body layouts member_reader model_list operations output_counter
+        plan provider_headers requested_model response_ids salts usage
+    smartgw.features.probes.data: nonce
+    smartgw.features.rollouts.data: traffic
+    smartgw.transport: body_memory forwarded grpc_web headers http2_frames limit_headers websocket
+    smartgw.transport.upstream: fair_queue url_health
+""")
 
 
 def module_name(package: str, path: Path) -> str:
@@ -122,10 +94,15 @@ def module_name(package: str, path: Path) -> str:
     return ".".join([package, *parts]).removesuffix(".__init__")
 
 
+@functools.cache
 def does_io(module: str) -> bool:
-    """Tell whether a module of ours may do I/O."""
-    return _within(module, DOES_IO) and not _within(module, PURE)
+    """Return whether one of our modules may do I/O."""
+    if any(matches(module, pattern) for pattern in PURE):
+        return False
+    return any(matches(module, pattern) for pattern in DOES_IO)
 
 
-def _within(module: str, names: set[str]) -> bool:
-    return any(module == name or module.startswith(f"{name}.") for name in names)
+def matches(module: str, pattern: str) -> bool:
+    """Return whether a pattern names a module or one of the packages that contain it."""
+    depth = pattern.count(".") + 1
+    return fnmatchcase(".".join(module.split(".")[:depth]), pattern)

@@ -3,7 +3,7 @@
 import socket
 from collections.abc import Awaitable, Callable
 from pathlib import Path
-from typing import Any
+from typing import Any, ClassVar
 from unittest.mock import Mock
 
 import pytest
@@ -141,3 +141,69 @@ async def test_all_features_can_stop_without_having_loaded(
         await gateway.start()
     await gateway.stop()
     assert {listener.socket.fileno() for listener in gateway.core.listeners.all} == {-1}
+
+
+class RecordingFeature(Feature):
+    """Appends each lifecycle hook that the gateway calls to `calls`."""
+
+    calls: ClassVar[list[tuple[str, str]]]
+
+    def record(self, hook: str) -> None:
+        self.calls.append((hook, type(self).__name__))
+
+    def routes(self) -> tuple[()]:
+        self.record("routes")
+        return ()
+
+    async def load(self) -> None:
+        self.record("load")
+
+    async def start(self) -> None:
+        self.record("start")
+
+    def started(self) -> None:
+        self.record("started")
+
+    def prepare_reload(self, settings: Settings) -> None:
+        self.record("prepare_reload")
+
+    async def reload(self) -> None:
+        self.record("reload")
+
+    async def stop(self) -> None:
+        self.record("stop")
+
+
+class First(RecordingFeature):
+    pass
+
+
+class Second(RecordingFeature):
+    stops_first = True
+
+
+class Third(RecordingFeature):
+    pass
+
+
+async def test_hooks_run_on_all_features_in_order_and_stop_in_reverse(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    names = ("First", "Second", "Third")
+    monkeypatch.setattr(RecordingFeature, "calls", [], raising=False)
+    monkeypatch.setattr(app, "FEATURES", (*app.FEATURES, *(f"{__name__}.{n}" for n in names)))
+    settings = settings_in(tmp_path)
+    gateway = app.SmartGateway(settings)
+    try:
+        await gateway.start()
+        await gateway.reload(settings)
+    finally:
+        await gateway.stop()
+
+    hooks = ("routes", "load", "start", "started", "prepare_reload", "reload")
+    assert RecordingFeature.calls == [
+        *((hook, name) for hook in hooks for name in names),
+        ("stop", "Second"),
+        ("stop", "Third"),
+        ("stop", "First"),
+    ]

@@ -18,7 +18,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.layering import DOES_IO, PACKAGES, PURE, does_io, module_name
+from smartgw.base.build import native
+from tests.support.layering import DOES_IO, PACKAGES, PURE, does_io, matches, module_name
 from tests.support.paths import REPO
 
 # Libraries that are optional or slow to load, and so are imported only inside functions.
@@ -34,13 +35,49 @@ LAZY_IMPORTS = {
     "smartgw.proxy.plugins.scrypt": {"bcrypt"},
 }
 IO_MODULES = {
-    *("asyncio", "io", "logging", "multiprocessing", "os", "random", "secrets", "select"),
-    *("selectors", "shutil", "signal", "socket", "ssl", "subprocess", "tempfile", "threading"),
-    *("time", "aiohttp", "nats", "redis", "uvloop", "dns.asyncresolver", "dns.query"),
-    *("dns.resolver", "acme.client", "http.client", "urllib.request"),
+    "acme.client",
+    "aiohttp",
+    "asyncio",
+    "dns.asyncresolver",
+    "dns.query",
+    "dns.resolver",
+    "http.client",
+    "io",
+    "logging",
+    "multiprocessing",
+    "nats",
+    "os",
+    "random",
+    "redis",
+    "secrets",
+    "select",
+    "selectors",
+    "shutil",
+    "signal",
+    "socket",
+    "ssl",
+    "subprocess",
+    "tempfile",
+    "threading",
+    "time",
+    "urllib.request",
+    "uvloop",
 }
-PURE_PARTS = {"socket.AF_INET", "socket.AF_INET6", "socket.inet_pton"}
-"""Of `IO_MODULES`, what only reads or writes values."""
+PURE_PARTS = {
+    "smartgw.base.settings.core.Settings",
+    "smartgw.base.settings.values.RESTART",
+    "smartgw.proxy.plugins.basic_auth.BasicAuthPlugin",
+    "smartgw.proxy.plugins.limit.LimitPlugin",
+    "smartgw.transport.exchange.Call",
+    "smartgw.transport.exchange.CallCost",
+    "smartgw.transport.exchange.Exchange",
+    "socket.AF_INET",
+    "socket.AF_INET6",
+    "socket.inet_pton",
+}
+"""Constants, types and pure functions that may be imported from modules that do I/O."""
+TYPE_CYCLES = {"smartgw.control.context", "smartgw.control.feature", "smartgw.state.kinds"}
+"""Interfaces whose annotations may name the modules that import them."""
 IO_CALLS = {"open", "print", "input", "now", "utcnow", "today", "read_text", "read_bytes"}
 
 
@@ -59,11 +96,12 @@ MODULES = [
     for path in sorted(root.rglob("*.py"))
 ]
 """Package, module, file. A rule is one test of all, for there are many hundreds."""
+NAMES = {module for _, module, _ in MODULES}
 SOURCES = sorted(
     path
     for root in (*PACKAGES.values(), REPO / "tests")
     for path in root.rglob("*.py")
-    if "data" not in path.parts
+    if not path.is_relative_to(REPO / "tests/data")
 )
 
 
@@ -123,30 +161,36 @@ def test_optional_libraries_are_imported_lazily() -> None:
 
 
 def test_a_pure_module_does_no_io() -> None:
-    """Layout: what decides does no I/O; time and nonces come in, what to do goes out."""
-    wrong: dict[str, set[str]] = {}
-    for _, module, path in MODULES:
-        if does_io(module):
-            continue
-        names = imports(path) - PURE_PARTS
-        if names != imports(path) and not any(name.startswith("socket.") for name in names):
-            names -= {"socket"}
-        found = {n for n in names for m in IO_MODULES if n == m or n.startswith(f"{m}.")}
-        found |= {name for name in names if name.partition(".")[0] in PACKAGES and does_io(name)}
-        calls = {
-            node.func.attr if isinstance(node.func, ast.Attribute) else getattr(node.func, "id", "")
-            for node in ast.walk(tree(path))
-            if isinstance(node, ast.Call)
-        }
-        if found := found | (calls & IO_CALLS):
-            wrong[module] = found
-    assert wrong == {}
+    """Decision logic takes the time and nonces as arguments, and returns what to do."""
+    found = {module: _io_in(path) for _, module, path in MODULES if not does_io(module)}
+    wrong = {module: names for module, names in found.items() if names}
+    assert wrong == {}, "move the I/O out, or add the module to DOES_IO"
+
+
+def _io_in(path: Path) -> set[str]:
+    """Return the imports and calls through which a file does I/O."""
+    names = imports(path) - PURE_PARTS
+    for module in {part.rpartition(".")[0] for part in imports(path) & PURE_PARTS}:
+        if not any(name.startswith(f"{module}.") for name in names):
+            names -= {module}
+    found = {n for n in names for m in IO_MODULES if n == m or n.startswith(f"{m}.")}
+    # `from package import module` also names the package, whose __init__.py may hold nothing.
+    parents = {name.rpartition(".")[0] for name in names & NAMES}
+    found |= {name for name in (names & NAMES) - parents if does_io(name)}
+    calls = {
+        node.func.attr if isinstance(node.func, ast.Attribute) else getattr(node.func, "id", "")
+        for node in ast.walk(tree(path))
+        if isinstance(node, ast.Call)
+    }
+    return found | (calls & IO_CALLS)
 
 
 def test_no_module_is_part_of_an_import_cycle() -> None:
-    """Covers what the `cycles` contract misses: its ignored imports and `__init__.py` files."""
-    names = {module for _, module, _ in MODULES}
-    graph = {module: _named(path) & names - {module} for _, module, path in MODULES}
+    """Covers what the `cycles` contract misses: its skipped packages and `__init__.py` files."""
+    graph = {
+        module: (imports(path) if module in TYPE_CYCLES else _named(path)) & NAMES - {module}
+        for _, module, path in MODULES
+    }
     try:
         graphlib.TopologicalSorter(graph).prepare()
     except graphlib.CycleError as error:
@@ -159,9 +203,61 @@ def _named(path: Path) -> set[str]:
 
 
 def test_io_lists_name_modules_that_exist() -> None:
-    """A module that was renamed or became pure leaves the list of those that do I/O."""
-    names = {module for _, module, _ in MODULES}
-    assert (DOES_IO | PURE) - names == set()
+    """A module that was renamed or removed must leave the lists."""
+    stale = [
+        pattern
+        for pattern in (*DOES_IO, *PURE)
+        if not any(matches(module, pattern) for module in NAMES)
+    ]
+    assert stale == []
+
+
+def test_compiled_modules_exist() -> None:
+    """A stale name would silently turn off all compiled modules."""
+    assert set(native.MODULES) - NAMES == set()
+
+
+def test_product_code_does_not_pack_lines() -> None:
+    """Write each argument, item and attribute assignment by itself."""
+    packed = [
+        f"{path.relative_to(REPO)}:{node.lineno}"
+        for _, _, path in MODULES
+        for node in ast.walk(tree(path))
+        if isinstance(node, ast.expr | ast.stmt | ast.keyword) and _is_packed(node)
+    ]
+    assert packed == []
+
+
+@pytest.mark.parametrize(
+    ("source", "packed"),
+    [
+        ("f(*(a, b))", True),
+        ("[*[a, b], c]", True),
+        ("f(**{'a': 1})", True),
+        ("{**{'a': 1}, 'b': 2}", True),
+        ("self.a, self.b = pair", True),
+        ("f(*args, **options)", False),
+        ("f(*([a] if a else []), **{name: 1 for name in names})", False),
+        ("old, self.a = self.a, None", False),
+    ],
+)
+def test_packed_lines_are_recognized(source: str, packed: bool) -> None:
+    assert any(_is_packed(node) for node in ast.walk(ast.parse(source))) is packed
+
+
+def _is_packed(node: ast.AST) -> bool:
+    """Return whether a node unpacks a literal or assigns to several attributes."""
+    match node:
+        case ast.Starred(value=ast.Tuple() | ast.List() | ast.Set()):
+            return True
+        case ast.keyword(arg=None, value=ast.Dict()):
+            return True
+        case ast.Dict(keys=keys, values=values):
+            items = zip(keys, values, strict=True)
+            return any(key is None and isinstance(value, ast.Dict) for key, value in items)
+        case ast.Tuple(ctx=ast.Store(), elts=targets) | ast.List(ctx=ast.Store(), elts=targets):
+            return sum(isinstance(target, ast.Attribute) for target in targets) > 1
+    return False
 
 
 @pytest.mark.needs("git")
