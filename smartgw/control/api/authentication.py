@@ -1,16 +1,15 @@
 """Authenticates API callers by their token, never by their address (contract 10.1, 10.2).
 
-A token comes from an issuer, from the operator's token file, or from a dashboard sign-in.
+Issuers: their keys are followed, and read again when a token names an unknown key. Refusals are
+counted by reason. Tokens never appear in logs or metrics.
 
-So `smartgw status` and `smartgw drain` work without an issuer, though others can reach the internal
-listener (contract 10.1). The token is valid at that listener only. The listener first proves that
-it knows the token, then the command sends it.
+The operator's token is a file that only the gateway's user can read, so that `smartgw status` and
+`smartgw drain` work without an issuer. It is valid only at the internal listener, which proves that
+it knows the token before the command sends it.
 
-It may only read, or do what its maker may. No token is stored: every gateway with the same identity
-verifies it, also after a restart.
-
-It follows the keys of each issuer, and reads them again for an unknown key. Refusals are counted by
-reason. Tokens never appear in logs or metrics.
+A dashboard sign-in exchanges a one-time code for a token (17.18, 17.19) that is read-only or has
+its creator's permissions. The token is not stored: every gateway with the same identity can verify
+it, even after a restart.
 """
 
 import asyncio

@@ -2,7 +2,7 @@
 
 Rejected changes, and the change on trial, are saved in a file that survives a restart.
 
-`refusals.py` decides. A change is acknowledged once it is on disk and in all processes.
+`nacks.py` decides. A change is acknowledged once it is on disk and in all processes.
 """
 
 import asyncio

@@ -1,9 +1,8 @@
 """Declares the record kinds of apps and their rules.
 
-An app stays internal after its last deployment is removed (contract 13.14).
-
-Otherwise, editing a catalog would publish a model server without any key, and a tenant could do so
-to an app of the platform by dropping the deployment that it was granted.
+An app stays internal after its last deployment is removed (contract 13.14). Otherwise, editing a
+catalog would publish a model server without any key, and a tenant could do so to an app of the
+platform by dropping the deployment that it was granted.
 """
 
 from collections.abc import Iterator, Set

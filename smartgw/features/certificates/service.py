@@ -1,6 +1,7 @@
 """Runs certificate management: the NATS connection, the bucket, orders and key rotation (9.4).
 
-For each record one gateway does so, as soon as all gateways seal with the same key.
+After the encryption keys are rotated and all gateways encrypt with the same key, each stored secret
+is re-encrypted by one gateway.
 """
 
 import asyncio

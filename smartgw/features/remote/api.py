@@ -1,6 +1,6 @@
 """The API that registers remote gateways, serves bundles and receives reports (16.5, 16.9).
 
-A token stands in the response that makes it, and nowhere else.
+A gateway's token appears only in the response that creates it.
 """
 
 import asyncio

@@ -1,8 +1,8 @@
 """Runs a remote gateway's state: polls its sources, caches bundles and sends reports (16.8, 16.9).
 
-They stay as the cluster has signed them, so whoever can write the disk cannot change them.
-
-It hears no reports on the bus, because they name the apps of all tenants.
+Bundles are cached exactly as the cluster signed them, so write access to the disk is not enough to
+change them. A remote gateway receives no reports over NATS, because reports name the apps of all
+tenants.
 """
 
 import asyncio

@@ -1,7 +1,7 @@
 """Selects the records for a remote gateway, and builds its bundles and deltas (contract 16.9).
 
-These are its tenants' records, their apps with rules, domains, keys, secrets and rollouts, the
-plugins of all apps, and the hosts of its cluster as far as they may serve these apps.
+A remote gateway gets its tenants' records, their apps with rules, domains, keys, secrets and
+rollouts, the plugins of all apps, and the hosts of its cluster that may serve these apps.
 """
 
 import asyncio

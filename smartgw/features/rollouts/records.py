@@ -1,7 +1,7 @@
 """A rollout in the shared state: its head, its progress and its pinned records (16.11, 16.12).
 
-They lie beside the records in force until the rollout is complete. Both are compressed, so that
-the head of a thousand gateways fits into one record.
+Pinned records are stored beside the active ones until the rollout is complete. They and the head
+are compressed, so that the head for a thousand gateways fits into one record.
 """
 
 import zlib

@@ -1,9 +1,8 @@
 """The tenant checks that the store runs on every write (contract 16.16).
 
-They reject writes by suspended tenants, and changes that only the platform may make.
-
-These are checks of the store, so a PUT, a change, a rollback and a rollout all meet them.
-The store writes only if nothing has changed since they have passed.
+They reject writes by suspended tenants, and changes that only the platform may make. Because the
+store runs them, they apply equally to a PUT, a change, a rollback and a rollout. The store writes
+only if nothing has changed since the checks passed.
 """
 
 import json

@@ -1,11 +1,9 @@
 """Admits the hosts that dial this gateway, and adds them to the routing table (contract 13).
 
-It also tracks the cluster's other gateways (13.6), and which hosts have its next key (13.4).
-
-A host reports the keys that it has stored in each handshake. The reports are kept in memory, so a
-host that has not connected since the gateway started is `unknown`, never wrongly `ready`.
-
-With several workers, this runs in the control process (contract 13).
+With several workers, the service runs in the control process. It also tracks the cluster's other
+gateways (13.6), and which hosts have the cluster's next key (13.4). Hosts report their keys in each
+handshake. These reports are kept in memory, so a host that has not connected since the gateway
+started is `unknown`, never wrongly `ready`.
 """
 
 import asyncio

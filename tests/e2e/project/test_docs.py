@@ -32,7 +32,7 @@ from smartgw.commands.main import COMMANDS, _parser, main
 from smartgw.control.feature import problem_types
 from smartgw.control.workers.reload import fixed_settings
 from smartgw.features.changes.api.document import ChangeWrite, read_document
-from smartgw.features.hosts import cache as cache_file
+from smartgw.features.hosts import cache as host_cache
 from smartgw.features.hosts import dialled
 from smartgw.proxy import app_rules
 from smartgw.proxy.log_line import Formatter
@@ -429,7 +429,7 @@ def test_what_readiness_says_is_described() -> None:
     said: set[str] = set()
     speakers: list[Callable[..., object]] = [
         readiness.judge,
-        cache_file.LastGood.missing,
+        host_cache.LastGood.missing,
         cache.LastDesired.missing,
         service.SharedState.missing,
     ]

@@ -1,11 +1,8 @@
 """Tracks when each certificate is due, and starts its order (contract 9.2, 9.3, 9.9).
 
-Due times follow the renewal windows that the CA suggests (RFC 9773). Large numbers of changes are
-processed in slices, so that traffic is not held up.
-
-An authority changes the time of a certificate that it is going to revoke.
-
-All gateways compute the same due times from the same records.
+All gateways compute the same due times from the same records. Due times follow the renewal windows
+that the CA suggests (RFC 9773), which move forward when it is going to revoke a certificate. Large
+numbers of changes are processed in slices, so that traffic is not held up.
 """
 
 import asyncio

@@ -34,7 +34,6 @@ from smartgw.features.certificates.acme import (
     propagation,
     scheduler,
 )
-from smartgw.features.certificates.acme import scheduler as renewal_windows
 from smartgw.features.certificates.acme.order_lease import HeldOrder
 from smartgw.features.certificates.data.files import CERTIFICATE_EXPIRING
 from smartgw.features.certificates.data.records import CertificateRecord, certificate_key, root_key
@@ -379,7 +378,7 @@ async def test_the_ca_moves_a_renewal_forward(
 ) -> None:
     """The gateway keeps polling, because a CA moves the window of a certificate it will revoke."""
     monkeypatch.setattr(account, "MINUTE", 1)
-    monkeypatch.setattr(renewal_windows, "HOUR", 0.2)  # the CA is down while it restarts
+    monkeypatch.setattr(scheduler, "HOUR", 0.2)  # the CA is down while it restarts
     monkeypatch.setattr(schedule, "HOUR", 1)  # the minimum time between two certificates
     ca = Acme2Certifier()
     set_renewal_info(

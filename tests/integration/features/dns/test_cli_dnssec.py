@@ -13,7 +13,6 @@ import pytest
 from smartgw.base.vault import make_vault
 from smartgw.control.health.heartbeat import DnsReport, GatewayReport
 from smartgw.control.sync.acks import check_readable
-from smartgw.features.dns import keys as upkeep
 from smartgw.features.dns.records import head_key
 from smartgw.state.desired import Draft, KeyValueEntry
 from smartgw.state.interface import ChangeRefused
@@ -32,7 +31,7 @@ CHILD = wire("a.z.")
 
 @pytest.fixture
 async def gateway(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[FakeGateway]:
-    monkeypatch.setattr(upkeep, "_TICK", 0.01)
+    monkeypatch.setattr("smartgw.features.dns.keys._TICK", 0.01)
     store, dns = with_zones(with_vault(tmp_path))
     yield FakeGateway(durable=store, dns=dns)
     await dns.stop()
