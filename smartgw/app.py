@@ -108,6 +108,8 @@ class SmartGateway:
         finally:
             if taking is not None:
                 taking.close()
+            if self._core is None:  # `stop` closes the sockets only through the core
+                listeners.close()
         core.handover.offer(needed=taking is None)
         if taking is not None:
             _log.info("took over from the generation before")

@@ -338,9 +338,10 @@ class Handover:
         context = self._context
         context.heartbeat.reporting = False
         await context.leaving.begin(wait=False, final=True)
+        # This comes first, or load balancers would see "not ready" while a slow feature stops.
+        await self._api_listeners.close_internal()
         for feature in context.features:
             await feature.release_sockets()
-        await self._api_listeners.close_internal()
         # This process may drain for minutes. If the next generation dies meanwhile, a socket that
         # is still open here would keep every gateway from starting.
         context.listeners.close()

@@ -4,7 +4,7 @@ import socket
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import Any, ClassVar
-from unittest.mock import Mock
+from unittest.mock import AsyncMock, Mock, call
 
 import pytest
 from aiohttp import ClientSession
@@ -12,9 +12,12 @@ from aiohttp import ClientSession
 from smartgw import app
 from smartgw.base.os.listeners import Listeners
 from smartgw.base.settings.core import Settings
+from smartgw.base.settings.values import split_host_port
+from smartgw.control.context import Context
 from smartgw.control.core import Core
 from smartgw.control.feature import Feature
 from smartgw.features.apps.records import register
+from smartgw.features.dns.feature import DnsFeature
 from smartgw.features.hosts.feature import HostsFeature
 from smartgw.proxy.auth.api_keys import ApiKey
 from smartgw.proxy.worker import topics
@@ -68,7 +71,7 @@ async def test_keys_are_applied_before_apps_and_apps_before_enrollments(tmp_path
     state = sample_state()
     core.acceptance.follow(state, state.whole())
 
-    assert [call[0] for call in plane.method_calls] == ["publish", "register", "declare"]
+    assert [one[0] for one in plane.method_calls] == ["publish", "register", "declare"]
     assert plane.publish.call_args.args[0] is topics.API_KEYS
 
 
@@ -207,3 +210,40 @@ async def test_hooks_run_on_all_features_in_order_and_stop_in_reverse(
         ("stop", "Third"),
         ("stop", "First"),
     ]
+
+
+class UnbuildableFeature(Feature):
+    def __init__(self, context: Context) -> None:
+        raise OSError(0, "cannot create")
+
+
+async def test_the_addresses_are_freed_if_a_feature_cannot_be_created(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(app, "FEATURES", (*app.FEATURES, f"{__name__}.UnbuildableFeature"))
+    settings = settings_in(tmp_path)
+    gateway = app.SmartGateway(settings)
+    # The traceback keeps the garbage collector from closing the sockets.
+    with pytest.raises(OSError, match="cannot create") as _failure:
+        await gateway.start()
+    await gateway.stop()
+    for address in (*settings.listen.http, settings.listen.internal):
+        socket.create_server(split_host_port(address)).close()
+
+
+async def test_a_handover_closes_the_internal_api_before_it_waits_for_features(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Both generations share that socket, and the old one would report that it is not ready."""
+    gateway = app.SmartGateway(settings_in(tmp_path))
+    await gateway.start()
+    core = gateway.core
+    steps = AsyncMock()
+    steps.close_internal.side_effect = core.api_listeners.close_internal
+    monkeypatch.setattr(core.api_listeners, "close_internal", steps.close_internal)
+    monkeypatch.setattr(core.feature(DnsFeature), "release_sockets", steps.release_dns)
+    try:
+        await core.handover.release_sockets()
+    finally:
+        await gateway.stop()
+    assert steps.mock_calls[:2] == [call.close_internal(), call.release_dns()]
