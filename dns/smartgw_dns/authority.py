@@ -20,7 +20,7 @@ import dns.rdatatype
 
 from smartgw_dns.dns_answer import DnsAnswer
 from smartgw_dns.zones.catalog import Catalog
-from smartgw_dns.zones.names import wire_of
+from smartgw_dns.zones.zone import wire_of
 
 SECONDS: Final = 3.0
 """For one answer of one server."""

@@ -17,8 +17,7 @@ import dns.rrset
 from smartgw_dns.zones.catalog import AAAA, A, Answer, Owned
 from smartgw_dns.zones.changes import Difference
 from smartgw_dns.zones.master import rdata_text
-from smartgw_dns.zones.names import text_of
-from smartgw_dns.zones.zone import SOA, type_text
+from smartgw_dns.zones.zone import SOA, text_of, type_text
 
 LONGEST_KEPT = 86_400
 MOST_SHOWN = 100

@@ -14,8 +14,18 @@ from smartgw_dns.dnssec.proofs import prove
 from smartgw_dns.dnssec.signed_zone import SignedZone
 from smartgw_dns.query import HEADER, TYPE_AND_CLASS
 from smartgw_dns.zones.catalog import ANY, Answer, Catalog, Owned
-from smartgw_dns.zones.names import ASTERISK, name_of, starts
-from smartgw_dns.zones.zone import CNAME, DNAME, NSEC, RRSIG, Fit, Match, Zone
+from smartgw_dns.zones.zone import (
+    ASTERISK,
+    CNAME,
+    DNAME,
+    NSEC,
+    RRSIG,
+    Fit,
+    Match,
+    Zone,
+    name_of,
+    starts,
+)
 
 MOST_BYTES = 65_535
 # Beyond these dnspython takes longer than for 45 requests: it looks for each end of a name in a

@@ -18,7 +18,7 @@ import dns.resolver
 
 from smartgw_dns.resolution import Resolution
 from smartgw_dns.zones.catalog import Catalog
-from smartgw_dns.zones.names import name_of
+from smartgw_dns.zones.zone import name_of
 
 SECONDS: Final = 4.0
 """For one question at all resolvers together."""

@@ -14,8 +14,7 @@ import dns.rcode
 import dns.rdataclass
 import dns.rdatatype
 
-from smartgw_dns.zones.names import LONGEST, ROOT
-from smartgw_dns.zones.zone import RECORD_HEAD, SOA
+from smartgw_dns.zones.zone import LONGEST, RECORD_HEAD, ROOT, SOA
 
 NOERROR, FORMERR = int(dns.rcode.NOERROR), int(dns.rcode.FORMERR)
 NOTIMP, NOTAUTH = int(dns.rcode.NOTIMP), int(dns.rcode.NOTAUTH)

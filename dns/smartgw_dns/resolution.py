@@ -14,8 +14,7 @@ import dns.rdatatype
 import dns.rrset
 
 from smartgw_dns.zones.catalog import DS, MOST_STEPS, Catalog, Owned
-from smartgw_dns.zones.names import name_of, wire_of
-from smartgw_dns.zones.zone import CNAME, DNAME, SOA, Fit
+from smartgw_dns.zones.zone import CNAME, DNAME, SOA, Fit, name_of, wire_of
 
 _Rrsets = list[dns.rrset.RRset]
 

@@ -36,8 +36,19 @@ from smartgw_dns.zones.catalog import (
     Answer,
     Catalog,
 )
-from smartgw_dns.zones.names import label_rank, parent, rank
-from smartgw_dns.zones.zone import CNAME, NSEC, RRSIG, BytesMap, Entry, Fit, Match, Zone
+from smartgw_dns.zones.zone import (
+    CNAME,
+    NSEC,
+    RRSIG,
+    BytesMap,
+    Entry,
+    Fit,
+    Match,
+    Zone,
+    label_rank,
+    parent,
+    rank,
+)
 
 PAYLOAD = 1_232
 """Octets of UDP that pass unfragmented nearly everywhere, which we take and send at most."""

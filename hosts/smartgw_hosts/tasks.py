@@ -1,7 +1,8 @@
-"""Ends background tasks, and lets them wait in a way that can be ended."""
+"""Helpers that end background tasks, and the timeouts of a graceful shutdown (contract 12.4)."""
 
 import asyncio
 import contextlib
+from typing import Final
 
 
 async def end(*tasks: "asyncio.Task[object] | None") -> None:
@@ -23,3 +24,18 @@ async def wait_at_most(event: asyncio.Event, seconds: float | None) -> None:
     with contextlib.suppress(TimeoutError):
         async with asyncio.timeout(seconds):
             await event.wait()
+
+
+SHUTDOWN_TIMEOUT: Final = 300.0
+"""Default seconds for requests in progress, including streamed responses."""
+UPGRADED_TIMEOUT: Final = 20.0
+"""Seconds for WebSockets and other upgraded connections. They rarely end by themselves, so waiting
+longer would only delay every restart."""
+_MAX_TIMEOUT: Final = 86_400
+
+
+def check_shutdown_timeout(seconds: float) -> float:
+    """Return a valid shutdown timeout. Raises ValueError."""
+    if not 0 <= seconds <= _MAX_TIMEOUT:
+        raise ValueError(f"the shutdown timeout must be between 0 and {_MAX_TIMEOUT} seconds")
+    return seconds

@@ -10,8 +10,7 @@ from typing import Final
 
 from smartgw_dns.dnssec.signed_zone import SignedZone
 from smartgw_dns.zones.catalog import DS, Answer, Catalog, Owned, Served
-from smartgw_dns.zones.names import ASTERISK, rank
-from smartgw_dns.zones.zone import DNAME, NS, Fit, Zone
+from smartgw_dns.zones.zone import ASTERISK, DNAME, NS, Fit, Zone, rank
 
 _MOST_OPTIONAL = 8
 """Rrsets with addresses in an answer. Each costs a signature, and more fit into no datagram."""

@@ -22,19 +22,25 @@ from smartgw_dns.dnssec.signer import ZoneSigner, ds_of
 from smartgw_dns.dnssec.signing import DAY, Signing, UnsafeStep
 from smartgw_dns.zones.catalog import DS, Catalog
 from smartgw_dns.zones.edits import Change, EditRefused, Why, apply
-from smartgw_dns.zones.names import ASTERISK, ROOT, key_of_rank, parent, rank, text_of, within
 from smartgw_dns.zones.zone import (
+    ASTERISK,
     DNAME,
     DNSKEY,
     NS,
     NSEC,
+    ROOT,
     RRSIG,
     Entry,
     Fit,
     Match,
     RRset,
     Zone,
+    key_of_rank,
+    parent,
+    rank,
+    text_of,
     type_text,
+    within,
 )
 
 _RUN = 256

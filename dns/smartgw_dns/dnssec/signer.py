@@ -14,9 +14,8 @@ from typing import Final, cast
 import dns.exception
 from dns.rdtypes.ANY.DNSKEY import DNSKEY as Dnskey
 
-from smartgw_dns.zones.names import ASTERISK, name_of, starts
 from smartgw_dns.zones.records import canonical
-from smartgw_dns.zones.zone import DNSKEY, NSEC, RRset
+from smartgw_dns.zones.zone import ASTERISK, DNSKEY, NSEC, RRset, name_of, starts
 
 ALGORITHM: Final = 13
 SHA256: Final = 2

@@ -9,8 +9,7 @@ from collections.abc import Generator, Iterable, Iterator, Sequence
 from typing import Final
 
 from smartgw_dns.dnssec.signed_zone import SignedZone
-from smartgw_dns.zones.names import key_of_rank, rank
-from smartgw_dns.zones.zone import SOA, RRset, Zone
+from smartgw_dns.zones.zone import SOA, RRset, Zone, key_of_rank, rank
 
 _MESSAGE_BYTES: Final = 16_000
 _QUESTION: Final = b"\xc0\x0c"

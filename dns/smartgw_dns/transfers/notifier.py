@@ -24,8 +24,7 @@ from smartgw_dns.authority import serial_in
 from smartgw_dns.transfers.primary import Secondary
 from smartgw_dns.zones.catalog import Owned
 from smartgw_dns.zones.edits import is_higher
-from smartgw_dns.zones.names import name_of
-from smartgw_dns.zones.zone import Zone
+from smartgw_dns.zones.zone import Zone, name_of
 
 STANDBY: Final = 2.0
 """Seconds that a gateway leaves to the one that notifies first."""

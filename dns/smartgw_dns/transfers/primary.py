@@ -37,9 +37,19 @@ from smartgw_dns.transfers import contents
 from smartgw_dns.transfers.contents import Body, SharedBodies
 from smartgw_dns.zones.catalog import REFUSED, SERVFAIL
 from smartgw_dns.zones.edits import Change, apply, build, edit_serial, is_higher
-from smartgw_dns.zones.names import ASTERISK, ROOT, parent, starts, text_of, wire_of
 from smartgw_dns.zones.records import read_rrset
-from smartgw_dns.zones.zone import RECORD_HEAD, SOA, RRset, Zone
+from smartgw_dns.zones.zone import (
+    ASTERISK,
+    RECORD_HEAD,
+    ROOT,
+    SOA,
+    RRset,
+    Zone,
+    parent,
+    starts,
+    text_of,
+    wire_of,
+)
 
 _PTR = 12
 

@@ -12,8 +12,23 @@ import dns.rcode
 import dns.rdatatype
 import dns.rrset
 
-from smartgw_dns.zones.names import LONGEST, name_of, parent, starts, wire_of, within
-from smartgw_dns.zones.zone import CNAME, DNAME, NS, BytesMap, Entry, Fit, Match, RRset, Zone
+from smartgw_dns.zones.zone import (
+    CNAME,
+    DNAME,
+    LONGEST,
+    NS,
+    BytesMap,
+    Entry,
+    Fit,
+    Match,
+    RRset,
+    Zone,
+    name_of,
+    parent,
+    starts,
+    wire_of,
+    within,
+)
 
 NOERROR, NXDOMAIN = int(dns.rcode.NOERROR), int(dns.rcode.NXDOMAIN)
 SERVFAIL = int(dns.rcode.SERVFAIL)

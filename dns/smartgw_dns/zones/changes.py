@@ -11,8 +11,25 @@ from itertools import islice
 
 from smartgw_dns.zones.catalog import MOST_STEPS, A, Answer, Catalog, Owned
 from smartgw_dns.zones.edits import Change
-from smartgw_dns.zones.names import ASTERISK, LONGEST, ROOT, order, parent, starts, text_of, within
-from smartgw_dns.zones.zone import DNAME, LEADING, NS, SOA, Entry, Fit, Match, Zone, type_text
+from smartgw_dns.zones.zone import (
+    ASTERISK,
+    DNAME,
+    LEADING,
+    LONGEST,
+    NS,
+    ROOT,
+    SOA,
+    Entry,
+    Fit,
+    Match,
+    Zone,
+    order,
+    parent,
+    starts,
+    text_of,
+    type_text,
+    within,
+)
 
 # A larger write is compared in part: a name costs two lookups a type, some 10 us each.
 MOST_NAMES = 20_000

@@ -8,8 +8,19 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from enum import Enum
 
-from smartgw_dns.zones.names import parent, text_of, within
-from smartgw_dns.zones.zone import CNAME, DNAME, LEADING, NS, SOA, Entry, RRset, Zone
+from smartgw_dns.zones.zone import (
+    CNAME,
+    DNAME,
+    LEADING,
+    NS,
+    SOA,
+    Entry,
+    RRset,
+    Zone,
+    parent,
+    text_of,
+    within,
+)
 
 # DNSSEC data about the name itself may stand beside a CNAME: RFC 2181 10.1, RFC 4034 2.5.
 BESIDE_CNAME = frozenset({CNAME, 24, 25, 30, 46, 47})  # SIG, KEY, NXT, RRSIG, NSEC

@@ -7,8 +7,19 @@ from enum import Enum
 from typing import Final
 
 from smartgw_dns.zones.catalog import AAAA, NXDOMAIN, TARGET_AT, A, Catalog, target_of
-from smartgw_dns.zones.names import ASTERISK, parent, text_of, within
-from smartgw_dns.zones.zone import CNAME, DNAME, NS, Entry, Fit, Zone, type_text
+from smartgw_dns.zones.zone import (
+    ASTERISK,
+    CNAME,
+    DNAME,
+    NS,
+    Entry,
+    Fit,
+    Zone,
+    parent,
+    text_of,
+    type_text,
+    within,
+)
 
 
 class Advice(Enum):

@@ -19,7 +19,6 @@ import dns.ttl
 
 from smartgw_dns.zones.catalog import AAAA, A
 from smartgw_dns.zones.edits import LARGEST, SINGLE, Change, EditRefused, Why, build, refusal
-from smartgw_dns.zones.names import name_of, text_of, wire_of, within
 from smartgw_dns.zones.records import (
     ASCII_NAMES,
     LONGEST_TTL,
@@ -28,7 +27,7 @@ from smartgw_dns.zones.records import (
     parse_rdata,
     read_type,
 )
-from smartgw_dns.zones.zone import SOA, RRset, Zone, type_text
+from smartgw_dns.zones.zone import SOA, RRset, Zone, name_of, text_of, type_text, wire_of, within
 
 MOST_RECORDS = 1_000_000
 # A short line must not cost more than a long file: BIND has no bound, and a /16 is enough.

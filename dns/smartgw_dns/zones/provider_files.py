@@ -16,9 +16,20 @@ from smartgw_dns.zones import records
 from smartgw_dns.zones.catalog import AAAA, A
 from smartgw_dns.zones.edits import Change, EditRefused, Why, build
 from smartgw_dns.zones.master import BoundedTokenizer, MasterRefused, Reader
-from smartgw_dns.zones.names import ASTERISK, ROOT, starts, text_of, within
 from smartgw_dns.zones.records import ASCII_NAMES
-from smartgw_dns.zones.zone import CNAME, NS, SOA, Fit, Zone, type_text
+from smartgw_dns.zones.zone import (
+    ASTERISK,
+    CNAME,
+    NS,
+    ROOT,
+    SOA,
+    Fit,
+    Zone,
+    starts,
+    text_of,
+    type_text,
+    within,
+)
 
 _ALIASES: Final = frozenset(("ALIAS", "ANAME", "AWS", "AZURE"))
 _REDIRECTS: Final = frozenset(

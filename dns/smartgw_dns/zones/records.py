@@ -13,8 +13,7 @@ import dns.rdatatype
 import dns.tokenizer
 
 from smartgw_dns.zones.edits import Change
-from smartgw_dns.zones.names import name_of, text_of, wire_of
-from smartgw_dns.zones.zone import CNAME, DNAME, RRset, type_text
+from smartgw_dns.zones.zone import CNAME, DNAME, RRset, name_of, text_of, type_text, wire_of
 
 TEXTS: Final = frozenset((16, 56, 99, 258, 261, 262))  # TXT, NINFO, SPF, AVC, RESINFO, WALLET
 LONGEST: Final = 255

@@ -12,8 +12,7 @@ import dns.rdatatype
 
 from smartgw_dns.zones.catalog import AAAA, A
 from smartgw_dns.zones.edits import Change
-from smartgw_dns.zones.names import LONGEST
-from smartgw_dns.zones.zone import SOA, RRset, Zone
+from smartgw_dns.zones.zone import LONGEST, SOA, RRset, Zone
 
 MOST_LEAD = 40_000
 """Octets of a zone that has no places."""

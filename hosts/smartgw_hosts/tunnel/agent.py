@@ -20,11 +20,16 @@ from smartgw_hosts.protocol.identity import Identity, PublicKey
 from smartgw_hosts.protocol.ids import check_app_ids, check_id
 from smartgw_hosts.protocol.messages import APP_UNREACHABLE, Description, Message, MessageKind
 from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
-from smartgw_hosts.shutdown import SHUTDOWN_TIMEOUT, UPGRADED_TIMEOUT, check_shutdown_timeout
 from smartgw_hosts.sidecar.deployments import pool_for
 from smartgw_hosts.sidecar.provider import Provider
 from smartgw_hosts.sidecar.upstream import AppPool
-from smartgw_hosts.tasks import end, wait_at_most
+from smartgw_hosts.tasks import (
+    SHUTDOWN_TIMEOUT,
+    UPGRADED_TIMEOUT,
+    check_shutdown_timeout,
+    end,
+    wait_at_most,
+)
 from smartgw_hosts.tunnel.connection import TunnelConnection
 from smartgw_hosts.tunnel.dial import GatewayDialler, TunnelRefused
 from smartgw_hosts.tunnel.http2_app import Http2Apps

@@ -29,7 +29,6 @@ from smartgw_hosts.protocol.addresses import Address
 from smartgw_hosts.protocol.identity import PublicKey
 from smartgw_hosts.protocol.ids import check_app_id, check_id
 from smartgw_hosts.protocol.messages import TEXT_BYTES, WEIGHTS
-from smartgw_hosts.shutdown import SHUTDOWN_TIMEOUT, check_shutdown_timeout
 from smartgw_hosts.sidecar.deployments import ANY, read_server
 from smartgw_hosts.sidecar.options import (
     AppAddress,
@@ -40,6 +39,7 @@ from smartgw_hosts.sidecar.options import (
 )
 from smartgw_hosts.sidecar.provider import FieldFile, Provider, read_field
 from smartgw_hosts.sidecar.server import Sidecar
+from smartgw_hosts.tasks import SHUTDOWN_TIMEOUT, check_shutdown_timeout
 
 _T = TypeVar("_T")
 

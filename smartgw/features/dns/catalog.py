@@ -21,8 +21,7 @@ from smartgw.state.desired import Desired, Skipped, Stored
 from smartgw_dns.dnssec.signed_zone import SignedZone, sign
 from smartgw_dns.zones.catalog import Catalog
 from smartgw_dns.zones.edits import Change, apply, build
-from smartgw_dns.zones.names import text_of
-from smartgw_dns.zones.zone import Zone
+from smartgw_dns.zones.zone import Zone, text_of
 from smartgw_dns.zones.zone_storage import difference
 from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
 from smartgw_hosts.tasks import end

@@ -40,8 +40,7 @@ from smartgw_dns.dnssec.signing import (
 )
 from smartgw_dns.zones.catalog import DS
 from smartgw_dns.zones.edits import Change, edit, next_serial
-from smartgw_dns.zones.names import text_of
-from smartgw_dns.zones.zone import NS, RRset, Zone
+from smartgw_dns.zones.zone import NS, RRset, Zone, text_of
 from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
 from smartgw_hosts.tasks import end
 

@@ -17,8 +17,8 @@ from smartgw.control.api.models import judged
 from smartgw.state.desired import Draft, Entry, StateDifference, record_of
 from smartgw.state.kinds import Kind
 from smartgw_dns.dnssec.signing import Signing, ZoneKey
-from smartgw_dns.zones.names import text_of
 from smartgw_dns.zones.records import read_name
+from smartgw_dns.zones.zone import text_of
 from smartgw_dns.zones.zone_storage import MOST_PLACES
 
 HEADS: Final = "zones"

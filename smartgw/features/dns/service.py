@@ -36,7 +36,7 @@ from smartgw_dns.forwarder import AT_ONCE, Forwarder
 from smartgw_dns.respond import Responder
 from smartgw_dns.server import CONNECTIONS, Server
 from smartgw_dns.zones.catalog import Catalog
-from smartgw_dns.zones.names import text_of
+from smartgw_dns.zones.zone import text_of
 from smartgw_hosts.protocol import addresses
 from smartgw_hosts.protocol.identity import Identity
 

@@ -32,8 +32,7 @@ from smartgw.state.kinds import encode
 from smartgw_dns.dnssec.signed_zone import check_signable, keep_delegations
 from smartgw_dns.dnssec.signing import Signing
 from smartgw_dns.zones.edits import EditRefused, Why, edit_serial, next_serial
-from smartgw_dns.zones.names import ROOT, text_of
-from smartgw_dns.zones.zone import Zone
+from smartgw_dns.zones.zone import ROOT, Zone, text_of
 from smartgw_dns.zones.zone_storage import Packed, pack, repack, with_serial
 from smartgw_hosts.tasks import end
 

@@ -11,8 +11,7 @@ from smartgw_dns.dnssec.signed_zone import matches, own_parent
 from smartgw_dns.dnssec.signing import ParentView
 from smartgw_dns.zones.catalog import DS, Catalog
 from smartgw_dns.zones.edits import is_higher
-from smartgw_dns.zones.names import text_of
-from smartgw_dns.zones.zone import NS, RRset, Zone
+from smartgw_dns.zones.zone import NS, RRset, Zone, text_of
 
 Answers = dict[str, DnsAnswer]
 """By the name or address of a server."""

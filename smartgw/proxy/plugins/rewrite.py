@@ -7,8 +7,8 @@ from urllib.parse import quote, quote_from_bytes
 
 from smartgw.base.errors import Reason
 from smartgw.proxy.plugins.plugin import Outcome, Plugin, PluginForm, PluginRefusal
+from smartgw.routing.rules.form import TAKEN
 from smartgw.routing.rules.paths import behind, has_dots, may_have_dots, segments_of
-from smartgw.routing.rules.patterns import TAKEN
 from smartgw.routing.rules.routed import PluginAnswer, Routed
 
 if TYPE_CHECKING:

@@ -361,7 +361,7 @@ def _pool_of(pools: Pools, host: HostEntry) -> HostPool:
     if not host.http2:
         return HostPool(pools, host)
     # Imported late, because most gateways have no such host.
-    from smartgw.transport.upstream.http2_pool import Http2HostPool
+    from smartgw.transport.upstream.http2_client import Http2HostPool
 
     return Http2HostPool(pools, host)
 

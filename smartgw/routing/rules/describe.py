@@ -3,8 +3,8 @@
 from collections.abc import Iterator
 
 from smartgw.routing.rules.document import Glob, OtherApp, OtherUrls, Route, Upstream
+from smartgw.routing.rules.form import pattern_text
 from smartgw.routing.rules.index import Row
-from smartgw.routing.rules.patterns import pattern_text
 
 
 def match_text(row: Row) -> str:

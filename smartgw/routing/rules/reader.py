@@ -1,7 +1,4 @@
-"""Parses an app's routes and upstreams, and reports every error (contract 15.3, 15.8, 15.9).
-
-`patterns.py` reads paths.
-"""
+"""Parses an app's routes and upstreams, and reports every error (contract 15.3, 15.8, 15.9)."""
 
 import re
 from collections.abc import Callable, Collection, Sequence
@@ -27,10 +24,9 @@ from smartgw.routing.rules.document import (
     UpstreamUrl,
     glob_of,
 )
-from smartgw.routing.rules.form import RulesForm, is_text, shown
+from smartgw.routing.rules.form import RulesForm, is_text, read_pattern, shown
 from smartgw.routing.rules.networks import MAX_NETWORKS
 from smartgw.routing.rules.paths import PathPattern, has_dots, segments_of
-from smartgw.routing.rules.patterns import read_pattern
 from smartgw.routing.rules.plugin_entry import PluginEntry
 from smartgw_hosts.http.syntax import is_token, name_as_read
 from smartgw_hosts.protocol.ids import APP_ID_BYTES, check_app_id

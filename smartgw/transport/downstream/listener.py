@@ -16,10 +16,9 @@ from smartgw.base.os import descriptors, memory
 from smartgw.base.telemetry.traffic_counts import add_up
 from smartgw.routing.clusters.forward_tokens import Keyring
 from smartgw.transport.body_memory import BodyRoom
-from smartgw.transport.client_address import ClientAddress, ForwardVerifier
+from smartgw.transport.client_address import ClientAddress, ForwardedHeaders, ForwardVerifier
 from smartgw.transport.downstream.acceptor import BATCH, Acceptor, nearly_full
 from smartgw.transport.exchange import Exchange, ExchangeHandler, UpstreamStream
-from smartgw.transport.forwarded import ForwardedHeaders
 from smartgw.transport.headers import bounds_on_link
 from smartgw.transport.timeouts import Deadlines, Timeouts, Timing
 from smartgw.transport.turns import TurnQueue

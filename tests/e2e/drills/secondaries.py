@@ -24,8 +24,7 @@ import dns.rrset
 
 from smartgw_dns.zones import master
 from smartgw_dns.zones.catalog import A, Catalog, Served
-from smartgw_dns.zones.names import ASTERISK
-from smartgw_dns.zones.zone import DNAME, NS, Fit, Match, Zone
+from smartgw_dns.zones.zone import ASTERISK, DNAME, NS, Fit, Match, Zone
 from tests.support.cases.dns import records
 from tests.support.dns import oracle as dns_oracle
 from tests.support.dns.oracle import Generated

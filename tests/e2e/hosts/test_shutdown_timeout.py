@@ -11,8 +11,8 @@ from collections.abc import Iterator
 import pytest
 
 from smartgw.base.settings.core import ProcessesConfig
-from smartgw_hosts.shutdown import SHUTDOWN_TIMEOUT, UPGRADED_TIMEOUT
 from smartgw_hosts.sidecar import server
+from smartgw_hosts.tasks import SHUTDOWN_TIMEOUT, UPGRADED_TIMEOUT
 from smartgw_hosts.tunnel import agent
 from tests.support.gateway import BASE_DOMAIN, Cluster, Gateway, Sidecar, wait_until
 from tests.support.generations import exit_code

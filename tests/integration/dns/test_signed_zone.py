@@ -20,8 +20,7 @@ from smartgw_dns.respond import Responder
 from smartgw_dns.zones import master
 from smartgw_dns.zones.catalog import Catalog
 from smartgw_dns.zones.edits import EditRefused
-from smartgw_dns.zones.names import key_of_rank, name_of, rank
-from smartgw_dns.zones.zone import DNAME, Zone
+from smartgw_dns.zones.zone import DNAME, Zone, key_of_rank, name_of, rank
 from tests.support.cases.dns import records, response
 from tests.support.dns.oracle import generate
 from tests.support.dns.signed_zones import KEYS, SIGNING, signed

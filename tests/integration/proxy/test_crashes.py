@@ -19,8 +19,8 @@ from smartgw.control.workers.data_plane import DataPlane
 from smartgw.proxy.worker.topics import CLUSTERS
 from smartgw.routing.clusters.view import ClusterView, Mode
 from smartgw.routing.table import HostUpdate
+from smartgw.transport.client_address import ForwardedHeaders
 from smartgw.transport.exchange import Downstream, Exchange
-from smartgw.transport.forwarded import ForwardedHeaders
 from smartgw_hosts.http.heads import Bounds, parse_request
 from smartgw_hosts.ownership.clusters import parse
 from tests.support.gateway import identity_of, seed_file

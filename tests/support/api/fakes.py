@@ -35,7 +35,7 @@ from smartgw.features.domains.service import DomainWatcher
 from smartgw.features.hosts.feature import HostsFeature
 from smartgw.features.hosts.status import host_sections, hosts_by_state
 from smartgw.proxy.explain import Question
-from smartgw.proxy.limits.meter import Meter
+from smartgw.proxy.limits.filter import Meter
 from smartgw.proxy.limits.span import Span
 from smartgw.proxy.limits.table import Table
 from smartgw.state.desired import Desired

@@ -17,7 +17,7 @@ from smartgw.features.metering.data.operations import FORMATS, CallFormat, find_
 from smartgw.features.metering.data.plan import plan
 from smartgw.features.metering.data.usage import UsageReader, settle
 from smartgw.proxy.limits.budgets import Budget, Charged, MemoryBudgets, Refused, outcome
-from smartgw.proxy.limits.meter import check_of
+from smartgw.proxy.limits.filter import check_of
 from smartgw.proxy.limits.span import Span
 from smartgw.proxy.limits.table import Table
 from smartgw.routing.access_policy import UnitBudgets

@@ -31,7 +31,7 @@ from smartgw_dns.respond import Responder
 from smartgw_dns.server import Server, bind
 from smartgw_dns.zones import master
 from smartgw_dns.zones.catalog import Answer, Catalog, Owned
-from smartgw_dns.zones.names import wire_of
+from smartgw_dns.zones.zone import wire_of
 from tests.support.servers import PATIENCE
 
 # Between two records of an answer; rdata may have a `;` too.

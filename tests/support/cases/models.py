@@ -19,9 +19,8 @@ from smartgw.features.metering.data.extension import Metering
 from smartgw.proxy.auth.api_keys import ApiKey, digest_of, make_text
 from smartgw.proxy.proxy import Proxy
 from smartgw.routing.table import AppUpdate, HostUpdate, RoutingTable
-from smartgw.transport.client_address import ClientAddress, ForwardVerifier
+from smartgw.transport.client_address import ClientAddress, ForwardedHeaders, ForwardVerifier
 from smartgw.transport.exchange import ConnectionPool, Downstream, Exchange
-from smartgw.transport.forwarded import ForwardedHeaders
 from smartgw.transport.timeouts import Deadlines
 from smartgw.transport.upstream.pool import Pools
 from smartgw_hosts.http.heads import Bounds, parse_request

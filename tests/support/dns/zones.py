@@ -11,8 +11,7 @@ from hypothesis import strategies as st
 from smartgw_dns.zones import master
 from smartgw_dns.zones.catalog import Answer, Catalog, Owned
 from smartgw_dns.zones.edits import Change, EditRefused, build, edit
-from smartgw_dns.zones.names import ASTERISK, text_of, wire_of
-from smartgw_dns.zones.zone import RRset, Zone, type_text
+from smartgw_dns.zones.zone import ASTERISK, RRset, Zone, text_of, type_text, wire_of
 
 SOA = "@ 600 IN SOA ns.elsewhere. root.elsewhere. 1 7200 900 1209600 60\n"
 NS = "@ 600 IN NS ns.elsewhere.\n"

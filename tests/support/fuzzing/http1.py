@@ -22,7 +22,7 @@ from smartgw.base.errors import REFUSED_MESSAGE
 from smartgw.routing import cors
 from smartgw.routing.policy import AppPolicy
 from smartgw.routing.wellknown import is_reserved
-from smartgw.transport import forwarded, headers
+from smartgw.transport import client_address, headers
 from smartgw_hosts.http.heads import Bounds, parse_request, parse_response
 from smartgw_hosts.http.syntax import name_as_read, repair_headers
 from tests.support.fuzzing.http1_inputs import Inputs
@@ -291,7 +291,7 @@ class Forwarded:
     def __init__(self) -> None:
         self._request_names = headers.request_names(("X-Real-IP", "X-Host"))
         self._response_names = headers.response_names()
-        self._forwarding = forwarded.ForwardedHeaders("c", (ip_network("192.0.2.0/24"),))
+        self._forwarding = client_address.ForwardedHeaders("c", (ip_network("192.0.2.0/24"),))
 
     def differences(self, case: Case, mine: Reading) -> list[Difference]:
         """Return what a host would read otherwise than we did; raises where ours fails."""

@@ -5,8 +5,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from smartgw_dns.zones.catalog import Catalog
-from smartgw_dns.zones.names import within
-from smartgw_dns.zones.zone import Zone
+from smartgw_dns.zones.zone import Zone, within
 from tests.support.dns.zones import NAMES, ask, wire, zone
 
 ZONES = {name: zone("", name) for name in ("z.", "a.z.", "b.a.z.", "*.z.", "out.")}

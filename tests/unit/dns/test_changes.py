@@ -7,9 +7,8 @@ from hypothesis import strategies as st
 from smartgw_dns.zones.catalog import MOST_STEPS, Catalog
 from smartgw_dns.zones.changes import MOST_LISTED, compare
 from smartgw_dns.zones.edits import Change, edit
-from smartgw_dns.zones.names import ASTERISK, starts, text_of
 from smartgw_dns.zones.records import read_rrset
-from smartgw_dns.zones.zone import Zone, type_text
+from smartgw_dns.zones.zone import ASTERISK, Zone, starts, text_of, type_text
 from tests.support.dns.zones import CNAME, A, changed, changes, wire, zone, zones
 
 

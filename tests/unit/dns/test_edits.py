@@ -16,8 +16,7 @@ from smartgw_dns.zones.edits import (
     is_higher,
     next_serial,
 )
-from smartgw_dns.zones.names import parent
-from smartgw_dns.zones.zone import RRset, Zone
+from smartgw_dns.zones.zone import RRset, Zone, parent
 from tests.support.dns.zones import (
     CNAME,
     NAMES,

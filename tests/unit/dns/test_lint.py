@@ -4,8 +4,7 @@ import pytest
 from hypothesis import given
 
 from smartgw_dns.zones.lint import lint
-from smartgw_dns.zones.names import text_of
-from smartgw_dns.zones.zone import Zone
+from smartgw_dns.zones.zone import Zone, text_of
 from tests.support.dns.zones import zone, zones
 
 

@@ -5,8 +5,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from smartgw_dns.zones.catalog import MOST_STEPS, Catalog
-from smartgw_dns.zones.names import ASTERISK, parent, starts
-from smartgw_dns.zones.zone import CNAME, DNAME, NS, Fit, Zone
+from smartgw_dns.zones.zone import ASTERISK, CNAME, DNAME, NS, Fit, Zone, parent, starts
 from tests.support.dns.reported_cases import REPORTS, SOA
 from tests.support.dns.zones import NAMES, TYPES, ask, look, wire, zone, zones
 

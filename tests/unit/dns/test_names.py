@@ -1,11 +1,11 @@
-"""Proves smartgw_dns/zones/names.py: names in wire form."""
+"""Tests domain names in wire format."""
 
 import dns.name
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from smartgw_dns.zones.names import name_of, order, parent, starts, text_of, wire_of, within
+from smartgw_dns.zones.zone import name_of, order, parent, starts, text_of, wire_of, within
 
 LABELS = st.lists(st.binary(min_size=1, max_size=63), max_size=3)
 NAMES = LABELS.map(lambda labels: dns.name.Name([*labels, b""]))

@@ -11,7 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from smartgw_dns.query import Query, other, plain, read
-from smartgw_dns.zones.names import wire_of
+from smartgw_dns.zones.zone import wire_of
 
 LABELS = st.lists(st.binary(min_size=1, max_size=63), max_size=5).map(
     lambda labels: b"".join(bytes((len(label),)) + label for label in labels) + b"\0"

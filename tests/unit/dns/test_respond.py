@@ -25,8 +25,7 @@ from smartgw_dns.query import Query, other, read
 from smartgw_dns.respond import LATER, PAYLOAD, Responder
 from smartgw_dns.zones import master
 from smartgw_dns.zones.catalog import Catalog
-from smartgw_dns.zones.names import name_of
-from smartgw_dns.zones.zone import Zone
+from smartgw_dns.zones.zone import Zone, name_of
 from tests.support.dns.zones import LABELS, ORIGIN, wire, zones
 from tests.support.dns.zones import zone as zone_of
 from tests.support.paths import DATA_DIR

@@ -2,7 +2,7 @@
 
 import pytest
 
-from smartgw_hosts.sidecar.slots import ConnectionSlots
+from smartgw_hosts.sidecar.server import ConnectionSlots
 
 IDLE = "idle".__eq__
 

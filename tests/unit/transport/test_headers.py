@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from smartgw.transport import headers
-from smartgw.transport.forwarded import ForwardedHeaders
+from smartgw.transport.client_address import ForwardedHeaders
 from smartgw_hosts.http.heads import (
     CHUNKED,
     Bounds,

@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from smartgw.transport import headers
-from smartgw.transport.forwarded import ForwardedHeaders
+from smartgw.transport.client_address import ForwardedHeaders
 from smartgw_hosts.http.heads import Bounds, RequestHead, parse_request
 
 TRUSTED = [ipaddress.ip_network(text) for text in ("10.0.0.0/8", "2001:db8::/32", "192.0.2.7/32")]

@@ -9,7 +9,7 @@ from hypothesis import assume, given
 from hypothesis import strategies as st
 
 from smartgw.transport import headers
-from smartgw.transport.forwarded import ForwardedHeaders
+from smartgw.transport.client_address import ForwardedHeaders
 from smartgw.transport.headers import FORWARD, FORWARDED_HOST, LINK, REQUEST_ID, VIA
 from smartgw_hosts.http.heads import Bounds, MessageRefused, RequestHead, parse_request
 

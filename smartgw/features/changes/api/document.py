@@ -55,8 +55,8 @@ from smartgw.routing.rules.document import Rules, RulesRefused
 from smartgw.state.desired import Desired, StateChange
 from smartgw.state.interface import MAX_CHANGE
 from smartgw.state.kinds import MAX_BYTES, Record, encode, key_of, path_of
-from smartgw_dns.zones.names import text_of
 from smartgw_dns.zones.records import absolute, read_name
+from smartgw_dns.zones.zone import text_of
 from smartgw_hosts.protocol.ids import check_app_id, check_id
 
 Note = Annotated[

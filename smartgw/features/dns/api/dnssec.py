@@ -35,8 +35,7 @@ from smartgw_dns.dnssec.signed_zone import SignedZone, matches, own_parent
 from smartgw_dns.dnssec.signer import ALGORITHM, SHA256, ds_of, key_tag
 from smartgw_dns.dnssec.signing import WEEK, SigningState, UnsafeStep, ZoneKey, next_step
 from smartgw_dns.zones.edits import is_higher
-from smartgw_dns.zones.names import text_of
-from smartgw_dns.zones.zone import Zone
+from smartgw_dns.zones.zone import Zone, text_of
 
 _FIRST_STEP: Final = 2.0
 """Seconds that a response waits for the step that follows a request."""

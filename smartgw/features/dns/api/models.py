@@ -26,7 +26,6 @@ from smartgw_dns.zones.changes import Effect
 from smartgw_dns.zones.edits import Change, difference, edit_serial, is_higher, next_serial
 from smartgw_dns.zones.lint import Finding, lint
 from smartgw_dns.zones.master import MasterRefused, rdata_text
-from smartgw_dns.zones.names import LONGEST, ROOT, order, text_of, within
 from smartgw_dns.zones.records import (
     RecordRefused,
     absolute,
@@ -36,7 +35,18 @@ from smartgw_dns.zones.records import (
     read_rrset,
     read_type,
 )
-from smartgw_dns.zones.zone import NS, SOA, RRset, Zone, type_text
+from smartgw_dns.zones.zone import (
+    LONGEST,
+    NS,
+    ROOT,
+    SOA,
+    RRset,
+    Zone,
+    order,
+    text_of,
+    type_text,
+    within,
+)
 
 _DIGEST = "b4c8c1fe2e7477127b27115656ad6256f424625bf5c1e2770ce6d6e37df61d17"
 _KEY = "GojIhhXUN/u4v54ZQqGSnyhWJwaubCvTmeexv7bR6edbkrSqQpF64cYbcB7wNcP+e+MAnLr+Wi9xMWyQLc8NAA=="

@@ -49,8 +49,7 @@ from smartgw_dns.zones.catalog import DS, Catalog
 from smartgw_dns.zones.changes import Differences, compare, compare_whole
 from smartgw_dns.zones.edits import Change, EditRefused, difference, edit
 from smartgw_dns.zones.lint import Finding
-from smartgw_dns.zones.names import text_of
-from smartgw_dns.zones.zone import DNAME, NS, Zone
+from smartgw_dns.zones.zone import DNAME, NS, Zone, text_of
 
 P = ParamSpec("P")
 T = TypeVar("T")

@@ -54,9 +54,8 @@ from smartgw.features.dns.service import Nameserver
 from smartgw_dns.dnssec.signed_zone import keep_ds
 from smartgw_dns.zones.edits import Change, build
 from smartgw_dns.zones.lint import Finding
-from smartgw_dns.zones.names import text_of
 from smartgw_dns.zones.records import absolute, read_name, read_type
-from smartgw_dns.zones.zone import SOA, RRset, Zone, type_text
+from smartgw_dns.zones.zone import SOA, RRset, Zone, text_of, type_text
 
 MASTER = "text/dns"
 MOST_FILE = 32 << 20
