@@ -51,8 +51,8 @@ DOES_IO = _patterns("""
     smartgw.features.tunnels: joining
     smartgw.proxy: access_log app_rules explain filters hooks https local_reply proxy router tracer
         upstreams worker
-    smartgw.proxy.auth: credential_watch filter token_cache
-    smartgw.proxy.limits: budget_counters filter meter redis_connection redis_discovery
+    smartgw.proxy.auth: filter token_cache
+    smartgw.proxy.limits: budget_counters filter redis_connection redis_discovery
         shared_counters
     smartgw.proxy.plugins: basic_auth limit login_services runner
     smartgw.proxy.plugins.python: interpreter process
@@ -83,7 +83,7 @@ PURE = _patterns("""
         plan provider_headers requested_model response_ids salts usage
     smartgw.features.probes.data: nonce
     smartgw.features.rollouts.data: traffic
-    smartgw.transport: body_memory forwarded grpc_web headers http2_frames limit_headers websocket
+    smartgw.transport: body_memory grpc_web headers http2_frames limit_headers websocket
     smartgw.transport.upstream: fair_queue url_health
 """)
 
