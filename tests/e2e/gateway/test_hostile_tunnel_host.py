@@ -1,73 +1,27 @@
 """An enrolled host that abuses its tunnel harms only its own app (contract 13.10, 13.12)."""
 
 import contextlib
-import struct
 from collections.abc import Callable, Iterator
 
-import hpack
 import pytest
 
-from smartgw_hosts.protocol.messages import Description, Message, MessageKind
-from smartgw_hosts.tunnel.opening import PATH, PROTOCOL, encode_opening, read_greeting
-from tests.support.gateway import BASE_DOMAIN, Cluster, Gateway, identity_of, wait_until
+from tests.support.gateway import Cluster, Gateway
+from tests.support.raw_tunnel_host import (
+    CONTINUATION,
+    DATA,
+    END_HEADERS,
+    END_STREAM,
+    HEADERS,
+    PING,
+    PUSH_PROMISE,
+    SETTINGS,
+    WINDOW_UPDATE,
+    RawHost,
+    block,
+    frame,
+    response,
+)
 from tests.support.tunnel_hosts import TunnelledHost, tunnelled
-
-DATA, HEADERS, SETTINGS, PUSH_PROMISE, PING, WINDOW_UPDATE, CONTINUATION = 0, 1, 4, 5, 6, 8, 9
-END_STREAM, END_HEADERS = 1, 4
-PREFACE_BYTES = 24
-
-
-def frame(kind: int, flags: int, stream: int, payload: bytes = b"") -> bytes:
-    return len(payload).to_bytes(3, "big") + struct.pack("!BBI", kind, flags, stream) + payload
-
-
-def block(*headers: tuple[str, str]) -> bytes:
-    return bytes(hpack.Encoder().encode([(":status", "200"), *headers], huffman=False))
-
-
-def response(stream: int, *headers: tuple[str, str]) -> bytes:
-    return frame(HEADERS, END_STREAM | END_HEADERS, stream, block(*headers))
-
-
-class RawHost:
-    """Opens a tunnel with a valid key, and then leaves every frame to the test."""
-
-    def __init__(self, cluster: Cluster, gateway: Gateway) -> None:
-        host_id, app = cluster.new_host_id(), cluster.new_app()
-        self.hostname = f"{app}.{BASE_DOMAIN}"
-        self.tunnel = tunnel = gateway.downstream()
-        tunnel.send(b"GET %b HTTP/1.1\r\nHost: 127.0.0.1\r\n\r\n" % PATH)
-        greeting = read_greeting(tunnel.answer().body)
-        identity = identity_of(host_id)
-        described = Description("http://127.0.0.1:1", (app,), identity.public_key, 100, "", "")
-        message = Message(MessageKind.ANNOUNCE, host_id, 1, 1, 0, described)
-        opening = encode_opening(message, greeting, identity)
-        tunnel.send(
-            b"POST %b HTTP/1.1\r\nHost: 127.0.0.1\r\nConnection: Upgrade\r\nUpgrade: %b\r\n"
-            b"Content-Length: %d\r\n\r\n%b" % (PATH, PROTOCOL, len(opening), opening)
-        )
-        assert tunnel.head().status == 101
-        self._read(PREFACE_BYTES)
-        tunnel.send(frame(SETTINGS, 0, 0))
-        tunnel.send(response(self.next_request()))  # the list of gateway processes
-        wait_until(lambda: gateway.state(host_id) == "healthy")
-        gateway.in_table()
-
-    def _read(self, size: int) -> bytes:
-        while len(self.tunnel.buffer) < size:
-            assert self.tunnel.receive()
-        data = bytes(self.tunnel.buffer[:size])
-        del self.tunnel.buffer[:size]
-        return data
-
-    def next_request(self) -> int:
-        """Return the stream id of the next request."""
-        while True:
-            size = int.from_bytes(self._read(3), "big")
-            kind, _, stream = struct.unpack("!BBI", self._read(6))
-            self._read(size)
-            if kind == HEADERS:
-                return int(stream)
 
 
 @pytest.fixture(scope="module")

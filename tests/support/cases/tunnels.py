@@ -106,12 +106,16 @@ def trust_of(gateway: Mapping[str, Any]) -> TunnelTrust:
 
 
 def retries(folder: Path) -> Iterator[Outcome]:
-    """13.9: what follows when a tunnel fails a request."""
+    """13.9: what follows when a tunnel fails a request.
+
+    This checks the retry rules alone. tests/e2e/gateway/test_tunnel_retries.py plays many of the
+    cases against a running gateway, including `goaway_higher`, which never reaches these rules.
+    """
     for request, event, body, began, left, attempt, others, budget, then, why in rows(
         folder / "retries.tsv"
     ):
         if event == "goaway_higher":
-            continue  # the host still processes the stream, so there is no failure to decide about
+            continue
         method, _, model = request.partition(" ")
         failure = _FAILURES[event]
         kind = RequestKind.INFERENCE if model else RequestKind.WRITE

@@ -1,0 +1,76 @@
+"""A host that opens a tunnel and lets the test write its HTTP/2 frames."""
+
+import struct
+
+import hpack
+
+from smartgw_hosts.protocol.messages import Description, Message, MessageKind
+from smartgw_hosts.tunnel.opening import PATH, PROTOCOL, encode_opening, read_greeting
+from tests.support.gateway import BASE_DOMAIN, Cluster, Gateway, identity_of, wait_until
+
+DATA, HEADERS, SETTINGS, PUSH_PROMISE, PING, WINDOW_UPDATE, CONTINUATION = 0, 1, 4, 5, 6, 8, 9
+RST_STREAM = 3
+GOAWAY = 7
+END_STREAM, END_HEADERS = 1, 4
+PREFACE_BYTES = 24
+
+
+def frame(kind: int, flags: int, stream: int, payload: bytes = b"") -> bytes:
+    """Return an HTTP/2 frame."""
+    return len(payload).to_bytes(3, "big") + struct.pack("!BBI", kind, flags, stream) + payload
+
+
+def block(*headers: tuple[str, str]) -> bytes:
+    """Return the header block of a 200 response."""
+    return bytes(hpack.Encoder().encode([(":status", "200"), *headers], huffman=False))
+
+
+def response(stream: int, *headers: tuple[str, str]) -> bytes:
+    """Return a complete 200 response without a body."""
+    return frame(HEADERS, END_STREAM | END_HEADERS, stream, block(*headers))
+
+
+class RawHost:
+    """Opens a tunnel with a valid key, and then leaves every frame to the test."""
+
+    def __init__(self, cluster: Cluster, gateway: Gateway) -> None:
+        host_id, app = cluster.new_host_id(), cluster.new_app()
+        self.app = app
+        self.hostname = f"{app}.{BASE_DOMAIN}"
+        self.tunnel = tunnel = gateway.downstream()
+        tunnel.send(b"GET %b HTTP/1.1\r\nHost: 127.0.0.1\r\n\r\n" % PATH)
+        greeting = read_greeting(tunnel.answer().body)
+        identity = identity_of(host_id)
+        described = Description("http://127.0.0.1:1", (app,), identity.public_key, 100, "", "")
+        message = Message(MessageKind.ANNOUNCE, host_id, 1, 1, 0, described)
+        opening = encode_opening(message, greeting, identity)
+        tunnel.send(
+            b"POST %b HTTP/1.1\r\nHost: 127.0.0.1\r\nConnection: Upgrade\r\nUpgrade: %b\r\n"
+            b"Content-Length: %d\r\n\r\n%b" % (PATH, PROTOCOL, len(opening), opening)
+        )
+        assert tunnel.head().status == 101
+        self._read(PREFACE_BYTES)
+        tunnel.send(frame(SETTINGS, 0, 0))
+        tunnel.send(response(self.next_request()))  # the list of gateway processes
+        wait_until(lambda: gateway.state(host_id) == "healthy")
+        gateway.in_table()
+
+    def _read(self, size: int) -> bytes:
+        while len(self.tunnel.buffer) < size:
+            assert self.tunnel.receive()
+        data = bytes(self.tunnel.buffer[:size])
+        del self.tunnel.buffer[:size]
+        return data
+
+    def next_request(self) -> int:
+        """Return the stream id of the next request."""
+        return self.next_frame(HEADERS)
+
+    def next_frame(self, wanted: int) -> int:
+        """Skip to the next frame of a type, and return its stream id."""
+        while True:
+            size = int.from_bytes(self._read(3), "big")
+            kind, _, stream = struct.unpack("!BBI", self._read(6))
+            self._read(size)
+            if kind == wanted:
+                return int(stream)
