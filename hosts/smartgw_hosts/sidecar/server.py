@@ -115,7 +115,7 @@ class ConnectionSlots(Generic[T]):
 
 CONNECTIONS: Final = 50_000
 """Connections at once, fewer where the process may open few files: each may hold one to the app.
-One more is reset (`Slots` says which)."""
+One more is reset (`ConnectionSlots` decides which)."""
 RESERVE_FILES: Final = 32
 SETTLE: Final = 0.5
 """Seconds for gateways to hear the host's `leave`, before their kept connections end."""
