@@ -52,8 +52,7 @@ DOES_IO = _patterns("""
     smartgw.proxy: access_log app_rules explain filters hooks https local_reply proxy router tracer
         upstreams worker
     smartgw.proxy.auth: filter token_cache
-    smartgw.proxy.limits: budget_counters filter redis_connection redis_discovery
-        shared_counters
+    smartgw.proxy.limits: budget_counters filter redis_connection redis_discovery shared_counters
     smartgw.proxy.plugins: basic_auth limit login_services runner
     smartgw.proxy.plugins.python: interpreter process
     smartgw.state: bus keyvalue predecessor service store tenant_queue view watcher
