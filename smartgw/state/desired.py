@@ -95,7 +95,7 @@ class StateDifference:
 
     Attributes:
         changed: The changed keys by the prefix of their kind, and the names that `Kind.index` hooks
-            have marked by their group.
+            have marked by their group. A key is omitted if neither of its versions is readable.
         written: The keys that each change wrote, by its last revision. 0: the change is unknown.
     """
 
@@ -423,7 +423,9 @@ class Draft:
 
     def notify(self, kind: Kind[Any], key: str, old: Entry | None, new: Entry | None) -> None:
         """Add a changed key to the difference, and call the `index` hook of its kind."""
-        self._changed[kind.prefix].add(key)
+        # Features parse these keys, and only the key of a readable record is known to be valid.
+        if isinstance(old, Stored) or isinstance(new, Stored):
+            self._changed[kind.prefix].add(key)
         if kind.index is not None:
             kind.index(self, key, old, new)
 

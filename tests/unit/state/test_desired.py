@@ -2,6 +2,7 @@
 
 from collections.abc import Iterable, Sequence
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -213,3 +214,13 @@ def test_what_is_stored_is_found() -> None:
     assert found is not None
     assert found.record == enrolment
     assert get_app(desired, "aa") == register(app_id="aa")
+
+
+@pytest.mark.parametrize("key", ["domains.zz", "keys.a.b", "rollouts.x", "unknown.x"])
+def test_features_never_get_the_key_of_an_unreadable_record(key: str) -> None:
+    draft = Draft(Desired())
+    draft.take(KeyValueEntry(key, b"{}", revision=1, time=0.0))
+    desired, difference = draft.done(1, "bucket")
+    assert desired.unreadable == {key}
+    assert not difference
+    assert not desired.whole()
