@@ -12,7 +12,6 @@ from smartgw.cli.client import GATEWAY, WHERE, action, connect
 from smartgw.cli.errors import CommandError
 from smartgw.cli.output import beside, plural, print_result
 from smartgw.cli.parser import Command, argument, between, checked
-from smartgw.features.apps.queries import changed_apps
 from smartgw.features.changes.cli.files import differing
 from smartgw.state.disk.bundle import (
     ALL_TENANTS,
@@ -62,7 +61,7 @@ def _make(args: argparse.Namespace) -> int:
 
 def _check(args: argparse.Namespace) -> int:
     from smartgw.app import load_kinds
-    from smartgw.features.apps.queries import missing_plugin
+    from smartgw.features.apps.queries import changed_apps, missing_plugin
     from smartgw.features.remote.verify import Addressee, TakenBundle
 
     load_kinds()
