@@ -42,6 +42,8 @@ from tests.support.state_stores import BUCKET, NatsCluster
 
 BEFORE = "8e8125ba8f0b56028ae0ca06ecfa2c2c10a263da"
 """The version that users upgrade from."""
+OLD_DEMO_APP = "smartgw.demo.app"
+DEMO_APP = "smartgw.commands.demo.app"
 CLUSTERS = ("c1", "c2", "c3")
 APPS = [*{owner(f"app-{n}", CLUSTERS): f"app-{n}" for n in range(50)}.values()]
 """One that each cluster owns."""
@@ -65,12 +67,12 @@ class NextVersion(OfVersion, Successor):
 class DemoHost(Server):
     """The demo's app, with the SDK in the environment of `python`."""
 
-    def __init__(self, cluster: Cluster, python: str, counters: Path) -> None:
+    def __init__(self, cluster: Cluster, python: str, module: str, counters: Path) -> None:
         super().__init__()
         self._cluster = cluster
         self._id = cluster.new_host_id()
         self._command = [
-            *(python, "-Pm", "smartgw.commands.demo.app", f"--cluster={cluster.cluster_id}"),
+            *(python, "-Pm", module, f"--cluster={cluster.cluster_id}"),
             *(f"--host-id={self._id}", f"--key={seed_file(self.folder / 'seed', self._id)}"),
             *(f"--bus={cluster.nats.url}", f"--state={counters}", "--heartbeat=1"),
             *(f"--app={app}" for app in APPS),
@@ -114,8 +116,8 @@ class Fleet(contextlib.ExitStack):
         for gateway in first:
             self.gateways.append(self._run(gateway, self.old))
             gateway.cluster.gateways = [gateway]
-            for python in (self.old, self.new):
-                self.callback(DemoHost(gateway.cluster, python, self.folder).start().stop)
+            for python, module in ((self.old, OLD_DEMO_APP), (self.new, DEMO_APP)):
+                self.callback(DemoHost(gateway.cluster, python, module, self.folder).start().stop)
 
     def replace(self, number: int, python: str) -> None:
         """Have a version take over in a cluster, and wait until the other has ended."""
