@@ -87,7 +87,7 @@ class SmartGateway:
         Raises:
             OSError: an address or the access log cannot be opened, or the running gateway does not
                 hand over.
-            EnrolmentError: the enrollment file is invalid.
+            EnrollmentError: the enrollment file is invalid.
         """
         classes = feature_classes()
         addresses = [address for cls in classes for address in cls.addresses(self._settings)]
@@ -131,7 +131,7 @@ class SmartGateway:
         """Apply changed settings, and log the names of those that need a restart.
 
         Raises:
-            EnrolmentError: the enrollment file is invalid, and nothing has changed.
+            EnrollmentError: the enrollment file is invalid, and nothing has changed.
         """
         core = self.core
         settings, kept = merge(core.settings, wanted)

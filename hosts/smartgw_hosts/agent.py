@@ -22,7 +22,7 @@ from smartgw_hosts.bus.connection import BusAddress
 from smartgw_hosts.protocol import messages
 from smartgw_hosts.protocol.addresses import parse_address
 from smartgw_hosts.protocol.challenge import ChallengeResponder
-from smartgw_hosts.protocol.enrolment import enrolment_entry
+from smartgw_hosts.protocol.enrollment import enrollment_entry
 from smartgw_hosts.protocol.identity import Identity, PublicKey
 from smartgw_hosts.protocol.ids import check_app_ids, check_id
 from smartgw_hosts.protocol.messages import MessageKind
@@ -84,7 +84,7 @@ def advice(
     connected: bool,
     declined: str,
 ) -> tuple[str, str]:
-    """Return the possible reasons with their remedies, and the missing enrolment entry or "".
+    """Return the possible reasons with their remedies, and the missing enrollment entry or "".
 
     Args:
         bus: the bus servers, without secrets.
@@ -96,13 +96,13 @@ def advice(
         return f"a challenge came, and this host did not sign it: {declined}", ""
     reasons = (
         "why that may be:",
-        "- it is not enrolled, or with another key: add the entry below to the enrolment file of "
+        "- it is not enrolled, or with another key: add the entry below to the enrollment file of "
         f"the gateways of cluster {cluster}",
         f"- the gateways are of another cluster than {cluster}: give this host their cluster",
         f"- the gateways are on another bus than {bus}: give this host their bus",
         "- several processes share its port, and another of them was asked: then all is well",
     )
-    return "\n".join(reasons), enrolment_entry(host_id, key, cluster, apps)
+    return "\n".join(reasons), enrollment_entry(host_id, key, cluster, apps)
 
 
 HEARTBEAT: Final = 5.0
@@ -336,7 +336,7 @@ class HostAgent:
                 _log.warning("%s", f"{text}\n\n{entry}" if entry else text, extra={"copy": entry})
 
     def unchallenged(self) -> tuple[str, str]:
-        """Return why no gateway may have challenged this host, and the missing enrolment entry or
+        """Return why no gateway may have challenged this host, and the missing enrollment entry or
         "".
         """
         return advice(

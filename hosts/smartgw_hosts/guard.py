@@ -42,7 +42,7 @@ class NotOwner(Exception):
 
     @property
     def field(self) -> tuple[bytes, bytes]:
-        """Return the response field by which gateways recognise this 421."""
+        """Return the response field by which gateways recognize this 421."""
         return OWNER_FIELD, f"{self.owner}; epoch={self.epoch}".encode()
 
     @property

@@ -76,7 +76,7 @@ def load(path: str | Path) -> Identity:
         pass
     raise KeyFileError(
         f"{path}: not a key file (one line, {_PREFIX} and 43 characters of base64url); "
-        "restore it, or make a new key with `smartgw keygen` and enrol that"
+        "restore it, or make a new key with `smartgw keygen` and enroll that"
     )
 
 

@@ -8,7 +8,7 @@
 #   docker compose build
 #   docker compose run --rm --no-deps shop \
 #     keygen /secrets/shop-1.seed --host shop-1 --app shop --cluster eu-1
-#   (paste the [[host]] entry that it prints into secrets/enrolment.toml)
+#   (paste the [[host]] entry that it prints into secrets/enrollment.toml)
 #   docker compose up -d
 #   curl -H 'Host: shop.smart-app.example' http://127.0.0.1:8080/
 #
@@ -60,7 +60,7 @@ services:
       SMARTGW_BUS__SERVERS: nats://bus:4222
       SMARTGW_BUS__NKEY_SEED_FILE: /secrets/gw-1.nkey
       SMARTGW_STORE__SERVERS: valkey://counters:6379
-      SMARTGW_TRUST__FILE: /secrets/enrolment.toml
+      SMARTGW_TRUST__FILE: /secrets/enrollment.toml
       SMARTGW_STATE__DIR: /var/lib/smartgw/state
       SMARTGW_STATE__BUCKET: smartgw
       SMARTGW_LISTEN__HTTP: 0.0.0.0:8080

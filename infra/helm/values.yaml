@@ -18,7 +18,7 @@ replicas: 2
 #     host_networks: [10.0.0.0/8]
 #     bus: { servers: ["nats://nats:4222"], nkey_seed_file: /keys/bus.seed }
 #     store: { servers: ["valkey://valkey:6379"] }
-#     trust: { file: /files/enrolment.toml }
+#     trust: { file: /files/enrollment.toml }
 settings: {}
 
 # Name of a Secret. Its keys are files in /keys, read at the start.

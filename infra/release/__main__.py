@@ -18,8 +18,8 @@ from functools import partial
 from itertools import count
 from pathlib import Path
 
-from infra.release import artefacts, gate
-from infra.release.artefacts import Builder, call
+from infra.release import artifacts, gate
+from infra.release.artifacts import Builder, call
 from smartgw.base.build import record
 
 SUMS, REPORT = "SHA256SUMS", "vulnerabilities.txt"
@@ -76,19 +76,19 @@ def build(pythons: Sequence[str], base: str | None, dist: Path) -> Path:
         version = tomllib.loads((clone / "pyproject.toml").read_text())["project"]["version"]
         _show("building the sdist, the plain wheels and the chart")
         builder = Builder(sys.executable, clone, work)
-        source = artefacts.unpack(builder.sdist(clone, out), work)
+        source = artifacts.unpack(builder.sdist(clone, out), work)
         plain = builder.wheel(source, out)
         builder.wheel(source / "hosts", out)
-        artefacts.chart(clone, version, out)
+        artifacts.chart(clone, version, out)
         shutil.copy(source / "docs/releases.md", out / "INSTALL.md")
         _show("listing the components")
-        artefacts.components(builder, source, plain, out)
+        artifacts.components(builder, source, plain, out)
         for python in pythons:
             _show(f"compiling the wheel for {call(python, '--version')}, a few minutes")
             Builder(python, source, work).wheel(source, out, compiled=True)
         if base:
             _show("building the image, some minutes")
-            artefacts.image(partial(call, "buildah"), source, base, version, out)
+            artifacts.image(partial(call, "buildah"), source, base, version, out)
         (out / SUMS).write_text(record.checksums(record.hash_files(out, out)))
         dist.mkdir(parents=True, exist_ok=True)
         return Path(shutil.move(out, _free(dist, f"{version}-{gate.Verdict.UNCHECKED}")))

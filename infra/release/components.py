@@ -1,4 +1,4 @@
-"""Prints the components of an installation as CycloneDX 1.6, each with its licences.
+"""Prints the components of an installation as CycloneDX 1.6, each with its licenses.
 
 `python components.py [ROOT]`, run by the Python of that installation. ROOT is the file system of an
 image, whose Debian packages are listed too. The list has no date, so that builds can be repeated.
@@ -27,7 +27,7 @@ def bill(components: Iterable[Component]) -> dict[str, Any]:
         "type": "application",
         "name": PROJECT,
         "version": metadata.version(PROJECT),
-        "licenses": _python_licences(metadata.metadata(PROJECT)),
+        "licenses": _python_licenses(metadata.metadata(PROJECT)),
         "properties": _properties(commit=built.commit, source=built.digest),
     }
     return {
@@ -44,14 +44,14 @@ def python_packages() -> Iterator[Component]:
     for package in metadata.distributions():
         name = re.sub(r"[-_.]+", "-", package.name).lower()
         if name != PROJECT:
-            yield _component("pypi", name, package.version, _python_licences(package.metadata))
+            yield _component("pypi", name, package.version, _python_licenses(package.metadata))
 
 
 def page_libraries() -> Iterator[Component]:
     """Yield the JavaScript of others that the operators' page includes."""
     table = (record.ROOT / "smartgw/features/dashboard/files/README.md").read_text()
-    for name, version, licence in re.findall(r"^\| (\S+) \| ([\d.]+) \| ([^,]+),", table, re.M):
-        yield _component("npm", name, version, [{"expression": licence}])
+    for name, version, license in re.findall(r"^\| (\S+) \| ([\d.]+) \| ([^,]+),", table, re.M):
+        yield _component("npm", name, version, [{"expression": license}])
 
 
 def debian_packages(root: Path) -> Iterator[Component]:
@@ -65,16 +65,16 @@ def debian_packages(root: Path) -> Iterator[Component]:
             source_name=source,
             source_version=other_version.strip("()") or version,
         )
-        found = _component("deb/debian", name, version, _debian_licences(root, name))
+        found = _component("deb/debian", name, version, _debian_licenses(root, name))
         yield found | {"properties": properties}
 
 
-def _component(kind: str, name: str, version: str, licences: list[Any]) -> Component:
+def _component(kind: str, name: str, version: str, licenses: list[Any]) -> Component:
     purl = f"pkg:{kind}/{quote(name)}@{quote(version, safe=':')}"
-    return {"type": "library", "name": name, "version": version, "purl": purl, "licenses": licences}
+    return {"type": "library", "name": name, "version": version, "purl": purl, "licenses": licenses}
 
 
-def _python_licences(fields: metadata.PackageMetadata) -> list[Any]:
+def _python_licenses(fields: metadata.PackageMetadata) -> list[Any]:
     if expressions := fields.get_all("License-Expression"):
         return [{"expression": expressions[0]}]
     # Some packages have the whole text in `License`.
@@ -83,15 +83,15 @@ def _python_licences(fields: metadata.PackageMetadata) -> list[Any]:
     return _named(names or [one.rpartition(" :: ")[2] for one in classifiers])
 
 
-def _debian_licences(root: Path, name: str) -> list[Any]:
+def _debian_licenses(root: Path, name: str) -> list[Any]:
     file = f"usr/share/doc/{name}/copyright"
     text = (root / file).read_text(errors="replace")
     names = re.findall(r"^License: *(\S.*)", text, re.M) if text.startswith("Format:") else []
     return _named(names or [f"see /{file}"])
 
 
-def _named(licences: Iterable[str]) -> list[Any]:
-    return [{"license": {"name": name}} for name in sorted(set(licences))]
+def _named(licenses: Iterable[str]) -> list[Any]:
+    return [{"license": {"name": name}} for name in sorted(set(licenses))]
 
 
 def _properties(**values: str) -> list[dict[str, str]]:

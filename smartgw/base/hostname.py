@@ -1,4 +1,4 @@
-"""Normalises the hostname of a request (contract 3.2).
+"""Normalizes the hostname of a request (contract 3.2).
 
 Names outside ASCII must arrive as A-labels. Conversion from Unicode is only for registration.
 """

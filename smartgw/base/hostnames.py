@@ -1,6 +1,6 @@
-"""Normalises hostnames and origins for registration (contract 3.2, 3.9).
+"""Normalizes hostnames and origins for registration (contract 3.2, 3.9).
 
-Unicode names become A-labels (IDNA 2008, RFC 5891), origins are serialised as in RFC 6454 6.2.
+Unicode names become A-labels (IDNA 2008, RFC 5891), origins are serialized as in RFC 6454 6.2.
 """
 
 import ipaddress
@@ -16,7 +16,7 @@ from smartgw_hosts.protocol.ids import shown
 
 HOSTNAME_BYTES: Final = 253
 MAX_LABEL, MAX_HOSTNAME, MAX_ORIGIN = 256, 300, 400
-"""Maximum number of characters before the conversion. Unicode normalisation takes seconds for some
+"""Maximum number of characters before the conversion. Unicode normalization takes seconds for some
 longer texts."""
 _LABEL = r"(?!-)[a-z0-9-]{1,63}+(?<!-)"
 # Two labels at least, and the last is no number: browsers take it for an IPv4 address then (WHATWG

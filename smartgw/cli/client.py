@@ -45,7 +45,7 @@ MAX_NAMES = 20_000
 _LISTS = {
     "unknown_app": ("/api/v3/apps", "apps", "app_id"),
     "unknown_host": ("/api/v3/hosts", "hosts", "host_id"),
-    "unknown_enrolment": ("/api/v3/enrolments", "enrolments", "host_id"),
+    "unknown_enrollment": ("/api/v3/enrollments", "enrollments", "host_id"),
     "unknown_key": ("/api/v3/keys", "keys", "id"),
     "unknown_zone": ("/api/v3/dns/zones", "zones", "zone"),
 }

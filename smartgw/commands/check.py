@@ -1,6 +1,6 @@
 """`smartgw check`: reports all errors of a configuration (11.5, 12.4).
 
-It also checks the enrolment file and the list of clusters, and tries the plugins in Python. It
+It also checks the enrollment file and the list of clusters, and tries the plugins in Python. It
 makes no connections.
 """
 
@@ -66,19 +66,19 @@ def run(args: argparse.Namespace) -> int:
 def _enrolled(settings: "Settings") -> "tuple[int, tuple[ConfigProblem, ...]]":
     """Return the number of enrolled hosts of this cluster, and the errors of the list."""
     from smartgw.base.settings.load import ConfigProblem
-    from smartgw_hosts.protocol.enrolment import EnrolmentError
-    from smartgw_hosts.registry.enrolment_file import EnrolmentFile
+    from smartgw_hosts.protocol.enrollment import EnrollmentError
+    from smartgw_hosts.registry.enrollment_file import EnrollmentFile
 
     file = settings.trust.file
     if file is None:
         return 0, ()
     try:
-        enrolments = EnrolmentFile(file).current
-    except EnrolmentError as error:
+        enrollments = EnrollmentFile(file).current
+    except EnrollmentError as error:
         remedy = "repair it; `smartgw keygen` prints entries that are right"
         faults = [fault.removeprefix(f"{file}: ") for fault in error.problems]
         return 0, tuple(ConfigProblem(str(file), "", None, fault, remedy) for fault in faults)
-    return sum(enrolment.cluster == settings.cluster for enrolment in enrolments), ()
+    return sum(enrollment.cluster == settings.cluster for enrollment in enrollments), ()
 
 
 def _listed(settings: "Settings") -> "tuple[list[str], tuple[ConfigProblem, ...]]":
@@ -195,7 +195,7 @@ def _summary(settings: "Settings", hosts: int) -> Iterator[str]:
     if settings.trust.mode == "first-use":
         yield "  trust      FIRST USE: whoever is on the bus can take an app's traffic"
     elif settings.trust.file is None:
-        yield "  trust      the hosts that `smartgw enrol` lists"
+        yield "  trust      the hosts that `smartgw enroll` lists"
     else:
         yield f"  trust      {settings.trust.file}: {hosts} enrolled for this cluster"
     yield f"  access log {settings.log.access}"

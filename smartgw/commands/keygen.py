@@ -12,13 +12,13 @@ from smartgw.cli.errors import CommandError
 from smartgw.cli.output import print_result
 from smartgw.cli.parser import JSON, Command, argument, check_cluster, check_host, checked
 from smartgw_hosts import keyfile
-from smartgw_hosts.protocol.enrolment import enrolment_entry
+from smartgw_hosts.protocol.enrollment import enrollment_entry
 from smartgw_hosts.protocol.identity import PublicKey
 from smartgw_hosts.protocol.ids import check_app_id
 
 EXAMPLES = """\
 The file holds the private key: it stays where it is made, readable by its owner only. The public
-key of a host goes into the gateway's enrolment file; with --host, --app and --cluster the entry is
+key of a host goes into the gateway's enrollment file; with --host, --app and --cluster the entry is
 printed ready to paste. In an app, * stands for any characters. The public key of a cluster goes
 into the list of clusters; with --cluster alone it is printed as it stands there.
 
@@ -41,15 +41,15 @@ def run(args: argparse.Namespace) -> int:
     key = identity.public_key
     entry = None
     if args.host and args.apps and args.cluster:
-        entry = enrolment_entry(args.host, key, args.cluster, args.apps)
+        entry = enrollment_entry(args.host, key, args.cluster, args.apps)
     facts = {
         "file": str(args.path),
         "public_key": key.text,
         "key_id": key.key_id,
-        "enrolment": entry,
+        "enrollment": entry,
     }
     hint = (
-        f"To enrol this host, add to the gateway's enrolment file:\n\n{entry}"
+        f"To enroll this host, add to the gateway's enrollment file:\n\n{entry}"
         if entry
         else _hint(args, key)
     )
@@ -68,11 +68,11 @@ def _hint(args: argparse.Namespace, key: PublicKey) -> str:
         )
     if args.host or args.apps:
         missing = " and ".join(option for option, given in words if not given)
-        return f"With --show and {missing} as well, the host's enrolment entry is printed.\n"
+        return f"With --show and {missing} as well, the host's enrollment entry is printed.\n"
     if args.cluster is None:
         path = shlex.quote(str(args.path))
         return (
-            f"For a host:\n  smartgw enrol ID --app APP --key {path}\n"
+            f"For a host:\n  smartgw enroll ID --app APP --key {path}\n"
             f"For a cluster:\n  smartgw keygen --show {path} --cluster ID\n"
         )
     return (

@@ -55,7 +55,7 @@ COMMANDS = {
     "usage": ("smartgw.features.metering.cli.usage", ""),
     "events": ("smartgw.commands.events", ""),
     "page": ("smartgw.features.dashboard.cli.page", ""),
-    "enrol": ("smartgw.commands.host.enrol", ""),
+    "enroll": ("smartgw.commands.host.enroll", ""),
     "explain": ("smartgw.features.apps.cli.explain", ""),
     "zones": ("smartgw.features.dns.cli.zones", "gateway"),
     "domains": ("smartgw.features.domains.cli", ""),

@@ -24,7 +24,7 @@ from smartgw.commands.demo.cluster import (
 )
 from smartgw_hosts import keyfile
 from smartgw_hosts.bus.user_key import user_key
-from smartgw_hosts.protocol.enrolment import enrolment_entry
+from smartgw_hosts.protocol.enrollment import enrollment_entry
 
 APP: Final = "site"
 HOST: Final = "site-1"
@@ -127,7 +127,7 @@ class SiteFiles:
             if not (self.folder / seed).exists():
                 fresh_key(self.folder / seed)
         key = keyfile.load(self.folder / "host.seed").public_key
-        texts["enrolment.toml"] = enrolment_entry(HOST, key, APP, [APP])
+        texts["enrollment.toml"] = enrollment_entry(HOST, key, APP, [APP])
         texts[_PORTS] = json.dumps([self.internal_port, self.nats_port, self.host_port])
         for name, text in texts.items():
             write_private(self.folder / name, text)
@@ -163,7 +163,7 @@ class SiteFiles:
             "domains": {"networks": ["0.0.0.0/0", "::/0"]},
             "bus": {"servers": [self._bus], "nkey_seed_file": str(self._bus_seed)},
             "discovery": {"heartbeat": 1.0, "missed": 15},
-            "trust": {"mode": "enrolment", "file": str(self.folder / "enrolment.toml")},
+            "trust": {"mode": "enrollment", "file": str(self.folder / "enrollment.toml")},
             "identity": {"seed_file": str(self.folder / "cluster.seed")},
             "state": {"dir": str(self.folder / "state"), "bucket": "smartgw", "replicas": 1},
             # A line a request would fill the disk of who forgets it.

@@ -51,7 +51,7 @@ def run(args: argparse.Namespace) -> int:
     from smartgw.base.os.listeners import activated
     from smartgw.base.settings.load import ConfigError
     from smartgw.commands.config import load_config
-    from smartgw_hosts.protocol.enrolment import EnrolmentError
+    from smartgw_hosts.protocol.enrollment import EnrollmentError
 
     env = dict(os.environ)
     if args.workers is not None:
@@ -72,8 +72,8 @@ def run(args: argparse.Namespace) -> int:
     try:
         passed = activated(os.environ, os.getpid())
         uvloop.run(_serve(settings, read, passed, early, as_json=args.json))
-    except EnrolmentError as error:
-        raise CommandError(f"the enrolment list is refused\n{error}") from None
+    except EnrollmentError as error:
+        raise CommandError(f"the enrollment list is refused\n{error}") from None
     except OSError as error:
         # A port in use, an address that is not ours, a log that cannot be opened.
         reason = error.strerror or str(error)
@@ -92,7 +92,7 @@ async def _serve(
     *,
     as_json: bool,
 ) -> None:
-    """Run a gateway until it ends. OSError and EnrolmentError say why it cannot start.
+    """Run a gateway until it ends. OSError and EnrollmentError say why it cannot start.
 
     `early`: not empty if SIGHUP has already arrived.
     """
@@ -103,7 +103,7 @@ async def _serve(
     if settings.trust.mode == "first-use":
         _log.warning(
             "TRUST IS FIRST USE: whoever reaches the bus can take an app's traffic; "
-            'for development only, else set trust.mode = "enrolment"'
+            'for development only, else set trust.mode = "enrollment"'
         )
     gateway = SmartGateway(settings, activated=passed, as_json=as_json)
     tasks: set[asyncio.Task[None]] = set()
@@ -151,12 +151,12 @@ async def _leave(gateway: "SmartGateway", number: int) -> None:
 
 async def _reload(gateway: "SmartGateway", read: Callable[[], "Settings"]) -> None:
     from smartgw.base.settings.load import ConfigError
-    from smartgw_hosts.protocol.enrolment import EnrolmentError
+    from smartgw_hosts.protocol.enrollment import EnrollmentError
 
     try:
         # In a thread: it reads files, and traffic does not wait for them.
         await gateway.reload(await asyncio.to_thread(read))
-    except (ConfigError, EnrolmentError, OSError) as error:
+    except (ConfigError, EnrollmentError, OSError) as error:
         _log.error("the configuration in force stays, for the new one is refused:\n%s", error)
         gateway.core.reloads.reject(str(error))
 

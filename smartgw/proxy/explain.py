@@ -403,7 +403,7 @@ class Explanation:
                 "failing": link.is_out() or fails(link, vhost.app_id),
                 "fault": self._address_refusal(host)
                 or link.fault
-                or (_FULL if link.tunnelled and link.is_out() else ""),
+                or (_FULL if link.tunneled and link.is_out() else ""),
             }
             for host, link in links
         ]
@@ -422,7 +422,7 @@ class Explanation:
         except ValueError:
             return ""
         try:
-            self._proxy.router.pools.dialler.allowed(host.url, [ip], host.networks)
+            self._proxy.router.pools.dialer.allowed(host.url, [ip], host.networks)
         except AddressRefused as refused:
             return f"{Proof.ADDRESS_REFUSED.value}: {refused.reason}"
         return ""

@@ -82,7 +82,7 @@ class Filters:
         self._counters = handler.counters
         self.limits = Limits(settings, handler)
         self.callers = Authenticator(handler, lambda: router.snapshot, issuers)
-        self.plugins = PluginRunner(handler, router.pools.dialler, lambda: self.limits.store)
+        self.plugins = PluginRunner(handler, router.pools.dialer, lambda: self.limits.store)
         self.receive_deployment: Callable[[Exchange, ForwardToken, bytes], None] | None = None
         self.platform: tuple[PluginEntry, ...] | None = ()
         self.side_of: Callable[[Exchange], RolloutSide | None] | None = None
@@ -193,7 +193,7 @@ class Filters:
             exchange.request_id = b"%b%d" % (self._id_prefix, self._id_count)
 
     def understand(self, exchange: Exchange) -> bool:
-        """Set the normalised hostname. Return False if the request has no valid one."""
+        """Set the normalized hostname. Return False if the request has no valid one."""
         authority = exchange.request.authority
         hostname = self._hostnames.get(authority)
         if hostname is None:
@@ -214,7 +214,7 @@ class Filters:
             snapshot = self._router.table_of(exchange)
         if exchange.downstream.client_address.edge is not None:
             return self._match_scope(exchange, snapshot)
-        # A filter for TLS has normalised it already.
+        # A filter for TLS has normalized it already.
         hostname = exchange.hostname or exchange.request.authority
         vhost = snapshot.lookup(hostname) if mark is None else None
         if vhost is not None:
@@ -372,7 +372,7 @@ class Filters:
         held = self._in_flight.of_tenant(tenant) + upgraded
         # `relays` leaves out connections that are closing, which `upgraded` still counts.
         active = others + max(counters.relays, upgraded)
-        upstreams = min(active, counters.upstream_connections + pools.dialling)
+        upstreams = min(active, counters.upstream_connections + pools.dialing)
         # With HTTP/2, many requests share one client connection.
         clients = min(active, counters.connections)
         if min(held, clients) >= _connection_share(self._clients, clients):
@@ -464,7 +464,7 @@ def _connection_share(limit: int, busy: int) -> int:
 
 
 def _of_no_app(exchange: Exchange, otherwise: Reason | None) -> Reason | FilterAction | None:
-    """Return the action for a request that is for no app: a host may have dialled the gateway."""
+    """Return the action for a request that is for no app: a host may have dialed the gateway."""
     return FilterAction.TUNNEL if exchange.request.target == TUNNEL_PATH else otherwise
 
 
@@ -481,4 +481,4 @@ def _default_catalog(exchange: Exchange, snapshot: Snapshot, app_id: str) -> Vir
         return None
     vhost = snapshot.public_app(app_id)
     terms = None if vhost is None else vhost.policy.terms
-    return None if terms is None or terms.catalogue is None else vhost
+    return None if terms is None or terms.catalog is None else vhost

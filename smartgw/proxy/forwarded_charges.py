@@ -58,7 +58,7 @@ def charged_app(routed: Routed, serving: VirtualHost, snapshot: Snapshot) -> Vir
         None if this gateway does not know that app yet. It must then refuse the request, which
         would otherwise be free.
     """
-    app_id = routed.charged_app if routed.deployed is None else routed.deployed.catalogue_id
+    app_id = routed.charged_app if routed.deployed is None else routed.deployed.catalog_id
     if not app_id or serving.policy.state is not AppState.ACTIVE:
         return serving  # an inactive app refuses the request with its own reason
     return snapshot.app(app_id)

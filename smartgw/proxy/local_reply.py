@@ -22,7 +22,7 @@ from smartgw_hosts.http.heads import HTTP_2, ResponseHead
 _BEARER: Final = frozenset(
     (Reason.UNAUTHORIZED, Reason.CREDENTIAL_EXPIRED, Reason.CREDENTIAL_REVOKED)
 )
-_FULL_CATALOGUE: Final = replace(ANSWERS[Reason.SATURATED], status=429, phrase="Too Many Requests")
+_FULL_CATALOG: Final = replace(ANSWERS[Reason.SATURATED], status=429, phrase="Too Many Requests")
 _SENT_WORDS = {Sent.NONE: b"none", Sent.PARTIAL: b"partial", Sent.FULL: b"full"}
 """The values of `x-smartgw-request-sent` (contract 5.5)."""
 _EXPLAINED = frozenset(
@@ -53,8 +53,8 @@ ALL_METHODS = b"GET, HEAD, POST, PUT, PATCH, DELETE, OPTIONS"
 def answer_to(exchange: Exchange, reason: Reason) -> ErrorAnswer:
     """Return the error response of a reason. Clients of models know full hosts by 429 (13.16)."""
     terms = None if exchange.vhost is None else exchange.vhost.policy.terms
-    if reason is Reason.SATURATED and terms is not None and terms.catalogue is not None:
-        return _FULL_CATALOGUE
+    if reason is Reason.SATURATED and terms is not None and terms.catalog is not None:
+        return _FULL_CATALOG
     return ANSWERS[reason]
 
 

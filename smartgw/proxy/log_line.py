@@ -24,7 +24,7 @@ Entry = tuple[
     float,  # duration in seconds, to the last byte given to the downstream socket
     str,  # client address, as the gateway believes it
     bytes,  # method
-    bytes,  # hostname, normalised: nothing in it needs escaping
+    bytes,  # hostname, normalized: nothing in it needs escaping
     bytes,  # request target as received, without secrets of API keys
     str,  # protocol: "HTTP/1.1"
     int,  # status sent; 0 when the client went away before one was

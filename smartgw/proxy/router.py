@@ -481,7 +481,7 @@ class Router:
         """
         pool, attempts = exchange.link, exchange.track_attempts()
         assert pool is not None
-        if pool.tunnelled:
+        if pool.tunneled:
             _refund_attempt(exchange)
             if not self._retry_tunnel(exchange, Failure.TUNNEL_REFUSED):
                 self.cancel_attempt(exchange)
@@ -499,7 +499,7 @@ class Router:
             Whether the request was sent again.
         """
         pool = exchange.link
-        if pool is None or not pool.tunnelled:
+        if pool is None or not pool.tunneled:
             return False
         attempts = exchange.track_attempts()
         attempts.tunnel_failures += 1
@@ -623,7 +623,7 @@ class Router:
             return False
         if report.sent != b"none":
             # The tunnel itself works, so another model server is a better choice than this one.
-            if not (pool.tunnelled and self._falls_back(exchange, reason, peer_replied=False)):
+            if not (pool.tunneled and self._falls_back(exchange, reason, peer_replied=False)):
                 self.failed(exchange, reason)
             return True
         if _is_model_call(exchange):

@@ -160,7 +160,7 @@ def token_of(app_id: str, host_id: str, key: PublicKey | None) -> bytes:
 
     It is a hash of facts that all gateways know, so it needs no shared state. It survives restarts
     and changes of the cluster's key. Callers do not know the host's key, so they cannot identify
-    the host, or recognise it behind another app.
+    the host, or recognize it behind another app.
     """
     # No id has a NUL in it.
     secret = b"" if key is None else key.value

@@ -157,7 +157,7 @@ def changed(exchange: Exchange, routed: Routed, bases: Sequence[bytes]) -> Reque
         if not keeps:
             host = (cast("HostPool", exchange.link).host_header or url.authority).encode()
         if asked.policy.networks is not None:
-            lines = [*request.lines, cast("HostPool", exchange.link).pools.dialler.tenant_via]
+            lines = [*request.lines, cast("HostPool", exchange.link).pools.dialer.tenant_via]
             request = request.again(request.method, request.target, request.authority, lines)
     elif keeps is False:
         # The client's base domain, or the first one for a custom domain.

@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from enum import StrEnum
 from typing import Final
 
-from smartgw.routing.model_catalogue import Catalogue, ModelPrice
+from smartgw.routing.model_catalog import Catalog, ModelPrice
 
 CALLER_KINDS: Final = ("anyone", "keys", "sessions")
 MAX_TEXT: Final = 256
@@ -108,7 +108,7 @@ class AppTerms:
         internal: the app is served at `listen.trusted` only.
         max_body: maximum size of a request body in bytes, or None.
         llm: None unless `protocol` is LLM.
-        catalogue: the models that the app has instead of hosts, or None (contract 13.14).
+        catalog: the models that the app has instead of hosts, or None (contract 13.14).
         public: the app is served to the outside even if a catalog deploys it (contract 13.14).
     """
 
@@ -121,7 +121,7 @@ class AppTerms:
     budget: UnitBudgets | None = None
     max_body: int | None = None
     llm: LlmTerms | None = None
-    catalogue: Catalogue | None = None
+    catalog: Catalog | None = None
     public: bool = False
     asks: bool = field(init=False)
     """Credentials are the gateway's affair here, not the app's."""

@@ -7,7 +7,7 @@ from urllib.parse import quote
 
 from smartgw.base.errors import Reason
 from smartgw.routing.access_policy import AppTerms, IssuerRule, UnitBudgets
-from smartgw_hosts.protocol.enrolment import allows
+from smartgw_hosts.protocol.enrollment import allows
 
 _ALL_MODELS: Final = ("*",)
 

@@ -139,7 +139,7 @@ def remove(policy: AppPolicy, lines: list[bytes], marked: list[int]) -> None:
 def _extend_vary(lines: list[bytes], marked: list[int]) -> bool:
     """Add Origin to the app's Vary field. Return False if there is no line to extend.
 
-    A line with `*` stays unchanged, because some caches recognise only a single `*`.
+    A line with `*` stays unchanged, because some caches recognize only a single `*`.
     """
     last, extended = -1, None
     for place in marked:

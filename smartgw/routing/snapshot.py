@@ -226,7 +226,7 @@ class Snapshot:
     _found: dict[bytes, VirtualHost] = field(default_factory=dict, init=False, repr=False)
 
     def lookup(self, hostname: bytes) -> VirtualHost | None:
-        """Return the virtual host of a normalised hostname, or None; O(1)."""
+        """Return the virtual host of a normalized hostname, or None; O(1)."""
         found = self._found.get(hostname)
         if found is None:
             app_id = self._named(hostname)
@@ -238,7 +238,7 @@ class Snapshot:
         return found
 
     def lookup_inside(self, hostname: bytes) -> VirtualHost | None:
-        """Return the virtual host of a normalised hostname for who is inside the platform."""
+        """Return the virtual host of a normalized hostname for who is inside the platform."""
         app_id = self._named(hostname)
         return None if app_id is None else self.app(app_id)
 

@@ -20,7 +20,7 @@ from smartgw.base.secrets import Secret
 from smartgw.base.telemetry.sharded_dict import ShardedDict
 from smartgw.routing.policy import DEFAULT_POLICY, AppPolicy, AppState
 from smartgw.routing.snapshot import HostEntry, Placement, Snapshot, VirtualHost, routed_and_drained
-from smartgw_hosts.protocol.enrolment import allows
+from smartgw_hosts.protocol.enrollment import allows
 from smartgw_hosts.protocol.identity import PublicKey
 
 STEP: Final = 64
@@ -35,7 +35,7 @@ class HostUpdate:
     Attributes:
         apps: the apps that it serves. Their hostnames exist even if the host gets no requests.
         routed: the host gets new requests.
-        cut: the host lost its enrolment, so its connections are aborted (1.4).
+        cut: the host lost its enrollment, so its connections are aborted (1.4).
         resolved: known IP addresses of the name in `address`.
         granted: the apps that it may serve, possibly as patterns. Requests for others are aborted.
         drained: the host is healthy, but an operator drained it.

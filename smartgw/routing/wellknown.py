@@ -31,7 +31,7 @@ _OVERLONG = re.compile(
     rb"[\xc0\xc1][\x80-\xbf]|\xe0[\x80\x81][\x80-\xbf]|\xf0\x80[\x80\x81][\x80-\xbf]"
 )
 # Characters of which no host makes a name of ours: all but ASCII, white space, and what has such a
-# compatibility form (full width, say). Many of them would take Unicode's normalisation very long.
+# compatibility form (full width, say). Many of them would take Unicode's normalization very long.
 _FOREIGN = re.compile(
     "[^\\x00-\\x7f\x85\xa0-\xba\u017f\u02b0-\u02b7\u02e1\u02e2\u037e\u1680\u1d2c-\u1d63"
     "\u1d9c\u2000-\u209c\u2100-\u2147\u216c-\u217f\u24b6-\u24e6\u3000\u3383\u33ca\ua7f2"

@@ -177,7 +177,7 @@ class SharedState(FollowedState):
         self._on_change = on_change
         self._on_loaded = on_loaded
         self._without = False
-        self._untrusting = settings.trust.mode == "enrolment" and settings.trust.file is None
+        self._untrusting = settings.trust.mode == "enrollment" and settings.trust.file is None
         self._restored: Decisions | None = None
         super().__init__(self.store, None)
         if settings.state.dir is not None:

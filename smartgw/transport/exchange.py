@@ -59,7 +59,7 @@ class FilterAction(Enum):
     REPLY = auto()
     """Send the response that a plugin has made."""
     TUNNEL = auto()
-    """Open a tunnel, because a host has dialled the gateway (13.2)."""
+    """Open a tunnel, because a host has dialed the gateway (13.2)."""
 
 
 class Downstream(ABC):
@@ -188,7 +188,7 @@ class UpstreamStream(ABC):
 
     @abstractmethod
     def cut(self) -> None:
-        """Abort all that this connection carries, because the host lost its enrolment (contract
+        """Abort all that this connection carries, because the host lost its enrollment (contract
         1.4).
         """
 
@@ -233,18 +233,18 @@ class ConnectionPool(ABC):
         outstanding: requests and upgraded connections in progress. The router increments it.
         failures: for each app, the number of consecutive failures: status 500 and above, or no
             response.
-        tunnelled: the host has opened the connections itself (13.1).
+        tunneled: the host has opened the connections itself (13.1).
         host_id: id of the host, empty for a peer.
         cluster_id: id of the peer, empty for a host.
     """
 
-    __slots__ = ("cluster_id", "failures", "host_id", "outstanding", "tunnelled")
+    __slots__ = ("cluster_id", "failures", "host_id", "outstanding", "tunneled")
 
     def __init__(self, host_id: str = "", cluster_id: str = "") -> None:
         self.host_id = host_id
         self.cluster_id = cluster_id
         self.outstanding = 0
-        self.tunnelled = False
+        self.tunneled = False
         self.failures: dict[str, int] = {}
 
     def failed(self, app_id: str, *, answered: bool = False) -> None:

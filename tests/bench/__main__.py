@@ -215,7 +215,7 @@ class Run:
         with self._rig(stage, tls=tls) as rig:
             say("starting the proxies")
             wanted = [(one, None) for one in self.proxies if any(map(one.takes, names))]
-            rig.start(wanted, dialled=TUNNEL in names)
+            rig.start(wanted, dialed=TUNNEL in names)
             if IDLE in self.cases and not tls:
                 for running in rig.running:
                     if not running.proxy.takes(IDLE):

@@ -129,7 +129,7 @@ def forwarding(
 
     folder = site.folder / "serving"
     folder.mkdir()
-    # The app is known there, for the enrolment list names it; its host is of the other cluster.
+    # The app is known there, for the enrollment list names it; its host is of the other cluster.
     first = replace(site, cluster=entry)
     second = replace(site, folder=folder, port=port, internal_port=internal)
     listen = {"links": f"127.0.0.1:{port}", "http": [f"127.0.0.1:{nobody}"]} if tls else {}
@@ -171,8 +171,8 @@ def _config(site: Site, more: Sections) -> Path:
             "internal": f"127.0.0.1:{site.internal_port}",
         },
         "bus": {"servers": [f"nats://127.0.0.1:{site.nats_port}"]},
-        "trust": {"mode": "enrolment", "file": str(site.enrolment)}
-        if site.enrolment
+        "trust": {"mode": "enrollment", "file": str(site.enrollment)}
+        if site.enrollment
         else {"mode": "first-use"},
         "log": {"access": f"{site.folder}/access.log"},
         # It counts as usual, and lets a benchmark's one client through.

@@ -141,10 +141,10 @@ def forwards(rows: Sequence[Row]) -> str:
 
 def tunnel(rows: Sequence[Row]) -> str:
     """Say what a host that dials the gateway costs; empty if that or a direct one is missing."""
-    dialling, direct = (_row(rows, case, "smartgw") for case in (TUNNEL, DIRECT))
-    if dialling is None or direct is None:
+    dialing, direct = (_row(rows, case, "smartgw") for case in (TUNNEL, DIRECT))
+    if dialing is None or direct is None:
         return ""
-    times = ratio(dialling.cpu_us, direct.cpu_us)
+    times = ratio(dialing.cpu_us, direct.cpu_us)
     return f"A request to a host that dials the gateway costs {times} times one to a direct host."
 
 

@@ -151,10 +151,10 @@ class Rig:
         """The roots of all process trees."""
         return [child.pid for child in self._children] + self.helpers
 
-    def start(self, wanted: Sequence[tuple[Proxy, Crowd | None]], *, dialled: bool = False) -> None:
+    def start(self, wanted: Sequence[tuple[Proxy, Crowd | None]], *, dialed: bool = False) -> None:
         """Start the proxies, each with the hostnames of its crowd, and all that is behind them.
 
-        `dialled`: also a host that dials each gateway.
+        `dialed`: also a host that dials each gateway.
 
         Raises:
             Missing: nginx or nats-server, without which nothing can be measured.
@@ -174,11 +174,11 @@ class Rig:
             READY_SECONDS,
             "bus and upstream",
         )
-        enrolment = self._folder / "enrolment.toml"
-        hosts = self._enrol(enrolment)
+        enrollment = self._folder / "enrollment.toml"
+        hosts = self._enroll(enrollment)
         for proxy, crowd in wanted:
             if proxy.name not in self.skipped:
-                self._launch(proxy, crowd, enrolment)
+                self._launch(proxy, crowd, enrollment)
         self._announce(hosts)
         for running in self.running:
             wait_for(
@@ -187,7 +187,7 @@ class Rig:
                 CROWD_SECONDS if _is_ours_with_crowd(running) else READY_SECONDS,
                 f"an answer through {running.proxy.name}",
             )
-        if dialled:
+        if dialed:
             self._dial()
 
     def _dial(self) -> None:
@@ -199,7 +199,7 @@ class Rig:
                 *("--tunnel", f"http://127.0.0.1:{running.port}", "--app", TUNNEL_APP),
                 *("--id", TUNNEL_HOST, "--key", str(self._folder / f"{TUNNEL_HOST}.seed")),
             ]
-            self._spawn(f"dialling-{running.proxy.name}", command, self._cores.load)
+            self._spawn(f"dialing-{running.proxy.name}", command, self._cores.load)
         for running in taking:
             wait_for(
                 lambda running=running: _answers(running, TUNNEL_HOSTNAME),  # type: ignore[misc]
@@ -208,7 +208,7 @@ class Rig:
                 f"an answer of the host that dials {running.proxy.name}",
             )
 
-    def _launch(self, proxy: Proxy, crowd: Crowd | None, enrolment: Path) -> None:
+    def _launch(self, proxy: Proxy, crowd: Crowd | None, enrollment: Path) -> None:
         name = f"{proxy.name}-{crowd.name}" if crowd else proxy.name
         site = Site(
             folder=self._new_folder(name),
@@ -219,7 +219,7 @@ class Rig:
             nats_port=self._nats,
             cluster=name if crowd else "bench",
             # A crowd's hosts are not enrolled one by one; a request does not see the difference.
-            enrolment=None if crowd else enrolment,
+            enrollment=None if crowd else enrollment,
             hostnames=crowd.hostnames if crowd else [HOSTNAME],
             long_leases=crowd is not None,
             spare_ports=(self._port(), self._port(), self._port()),
@@ -234,7 +234,7 @@ class Rig:
         child = self._spawn(name, launch.command, self._cores.proxy, launch.env)
         self.running.append(Running(proxy, crowd, site, child.pid))
 
-    def _enrol(self, enrolment: Path) -> list[Announced]:
+    def _enroll(self, enrollment: Path) -> list[Announced]:
         """Make the keys of the hosts: nginx with the answers, the signer with the echo, and one
         that dials. Return those that are announced.
         """
@@ -253,7 +253,7 @@ class Rig:
             if port:
                 address = f"http://127.0.0.1:{port}"
                 hosts.append(Announced("bench", host_id, address, apps, str(seed)))
-        write_private(enrolment, "\n".join(entries))
+        write_private(enrollment, "\n".join(entries))
         return hosts
 
     def _announce(self, hosts: list[Announced]) -> None:

@@ -27,7 +27,7 @@ class Site:
     echo_port: int
     nats_port: int
     cluster: str
-    enrolment: Path | None
+    enrollment: Path | None
     hostnames: Sequence[str]
     long_leases: bool = False
     spare_ports: tuple[int, int, int] = (0, 0, 0)

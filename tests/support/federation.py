@@ -48,7 +48,7 @@ class Federation:
         for cluster in self.clusters.values():
             # Of a host that never comes: so the app exists for every gateway, whoever serves it.
             cluster.entries.append(cluster.entry("absent", [f"app-{n}" for n in range(MOST_APPS)]))
-            cluster.write_enrolment()
+            cluster.write_enrollment()
         self.urls: dict[str, list[str]] = {one: [] for one in ids}
         self.links: dict[str, int] = {}
         self._settings: Mapping[str, Any] = settings or {}

@@ -375,7 +375,7 @@ class Gateway(Server):
                 "internal": f"127.0.0.1:{self.internal_port}",
             },
             "bus": {"servers": [self.cluster.nats.url]},
-            "trust": {"mode": "enrolment", "file": str(self.cluster.enrolment)},
+            "trust": {"mode": "enrollment", "file": str(self.cluster.enrollment)},
             # A gateway is ready when it has listened for a heartbeat; a lease is as long as usual.
             "discovery": {"heartbeat": 0.25, "missed": 60, "unhealthy_ttl": 10.0},
             **_PATIENT,
@@ -437,7 +437,7 @@ class Sidecar(Server):
 
 
 class Cluster:
-    """One bus, one enrolment file, any number of gateways and hosts.
+    """One bus, one enrollment file, any number of gateways and hosts.
 
     `enrolled`: the hosts that every gateway reads of at its start; more are enrolled when needed.
     """
@@ -449,7 +449,7 @@ class Cluster:
         self.nats = nats or Nats().start()
         self._owns_nats = nats is None
         self.bus = Publisher(self.nats.port)
-        self.enrolment = self.nats.folder / f"enrolment-{cluster_id}.toml"
+        self.enrollment = self.nats.folder / f"enrollment-{cluster_id}.toml"
         self.gateways: list[Gateway] = []
         self.hosts: list[Host] = []
         self.beating: set[Host] = set()
@@ -459,12 +459,12 @@ class Cluster:
         self._stop = threading.Event()
         self._stirred = 0.0
         self.entries = [self.entry(host_id, ["*"]) for host_id in self._ids]
-        self.write_enrolment()
+        self.write_enrollment()
         self._heart = threading.Thread(target=self._beat, daemon=True)
         self._heart.start()
 
     def entry(self, host_id: str, apps: Iterable[str], expires: str = "") -> str:
-        """One entry of the enrolment file."""
+        """One entry of the enrollment file."""
         lines = [
             "[[host]]",
             f"id = {toml(host_id)}",
@@ -474,38 +474,38 @@ class Cluster:
         ]
         return "\n".join([*lines, f"expires = {expires}" if expires else "", ""])
 
-    def unenrol(self, *hosts: Host) -> None:
-        """Take hosts off the enrolment list."""
+    def unenroll(self, *hosts: Host) -> None:
+        """Take hosts off the enrollment list."""
         gone = {f"id = {toml(host.host_id)}" for host in hosts}
         self.entries = [text for text in self.entries if text.split("\n")[1] not in gone]
-        self.write_enrolment()
+        self.write_enrollment()
 
     def grant(self, host: Host, *apps: str) -> None:
-        """Have a host's entry on the enrolment list allow these apps and no others."""
+        """Have a host's entry on the enrollment list allow these apps and no others."""
         name = f"id = {toml(host.host_id)}"
         self.entries = [
             self.entry(host.host_id, apps) if text.split("\n")[1] == name else text
             for text in self.entries
         ]
-        self.write_enrolment()
+        self.write_enrollment()
 
-    def write_enrolment(self) -> None:
-        """Swap the enrolment file; the gateways see it a moment later."""
+    def write_enrollment(self) -> None:
+        """Swap the enrollment file; the gateways see it a moment later."""
         # An app that is named in a list has a hostname, so it shows which list is in force.
         self._lists += 1
         marked = [*self.entries, self.entry("marker", [f"list-{self._lists}"])]
-        fresh = self.enrolment.with_suffix(".new")
+        fresh = self.enrollment.with_suffix(".new")
         fresh.write_text("\n".join(marked))
-        os.replace(fresh, self.enrolment)
+        os.replace(fresh, self.enrollment)
         self.stir()
 
-    def enrol(self, *entries: str) -> None:
-        """Add entries to the enrolment file, and wait until every gateway goes by it."""
+    def enroll(self, *entries: str) -> None:
+        """Add entries to the enrollment file, and wait until every gateway goes by it."""
         self.entries += entries
-        self.write_enrolment()
+        self.write_enrollment()
         marker = f"list-{self._lists}.{BASE_DOMAIN}"
         for gateway in (one for one in self.gateways if not one.needs_proxy_header):
-            wait_until(partial(_has_app, gateway, marker), what="the enrolments in force")
+            wait_until(partial(_has_app, gateway, marker), what="the enrollments in force")
 
     def gateway(self, changes: Config | None = None) -> Gateway:
         """Start one more gateway of this cluster and wait until it is ready."""
@@ -530,7 +530,7 @@ class Cluster:
         if self._used == len(self._ids):
             more = [f"host-{self._used + n}" for n in range(60)]
             self._ids += more
-            self.enrol(*(self.entry(host_id, ["*"]) for host_id in more))
+            self.enroll(*(self.entry(host_id, ["*"]) for host_id in more))
         self._used += 1
         return self._ids[self._used - 1]
 

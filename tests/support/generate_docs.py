@@ -25,7 +25,7 @@ from smartgw_hosts.protocol.challenge import (
     request,
     signed_bytes,
 )
-from smartgw_hosts.protocol.enrolment import parse
+from smartgw_hosts.protocol.enrollment import parse
 from smartgw_hosts.protocol.identity import Identity, encode64
 from smartgw_hosts.protocol.messages import Description, Message, MessageKind, decode, encode
 from tests.e2e.drills import chart
@@ -59,7 +59,7 @@ class Exposed:
 
 
 def key() -> str:
-    """The key file and the enrolment entry of the examples."""
+    """The key file and the enrollment entry of the examples."""
     entry = (
         f'[[host]]\nid = "shop-1"\nkey = "{IDENTITY.public_key.text}"\n'
         'cluster = "eu-1"\napps = ["shop", "shop-*"]\nexpires = 2027-01-01T00:00:00Z'
@@ -70,7 +70,7 @@ def key() -> str:
             _block(f"smartgw-seed:{encode64(SEED)}"),
             "",
             f"Its public key is `{IDENTITY.public_key.text}`, key id `{IDENTITY.public_key.key_id}`"
-            " (the first 16 hex digits of the SHA-256 of the 32 bytes). The entry that enrols it:",
+            " (the first 16 hex digits of the SHA-256 of the 32 bytes). The entry that enrolls it:",
             "",
             _block(entry, "toml"),
         ]
@@ -159,7 +159,7 @@ def exposition() -> tuple[Exposed, ...]:
         wait_until(lambda: b"_certificate_seconds_left " in gateway.internal("/metrics")[1])
         text = gateway.internal("/metrics")[1].decode()
         gateway.internal("/metrics/apps")
-        # Apps are counted from then on. That of an enrolment without a host has an error.
+        # Apps are counted from then on. That of an enrollment without a host has an error.
         gateway.ask(f"list-1.{BASE_DOMAIN}")
         wait_until(lambda: b'reason="' in gateway.internal("/metrics/apps")[1])
         _call_a_model(cluster, gateway)

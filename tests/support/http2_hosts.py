@@ -53,10 +53,10 @@ class HostSide:
 
 
 def speaking(
-    behaviour: Callable[[HostSide, h2.events.Event], object],
+    behavior: Callable[[HostSide, h2.events.Event], object],
     settings: Settings | None = None,
 ) -> Script:
-    """A script that calls `behaviour` with each event."""
+    """A script that calls `behavior` with each event."""
 
     def script(connection: Connection) -> None:
         connection.prove()
@@ -65,6 +65,6 @@ def speaking(
         host = HostSide(connection, settings or {})
         while True:
             for event in host.events():
-                behaviour(host, event)
+                behavior(host, event)
 
     return script

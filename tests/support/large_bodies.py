@@ -64,7 +64,7 @@ def sink_and_source(hold: threading.Event) -> Script:
     answered.
     """
 
-    def behaviour(connection: Connection, request: Request) -> None:
+    def behavior(connection: Connection, request: Request) -> None:
         if request.method == "GET":
             size = int(request.raw_target[1:])
             connection.send(b"HTTP/1.1 200 OK\r\nContent-Length: %d\r\n\r\n" % size)
@@ -82,7 +82,7 @@ def sink_and_source(hold: threading.Event) -> Script:
             left -= len(data)
         connection.reply(b"taken")
 
-    return each(behaviour)
+    return each(behavior)
 
 
 def download(gateway: Gateway, host: Host, size: int, stall: float) -> None:

@@ -65,7 +65,7 @@ DOES_IO = _patterns("""
     smartgw_hosts.http: http2_session relay writer
     smartgw_hosts.ownership: source
     smartgw_hosts.protocol: rate_limited_log
-    smartgw_hosts.registry: discovery enrolment_file
+    smartgw_hosts.registry: discovery enrollment_file
     smartgw_hosts.sidecar: deployments http provider raw replies server upstream
     smartgw_hosts.tunnel: agent connection dial http2_app pins
 """)

@@ -46,7 +46,7 @@ from smartgw.routing.table import AppUpdate, DomainUpdate, RoutingTable
 from smartgw.state.desired import Desired, StateDifference
 from smartgw.state.interface import AUTHORSHIP, Authorship, ChangeRefused, NameTaken
 from smartgw.state.kinds import Record
-from smartgw_hosts.protocol.enrolment import Enrolment
+from smartgw_hosts.protocol.enrollment import Enrollment
 from tests.support.in_process_proxy import InProcessProxy
 from tests.support.state_stores import OneGateway
 
@@ -230,7 +230,7 @@ class TenantWrites:
             [app_id for app_id, one in updates.items() if one is None],
         )
         self._table.publish()
-        self._trust.enrol(desired.all_of(Enrolment))
+        self._trust.enroll(desired.all_of(Enrollment))
 
 
 def _rights(author: str) -> ServiceRights:

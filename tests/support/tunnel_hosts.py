@@ -57,7 +57,7 @@ def opened(gateway: Gateway, host_id: str, moment: float) -> tuple[int, int]:
     return before, len(ages) - before
 
 
-class DiallingHost(Server):
+class DialingHost(Server):
     """`smartgw host --tunnel`. `options` are further words, `before` those before the command."""
 
     def __init__(
@@ -94,7 +94,7 @@ class DiallingHost(Server):
         return True
 
 
-class TunnelledHost:
+class TunneledHost:
     """Runs in a thread of its own until `end`, which leaves in order."""
 
     def __init__(
@@ -145,18 +145,18 @@ class TunnelledHost:
 
 
 @contextmanager
-def tunnelled(
+def tunneled(
     cluster: Cluster,
     *gateways: Gateway,
     script: Script = serve,
     app: str = "",
     host_id: str = "",
     **options: Any,
-) -> Iterator[TunnelledHost]:
+) -> Iterator[TunneledHost]:
     """Run a host until all these gateways have its tunnels, and to the end of the block."""
     urls = [f"http://127.0.0.1:{gateway.port}" for gateway in gateways]
     name = host_id or cluster.new_host_id()
-    host = TunnelledHost(cluster, app or cluster.new_app(), name, script, urls, **options)
+    host = TunneledHost(cluster, app or cluster.new_app(), name, script, urls, **options)
     try:
         for gateway in gateways:
             wait_until(lambda gateway=gateway: gateway.state(name) == "healthy")  # type: ignore[misc]

@@ -362,12 +362,12 @@ def answering(raw: bytes, *, then_close: bool = False) -> Script:
     return script
 
 
-def each(behaviour: Callable[[Connection, Request], object]) -> Script:
-    """A script that calls `behaviour` with the head of every request, its body still unread."""
+def each(behavior: Callable[[Connection, Request], object]) -> Script:
+    """A script that calls `behavior` with the head of every request, its body still unread."""
 
     def script(connection: Connection) -> None:
         while True:
-            behaviour(connection, connection.head())
+            behavior(connection, connection.head())
 
     return script
 

@@ -395,7 +395,7 @@ class Bus:
                 self._log(logging.WARNING, f"dial {address} {fault}", text)
 
     def _refused(self, error: Exception) -> None:
-        if self._connection is not None:  # while dialling, the dial's own line says it
+        if self._connection is not None:  # while dialing, the dial's own line says it
             self.counters["errors"] += 1
             self.fault = self._describe(error)
             self._log(logging.WARNING, "refused", f"bus: {self.fault}")

@@ -1,1 +1,1 @@
-"""The protocol between hosts and gateways: messages, keys, challenges and enrolments."""
+"""The protocol between hosts and gateways: messages, keys, challenges and enrollments."""

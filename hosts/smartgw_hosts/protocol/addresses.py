@@ -1,4 +1,4 @@
-"""Parses host addresses and decides which IP addresses may be dialled (contract 2.5).
+"""Parses host addresses and decides which IP addresses may be dialed (contract 2.5).
 
 Resolve `address.host` if there is no `address.ip`, and dial only what `endpoints` returns. Unusual
 spellings of IPv4 addresses, such as `0x7f.1`, count as names, and their resolved address is
@@ -87,7 +87,7 @@ def authority_of(host: str, port: int) -> str:
 def parse_address(text: str) -> Address:
     """Parse a host's address: http or https, host and port, and optionally `/`.
 
-    Raises AddressRefused (contract 2.5). `endpoints` decides whether the address may be dialled.
+    Raises AddressRefused (contract 2.5). `endpoints` decides whether the address may be dialed.
     """
     return _parse(text)
 
@@ -116,7 +116,7 @@ def endpoints(
     networks: Sequence[IPv4Network | IPv6Network],
     own: frozenset[tuple[str, int]],
 ) -> tuple[Endpoint, ...]:
-    """Return the IP addresses that may be dialled for `address`, in the resolver's order.
+    """Return the IP addresses that may be dialed for `address`, in the resolver's order.
 
     Args:
         resolved: the resolved IP addresses. They are ignored if the address has an `ip`.
@@ -144,7 +144,7 @@ def permitted(
     networks: Sequence[IPv4Network | IPv6Network],
     own: frozenset[tuple[str, int]],
 ) -> str | None:
-    """Return None if an IP address may be dialled, or the reason why not.
+    """Return None if an IP address may be dialed, or the reason why not.
 
     Args:
         networks: the cluster's `host_networks`.
@@ -155,35 +155,35 @@ def permitted(
     an invalid `own`.
     """
     try:
-        dialled = ip_address(ip)
+        dialed = ip_address(ip)
     except ValueError:
         return f"{ip[:64]!a} is not an IP address"
-    if isinstance(dialled, IPv6Address) and dialled.scope_id is not None:
-        return f"{dialled} has a zone"
-    for face in (dialled, *_embedded(dialled)):
+    if isinstance(dialed, IPv6Address) and dialed.scope_id is not None:
+        return f"{dialed} has a zone"
+    for face in (dialed, *_embedded(dialed)):
         fault = _fault(face, port, networks, own)
         if fault is not None:
-            stands_for = "" if face == dialled else f" stands for {face}, which"
-            return f"{dialled}{stands_for} {fault}"
+            stands_for = "" if face == dialed else f" stands for {face}, which"
+            return f"{dialed}{stands_for} {fault}"
     return None
 
 
 def public(ip: str, networks: Sequence[IPv4Network | IPv6Network] = ()) -> str | None:
-    """Return None if an address from a tenant's DNS may be dialled, or the reason why not.
+    """Return None if an address from a tenant's DNS may be dialed, or the reason why not.
 
     Allowed are public unicast addresses and those in `networks`. IPv6 addresses that represent IPv4
     ones are not.
     """
     try:
-        dialled = ip_address(ip)
+        dialed = ip_address(ip)
     except ValueError:
         return f"{ip[:64]!a} is not an IP address"
-    if any(dialled in network for network in networks):
+    if any(dialed in network for network in networks):
         return None
-    if isinstance(dialled, IPv6Address) and dialled not in _UNICAST:
-        return f"{dialled} is not a public address"
-    if any(dialled in network for network in _SPECIAL):
-        return f"{dialled} is not a public address"
+    if isinstance(dialed, IPv6Address) and dialed not in _UNICAST:
+        return f"{dialed} is not a public address"
+    if any(dialed in network for network in _SPECIAL):
+        return f"{dialed} is not a public address"
     return None
 
 
@@ -194,7 +194,7 @@ def outside(
     own: frozenset[tuple[str, int]],
     allowed: Sequence[IPv4Network | IPv6Network],
 ) -> str | None:
-    """Return None if an address that is no host's may be dialled with TLS, or the reason why not.
+    """Return None if an address that is no host's may be dialed with TLS, or the reason why not.
 
     That is any that `permitted` allows, and public ones: all, or only those in `allowed`, if there
     are any. The other arguments are as in `permitted`.

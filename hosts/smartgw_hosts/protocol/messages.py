@@ -88,7 +88,7 @@ class MessageFault(StrEnum):
     SUPERSEDED_BOOT = "superseded_boot"
     REPLAYED = "replayed"
     NOT_ENROLLED = "not_enrolled"
-    EXPIRED_ENROLMENT = "expired_enrolment"
+    EXPIRED_ENROLLMENT = "expired_enrollment"
     APP_REFUSED = "app_refused"
 
 

@@ -17,7 +17,7 @@ from smartgw_hosts.bus.client import Bus, BusAway
 from smartgw_hosts.bus.queue import Delivery, Job
 from smartgw_hosts.protocol import messages
 from smartgw_hosts.protocol.challenge import Proof, Verdict
-from smartgw_hosts.protocol.enrolment import Enrolment
+from smartgw_hosts.protocol.enrollment import Enrollment
 from smartgw_hosts.protocol.identity import PublicKey
 from smartgw_hosts.protocol.messages import Message, MessageFault, SignedMessage
 from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
@@ -74,15 +74,15 @@ class Prober(Protocol):
     async def prove(self, host_id: str, address: str, key: PublicKey) -> Verdict: ...
 
 
-class EnrolmentSource(Protocol):
-    """A source of enrolments: the present list, and a callback on the event loop for each
+class EnrollmentSource(Protocol):
+    """A source of enrollments: the present list, and a callback on the event loop for each
     new one.
     """
 
     @property
-    def current(self) -> tuple[Enrolment, ...]: ...
+    def current(self) -> tuple[Enrollment, ...]: ...
 
-    async def watch(self, changed: Callable[[tuple[Enrolment, ...]], None]) -> None: ...
+    async def watch(self, changed: Callable[[tuple[Enrollment, ...]], None]) -> None: ...
 
 
 @dataclass(slots=True)
@@ -111,14 +111,14 @@ class Discovery:
         on_update: called on the event loop with changed records and the ids of removed hosts.
         degraded: returns whether a NATS server is unreachable or partitioned.
         clock: returns monotonic seconds.
-        trust: the enrolments, None only if the pool trusts the first use of a key.
+        trust: the enrollments, None only if the pool trusts the first use of a key.
     """
 
     def __init__(
         self,
         bus: Bus,
         pool: Pool,
-        trust: EnrolmentSource | None,
+        trust: EnrollmentSource | None,
         prober: Prober,
         on_update: OnUpdate,
         *,
@@ -158,14 +158,14 @@ class Discovery:
         bus.follow(messages.subscription(pool.cluster), self._receive)
 
     async def start(self, restored: Iterable[KnownHost] = ()) -> None:
-        """Load the enrolments and start the background tasks.
+        """Load the enrollments and start the background tasks.
 
         `restored`: the hosts known before a restart, which are verified first (11.2).
         """
         self._seen = self._clock()
         if self._trust is not None:
-            self._enrol(self._trust.current)
-            self._loops.append(asyncio.create_task(self._watch(self._trust), name="enrolments"))
+            self._enroll(self._trust.current)
+            self._loops.append(asyncio.create_task(self._watch(self._trust), name="enrollments"))
         if hosts := tuple(restored):
             self._carry_out(self._pool.restore(hosts, self._now(), time.time()))
         self._loops.append(asyncio.create_task(self._ticks(), name="discovery ticks"))
@@ -241,15 +241,15 @@ class Discovery:
             self._asks.add(task)
             task.add_done_callback(self._ask_ended)
 
-    def _enrol(self, enrolments: tuple[Enrolment, ...]) -> None:
-        self._carry_out(self._pool.enrol(enrolments, self._now(), time.time()))
+    def _enroll(self, enrollments: tuple[Enrollment, ...]) -> None:
+        self._carry_out(self._pool.enroll(enrollments, self._now(), time.time()))
 
-    async def _watch(self, trust: EnrolmentSource) -> None:
+    async def _watch(self, trust: EnrollmentSource) -> None:
         while True:
             try:
-                await trust.watch(self._enrol)
+                await trust.watch(self._enroll)
             except Exception as error:
-                self._log(logging.ERROR, "trust", "discovery: enrolments failed", error=error)
+                self._log(logging.ERROR, "trust", "discovery: enrollments failed", error=error)
             await asyncio.sleep(RETRY)
 
     async def _ticks(self) -> None:

@@ -14,7 +14,7 @@ from typing import Any, Final
 
 from smartgw_hosts.protocol import messages
 from smartgw_hosts.protocol.challenge import Proof, Verdict
-from smartgw_hosts.protocol.enrolment import Enrolment
+from smartgw_hosts.protocol.enrollment import Enrollment
 from smartgw_hosts.protocol.messages import MessageFault, SignedMessage
 from smartgw_hosts.registry import serialize
 from smartgw_hosts.registry.pool import Pool
@@ -64,10 +64,10 @@ class RecordedPool(Pool):
         self._note(("suspect", now, host_id))
         return super().suspect(host_id, now)
 
-    def enrol(self, enrolments: Iterable[Enrolment], now: float, wall_s: float) -> list[Action]:
-        enrolments = tuple(enrolments)
-        self._note(("enrol", now, wall_s, enrolments))
-        return super().enrol(enrolments, now, wall_s)
+    def enroll(self, enrollments: Iterable[Enrollment], now: float, wall_s: float) -> list[Action]:
+        enrollments = tuple(enrollments)
+        self._note(("enroll", now, wall_s, enrollments))
+        return super().enroll(enrollments, now, wall_s)
 
     def restore(self, hosts: Iterable[KnownHost], now: float, wall_s: float) -> list[Action]:
         hosts = tuple(hosts)
@@ -160,7 +160,7 @@ def read(lines: Iterable[bytes]) -> Iterator[RecordedInput]:
                 raise ValueError("checksum")
             if f'{body},"{checksum}"]\n' != text:
                 raise ValueError("form")
-            if kind in ("begin", "tick", "enrol", "restore"):
+            if kind in ("begin", "tick", "enroll", "restore"):
                 offset = value[2] - value[1]
             elif kind == "message":
                 offset = value[2] / 1000 - value[1]
@@ -215,8 +215,8 @@ class Player:
                 return pool.verdict(ticket, Verdict(Proof(proof), detail), now)
             case "suspect", (host_id,):
                 return pool.suspect(host_id, now)
-            case "enrol", (wall, enrolments):
-                return pool.enrol(map(serialize.enrolment_of, enrolments), now, wall)
+            case "enroll", (wall, enrollments):
+                return pool.enroll(map(serialize.enrollment_of, enrollments), now, wall)
             case "restore", (wall, hosts):
                 return pool.restore(map(serialize.known_of, hosts), now, wall)
             case "tick", (wall,):

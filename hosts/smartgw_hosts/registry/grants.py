@@ -1,13 +1,13 @@
 """The state of each host, and the apps that it is enrolled for at a given time (contract 1.4).
 
-`Grants` applies the enrolment list, its expiry dates and, in development, the trust on first use.
+`Grants` applies the enrollment list, its expiry dates and, in development, the trust on first use.
 An announcement alone never gives trust.
 """
 
 from collections.abc import Iterable, Mapping
 from typing import Any, Literal, Self
 
-from smartgw_hosts.protocol.enrolment import Enrolment
+from smartgw_hosts.protocol.enrollment import Enrollment
 from smartgw_hosts.protocol.identity import PublicKey
 from smartgw_hosts.protocol.messages import (
     BusMessageRefused,
@@ -18,7 +18,7 @@ from smartgw_hosts.protocol.messages import (
 )
 from smartgw_hosts.registry.clock import WallClock
 from smartgw_hosts.registry.records import HostRecord, HostState
-from smartgw_hosts.registry.serialize import description_of, enrolment_of, record_of
+from smartgw_hosts.registry.serialize import description_of, enrollment_of, record_of
 from smartgw_hosts.registry.timers import Timers
 
 
@@ -28,7 +28,7 @@ class Host:
     Attributes:
         description, sequence: content and number of the last message.
         heard: monotonic time of that message.
-        cost: bytes that count towards the limits for hosts without enrolment, or 0.
+        cost: bytes that count towards the limits for hosts without enrollment, or 0.
     """
 
     __slots__ = ("cost", "description", "heard", "record", "sequence", "trusted")
@@ -57,8 +57,8 @@ class Host:
         return host
 
 
-Grant = Enrolment | MessageFault
-"""The enrolment of a host, or why it is not trusted."""
+Grant = Enrollment | MessageFault
+"""The enrollment of a host, or why it is not trusted."""
 
 _ANY_APP = ("*",)
 
@@ -66,55 +66,55 @@ _ANY_APP = ("*",)
 class Grants:
     """The grants by host id. `wall` is the believed Unix time in seconds."""
 
-    __slots__ = ("_cluster", "_enrolments", "_expiries", "_trust")
+    __slots__ = ("_cluster", "_enrollments", "_expiries", "_trust")
 
-    def __init__(self, cluster: str, trust: Literal["enrolment", "first-use"]) -> None:
+    def __init__(self, cluster: str, trust: Literal["enrollment", "first-use"]) -> None:
         self._cluster = cluster
         self._trust = trust
-        self._enrolments: dict[str, Enrolment] = {}
+        self._enrollments: dict[str, Enrollment] = {}
         self._expiries = Timers()
 
-    def dump(self) -> tuple[tuple[Enrolment, ...], dict[str, float]]:
+    def dump(self) -> tuple[tuple[Enrollment, ...], dict[str, float]]:
         """Return the state for `load`: the list in force, and the entries that have yet to
         expire.
         """
-        return tuple(self._enrolments.values()), self._expiries.dump()
+        return tuple(self._enrollments.values()), self._expiries.dump()
 
     def load(self, data: Any) -> None:
         """Restore a state from `dump`, which may have been converted to JSON."""
-        enrolments, expiries = data
-        self._enrolments = {entry.host_id: entry for entry in map(enrolment_of, enrolments)}
+        enrollments, expiries = data
+        self._enrollments = {entry.host_id: entry for entry in map(enrollment_of, enrollments)}
         self._expiries.load(expiries)
 
-    def replace(self, enrolments: Iterable[Enrolment]) -> list[str]:
+    def replace(self, enrollments: Iterable[Enrollment]) -> list[str]:
         """Replace the list. Return the hosts whose entry has changed."""
-        before, self._enrolments = self._enrolments, {}
-        for enrolment in enrolments:
+        before, self._enrollments = self._enrollments, {}
+        for enrollment in enrollments:
             # A host may stand in the list for several clusters; the entry for ours counts.
-            if enrolment.cluster == self._cluster or enrolment.host_id not in self._enrolments:
-                self._enrolments[enrolment.host_id] = enrolment
+            if enrollment.cluster == self._cluster or enrollment.host_id not in self._enrollments:
+                self._enrollments[enrollment.host_id] = enrollment
         changed: list[str] = []
-        for host_id in dict.fromkeys((*before, *self._enrolments)):
-            if before.get(host_id) != self._enrolments.get(host_id):
+        for host_id in dict.fromkeys((*before, *self._enrollments)):
+            if before.get(host_id) != self._enrollments.get(host_id):
                 changed.append(host_id)
                 self.watch(host_id)
         return changed
 
     @property
-    def entries(self) -> Mapping[str, Enrolment]:
+    def entries(self) -> Mapping[str, Enrollment]:
         """The list by host id, with expired entries and those of other clusters."""
-        return self._enrolments
+        return self._enrollments
 
     def watch(self, host_id: str) -> None:
-        """Include this host in `expired` when its enrolment ends."""
-        enrolment = self._enrolments.get(host_id)
-        if enrolment is None or enrolment.expires is None:
+        """Include this host in `expired` when its enrollment ends."""
+        enrollment = self._enrollments.get(host_id)
+        if enrollment is None or enrollment.expires is None:
             self._expiries.cancel(host_id)
         else:
-            self._expiries.set(host_id, enrolment.expires)
+            self._expiries.set(host_id, enrollment.expires)
 
     def expired(self, wall: float) -> str | None:
-        """Return the next host whose enrolment has expired, or None. Each is returned once."""
+        """Return the next host whose enrollment has expired, or None. Each is returned once."""
         return self._expiries.pop(wall)
 
     def next_expiry(self, wall: float) -> str | None:
@@ -123,24 +123,24 @@ class Grants:
 
     def listed(self, host_id: str) -> bool:
         """Return whether the list has an entry for the host, even an expired one."""
-        return host_id in self._enrolments
+        return host_id in self._enrollments
 
     def enrolled(self, host_id: str, wall: float) -> Grant:
         """Return the grant of a host according to the list."""
-        enrolment = self._enrolments.get(host_id)
-        if enrolment is None:
+        enrollment = self._enrollments.get(host_id)
+        if enrollment is None:
             return MessageFault.NOT_ENROLLED
-        if enrolment.cluster != self._cluster:
+        if enrollment.cluster != self._cluster:
             return MessageFault.WRONG_CLUSTER
-        if enrolment.expires is not None and enrolment.expires <= wall:
-            return MessageFault.EXPIRED_ENROLMENT
-        return enrolment
+        if enrollment.expires is not None and enrollment.expires <= wall:
+            return MessageFault.EXPIRED_ENROLLMENT
+        return enrollment
 
     def of(self, host_id: str, key: PublicKey | None, wall: float) -> Grant:
         """Return the grant of a host with this key. A new host has the key of its message."""
         grant = self.enrolled(host_id, wall)
         if self._trust == "first-use" and key is not None and grant is MessageFault.NOT_ENROLLED:
-            return Enrolment(host_id, key, self._cluster, _ANY_APP)
+            return Enrollment(host_id, key, self._cluster, _ANY_APP)
         return grant
 
 
@@ -164,14 +164,14 @@ def signer(claims: Message, host: Host | None, grant: Grant) -> PublicKey:
     Raises BusMessageRefused if no signature would be valid.
     """
     described = claims.description
-    if isinstance(grant, Enrolment):
+    if isinstance(grant, Enrollment):
         key = grant.key
     elif host is not None and host.record.state is HostState.PROVISIONAL:
         key = host.record.key
     elif host is None and described is not None:
         key = described.key
     else:
-        raise BusMessageRefused(grant, "the host has no enrolment in force")
+        raise BusMessageRefused(grant, "the host has no enrollment in force")
     if described is not None and described.key != key:
         reason = MessageFault.UNKNOWN_KEY if host is None else MessageFault.KEY_CHANGED
         raise BusMessageRefused(reason, f"key {described.key.key_id} instead of {key.key_id}")
@@ -190,7 +190,7 @@ def authenticate(
     key = signer(signed.claims, host, grant)
     message = signed.check(key)
     said = message.time_ms / 1000
-    if not clock.accepts(said, now, wall, trusted=isinstance(grant, Enrolment)):
+    if not clock.accepts(said, now, wall, trusted=isinstance(grant, Enrollment)):
         raise BusMessageRefused(
             MessageFault.STALE, f"the host's clock is {said - wall:+.1f} s from ours"
         )

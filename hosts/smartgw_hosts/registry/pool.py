@@ -1,7 +1,7 @@
 """Keeps the state of all hosts, and decides what happens to each (contract 1.2 to 1.9, 2.2).
 
-The pool is a deterministic state machine without I/O. Its inputs are messages, verdicts, enrolments
-and times. It returns actions.
+The pool is a deterministic state machine without I/O. Its inputs are messages, verdicts,
+enrollments and times. It returns actions.
 """
 
 from collections.abc import Iterable, Mapping
@@ -9,7 +9,7 @@ from dataclasses import replace
 from typing import Any, Self
 
 from smartgw_hosts.protocol.challenge import Verdict
-from smartgw_hosts.protocol.enrolment import Enrolment
+from smartgw_hosts.protocol.enrollment import Enrollment
 from smartgw_hosts.protocol.identity import PublicKey
 from smartgw_hosts.protocol.messages import (
     UNREADY_REASONS,
@@ -48,7 +48,7 @@ _PARTS = ("tickets", "clock", "grants", "leases", "checks", "move_checks", "remo
 UNHEARD_RATE = 100.0
 """Maximum challenges per second to all hosts whose heartbeats a degraded NATS does not deliver."""
 RECORD_BYTES = 1024
-"""Memory for a host without enrolment, in addition to its message."""
+"""Memory for a host without enrollment, in addition to its message."""
 
 
 class Pool:
@@ -125,8 +125,8 @@ class Pool:
         return None if host is None else host.record
 
     @property
-    def enrolments(self) -> Mapping[str, Enrolment]:
-        """The enrolment list by host id. See `Grants.entries`."""
+    def enrollments(self) -> Mapping[str, Enrollment]:
+        """The enrollment list by host id. See `Grants.entries`."""
         return self._grants.entries
 
     def grant(self, host_id: str, key: PublicKey, now: float, wall_s: float) -> Grant:
@@ -150,7 +150,7 @@ class Pool:
     def is_news(self, claims: Message, now: float, wall_ms: int) -> bool:
         """Return whether a message of an enrolled host is new, ignoring its time."""
         host, grant = self._look_up(claims, self._clock.guess(now, wall_ms / 1000))
-        if claims.description is None or not isinstance(grant, Enrolment):
+        if claims.description is None or not isinstance(grant, Enrollment):
             return False
         return host is None or (claims.boot, claims.sequence) > (host.record.boot, host.sequence)
 
@@ -194,17 +194,17 @@ class Pool:
             (self._check_move if host.record.pending_address else self._check)(host, now)
         return self._flush()
 
-    def enrol(self, enrolments: Iterable[Enrolment], now: float, wall_s: float) -> list[Action]:
-        """Replace the enrolment list. Hosts lose removed rights at once (1.4)."""
+    def enroll(self, enrollments: Iterable[Enrollment], now: float, wall_s: float) -> list[Action]:
+        """Replace the enrollment list. Hosts lose removed rights at once (1.4)."""
         wall = self._clock.believed(now, wall_s)
-        for host_id in self._grants.replace(enrolments):
+        for host_id in self._grants.replace(enrollments):
             self._reconsider(host_id, now, wall)
         return self._flush()
 
     def restore(self, hosts: Iterable[KnownHost], now: float, wall_s: float) -> list[Action]:
-        """Add the hosts known before a restart. Call it after `enrol` and before the bus connects.
+        """Add the hosts known before a restart. Call it after `enroll` and before the bus connects.
 
-        Hosts without a valid enrolment are skipped. The others are verified before they get
+        Hosts without a valid enrollment are skipped. The others are verified before they get
         requests. Their leases start when the bus connects (11.2).
         """
         self._leases.bus_lost(now)
@@ -321,7 +321,7 @@ class Pool:
         self, message: Message, described: Description, grant: Grant, size: int, now: float
     ) -> None:
         """Add a new host after its first message (1.3)."""
-        trusted = isinstance(grant, Enrolment)
+        trusted = isinstance(grant, Enrollment)
         if trusted and self._grants.listed(message.host_id):
             cost = 0
             if len(self._hosts) - self._strangers >= self.settings.max_hosts:
@@ -388,7 +388,7 @@ class Pool:
                 http2=described.http2,
             )
             self._set_apps(host, grant)
-        if isinstance(grant, Enrolment) and not host.trusted:
+        if isinstance(grant, Enrollment) and not host.trusted:
             self._trust(host, grant)
         if anew:
             self._checks.void(message.host_id)
@@ -522,7 +522,7 @@ class Pool:
     # Trust.
 
     def _reconsider(self, host_id: str, now: float, wall: float) -> None:
-        """Apply a changed or expired enrolment."""
+        """Apply a changed or expired enrollment."""
         host = self._hosts.get(host_id)
         if host is None:
             return
@@ -545,8 +545,8 @@ class Pool:
             self._move(host, Event.UNTRUSTED, str(MessageFault.KEY_CHANGED), now, detail)
             self._set_apps(host, MessageFault.KEY_CHANGED)
 
-    def _trust(self, host: Host, grant: Enrolment) -> None:
-        """Apply a host's enrolment. It no longer counts towards the limits for unknown hosts."""
+    def _trust(self, host: Host, grant: Enrollment) -> None:
+        """Apply a host's enrollment. It no longer counts towards the limits for unknown hosts."""
         host_id = host.record.host_id
         host.trusted = True
         if self._grants.listed(host_id):
@@ -558,9 +558,9 @@ class Pool:
 
     def _set_apps(self, host: Host, grant: Grant) -> None:
         apps, refused = divide(host.description.apps, grant)
-        if isinstance(grant, Enrolment) and refused != host.record.refused_apps:
+        if isinstance(grant, Enrollment) and refused != host.record.refused_apps:
             self.counters[MessageFault.APP_REFUSED] += len(refused)
-        granted = grant.apps if isinstance(grant, Enrolment) else ()
+        granted = grant.apps if isinstance(grant, Enrollment) else ()
         self._change(host, apps=apps, refused_apps=refused, granted=granted)
 
     def _check_room(self, number: int, cost: int) -> None:

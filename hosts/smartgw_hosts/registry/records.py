@@ -12,8 +12,8 @@ from smartgw_hosts.protocol.messages import Description, MessageFault
 class PoolSettings:
     """The settings of contract 1.4 to 1.8 and 2.2, in seconds, numbers and bytes.
 
-    A lease lasts `missed` heartbeats. `trust` is "enrolment", or "first-use" for development. With
-    the latter, a host without enrolment is bound to its first key and may serve any app.
+    A lease lasts `missed` heartbeats. `trust` is "enrollment", or "first-use" for development. With
+    the latter, a host without enrollment is bound to its first key and may serve any app.
     """
 
     heartbeat: float = 5.0
@@ -25,7 +25,7 @@ class PoolSettings:
     max_provisional: int = 1000
     max_provisional_bytes: int = 4 << 20
     max_hosts: int = 50_000
-    trust: Literal["enrolment", "first-use"] = "enrolment"
+    trust: Literal["enrollment", "first-use"] = "enrollment"
 
 
 class HostState(StrEnum):
@@ -53,7 +53,7 @@ class HostRecord:
         verified_at: time of the last successful verification.
         pending_address: a new address that is not verified yet; `address` stays in use.
         pending_reason: why it is not verified.
-        granted: the apps that its enrolment allows, possibly as patterns.
+        granted: the apps that its enrollment allows, possibly as patterns.
         http2: its app speaks HTTP/2.
     """
 
@@ -167,11 +167,11 @@ TRANSITIONS: dict[tuple[HostState, Event], HostState | None] = {
     (_U, Event.UNREADY): _U,
     # Only a healthy host has a lease.
     (_H, Event.LEASE_OVER): _U,
-    # Enrolment removed, expired, or given another key: ends routing at once.
+    # Enrollment removed, expired, or given another key: ends routing at once.
     (_P, Event.UNTRUSTED): _U,
     (_H, Event.UNTRUSTED): _U,
     (_U, Event.UNTRUSTED): _U,
-    # Long not heard; or a stranger that left, or whose id an enrolment gives to another key.
+    # Long not heard; or a stranger that left, or whose id an enrollment gives to another key.
     (_P, Event.FORGOTTEN): None,
     (_U, Event.FORGOTTEN): None,
 }

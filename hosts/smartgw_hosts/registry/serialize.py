@@ -4,18 +4,18 @@ from dataclasses import fields
 from functools import partial
 from typing import Any, TypeVar
 
-from smartgw_hosts.protocol.enrolment import Enrolment
+from smartgw_hosts.protocol.enrollment import Enrollment
 from smartgw_hosts.protocol.identity import PublicKey
 from smartgw_hosts.protocol.messages import Description
 from smartgw_hosts.registry.records import HostRecord, HostState, KnownHost
 
 _MEMBERS = {
     kind: tuple(field.name for field in fields(kind))
-    for kind in (HostRecord, Description, Enrolment)
+    for kind in (HostRecord, Description, Enrollment)
 }
 _NEVER = float("-inf")
 
-T = TypeVar("T", HostRecord, Description, Enrolment)
+T = TypeVar("T", HostRecord, Description, Enrollment)
 
 
 def plain(value: object) -> object:
@@ -24,7 +24,7 @@ def plain(value: object) -> object:
         return value.text
     if isinstance(value, KnownHost):
         return [value.host_id, value.boot, value.description]
-    if isinstance(value, HostRecord | Description | Enrolment):
+    if isinstance(value, HostRecord | Description | Enrollment):
         return [getattr(value, name) for name in _MEMBERS[type(value)]]
     raise TypeError(f"{type(value).__name__} is not recorded")
 
@@ -45,7 +45,7 @@ def _of(kind: type[T], value: Any) -> T:
 
 record_of = partial(_of, HostRecord)
 description_of = partial(_of, Description)
-enrolment_of = partial(_of, Enrolment)
+enrollment_of = partial(_of, Enrollment)
 
 
 def known_of(value: Any) -> KnownHost:

@@ -148,7 +148,7 @@ class SidecarConnection(asyncio.Protocol):
         """Handle the timeout."""
         self.transport.abort()
 
-    def _tunnelled(self) -> None:
+    def _tunneled(self) -> None:
         self.deadline = time.monotonic() + TUNNEL_TIMEOUT
 
 
@@ -462,8 +462,8 @@ class HttpConnection(SidecarConnection):
             return
         self.upgraded = True
         app.become_relay()
-        join(self.transport, app.transport, lambda: self._registry.lost(self), self._tunnelled)
-        self._tunnelled()
+        join(self.transport, app.transport, lambda: self._registry.lost(self), self._tunneled)
+        self._tunneled()
         if not self._app_full:
             self.transport.resume_reading()
         if self._input:

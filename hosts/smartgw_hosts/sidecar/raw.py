@@ -117,7 +117,7 @@ class RawConnection(SidecarConnection):
             if not self._proven and not self._registry.begun(self, proven=False):
                 reset(self.transport)
                 return
-            self._tunnelled()
+            self._tunneled()
             self.transport.pause_reading()
             self._task = asyncio.create_task(self._connect())
 
@@ -139,7 +139,7 @@ class RawConnection(SidecarConnection):
             self.transport,
             upstream,
             lambda: self._registry.lost(self),
-            self._tunnelled,
+            self._tunneled,
             first_ended=self._ended,
         )
         self.transport.resume_reading()

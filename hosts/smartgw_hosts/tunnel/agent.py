@@ -31,7 +31,7 @@ from smartgw_hosts.tasks import (
     wait_at_most,
 )
 from smartgw_hosts.tunnel.connection import TunnelConnection
-from smartgw_hosts.tunnel.dial import GatewayDialler, TunnelRefused
+from smartgw_hosts.tunnel.dial import GatewayDialer, TunnelRefused
 from smartgw_hosts.tunnel.http2_app import Http2Apps
 from smartgw_hosts.tunnel.opening import Greeting, OpeningFault, encode_opening
 from smartgw_hosts.tunnel.pins import PinnedKeys, state_directory
@@ -115,7 +115,7 @@ class TunnelAgent:
         pin_file: where the host stores the keys that it learns in a key rotation. They take
             precedence over `pin`. The default is a file in `~/.local/state/smartgw`.
         tls: TLS context that checks it, by default with the system's authorities.
-        token: an enrolment token for the first start, or a token of the platform. A file is read
+        token: an enrollment token for the first start, or a token of the platform. A file is read
             for each tunnel.
         cluster: the id of the host's cluster. A gateway of another cluster is not joined.
         on_serving: called once, when a gateway first accepts a tunnel while the app is up. The
@@ -184,7 +184,7 @@ class TunnelAgent:
         self._listed_keys: dict[TunnelConnection, tuple[PublicKey, ...]] = {}
         # What no gateway would accept is refused here, not later.
         self._message(self._gateways[0], Greeting("any", "any", ""))
-        self._dialler = GatewayDialler(self._pins, tls, insecure=insecure)
+        self._dialer = GatewayDialer(self._pins, tls, insecure=insecure)
         self._allows_plaintext = insecure or any(url.scheme == "http" for url in self._gateways)
         self._known = KnownGateways(gateways_file, [str(url) for url in self._gateways])
         self._plan = TunnelPlan(tunnels, self._known.urls)
@@ -288,7 +288,7 @@ class TunnelAgent:
                     self._wake.clear()
                     await self._wake.wait()
 
-    # ---- dialling ----
+    # ---- dialing ----
 
     async def _keep(self) -> None:
         """Dial whenever a place needs another tunnel."""
@@ -325,7 +325,7 @@ class TunnelAgent:
                 text += f"; {fault.remedy}"
             self._warn(logging.WARNING, f"{url} {text}", f"no tunnel to {url}: {text}")
         else:
-            self._plan.dialled(target, time.monotonic(), random.random(), useful=useful)
+            self._plan.dialed(target, time.monotonic(), random.random(), useful=useful)
             self._warn_of_failing_search()
         self._wake.set()
 
@@ -340,7 +340,7 @@ class TunnelAgent:
                 "this host was configured with TLS, so it does not dial a gateway without TLS; "
                 "set tunnels.url of that gateway to an https:// URL"
             )
-        connection = await self._dialler.connect(url, turn)
+        connection = await self._dialer.connect(url, turn)
         tunnel = None
         try:
             greeting = await connection.greet(url)
@@ -467,5 +467,5 @@ class TunnelAgent:
         elif all(other.place != tunnel.place for other in self._open):
             self._plan.forget(tunnel.place)
         if not self._open and not self._ending and not self._superseded.is_set():
-            self._warn(logging.WARNING, "lost", "no tunnel to any gateway is left; dialling again")
+            self._warn(logging.WARNING, "lost", "no tunnel to any gateway is left; dialing again")
         self._wake.set()

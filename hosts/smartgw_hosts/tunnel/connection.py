@@ -85,7 +85,7 @@ class TunnelOwner(Protocol):
         """Forget a tunnel that has ended."""
 
 
-class TunnelConnection(Http2ServerSession["TunnelledRequest"]):
+class TunnelConnection(Http2ServerSession["TunneledRequest"]):
     """One tunnel.
 
     Attributes:
@@ -165,7 +165,7 @@ class TunnelConnection(Http2ServerSession["TunnelledRequest"]):
     # ---- requests ----
 
     def _begin(self, number: int, fields: Pairs, done: bool) -> None:
-        stream = self._streams[number] = TunnelledRequest(self, self._h2, number, self._owner)
+        stream = self._streams[number] = TunneledRequest(self, self._h2, number, self._owner)
         stream.begin(fields, done)
 
     def told(self, places: Mapping[str, str | None], search: list[str] | None) -> None:
@@ -173,7 +173,7 @@ class TunnelConnection(Http2ServerSession["TunnelledRequest"]):
         self._owner.told(self, places, search)
 
 
-class TunnelledRequest:
+class TunneledRequest:
     """One stream of a tunnel: a request to the app, or a WebSocket (RFC 8441).
 
     It is a `RequestStream`, and the `Http2Requester` of a connection to the app.

@@ -139,7 +139,7 @@ class GatewayConnection(asyncio.Protocol):
         await self._changed.wait()
 
 
-class GatewayDialler:
+class GatewayDialer:
     """Dials gateways that prove a pinned key, or have a valid certificate.
 
     Args:
@@ -163,7 +163,7 @@ class GatewayDialler:
         addresses = await self._resolver.resolve(near.host)
         ip = addresses[turn % len(addresses)]
         if url.scheme == "http" and not self._insecure and not ip.startswith(_LOOPBACK):
-            raise OSError("without TLS only this machine is dialled; use https://")
+            raise OSError("without TLS only this machine is dialed; use https://")
         loop = asyncio.get_running_loop()
         _, connection = await loop.create_connection(GatewayConnection, ip, near.port)
         try:

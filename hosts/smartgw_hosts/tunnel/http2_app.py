@@ -33,7 +33,7 @@ class Http2Apps:
         self._pool = pool
         self._flush_queue = flush_queue
         self._open: list[AppSession] = []
-        self._dialling: asyncio.Task[None] | None = None
+        self._dialing: asyncio.Task[None] | None = None
 
     def take(self) -> "AppStream | None":
         """Return a stream for a request, or None if another connection is needed."""
@@ -42,10 +42,10 @@ class Http2Apps:
     async def connect(self) -> "AppStream":
         """Return a stream of a new connection. Raises OSError, including TimeoutError."""
         while (stream := self.take()) is None:
-            if self._dialling is None:
-                self._dialling = asyncio.create_task(self._dial())
+            if self._dialing is None:
+                self._dialing = asyncio.create_task(self._dial())
             # All that wait share one attempt.
-            await asyncio.shield(self._dialling)
+            await asyncio.shield(self._dialing)
         return stream
 
     async def _dial(self) -> None:
@@ -57,7 +57,7 @@ class Http2Apps:
                 await session.settled
             self._open.append(session)
         finally:
-            self._dialling = None
+            self._dialing = None
             if session is not None and session not in self._open:
                 session.transport.abort()
 
@@ -68,8 +68,8 @@ class Http2Apps:
 
     def close(self) -> None:
         """Abort all connections."""
-        if self._dialling is not None:
-            self._dialling.cancel()
+        if self._dialing is not None:
+            self._dialing.cancel()
         for session in self._open:
             session.transport.abort()
 

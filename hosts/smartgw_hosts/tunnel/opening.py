@@ -56,7 +56,7 @@ class OpeningFault(StrEnum):
     BAD_SIGNATURE = "bad_signature"
     TOKEN_OVER = "token_over"
     STATE_UNAVAILABLE = "state_unavailable"
-    EXPIRED_ENROLMENT = "expired_enrolment"
+    EXPIRED_ENROLLMENT = "expired_enrollment"
     APP_REFUSED = "app_refused"
     SUPERSEDED_BOOT = "superseded_boot"
     TOO_MANY = "too_many"
@@ -79,7 +79,7 @@ STATUS: Final = {
     OpeningFault.BAD_SIGNATURE: 403,
     OpeningFault.TOKEN_OVER: 403,
     OpeningFault.STATE_UNAVAILABLE: 503,
-    OpeningFault.EXPIRED_ENROLMENT: 403,
+    OpeningFault.EXPIRED_ENROLLMENT: 403,
     OpeningFault.APP_REFUSED: 403,
     OpeningFault.SUPERSEDED_BOOT: 409,
     OpeningFault.TOO_MANY: 429,
@@ -88,12 +88,12 @@ STATUS: Final = {
 """The status of each refusal."""
 REMEDIES: Final = {
     OpeningFault.WRONG_CLUSTER: "dial a gateway of the host's own cluster",
-    OpeningFault.WRONG_ADDRESS: "add the dialled name to tunnels.names at the gateways",
-    OpeningFault.NOT_ENROLLED: "enrol the host with this key: smartgw enrol",
+    OpeningFault.WRONG_ADDRESS: "add the dialed name to tunnels.names at the gateways",
+    OpeningFault.NOT_ENROLLED: "enroll the host with this key: smartgw enroll",
     OpeningFault.BAD_SIGNATURE: "use the key file whose public key is enrolled",
-    OpeningFault.TOKEN_OVER: "make a new token: smartgw enrol --token",
-    OpeningFault.EXPIRED_ENROLMENT: "enrol the host again: smartgw enrol",
-    OpeningFault.APP_REFUSED: "allow the app in the host's enrolment",
+    OpeningFault.TOKEN_OVER: "make a new token: smartgw enroll --token",
+    OpeningFault.EXPIRED_ENROLLMENT: "enroll the host again: smartgw enroll",
+    OpeningFault.APP_REFUSED: "allow the app in the host's enrollment",
 }
 """What the operator can do. After other refusals the host dials again, or its protocol is wrong."""
 
@@ -156,8 +156,8 @@ class TunnelOpening:
     """A well-formed message that opens a tunnel. Nothing in it is verified.
 
     Attributes:
-        claims: an announcement, whose address is the URL that the host dialled.
-        token: the secret of an enrolment token, a token of the platform, or None.
+        claims: an announcement, whose address is the URL that the host dialed.
+        token: the secret of an enrollment token, a token of the platform, or None.
         resets: the number of aborted requests that the host allows, 0 for any, None for the limits
             of common HTTP/2 servers.
         pins: the cluster keys that the host has stored, or None if it does not report them. A host

@@ -36,7 +36,7 @@ _SOON: Final = 0.2
 
 
 def read_places(data: bytes) -> dict[str, str | None]:
-    """Return the places that a gateway has named, with the URLs of those that can be dialled.
+    """Return the places that a gateway has named, with the URLs of those that can be dialed.
 
     Raises ValueError.
     """
@@ -76,10 +76,10 @@ def read_cluster_keys(data: bytes) -> tuple[PublicKey, ...]:
 class _Target:
     """A URL to dial, or the common addresses."""
 
-    __slots__ = ("dialling", "due", "failures", "idle")
+    __slots__ = ("dialing", "due", "failures", "idle")
 
     def __init__(self) -> None:
-        self.dialling = False
+        self.dialing = False
         self.due = float("-inf")
         self.failures = 0
         self.idle = 0
@@ -154,7 +154,7 @@ class TunnelPlan:
     def ended(self, place: str, now: float, spread: float, *, served: bool) -> None:
         """Record the end of a tunnel. `served`: its gateway had named the places.
 
-        The next one is dialled at a random moment of the next second, or later after failures.
+        The next one is dialed at a random moment of the next second, or later after failures.
         """
         left = self._standing.get(place, 0) - 1
         if left > 0:
@@ -185,10 +185,10 @@ class TunnelPlan:
         self._missed = {one: self._missed.get(one, 0) + 1 for one in self.missing() if one != place}
         self.unmet = frozenset(one for one, count in self._missed.items() if count >= MOST_UNMET)
 
-    def dialled(self, target: str | None, now: float, spread: float, *, useful: bool) -> None:
+    def dialed(self, target: str | None, now: float, spread: float, *, useful: bool) -> None:
         """Record the end of a dial that reached a gateway. `useful`: there is a new tunnel."""
         one = self._targets[target]
-        one.dialling = False
+        one.dialing = False
         one.idle = 0 if useful else one.idle + 1
         if useful:
             one.due = now
@@ -202,7 +202,7 @@ class TunnelPlan:
     def failed(self, target: str | None, now: float, spread: float, wait: float = 0.0) -> None:
         """Record a failed dial. `wait`: seconds that the gateway asks for."""
         one = self._targets[target]
-        one.dialling = False
+        one.dialing = False
         one.due = now + wait + spread * self._backoff(one.failures)
         one.failures += 1
         if target is None:
@@ -246,19 +246,19 @@ class TunnelPlan:
         return {place: url for place, url in known.items() if not self.has_enough(place)}
 
     def start(self, now: float) -> list[str | None]:
-        """Return the targets to dial now. Each needs `dialled` or `failed` afterwards."""
+        """Return the targets to dial now. Each needs `dialed` or `failed` afterwards."""
         self._retire_urls(now)
         found: list[str | None] = []
         for target in self._needed():
             one = self._targets.setdefault(target, _Target())
-            if not one.dialling and one.due <= now:
-                one.dialling = True
+            if not one.dialing and one.due <= now:
+                one.dialing = True
                 found.append(target)
         return found
 
     def pause(self, now: float) -> float | None:
         """Return the seconds until a dial is due, None if something else must happen first."""
-        due = [one.due for target in self._needed() if not (one := self._target(target)).dialling]
+        due = [one.due for target in self._needed() if not (one := self._target(target)).dialing]
         return max(0.0, min(due) - now) if due else None
 
     def _retire_urls(self, now: float) -> None:
@@ -287,7 +287,7 @@ class TunnelPlan:
             needed.add(None)
             needed.update(self._retired_at.keys() - connected)
         for target in [one for one in self._targets if one is not None and one not in needed]:
-            if not self._targets[target].dialling:
+            if not self._targets[target].dialing:
                 del self._targets[target]
         return needed
 

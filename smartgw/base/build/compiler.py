@@ -83,7 +83,7 @@ ignore_missing_imports = True
 no_site_packages = True
 cache_dir = /dev/null
 """
-"""Libraries are not analysed. That saves time, and the code is the same whatever is installed."""
+"""Libraries are not analyzed. That saves time, and the code is the same whatever is installed."""
 
 
 class CompileError(Exception):

@@ -19,7 +19,7 @@ MODULES = (
     "smartgw_hosts.bus.queue",
     "smartgw_hosts.registry.health_checks",
     "smartgw_hosts.http.chunked",
-    "smartgw_hosts.protocol.enrolment",
+    "smartgw_hosts.protocol.enrollment",
     "smartgw_hosts.http.syntax",
     "smartgw_hosts.registry.grants",
     "smartgw_hosts.http.heads",

@@ -1,4 +1,4 @@
-"""Recognises connection errors caused by exhausted ports or descriptors of this machine."""
+"""Recognizes connection errors caused by exhausted ports or descriptors of this machine."""
 
 import errno
 import socket

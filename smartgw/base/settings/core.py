@@ -602,9 +602,9 @@ def _public_key(value: str) -> str:
 class TrustConfig(Section):
     """The hosts that the gateway trusts."""
 
-    mode: NeedsRestart[Literal["enrolment", "first-use"]] = Field(
-        default="enrolment",
-        description='"enrolment" routes only to enrolled hosts. "first-use" trusts the first key '
+    mode: NeedsRestart[Literal["enrollment", "first-use"]] = Field(
+        default="enrollment",
+        description='"enrollment" routes only to enrolled hosts. "first-use" trusts the first key '
         "of each host id. It is for development only, because anyone on the bus can then take over"
         " an app.",
     )
@@ -612,7 +612,7 @@ class TrustConfig(Section):
         default=None,
         validate_default=True,
         examples=["/etc/smartgw/hosts.toml"],
-        description="The enrolment file, with the key, apps and expiry of each host. A change "
+        description="The enrollment file, with the key, apps and expiry of each host. A change "
         "applies within two seconds. Hosts can also be enrolled through the API. If both have an "
         'entry for a host, the file applies. Not allowed with "first-use".',
     )
@@ -624,7 +624,7 @@ class TrustConfig(Section):
         if mode == "first-use" and value is not None:
             refuse(
                 'has no meaning with mode = "first-use", which trusts any key',
-                'write mode = "enrolment", or remove trust.file',
+                'write mode = "enrollment", or remove trust.file',
             )
         return value
 
@@ -655,7 +655,7 @@ class StateConfig(Section):
     )
     bucket: Bucket = Field(
         default="smartgw",
-        description="JetStream key-value bucket for the shared state: apps, enrolments, domains "
+        description="JetStream key-value bucket for the shared state: apps, enrollments, domains "
         "and zones. All gateways with the same bucket share it, even from different clusters. It "
         "is created if it is missing. If you set it, a gateway waits for the bucket when it "
         "starts. If you do not and the bus has no JetStream, the gateway serves the announced "
@@ -1199,9 +1199,9 @@ class Settings(Section):
         state = info.data.get("state")
         if not state or state.bucket:
             return value
-        if isinstance(value, TrustConfig) and value.mode == "enrolment" and value.file is None:
+        if isinstance(value, TrustConfig) and value.mode == "enrollment" and value.file is None:
             refuse(
-                "is missing, and without an enrolment file or state.bucket no host is trusted",
+                "is missing, and without an enrollment file or state.bucket no host is trusted",
                 'write file = "/etc/smartgw/hosts.toml" under [trust]',
                 "file",
             )

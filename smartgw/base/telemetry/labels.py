@@ -33,4 +33,4 @@ class TunnelEnd(StrEnum):
     LOST = "lost"
     """The connection broke, or the host was silent."""
     REVOKED = "revoked"
-    """The host lost its enrolment."""
+    """The host lost its enrollment."""

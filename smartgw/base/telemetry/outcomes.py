@@ -18,7 +18,7 @@ class RequestOutcome(StrEnum):
     CLIENT_ERROR = "client_error"
     UNAUTHORIZED = "unauthorized"
     UNKNOWN = "unknown"
-    """No app has this hostname, or no catalogue this model."""
+    """No app has this hostname, or no catalog this model."""
     LIMITED = "limited"
     """The caller is over its own limit or budget."""
     SHED = "shed"

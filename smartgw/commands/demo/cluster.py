@@ -20,7 +20,7 @@ from smartgw.commands.demo.model import MIRROR, MODEL
 from smartgw.control.workers import embedded_valkey
 from smartgw.proxy.auth.jwt import AUDIENCE, ISSUER, Role, key_set, mint
 from smartgw_hosts import keyfile
-from smartgw_hosts.protocol.enrolment import enrolment_entry, parse
+from smartgw_hosts.protocol.enrollment import enrollment_entry, parse
 from smartgw_hosts.protocol.identity import PublicKey
 
 BASE_DOMAIN = "smart-app.localhost"
@@ -30,10 +30,10 @@ LAPTOP, LAPTOP_APP = "laptop", "wiki"
 CHAT = "chat"
 """The app with the demo's model. The tour calls it directly, so it is explicitly public."""
 CHAT_RECORD: Mapping[str, object] = {"protocol": "llm", "callers": ["keys"], "exposure": "public"}
-CATALOGUE: Final = "models"
+CATALOG: Final = "models"
 """The app that lists the demo's models by name, for everybody."""
-CATALOGUE_RECORD: Mapping[str, object] = {
-    "catalogue": {"models": {name: [{"id": name, "app": CHAT}] for name in (MODEL, MIRROR)}}
+CATALOG_RECORD: Mapping[str, object] = {
+    "catalog": {"models": {name: [{"id": name, "app": CHAT}] for name in (MODEL, MIRROR)}}
 }
 BLOG_RULES: Mapping[str, object] = {
     "routes": [
@@ -246,12 +246,12 @@ class ClusterLayout:
         ]
 
     def write_files(self, clusters: Sequence["ClusterLayout"]) -> None:
-        """Write new keys, the enrolments of the demo's hosts, and both configurations, with mode
+        """Write new keys, the enrollments of the demo's hosts, and both configurations, with mode
         0600.
 
-        Hosts that the user has enrolled stay enrolled. An invalid enrolment file is set aside.
+        Hosts that the user has enrolled stay enrolled. An invalid enrollment file is set aside.
         """
-        enrolment: list[str] = []
+        enrollment: list[str] = []
         # What was decided in the last demo is in force before the bus has elected its leaders. The
         # file of it is signed by the cluster's key. The hosts of that demo are gone.
         for path in (self.file("cluster.seed"), self.vault):
@@ -263,15 +263,15 @@ class ClusterLayout:
         self.plugins.mkdir(exist_ok=True)
         for host_id in self.host_ids:
             key = fresh_key(self.seed(host_id))
-            enrolment.append(enrolment_entry(host_id, key, self.cluster_id, (*APPS, CHAT)))
-        enrolment += self._foreign_entries()
-        write_private(self.file("enrolment.toml"), "\n".join(enrolment))
+            enrollment.append(enrollment_entry(host_id, key, self.cluster_id, (*APPS, CHAT)))
+        enrollment += self._foreign_entries()
+        write_private(self.file("enrollment.toml"), "\n".join(enrollment))
         write_private(self.file("nats.conf"), self._nats_conf(clusters))
         write_private(self.file("gateway.toml"), self._gateway_toml(clusters))
 
     def _foreign_entries(self) -> list[str]:
-        """Return the enrolments that the user has added."""
-        path = self.file("enrolment.toml")
+        """Return the enrollments that the user has added."""
+        path = self.file("enrollment.toml")
         try:
             entries = parse(path.read_text(encoding="utf-8"))
         except FileNotFoundError:
@@ -283,7 +283,7 @@ class ClusterLayout:
         kept = []
         for entry in entries:
             if not own.fullmatch(entry.host_id):
-                text = enrolment_entry(entry.host_id, entry.key, entry.cluster, entry.apps)
+                text = enrollment_entry(entry.host_id, entry.key, entry.cluster, entry.apps)
                 if entry.expires is not None:
                     text += f"expires = {datetime.fromtimestamp(entry.expires, UTC).isoformat()}\n"
                 kept.append(text)
@@ -331,14 +331,14 @@ class ClusterLayout:
         sections: dict[str, dict[str, object]] = {
             "listen": {"http": [self.http], "https": [self.https], "internal": self.internal},
             # Node cannot resolve names below .localhost, and its clients cannot set Host.
-            "proxy": {"default_catalog": CATALOGUE},
+            "proxy": {"default_catalog": CATALOG},
             # Both can be tried.
             "certs": {"redirect": False},
             "bus": {"servers": self._bus(clusters)},
             # A table is complete after one heartbeat, and a lease as long as by default: hosts
             # that the user adds send theirs every 5 s.
             "discovery": {"heartbeat": HEARTBEAT, "missed": round(15.0 / HEARTBEAT)},
-            "trust": {"mode": "enrolment", "file": str(self.file("enrolment.toml"))},
+            "trust": {"mode": "enrollment", "file": str(self.file("enrollment.toml"))},
             "store": {"servers": [f"valkey://{self.valkey}"]},
             "identity": {"seed_file": str(self.file("cluster.seed"))},
             "vault": {"key_file": str(self.vault)},

@@ -32,8 +32,8 @@ from smartgw.commands.demo.cluster import (
     APPS,
     BASE_DOMAIN,
     BLOG_RULES,
-    CATALOGUE,
-    CATALOGUE_RECORD,
+    CATALOG,
+    CATALOG_RECORD,
     CHAT,
     CHAT_RECORD,
     CLUSTER_IDS,
@@ -166,7 +166,7 @@ class Running:
             return False
         gateway = ApiEndpoint(cluster.internal, self.tokens["service"])
         enrolled = {"key": fresh_key(cluster.seed(LAPTOP)).text, "apps": [LAPTOP_APP]}
-        path = f"/api/v3/enrolments/{cluster.cluster_id}/{LAPTOP}"
+        path = f"/api/v3/enrollments/{cluster.cluster_id}/{LAPTOP}"
         with contextlib.suppress(Unreachable):
             ask(gateway, "PUT", path, enrolled)
             command = cluster.laptop_command()
@@ -204,7 +204,7 @@ class Running:
         try:
             made = [
                 ApiClient(gateway).create(f"/api/v3/apps/{app_id}", record)
-                for app_id, record in ((CHAT, CHAT_RECORD), (CATALOGUE, CATALOGUE_RECORD))
+                for app_id, record in ((CHAT, CHAT_RECORD), (CATALOG, CATALOG_RECORD))
             ]
             key = ask(gateway, "POST", "/api/v3/keys", wanted)
         except Unreachable:

@@ -31,7 +31,7 @@ from smartgw_hosts.bus.user_key import user_key
 from smartgw_hosts.pinned_tls import key_hash
 from smartgw_hosts.protocol import challenge
 from smartgw_hosts.protocol.addresses import Address
-from smartgw_hosts.protocol.enrolment import enrolment_entry
+from smartgw_hosts.protocol.enrollment import enrollment_entry
 from smartgw_hosts.sidecar.deployments import ANY
 from smartgw_hosts.sidecar.options import format_pinned_key, read_app_address
 from smartgw_hosts.sidecar.provider import Provider, unverified_tls
@@ -50,7 +50,7 @@ BUS_SECONDS = 7.0
 HEARD_SECONDS = 3.0
 """Until a gateway knows of an announcement, and the host of the list of clusters."""
 _LOOK_SECONDS = 0.05
-_NOT_TRUSTED = ("not_enrolled", "wrong_cluster", "expired_enrolment", "key_changed")
+_NOT_TRUSTED = ("not_enrolled", "wrong_cluster", "expired_enrollment", "key_changed")
 
 
 @dataclass(frozen=True, slots=True)
@@ -269,8 +269,8 @@ class _Check:
             told += f" ({host['detail']})"
         if reason in _NOT_TRUSTED:
             key = keyfile.load(args.key).public_key
-            entry = enrolment_entry(args.id, key, args.cluster, args.app)
-            return [CheckResult("enrolled", told, f"enrol it with this entry:\n\n{entry}")]
+            entry = enrollment_entry(args.id, key, args.cluster, args.app)
+            return [CheckResult("enrolled", told, f"enroll it with this entry:\n\n{entry}")]
         trusted = CheckResult("enrolled", f"a gateway of cluster {args.cluster} trusts this key")
         if host["state"] == "healthy":
             return [

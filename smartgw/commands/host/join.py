@@ -1,6 +1,6 @@
 """Finds the missing options of `smartgw host` beside a running demo (contract 17.30).
 
-It names and registers the app, creates a key, and enrols it in the app's owner cluster. The
+It names and registers the app, creates a key, and enrolls it in the app's owner cluster. The
 demo.json must belong to this user. Requests go to loopback addresses only.
 """
 
@@ -270,7 +270,7 @@ def _join(
     path = key or claims.folder / f"{own_id}.seed"
     if key is None:
         _make_key(path)
-    _enrol(gateway, cluster, own_id, path, apps)
+    _enroll(gateway, cluster, own_id, path, apps)
     state, served = registered[0]["state"], registered[0]["served"]
     if state != "active":
         notes.append(f"{apps[0]} is {state} and gets no requests: smartgw apps resume {apps[0]}")
@@ -381,12 +381,12 @@ def _make_key(path: Path) -> None:
         keyfile.generate(path)
 
 
-def _enrol(
+def _enroll(
     gateway: ApiEndpoint, cluster: DemoCluster, host_id: str, path: Path, apps: Sequence[str]
 ) -> None:
     try:
         key = keyfile.load(path).public_key.text
     except keyfile.KeyFileError as error:
         raise CommandError(str(error)) from None
-    where = f"/api/v3/enrolments/{cluster.cluster_id}/{host_id}"
+    where = f"/api/v3/enrollments/{cluster.cluster_id}/{host_id}"
     ApiClient(gateway).put(where, {"key": key, "apps": list(apps)})

@@ -53,7 +53,7 @@ folder (or --app), registered and enrolled, and its URL is printed:
 A host of a real cluster is enrolled by its operator:
 
   1. smartgw keygen shop-1.seed --host shop-1 --cluster eu-1 --app shop
-     makes the key and prints the entry for the gateways' enrolment file.
+     makes the key and prints the entry for the gateways' enrollment file.
   2. Run the app, here on port 3000, and then:
      smartgw host http://127.0.0.1:3000 --app shop --cluster eu-1 --id shop-1 \\
        --key shop-1.seed --listen 0.0.0.0:9000 \\
@@ -319,7 +319,7 @@ def _complete(args: argparse.Namespace) -> join.Member | None:
         if args.to and args.cluster is None:
             needed = (
                 "no demo is running here (--dir names its folder). To join a real gateway, add "
-                "--join with the string from `smartgw enrol --token --app APP`, or pass "
+                "--join with the string from `smartgw enroll --token --app APP`, or pass "
                 f"{', '.join(missing)}"
             )
         elif args.to and (other := join.find()):
@@ -558,7 +558,7 @@ _OPTIONS: tuple[tuple[str, str, Callable[[str], object], str | None, str], ...] 
         "STRING",
         checked(read_join),
         None,
-        "what `smartgw enrol --token` printed: gateway, pin and token in one",
+        "what `smartgw enroll --token` printed: gateway, pin and token in one",
     ),
     (
         "token-file",

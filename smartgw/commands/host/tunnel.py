@@ -55,7 +55,7 @@ def _join(args: argparse.Namespace, joining: JoinString) -> None:
     if joining.cluster and args.cluster not in (None, joining.cluster):
         args.usage_error(
             f'the join string is for cluster "{joining.cluster}", not "{args.cluster}"; create '
-            f"one for that cluster with: smartgw enrol --token --cluster {args.cluster} --app APP"
+            f"one for that cluster with: smartgw enroll --token --cluster {args.cluster} --app APP"
         )
     args.cluster = args.cluster or joining.cluster or None
     try:
@@ -171,7 +171,7 @@ async def _serve(args: argparse.Namespace) -> None:
     with suppress(asyncio.CancelledError):
         async with agent:
             named = ", ".join(ascii(app)[1:-1] for app in args.app)
-            _log.info("host %s of %s: dialling %s", args.id, named, ", ".join(args.tunnel))
+            _log.info("host %s of %s: dialing %s", args.id, named, ", ".join(args.tunnel))
             try:
                 await agent.wait()
             except Superseded as superseded:

@@ -155,7 +155,7 @@ class Operation:
 
 @dataclass(frozen=True, slots=True)
 class Call:
-    """An authorised request for an operation.
+    """An authorized request for an operation.
 
     Attributes:
         caller: None if the operation is open to all.
@@ -387,7 +387,7 @@ class AccessGuard:
                 raise refused
         return caller
 
-    async def authorise(self, request: web.Request, operation: Operation, caller: Caller) -> None:
+    async def authorize(self, request: web.Request, operation: Operation, caller: Caller) -> None:
         """Raise ApiError if the rights of a caller do not cover an operation."""
         rights, about = caller.rights, operation.concerns
         if operation.writes and rights.tenants:
@@ -477,7 +477,7 @@ def _handler(operation: Operation, do: Do, guard: AccessGuard) -> Handler:
         request: web.Request, caller: Caller | None, on_bytes: OnBytes
     ) -> web.StreamResponse:
         if caller is not None:
-            await guard.authorise(request, operation, caller)
+            await guard.authorize(request, operation, caller)
         url = request.rel_url
         path, query = arguments(operation, url.raw_path, url.raw_query_string)
         body: object = None

@@ -47,7 +47,7 @@ MAX_REMOTE_GATEWAYS: Final = 500
 """Tenants register remote gateways, which must not crowd out the platform's gateways."""
 MAX_REFUSALS: Final = 32
 MAX_IDLE: Final = 100
-"""Hosts that a report names whose ephemeral enrolments may end."""
+"""Hosts that a report names whose ephemeral enrollments may end."""
 
 Line = Annotated[str, Field(max_length=1000)]
 Name = Annotated[str, Field(max_length=256)]
@@ -177,7 +177,7 @@ class GatewayReport(Reported):
         leaving: the gateway is ending in order.
         forwards: requests of the last minute that other clusters answered for it, by cluster.
         places: the processes that need tunnels (13.6), each with its id and URL.
-        tunnelled: number of hosts that have tunnels to it.
+        tunneled: number of hosts that have tunnels to it.
         idle: hosts of ephemeral tokens that have had no tunnel to it for long (13.5).
         bucket, reads: the name of its shared state, and the highest form that it reads of each
             kind of record. None: its version does not tell.
@@ -200,7 +200,7 @@ class GatewayReport(Reported):
     forwards: Mapping[Name, int] = {}
     problems: tuple[ReportedProblem, ...]
     places: Annotated[tuple[tuple[Name, Name], ...], Field(max_length=1000)] = ()
-    tunnelled: int = 0
+    tunneled: int = 0
     idle: Annotated[tuple[Name, ...], Field(max_length=MAX_IDLE)] = ()
     bucket: Name | None = None
     reads: Mapping[Name, Count] | None = None
@@ -399,7 +399,7 @@ class ReportBook:
             if now - at < FORGOTTEN:
                 yield Presence(report, now - at, silent=False)
 
-    def dialled(self, cluster: str, now: float) -> Iterator[GatewayReport]:
+    def dialed(self, cluster: str, now: float) -> Iterator[GatewayReport]:
         """Yield the reports of a cluster's gateways that need tunnels."""
         for one in self._heard.values():
             if (

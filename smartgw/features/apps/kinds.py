@@ -108,13 +108,13 @@ def _below_wildcards_of(desired: Desired, app_ids: Set[str]) -> Iterator[str]:
 
 def _is_listed(app: App) -> bool:
     """List catalogs, and the apps of tenants with hostnames that a wildcard can take over."""
-    is_catalog = app.terms is not None and app.terms.catalogue is not None
+    is_catalog = app.terms is not None and app.terms.catalog is not None
     return is_catalog or (bool(app.hostnames) and app.belongs_to != DEFAULT_TENANT)
 
 
 def _app_references(_: Desired, app: App) -> Iterator[str]:
-    if app.terms is not None and app.terms.catalogue is not None:
-        for deployments in app.terms.catalogue.models.values():
+    if app.terms is not None and app.terms.catalog is not None:
+        for deployments in app.terms.catalog.models.values():
             yield from (app_key(deployment.app_id) for deployment in deployments)
 
 

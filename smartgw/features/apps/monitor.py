@@ -51,7 +51,7 @@ def _faults(desired: Desired) -> Iterator[PartFault]:
     for app_id, users in catalogs.items():
         yield from _open_catalogs(app_id, users)
         app = get_app(desired, app_id)
-        if app is None or app.terms is None or not app.terms.public or app.terms.catalogue:
+        if app is None or app.terms is None or not app.terms.public or app.terms.catalog:
             continue
         public[app_id] = app
         if lack := _lack(app):
@@ -122,7 +122,7 @@ class RegisteredApps:
         if state is None or (app := self.get(app_id)) is None:
             return False
         # Rules may send all requests elsewhere, and a catalog always does.
-        return get_rules(state, app_id) is None and not (app.terms and app.terms.catalogue)
+        return get_rules(state, app_id) is None and not (app.terms and app.terms.catalog)
 
     def is_catalog_only(self, app_id: str) -> bool:
         state = self._context.desired

@@ -95,9 +95,9 @@ def apps_named(desired: Desired, key: str) -> frozenset[str]:
 
 def deployments_of(record: Record | None) -> frozenset[str]:
     """Return the other apps that a catalog sends calls to. It is empty for any other record."""
-    if not isinstance(record, App) or record.terms is None or record.terms.catalogue is None:
+    if not isinstance(record, App) or record.terms is None or record.terms.catalog is None:
         return _NO_APPS
-    models = record.terms.catalogue.models.values()
+    models = record.terms.catalog.models.values()
     return frozenset(one.app_id for some in models for one in some) - {record.app_id}
 
 

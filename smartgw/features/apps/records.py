@@ -176,7 +176,7 @@ class App:
         Field(max_length=MAX_ORIGINS),
         _require(
             lambda origins: all(map(is_origin, origins)) and _is_ascending(origins),
-            "must be serialised origins, sorted",
+            "must be serialized origins, sorted",
         ),
         Writable(
             list[Annotated[str, Field(max_length=MAX_ORIGIN), AfterValidator(canonical_origin)]],
@@ -245,7 +245,7 @@ class App:
     @property
     def follows_catalogs(self) -> bool:
         """Whether deploying the app closes it. A catalog has keys and budgets of its own."""
-        return self.terms is None or not (self.terms.public or self.terms.catalogue)
+        return self.terms is None or not (self.terms.public or self.terms.catalog)
 
     def as_internal(self) -> "App":
         """Return the same app with the exposure `internal`."""
@@ -353,7 +353,7 @@ def deployments_in(value: bytes) -> frozenset[str]:
     """Return the deployed apps that can be recognized in a catalog that `decode` rejects."""
     try:
         record: Any = parse_object(value[:MAX_BYTES], MAX_VALUES)
-        models = record["catalogue"]["models"].values()
+        models = record["catalog"]["models"].values()
         return frozenset(check_app_id(one["app"]) for some in models for one in some)
     except (AttributeError, KeyError, TypeError, ValueError):
         return frozenset()

@@ -20,7 +20,7 @@ from smartgw.features.apps.problems import CHANGE_FAILING
 from smartgw.features.apps.queries import get_app, get_rules
 from smartgw.features.apps.records import PLATFORM, App, app_of_key, ruled_app
 from smartgw.routing.access_policy import AppTerms
-from smartgw.routing.model_catalogue import Catalogue
+from smartgw.routing.model_catalog import Catalog
 from smartgw.state.desired import Desired
 
 MIN_ERRORS: Final = 10
@@ -358,17 +358,17 @@ def _may_reject_more(old: AppTerms | None, new: AppTerms | None) -> bool:
     """Return whether new access settings can reject a request that the old ones accepted."""
     if old is None or new is None:
         return old != new
-    if old.catalogue is not None and new.catalogue is not None:
-        if _affects_existing_models(old.catalogue, new.catalogue):
+    if old.catalog is not None and new.catalog is not None:
+        if _affects_existing_models(old.catalog, new.catalog):
             return True
-        new = replace(new, catalogue=old.catalogue)
+        new = replace(new, catalog=old.catalog)
     if old.llm is not None and new.llm is not None:
         # Prices appear only in usage reports.
         new = replace(new, llm=replace(new.llm, prices=old.llm.prices))
     return old != new
 
 
-def _affects_existing_models(old: Catalogue, new: Catalogue) -> bool:
+def _affects_existing_models(old: Catalog, new: Catalog) -> bool:
     """Return whether a model was removed, or its calls are now validated or charged differently."""
     if old.default is not None and old.default != new.default:
         return True

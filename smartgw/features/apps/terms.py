@@ -30,11 +30,11 @@ from smartgw.routing.access_policy import (
     UnitBudgets,
     check_printable,
 )
-from smartgw.routing.model_catalogue import (
+from smartgw.routing.model_catalog import (
     ERROR_STATUSES,
     MAX_DEPLOYMENTS,
     MAX_WEIGHT,
-    Catalogue,
+    Catalog,
     Deployment,
     ModelPrice,
 )
@@ -144,7 +144,7 @@ class DeploymentForm(Model):
     llm: DeploymentLlmForm = DeploymentLlmForm()
 
 
-class CatalogueForm(Model):
+class CatalogForm(Model):
     """The models that an app has instead of hosts."""
 
     models: dict[_Name, list[DeploymentForm]] = Field(
@@ -193,7 +193,7 @@ class TermsForm(Model):
         description="Bytes of a request's body. null: any, and for `llm` 32 MiB.",
     )
     llm: LlmForm | None = Field(default=None, examples=[None])
-    catalogue: CatalogueForm | None = Field(default=None, examples=[None])
+    catalog: CatalogForm | None = Field(default=None, examples=[None])
 
 
 TERMS: Final = tuple(TermsForm.model_fields)
@@ -216,11 +216,11 @@ def parse_terms(form: TermsForm) -> AppTerms | None:
         for caller in form.callers
         if not isinstance(caller, str)
     ]
-    catalog = None if form.catalogue is None else _parse_catalog(form.catalogue)
+    catalog = None if form.catalog is None else _parse_catalog(form.catalog)
     implies_llm = catalog is not None and "protocol" not in form.model_fields_set
     protocol = AppProtocol.LLM if implies_llm else AppProtocol(form.protocol)
     is_llm = protocol is AppProtocol.LLM
-    for name, value in (("llm", form.llm), ("catalogue", catalog)):
+    for name, value in (("llm", form.llm), ("catalog", catalog)):
         if value is not None and not is_llm:
             raise ValueError(f'{name}: needs the protocol "llm"')
     budget = LLM_BUDGETS if is_llm else None
@@ -237,7 +237,7 @@ def parse_terms(form: TermsForm) -> AppTerms | None:
         budget=budget,
         max_body=form.max_body or (LLM_BODY if is_llm else None),
         llm=LlmTerms(**_parse_llm(form.llm or LlmForm())) if is_llm else None,
-        catalogue=catalog,
+        catalog=catalog,
         public=form.exposure == "public",
     )
     return None if terms == OPEN else terms
@@ -259,7 +259,7 @@ def write_terms(terms: AppTerms | None) -> dict[str, Any]:
         "budget": terms.budget and write_budget(terms.budget),
         "max_body": terms.max_body,
         "llm": terms.llm and _write_llm(terms.llm),
-        "catalogue": terms.catalogue and _write_catalog(terms.catalogue),
+        "catalog": terms.catalog and _write_catalog(terms.catalog),
     }
 
 
@@ -341,10 +341,10 @@ def _parse_price(model: str, price: PriceForm) -> ModelPrice:
     )
 
 
-def _parse_catalog(form: CatalogueForm) -> Catalogue:
+def _parse_catalog(form: CatalogForm) -> Catalog:
     if errors := "; ".join(_catalog_errors(form)):
-        raise ValueError(f"catalogue: {errors}")
-    return Catalogue(
+        raise ValueError(f"catalog: {errors}")
+    return Catalog(
         models={
             model: tuple(_parse_deployment(model, one) for one in deployments)
             for model, deployments in sorted(form.models.items())
@@ -358,7 +358,7 @@ def _parse_catalog(form: CatalogueForm) -> Catalogue:
     )
 
 
-def _catalog_errors(form: CatalogueForm) -> Iterator[str]:
+def _catalog_errors(form: CatalogForm) -> Iterator[str]:
     """Yield every error of a catalog, prefixed with its JSON pointer."""
     for model, deployments in sorted(form.models.items()):
         pointer = _pointer("models", model)
@@ -395,7 +395,7 @@ def _parse_deployment(model: str, form: DeploymentForm) -> Deployment:
     try:
         overrides = _parse_llm(form.llm)
     except ValueError as error:
-        raise ValueError(f'catalogue: model "{model}", deployment "{form.id}": {error}') from None
+        raise ValueError(f'catalog: model "{model}", deployment "{form.id}": {error}') from None
     return Deployment(
         deployment_id=form.id,
         app_id=form.app,
@@ -406,7 +406,7 @@ def _parse_deployment(model: str, form: DeploymentForm) -> Deployment:
     )
 
 
-def _write_catalog(catalog: Catalogue) -> dict[str, Any]:
+def _write_catalog(catalog: Catalog) -> dict[str, Any]:
     fallback_on = {model: [*statuses] for model, statuses in catalog.fallback_on.items()}
     return {
         "models": {

@@ -21,7 +21,7 @@ from smartgw.features.apps.records import (
 )
 from smartgw.features.dns.records import is_inventory
 from smartgw.features.domains.records import DOMAINS, PROBERS
-from smartgw.features.hosts.records import ENROLMENTS
+from smartgw.features.hosts.records import ENROLLMENTS
 from smartgw.features.tenants.records import TENANTS
 from smartgw.state.interface import MAX_CHANGE, ChangeRefused, DurableState, PastWrite
 from smartgw.state.kinds import Record, Unreadable, decode, kind_of, subject_of
@@ -30,7 +30,7 @@ _REVERSIBLE: Final = frozenset(
     (
         APPS,
         RULES,
-        ENROLMENTS,
+        ENROLLMENTS,
         DOMAINS,
         TENANTS,
     )
@@ -92,7 +92,7 @@ async def _past_record(durable: DurableState, revision: int) -> PastRecord | Non
         if write.place > 1 or not write.last:
             return None  # it only goes with the others, as a part of rules does
         message = (
-            "only changes of apps, rules, plugins, enrolments, domains and tenants can be "
+            "only changes of apps, rules, plugins, enrollments, domains and tenants can be "
             "rolled back"
         )
         raise ChangeRefused("not_reversible", message)

@@ -266,12 +266,12 @@ class OverviewApi(Endpoints, tag="gateway"):
         table = HostTable(self._gateway.monitor.traffic)
         feature = self._gateway.feature(HostsFeature)
         hosts = (one for one in feature.known.all() if query.app in ("", *one.apps))
-        now, dialled = time.monotonic(), feature.dialled
+        now, dialed = time.monotonic(), feature.dialed
         offset = time.time() - now
         is_closed = self._gateway.feature(HostsFeature).is_app_closed
 
         def row(host: HostRecord) -> dict[str, Any]:
-            return host_json(host, now, offset, dialled, is_closed) | table.counts(host)
+            return host_json(host, now, offset, dialed, is_closed) | table.counts(host)
 
         return Reply(await _first(name="hosts", rows=hosts, table=table, asked=query, make=row))
 

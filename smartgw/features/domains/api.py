@@ -436,7 +436,7 @@ class Domains(Endpoints, tag="domains"):
             raise not_stored(error) from None
 
     async def _subject(self, call: Call) -> tuple[str, str]:
-        """Return the normalised app id and domain of a path."""
+        """Return the normalized app id and domain of a path."""
         try:
             app_id = check_app_id(call.path["app_id"])
         except ValueError as error:

@@ -41,10 +41,10 @@ FORM: Final = Form(b"smartgw-snapshot", b"smartgw/state/v1", 1, 128 << 20)
 
 @dataclass(frozen=True, slots=True)
 class Contents(Stamp):
-    """The content of the file. `tunnelled`: the number of hosts that had tunnels."""
+    """The content of the file. `tunneled`: the number of hosts that had tunnels."""
 
     hosts: tuple[KnownHost, ...]
-    tunnelled: int = 0
+    tunneled: int = 0
 
 
 def encode_host(host: KnownHost) -> str:
@@ -68,10 +68,10 @@ def encode(
     generation: int,
     time: float,
     identity: Identity,
-    tunnelled: int = 0,
+    tunneled: int = 0,
 ) -> bytes:
     """Return the signed file with hosts from `encode_host`."""
-    head = json.dumps({**Stamp(cluster, generation, time).members(), "tunnelled": tunnelled})
+    head = json.dumps({**Stamp(cluster, generation, time).members(), "tunneled": tunneled})
     body = b'%b, "hosts": [\n%b\n]}\n' % (head[:-1].encode(), ",\n".join(hosts).encode())
     return FORM.seal(body, identity)
 
@@ -89,13 +89,13 @@ def decode(data: bytes, *, cluster: str, key: PublicKey, seen: int) -> Contents:
         entries = members.get("hosts")
         if not isinstance(entries, list):
             raise ValueError("hosts: must be a list")
-        hosts, tunnelled = tuple(map(_host, entries)), members.get("tunnelled", 0)
-        if type(tunnelled) is not int or tunnelled not in COUNTS:
-            raise ValueError("tunnelled: must be 0 to 2**53 - 1")
+        hosts, tunneled = tuple(map(_host, entries)), members.get("tunneled", 0)
+        if type(tunneled) is not int or tunneled not in COUNTS:
+            raise ValueError("tunneled: must be 0 to 2**53 - 1")
     except ValueError as error:
         raise malformed(error) from None
     check(stamp, cluster, seen)
-    return Contents(stamp.cluster, stamp.generation, stamp.time, hosts, tunnelled)
+    return Contents(stamp.cluster, stamp.generation, stamp.time, hosts, tunneled)
 
 
 def _host(entry: object) -> KnownHost:
@@ -141,7 +141,7 @@ class HostsFolder(KeptFolder):
             self.generation = contents.generation
         return contents
 
-    def write(self, hosts: Iterable[str], time: float, tunnelled: int = 0) -> None:
+    def write(self, hosts: Iterable[str], time: float, tunneled: int = 0) -> None:
         """Atomically replace the snapshot with hosts from `encode_host`, as of a Unix time."""
         identity = self.identity()
         self._take_lock()
@@ -153,7 +153,7 @@ class HostsFolder(KeptFolder):
             generation=generation,
             time=time,
             identity=identity,
-            tunnelled=tunnelled,
+            tunneled=tunneled,
         )
         self._replace(self.name, data)
         self.generation = generation
@@ -162,7 +162,7 @@ class HostsFolder(KeptFolder):
 
 
 class LastGood(SnapshotWriter[Contents]):
-    """Writes the healthy hosts of `records()`, and how many others are `tunnelled`.
+    """Writes the healthy hosts of `records()`, and how many others are `tunneled`.
 
     `wall` returns Unix seconds, `clock` monotonic ones.
     """
@@ -180,7 +180,7 @@ class LastGood(SnapshotWriter[Contents]):
     ) -> None:
         self._files = HostsFolder(folder, cluster, seed_file)
         super().__init__(self._files, interval=interval, refresh=REFRESH, wall=wall)
-        self.tunnelled = 0
+        self.tunneled = 0
         self._records = records
         self._clock = clock
         self._resolver = CachingResolver()
@@ -258,7 +258,7 @@ class LastGood(SnapshotWriter[Contents]):
     def make(self) -> Callable[[float], None]:
         # Records never change, so a thread may read them.
         records = [record for record in self._records() if _was_good(record)]
-        return lambda wall: self._files.write(self._encode(records), wall, self.tunnelled)
+        return lambda wall: self._files.write(self._encode(records), wall, self.tunneled)
 
     def _encode(self, records: Sequence[HostRecord]) -> list[str]:
         before, self._encoded = self._encoded, {}
@@ -289,7 +289,7 @@ def _was_good(record: HostRecord) -> bool:
     """Return whether to keep a host.
 
     An unreachable host is kept, because it must be verified again anyway. A host that left, fell
-    silent or lost its enrolment is not.
+    silent or lost its enrollment is not.
     """
     return record.state is HostState.HEALTHY or (
         record.state is HostState.UNHEALTHY
@@ -342,16 +342,16 @@ class DiscoveryState:
             self._last_good.changed(records)
 
     @property
-    def tunnelled_before(self) -> int:
+    def tunneled_before(self) -> int:
         """The number of hosts that had tunnels before the restart."""
         kept = self._last_good
-        return 0 if kept is None or kept.restored is None else kept.restored.tunnelled
+        return 0 if kept is None or kept.restored is None else kept.restored.tunneled
 
-    def keep_tunnelled(self, count: int) -> None:
+    def keep_tunneled(self, count: int) -> None:
         """Write soon how many hosts have tunnels, if that has changed."""
         kept = self._last_good
-        if kept is not None and kept.tunnelled != count:
-            kept.tunnelled = count
+        if kept is not None and kept.tunneled != count:
+            kept.tunneled = count
             kept.mark_dirty()
 
     async def stop(self) -> None:

@@ -17,13 +17,13 @@ from smartgw.features.hosts.api.drain import DrainApi
 from smartgw.features.hosts.api.enrollments import ENROLLMENTS_API, TokensApi
 from smartgw.features.hosts.api.hosts import HostsApi
 from smartgw.features.hosts.cache import DiscoveryState, lagging
-from smartgw.features.hosts.dialled import TunnelledHosts
+from smartgw.features.hosts.dialed import TunneledHosts
 from smartgw.features.hosts.known_hosts import KnownHosts, host_update, pool_settings
 from smartgw.features.hosts.monitor import HostWatch
 from smartgw.features.hosts.problems import (
     APP_DOWN,
     CLOCK_SKEW,
-    ENROLMENT_REJECTED,
+    ENROLLMENT_REJECTED,
     FIRST_USE,
     FORGED_MESSAGES,
     HOST_DUPLICATE,
@@ -54,20 +54,20 @@ class HostsFeature(Feature):
     """Hosts: discovery, enrollment and draining."""
 
     api_tags = (
-        Tag("enrolments", "Who may host what."),
+        Tag("enrollments", "Who may host what."),
         Tag("hosts", "The hosts of this cluster, in full."),
     )
     path_parameters = (
         PathParameter("host_id", "The host's id.", example="shop-1"),
         PathParameter("cluster", "The cluster's id.", example="eu-1"),
-        PathParameter("token_id", "The id of an enrolment token.", example="join-4f1c9a"),
+        PathParameter("token_id", "The id of an enrollment token.", example="join-4f1c9a"),
     )
     kinds = KINDS
 
     problems = (
         APP_DOWN,
         CLOCK_SKEW,
-        ENROLMENT_REJECTED,
+        ENROLLMENT_REJECTED,
         FIRST_USE,
         FORGED_MESSAGES,
         HOSTS_LOST,
@@ -87,8 +87,8 @@ class HostsFeature(Feature):
         super().__init__(context)
         settings = context.settings
         self.state = DiscoveryState(settings, pool_settings(settings))
-        self.dialled = TunnelledHosts(RETURN_SECONDS, settings.discovery.unhealthy_ttl)
-        self.known = KnownHosts(self.state, self.dialled, self._update, self._route)
+        self.dialed = TunneledHosts(RETURN_SECONDS, settings.discovery.unhealthy_ttl)
+        self.known = KnownHosts(self.state, self.dialed, self._update, self._route)
         self.trust: Trust | None = None
         """The enrollments, or None if hosts are trusted on first use."""
         self._cached: Iterable[KnownHost] = ()
@@ -98,7 +98,7 @@ class HostsFeature(Feature):
 
     def routes(self) -> Iterable[Bound]:
         return (
-            *HostsApi(self.context, self.known, self.dialled, self.is_app_closed).bounds,
+            *HostsApi(self.context, self.known, self.dialed, self.is_app_closed).bounds,
             *DrainApi(self.context, self.known).bounds,
             *ENROLLMENTS_API.routes(self.context),
             *TokensApi(self.context, self.tunnel_address).bounds,
@@ -108,7 +108,7 @@ class HostsFeature(Feature):
         context = self.context
         settings = context.settings
         context.data_plane.handlers.subscribe(topics.HOST_UNREACHABLE, self.known.suspect)
-        if settings.trust.mode == "enrolment":
+        if settings.trust.mode == "enrollment":
             self.trust = Trust(settings.trust.file, settings.cluster, context.readiness.declare)
         self.known.discovery = Discovery(
             context.bus,
@@ -118,7 +118,7 @@ class HostsFeature(Feature):
             on_update=self.known.announced,
             degraded=context.nats.degraded,
         )
-        self._cached = await self.state.load(context.data_plane.local.pools.dialler.hosts)
+        self._cached = await self.state.load(context.data_plane.local.pools.dialer.hosts)
 
     async def start(self) -> None:
         assert self.known.discovery is not None, "not loaded"
@@ -218,7 +218,7 @@ class HostsFeature(Feature):
 
     def _update(self, host: HostRecord) -> HostUpdate:
         return host_update(
-            host, self.known.drained, self.context.data_plane.local.pools.dialler.hosts
+            host, self.known.drained, self.context.data_plane.local.pools.dialer.hosts
         )
 
     def _route(

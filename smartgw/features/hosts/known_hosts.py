@@ -6,7 +6,7 @@ from dataclasses import replace
 
 from smartgw.base.settings.core import Settings
 from smartgw.features.hosts.cache import DiscoveryState
-from smartgw.features.hosts.dialled import TunnelledHosts
+from smartgw.features.hosts.dialed import TunneledHosts
 from smartgw.routing.table import HostUpdate
 from smartgw.routing.tunnels import TUNNEL
 from smartgw_hosts.protocol.addresses import parse_address
@@ -30,7 +30,7 @@ class KnownHosts:
     def __init__(
         self,
         state: DiscoveryState,
-        dialled: TunnelledHosts,
+        dialed: TunneledHosts,
         update: Callable[[HostRecord], HostUpdate],
         route: Callable[[Sequence[HostRecord], Sequence[HostUpdate], Sequence[str]], None],
     ) -> None:
@@ -39,21 +39,21 @@ class KnownHosts:
         self.discovery: Discovery | None = None
         self._state = state
         self._pool = state.pool
-        self._dialled = dialled
+        self._dialed = dialed
         self._update = update
         self._route = route
 
     def all(self) -> Sequence[HostRecord]:
         """Return all hosts with their states, including drained ones."""
         records = self._pool.records()
-        if dialled := self._dialled.records():
-            ids = {one.host_id for one in dialled}
-            records = [*[one for one in records if one.host_id not in ids], *dialled]
+        if dialed := self._dialed.records():
+            ids = {one.host_id for one in dialed}
+            records = [*[one for one in records if one.host_id not in ids], *dialed]
         return self._shown(records)
 
     def find(self, host_id: str) -> HostRecord | None:
         """Return a host, or None if it is unknown."""
-        record = self._dialled.record(host_id) or self._pool.record(host_id)
+        record = self._dialed.record(host_id) or self._pool.record(host_id)
         found = self._shown([] if record is None else [record])
         return next((one for one in found if one.host_id == host_id), None)
 
@@ -64,7 +64,7 @@ class KnownHosts:
 
     def drain(self, host_id: str, *, undo: bool) -> bool:
         """Drain a host on this gateway only, or undo that. Return False if it is unknown."""
-        if (self._dialled.record(host_id) or self._pool.record(host_id)) is None:
+        if (self._dialed.record(host_id) or self._pool.record(host_id)) is None:
             return False
         (self.drained.discard if undo else self.drained.add)(host_id)
         self._reroute(host_id)
@@ -80,8 +80,8 @@ class KnownHosts:
             self._reroute(host_id)
 
     def _reroute(self, host_id: str) -> None:
-        if (record := self._dialled.record(host_id)) is not None:
-            self.dialled([record], [])
+        if (record := self._dialed.record(host_id)) is not None:
+            self.dialed([record], [])
         elif (record := self._pool.record(host_id)) is not None:
             self.announced([record], [])
 
@@ -90,16 +90,16 @@ class KnownHosts:
 
     def announced(self, updates: Sequence[HostRecord], removed: Sequence[str]) -> None:
         """Apply changed and removed hosts of the bus."""
-        if len(dialled := self._dialled):
-            # An id joins in one way. What has dialled is told apart.
-            updates = [one for one in updates if dialled.yields(one)]
-            removed = [host_id for host_id in removed if host_id not in dialled]
+        if len(dialed := self._dialed):
+            # An id joins in one way. What has dialed is told apart.
+            updates = [one for one in updates if dialed.yields(one)]
+            removed = [host_id for host_id in removed if host_id not in dialed]
         self._route(updates, [*map(self._update, updates)], removed)
         self._forget_drains(removed)
         self._state.changed(updates)
 
-    def dialled(self, updates: Sequence[HostRecord], removed: Sequence[str]) -> None:
-        """Apply changed and removed hosts that have dialled this gateway."""
+    def dialed(self, updates: Sequence[HostRecord], removed: Sequence[str]) -> None:
+        """Apply changed and removed hosts that have dialed this gateway."""
         # What they call their address is that of a gateway.
         told = [replace(self._update(one), address=TUNNEL, resolved=()) for one in updates]
         self._route([replace(one, address="") for one in updates], told, removed)
@@ -117,7 +117,7 @@ class KnownHosts:
 _UNTRUSTED = frozenset(
     (
         Refusal.NOT_ENROLLED,
-        Refusal.EXPIRED_ENROLMENT,
+        Refusal.EXPIRED_ENROLLMENT,
         Refusal.WRONG_CLUSTER,
         Refusal.KEY_CHANGED,
     )

@@ -50,7 +50,7 @@ _UNTRUSTED: Final = frozenset(
     {
         str(MessageFault.NOT_ENROLLED),
         str(MessageFault.WRONG_CLUSTER),
-        str(MessageFault.EXPIRED_ENROLMENT),
+        str(MessageFault.EXPIRED_ENROLLMENT),
         str(MessageFault.KEY_CHANGED),
     }
 )

@@ -18,10 +18,10 @@ CLOCK_SKEW = ProblemType(
     effect="Their messages are ignored, so they get no traffic.",
     next="On their machines: timedatectl set-ntp true",
 )
-ENROLMENT_REJECTED = ProblemType(
-    id="enrolment_rejected",
+ENROLLMENT_REJECTED = ProblemType(
+    id="enrollment_rejected",
     severity=Severity.WARNING,
-    message="The enrolment file is rejected: {why}.",
+    message="The enrollment file is rejected: {why}.",
     effect="The previous list stays in force. New hosts are not trusted.",
     next="A corrected file is read within 2 s. See its errors: smartgw check --config FILE",
 )
@@ -30,7 +30,7 @@ FIRST_USE = ProblemType(
     severity=Severity.WARNING,
     message="Hosts are trusted on first use, which is for development only.",
     effect="Anyone who reaches the bus can take an app's traffic.",
-    next='Set trust.mode = "enrolment", and enrol the hosts: smartgw enrol',
+    next='Set trust.mode = "enrollment", and enroll the hosts: smartgw enroll',
 )
 FORGED_MESSAGES = ProblemType(
     id="forged_messages",
@@ -51,7 +51,7 @@ HOST_NOT_ENROLLED = ProblemType(
     severity=Severity.INFO,
     message="The announcement of {hosts} is not trusted: {why}.",
     effect="They get no traffic.",
-    next="If they are yours: smartgw enrol HOST --key KEY --app APP",
+    next="If they are yours: smartgw enroll HOST --key KEY --app APP",
 )
 HOST_UNPROVEN = ProblemType(
     id="host_unproven",

@@ -13,9 +13,9 @@ from pydantic import Field
 
 from smartgw.base.codec import OPTIONAL, Codec, UnixSeconds, as_tuple, stored_as
 from smartgw.control.api.models import AppId, Id, RequestTime, Writable, judged
-from smartgw.features.hosts.tokens import MAX_USES, EnrolmentToken, check_digest
+from smartgw.features.hosts.tokens import MAX_USES, EnrollmentToken, check_digest
 from smartgw.state.kinds import Kind
-from smartgw_hosts.protocol.enrolment import Enrolment, check_patterns
+from smartgw_hosts.protocol.enrollment import Enrollment, check_patterns
 from smartgw_hosts.protocol.identity import PublicKey
 
 TOKENS: Final = "tokens"
@@ -80,21 +80,21 @@ TOKEN_FIELDS: Final = {
         Any, stored_as(dict[Id, _PublicKey], load=lambda hosts: (*hosts.items(),), dump=dict)
     ],
     "ephemeral": Annotated[
-        bool, Writable(description="A host's enrolment ends five minutes after its last tunnel.")
+        bool, Writable(description="A host's enrollment ends five minutes after its last tunnel.")
     ],
     "ended": Annotated[int, Field(ge=0), OPTIONAL],
 }
 _TOKEN: Final = Codec(
-    EnrolmentToken, types=TOKEN_FIELDS, first=("token_id", "cluster"), exclude=("ephemeral",)
+    EnrollmentToken, types=TOKEN_FIELDS, first=("token_id", "cluster"), exclude=("ephemeral",)
 )
 
 
-def _read_token(stored: Mapping[str, Any]) -> EnrolmentToken:
+def _read_token(stored: Mapping[str, Any]) -> EnrollmentToken:
     # Only ephemeral tokens have the field `ended`, so that earlier versions can read all others.
     return _TOKEN.load(stored, ephemeral="ended" in stored)
 
 
-def _write_token(token: EnrolmentToken) -> dict[str, Any]:
+def _write_token(token: EnrollmentToken) -> dict[str, Any]:
     stored = _TOKEN.dump(token, include_defaults=True)
     if not token.ephemeral:
         del stored["ended"]
@@ -117,17 +117,18 @@ class HostDrain:
         return f"{DRAINS}.{self.cluster}.{self.host_id}"
 
 
-ENROLMENTS: Final = "enrolments"
+ENROLLMENTS: Final = "enrolments"
+"""The key prefix of stored enrollments, which keeps its original spelling."""
 MAX_PATTERNS: Final = 1_000
 
 
-def enrolment_key(cluster: str, host_id: str) -> str:
-    """Return the key of a host's enrolment. Host ids are unique within their cluster."""
-    return f"{ENROLMENTS}.{cluster}.{host_id}"
+def enrollment_key(cluster: str, host_id: str) -> str:
+    """Return the key of a host's enrollment. Host ids are unique within their cluster."""
+    return f"{ENROLLMENTS}.{cluster}.{host_id}"
 
 
 _EnrolledApps = Annotated[AppPatterns, Field(max_length=MAX_PATTERNS)]
-ENROLMENT_FIELDS: Final = {
+ENROLLMENT_FIELDS: Final = {
     "host_id": Id,
     "key": Annotated[
         _PublicKey,
@@ -151,30 +152,30 @@ ENROLMENT_FIELDS: Final = {
     ],
     "expires": OptionalExpiry,
 }
-_ENROLMENT: Final = Codec(Enrolment, types=ENROLMENT_FIELDS)
+_ENROLLMENT: Final = Codec(Enrollment, types=ENROLLMENT_FIELDS)
 _DRAIN: Final = Codec(HostDrain)
 
 
 KINDS: Final = (
     Kind(
-        prefix=ENROLMENTS,
-        model=Enrolment,
-        key=lambda enrolment: enrolment_key(enrolment.cluster, enrolment.host_id),
-        read=_ENROLMENT.load,
-        write=_ENROLMENT.dump,
+        prefix=ENROLLMENTS,
+        model=Enrollment,
+        key=lambda enrollment: enrollment_key(enrollment.cluster, enrollment.host_id),
+        read=_ENROLLMENT.load,
+        write=_ENROLLMENT.dump,
         describe=lambda name: (
-            f"enrolment {name}" if name.count(".") == 1 else f"{ENROLMENTS}.{name}"
+            f"enrollment {name}" if name.count(".") == 1 else f"{ENROLLMENTS}.{name}"
         ),
         history="kept",
         baseline=True,
     ),
     Kind(
         prefix=TOKENS,
-        model=EnrolmentToken,
+        model=EnrollmentToken,
         key=lambda token: token_key(token.cluster, token.token_id),
         read=_read_token,
         write=_write_token,
-        describe="enrolment token {}".format,
+        describe="enrollment token {}".format,
         listed=lambda _: True,
     ),
     Kind(

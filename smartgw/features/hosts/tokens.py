@@ -1,4 +1,4 @@
-"""Enrolment tokens, by which a host without an enrolment gets one (contract 13.5)."""
+"""Enrollment tokens, by which a host without an enrollment gets one (contract 13.5)."""
 
 import hashlib
 import hmac
@@ -9,7 +9,7 @@ from dataclasses import dataclass, replace
 from typing import Final
 
 from smartgw_hosts.protocol.addresses import parse_address
-from smartgw_hosts.protocol.enrolment import Enrolment
+from smartgw_hosts.protocol.enrollment import Enrollment
 from smartgw_hosts.protocol.identity import PublicKey, decode64, encode64
 from smartgw_hosts.protocol.ids import check_app_id, check_id
 from smartgw_hosts.protocol.strict_json import parse_object
@@ -24,18 +24,18 @@ _PREFIX: Final = "smartgw-join:"
 
 
 @dataclass(frozen=True, slots=True)
-class EnrolmentToken:
+class EnrollmentToken:
     """The stored record of a token. The secret itself is not stored.
 
     Attributes:
         digest: SHA-256 of the secret, as hex digits.
-        apps: the apps that hosts may serve, with `*` as in enrolments.
+        apps: the apps that hosts may serve, with `*` as in enrollments.
         uses: the number of hosts that it may have enrolled at the same time.
         expires: Unix seconds.
         prefix: the beginning that the ids of these hosts must have.
         hosts: the ids and keys that it has enrolled. They stay enrolled after its end.
-        ephemeral: each enrolment ends some time after the host's last tunnel.
-        ended: the number of enrolments that have ended so.
+        ephemeral: each enrollment ends some time after the host's last tunnel.
+        ended: the number of enrollments that have ended so.
     """
 
     token_id: str
@@ -50,17 +50,17 @@ class EnrolmentToken:
     ended: int = 0
 
     @property
-    def enrolments(self) -> Iterator[Enrolment]:
-        """The enrolments that it has made."""
+    def enrollments(self) -> Iterator[Enrollment]:
+        """The enrollments that it has made."""
         for host_id, key in self.hosts:
-            yield Enrolment(host_id, key, self.cluster, self.apps)
+            yield Enrollment(host_id, key, self.cluster, self.apps)
 
-    def enrol(self, host_id: str, key: PublicKey) -> "EnrolmentToken":
+    def enroll(self, host_id: str, key: PublicKey) -> "EnrollmentToken":
         """Return the token after one more use."""
         return replace(self, hosts=(*self.hosts, (host_id, key)))
 
-    def end(self, host_ids: Container[str]) -> "EnrolmentToken":
-        """Return the token without the enrolments of these hosts. Their uses become free."""
+    def end(self, host_ids: Container[str]) -> "EnrollmentToken":
+        """Return the token without the enrollments of these hosts. Their uses become free."""
         left = tuple(one for one in self.hosts if one[0] not in host_ids)
         return replace(self, hosts=left, ended=self.ended + len(self.hosts) - len(left))
 
@@ -69,7 +69,7 @@ class EnrolmentToken:
         return hmac.compare_digest(digest_of(secret), self.digest)
 
     def is_over(self, wall: float) -> bool:
-        """Return whether the token enrols nobody any more. `wall`: Unix seconds."""
+        """Return whether the token enrolls nobody any more. `wall`: Unix seconds."""
         return len(self.hosts) >= self.uses or self.expires <= wall
 
 
@@ -152,4 +152,4 @@ def read_join(text: str) -> JoinString:
         )
     except (KeyError, ValueError):
         pass
-    raise ValueError("it is no join string; copy all that `smartgw enrol --token` printed")
+    raise ValueError("it is no join string; copy all that `smartgw enroll --token` printed")

@@ -1,4 +1,4 @@
-"""Combines enrolments from the file and from the shared state (1.4).
+"""Combines enrollments from the file and from the shared state (1.4).
 
 For a host in both, the file applies. So write access to the store is not enough to replace a host
 that the operator enrolled.
@@ -10,20 +10,20 @@ from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
 
 from smartgw.base.telemetry.problem import PartFault
-from smartgw.features.hosts.problems import ENROLMENT_REJECTED
-from smartgw_hosts.protocol.enrolment import Enrolment
-from smartgw_hosts.registry.enrolment_file import POLL_SECONDS, EnrolmentFile
+from smartgw.features.hosts.problems import ENROLLMENT_REJECTED
+from smartgw_hosts.protocol.enrollment import Enrollment
+from smartgw_hosts.registry.enrollment_file import POLL_SECONDS, EnrollmentFile
 
 _log = logging.getLogger(__name__)
 
-Changed = Callable[[tuple[Enrolment, ...]], None]
+Changed = Callable[[tuple[Enrollment, ...]], None]
 
 
 class Trust:
-    """An `EnrolmentSource` for discovery. `declare` is called with the apps that enrolments name.
+    """An `EnrollmentSource` for discovery. `declare` is called with the apps that enrollments name.
 
-    `path` is the enrolment file, or None. `cluster` is this gateway's. Raises EnrolmentError if the
-    file is invalid.
+    `path` is the enrollment file, or None. `cluster` is this gateway's. Raises EnrollmentError if
+    the file is invalid.
     """
 
     def __init__(
@@ -31,34 +31,34 @@ class Trust:
     ) -> None:
         self._path = path
         self._cluster = cluster
-        self._file = None if path is None else EnrolmentFile(path)
-        self._stored: dict[str, Enrolment] = {}
-        self._all_stored: list[Enrolment] = []
+        self._file = None if path is None else EnrollmentFile(path)
+        self._stored: dict[str, Enrollment] = {}
+        self._all_stored: list[Enrollment] = []
         self._declare = declare
         self._changed: Changed | None = None
         self._untold = False
         self._declare_all()
 
     @property
-    def current(self) -> tuple[Enrolment, ...]:
-        """The enrolments in force, those of the file first."""
+    def current(self) -> tuple[Enrollment, ...]:
+        """The enrollments in force, those of the file first."""
         if self._file is None:
             return tuple(self._stored.values())
-        named = {enrolment.host_id: enrolment for enrolment in self._file.current}
+        named = {enrollment.host_id: enrollment for enrollment in self._file.current}
         return tuple(
             {**named, **{h: e for h, e in self._stored.items() if h not in named}}.values()
         )
 
     def enrolled_apps(self) -> Iterator[str]:
         """Yield the apps that any enrollment names, even one that `current` hides by its id."""
-        for enrolment in (*self._all_stored, *(() if self._file is None else self._file.current)):
-            yield from enrolment.exact_apps
+        for enrollment in (*self._all_stored, *(() if self._file is None else self._file.current)):
+            yield from enrollment.exact_apps
 
     def faults(self) -> list[PartFault]:
         """Return what is wrong now."""
         if self._file is None or not self._file.refused:
             return []
-        return [PartFault(ENROLMENT_REJECTED, {"why": self._file.refused})]
+        return [PartFault(ENROLLMENT_REJECTED, {"why": self._file.refused})]
 
     async def watch(self, changed: Changed) -> None:
         """Call `changed` on the event loop with each new list. It runs until it is cancelled."""
@@ -74,16 +74,16 @@ class Trust:
     def follow(self, path: Path | None) -> None:
         """Follow another file. Do nothing if the path is the same."""
         if path != self._path:
-            self._file = None if path is None else EnrolmentFile(path)
+            self._file = None if path is None else EnrollmentFile(path)
             self._path = path
             self._tell()
 
-    def enrol(self, stored: Iterable[Enrolment]) -> None:
-        """Replace the enrolments of the shared state, for all clusters."""
+    def enroll(self, stored: Iterable[Enrollment]) -> None:
+        """Replace the enrollments of the shared state, for all clusters."""
         # The same host id elsewhere is another host; alone, it tells why this one is not trusted.
         ours_last = sorted(stored, key=lambda e: (e.cluster == self._cluster, e.cluster))
         self._all_stored = ours_last
-        self._stored = {enrolment.host_id: enrolment for enrolment in ours_last}
+        self._stored = {enrollment.host_id: enrollment for enrollment in ours_last}
         self._tell()
 
     def _tell(self) -> None:
@@ -97,9 +97,9 @@ class Trust:
             if self._changed is not None:
                 self._changed(self.current)
         except Exception:
-            _log.exception("the enrolments could not be passed on; again soon")
+            _log.exception("the enrollments could not be passed on; again soon")
         else:
             self._untold = False
 
     def _declare_all(self) -> None:
-        self._declare({app for enrolment in self.current for app in enrolment.exact_apps})
+        self._declare({app for enrollment in self.current for app in enrollment.exact_apps})

@@ -9,7 +9,7 @@ from typing import Final, NamedTuple
 
 from smartgw.base.table_quota import TableQuota
 from smartgw.base.telemetry.traffic_counts import OTHER, CallKey
-from smartgw.routing.model_catalogue import COST_SCALE
+from smartgw.routing.model_catalog import COST_SCALE
 from smartgw_hosts.protocol.strict_json import parse_object
 
 MAX_ROWS: Final = 10_000

@@ -1,4 +1,4 @@
-"""Recognises a gateway apart by its token and its client certificate (contract 16.9)."""
+"""Recognizes a gateway apart by its token and its client certificate (contract 16.9)."""
 
 import base64
 import contextlib

@@ -24,8 +24,8 @@ from smartgw.features.apps.records import (
     app_key_of_rules,
     rules_key,
 )
-from smartgw.features.hosts.records import ENROLMENTS, TOKENS
-from smartgw.features.hosts.tokens import EnrolmentToken
+from smartgw.features.hosts.records import ENROLLMENTS, TOKENS
+from smartgw.features.hosts.tokens import EnrollmentToken
 from smartgw.features.keys.records import KEYS
 from smartgw.features.rollouts.records import keys_for
 from smartgw.features.tenants.records import TENANTS
@@ -40,13 +40,13 @@ from smartgw.state.disk.bundle import (
 )
 from smartgw.state.disk.cache import in_slices
 from smartgw.state.kinds import encode, key_of, kind_at, kind_of
-from smartgw_hosts.protocol.enrolment import Enrolment, allows
+from smartgw_hosts.protocol.enrollment import Enrollment, allows
 from smartgw_hosts.protocol.identity import Identity
 from smartgw_hosts.protocol.strict_json import parse_object
 
 _OF_TENANTS: Final = frozenset((APPS, KEYS, SECRETS, TENANTS))
 _PLATFORM_PARENT: Final = app_key_of_rules(rules_key(PLATFORM))
-_OF_HOSTS: Final = frozenset((ENROLMENTS, TOKENS))
+_OF_HOSTS: Final = frozenset((ENROLLMENTS, TOKENS))
 
 
 class Portion:
@@ -62,7 +62,7 @@ class Portion:
         self._with_app: defaultdict[str, set[str]] = defaultdict(set)
         self._host_keys: set[str] = set()
         self._matches: dict[str, str | None] = {}
-        self._enrolments: dict[str, bytes] = {}
+        self._enrollments: dict[str, bytes] = {}
         self._derived: dict[str, bytes | None] = {}
 
     def follow(self, desired: Desired) -> None:
@@ -78,7 +78,7 @@ class Portion:
         keys |= self._follow_dependents(keys)
         # The plugins of all apps run there too, and need their secrets.
         copied = (*secret_keys_of(desired, PLATFORM).values(), *keys_for(desired, self._tenants))
-        derived = {key: value_of(desired.records.get(key)) for key in copied} | self._enrolments
+        derived = {key: value_of(desired.records.get(key)) for key in copied} | self._enrollments
         wanted = {key: self._value(key) if self._has(key) else None for key in keys}
         wanted |= dict.fromkeys(self._derived) | derived
         self._derived = derived
@@ -126,23 +126,23 @@ class Portion:
         return {dependent for key in keys for dependent in self._with_app.get(key, ())}
 
     def _follow_hosts(self, joined: Collection[str]) -> None:
-        """Cut each enrolment down to the patterns that fit an app of the portion."""
-        enrolments = {key_of(one): one for one in self._enrolled() if one.cluster == self._cluster}
-        patterns = {pattern for one in enrolments.values() for pattern in one.apps}
+        """Cut each enrollment down to the patterns that fit an app of the portion."""
+        enrollments = {key_of(one): one for one in self._enrolled() if one.cluster == self._cluster}
+        patterns = {pattern for one in enrollments.values() for pattern in one.apps}
         self._matches = {pattern: self._match(pattern, joined) for pattern in patterns}
-        self._enrolments = {
+        self._enrollments = {
             key: encode(replace(one, apps=apps))
-            for key, one in enrolments.items()
+            for key, one in enrollments.items()
             if (apps := tuple(filter(self._matches.get, one.apps)))
         }
 
-    def _enrolled(self) -> Iterator[Enrolment]:
-        """Yield the enrolments by tokens, then those that count before them."""
-        keys = sorted(self._host_keys, key=lambda key: (kind_of(key) == ENROLMENTS, key))
+    def _enrolled(self) -> Iterator[Enrollment]:
+        """Yield the enrollments by tokens, then those that count before them."""
+        keys = sorted(self._host_keys, key=lambda key: (kind_of(key) == ENROLLMENTS, key))
         for record in map(self._desired.record, keys):
-            if isinstance(record, EnrolmentToken):
-                yield from record.enrolments
-            elif isinstance(record, Enrolment):
+            if isinstance(record, EnrollmentToken):
+                yield from record.enrollments
+            elif isinstance(record, Enrollment):
                 yield record
 
     def _match(self, pattern: str, joined: Collection[str]) -> str | None:

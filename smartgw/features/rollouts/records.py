@@ -213,7 +213,7 @@ class Pinned:
 
     Attributes:
         apps: the ids of the apps whose record or rules change, or `PLATFORM`.
-        needs: these, and the apps that the new rules and catalogues send requests to.
+        needs: these, and the apps that the new rules and catalogs send requests to.
         names: the key of the record that claims each label and hostname.
     """
 

@@ -20,7 +20,7 @@ from smartgw.features.apps.queries import (
 )
 from smartgw.features.apps.records import APPS, App, RulesHead, app_key, app_of_key, rules_key
 from smartgw.features.hosts.records import TOKENS
-from smartgw.features.hosts.tokens import EnrolmentToken
+from smartgw.features.hosts.tokens import EnrollmentToken
 from smartgw.features.tenants.entitlements import NotEntitled, check_hostnames, rules_in, tenant_in
 from smartgw.features.tenants.grants import NotAllowed, UnknownApp, check_grants, deployed_apps
 from smartgw.state.desired import Desired, StateChange
@@ -65,7 +65,7 @@ def check_tenant_suspension(desired: Desired, change: StateChange) -> None:
 class SelfService:
     """`check` is a `durable.ChangeCheck`.
 
-    `hosted` yields the apps that hosts announce, or that their enrolments name.
+    `hosted` yields the apps that hosts announce, or that their enrollments name.
     """
 
     def __init__(self, hosted: Callable[[], Iterable[str]], has_file: HasFile) -> None:
@@ -115,12 +115,12 @@ class SelfService:
 def _promised(desired: Desired) -> Iterator[str]:
     """Yield the apps that catalogs and enrollment tokens name. Their hosts may be yet to join."""
     yield from deployed_apps(desired)
-    for token in desired.listed_records(TOKENS, EnrolmentToken):
+    for token in desired.listed_records(TOKENS, EnrollmentToken):
         yield from token.apps
 
 
 def _check_deletions(after: Desired, change: StateChange) -> None:
-    """Rules or a catalogue that stay would apply to the next app with that id, whoever's it is."""
+    """Rules or a catalog that stay would apply to the next app with that id, whoever's it is."""
     keys = (key for key, record in change.items() if record is None)
     if deleted := {*filter(None, map(app_of_key, keys))}:
         for key in (*map(rules_key, deleted), *after.listed(APPS)):

@@ -16,7 +16,7 @@ from smartgw.features.domains.lifecycle import OVER
 from smartgw.features.domains.records import DomainClaim, suspended_holder
 from smartgw.features.tenants.entitlements import rules_in
 from smartgw.routing.access_policy import LlmTerms
-from smartgw.routing.model_catalogue import Catalogue
+from smartgw.routing.model_catalog import Catalog
 from smartgw.routing.policy import AppState
 from smartgw.state.desired import Desired, StateChange
 from smartgw.state.interface import ChangeRefused, NameTaken, authorship
@@ -244,29 +244,29 @@ def _shared(app_id: str, action: str) -> NotAllowed:
 
 
 def _deployments(app: App | None) -> set[Grant]:
-    if app is None or app.terms is None or app.terms.catalogue is None:
+    if app is None or app.terms is None or app.terms.catalog is None:
         return set()
     return {
         (model, deployment.deployment_id, deployment.app_id)
-        for model, deployments in app.terms.catalogue.models.items()
+        for model, deployments in app.terms.catalog.models.items()
         for deployment in deployments
     }
 
 
-def _catalogue(catalog: App | None) -> Catalogue:
+def _catalog(catalog: App | None) -> Catalog:
     assert catalog is not None
     assert catalog.terms is not None
-    assert catalog.terms.catalogue is not None
-    return catalog.terms.catalogue
+    assert catalog.terms.catalog is not None
+    return catalog.terms.catalog
 
 
 def _overrides(catalog: App | None, model: str, deployment_id: str) -> Mapping[str, object]:
-    deployments = _catalogue(catalog).models[model]
+    deployments = _catalog(catalog).models[model]
     return next(one.llm for one in deployments if one.deployment_id == deployment_id)
 
 
 def _fallback_on(catalog: App | None, model: str) -> set[int]:
-    return set(_catalogue(catalog).fallback_on.get(model, ()))
+    return set(_catalog(catalog).fallback_on.get(model, ()))
 
 
 def _llm(catalog: App | None) -> LlmTerms:

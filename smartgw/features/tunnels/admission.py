@@ -3,10 +3,10 @@
 from collections.abc import Mapping
 from dataclasses import dataclass
 
-from smartgw.features.hosts.tokens import EnrolmentToken
+from smartgw.features.hosts.tokens import EnrollmentToken
 from smartgw.routing.tunnels import OpeningNonce
 from smartgw_hosts.protocol.addresses import parse_address
-from smartgw_hosts.protocol.enrolment import Enrolment
+from smartgw_hosts.protocol.enrollment import Enrollment
 from smartgw_hosts.tunnel.opening import OpeningFault, OpeningRefused, TunnelOpening
 
 
@@ -15,26 +15,26 @@ class TunnelTrust:
     """What a gateway knows when it judges an opening. The mappings may be live views.
 
     Attributes:
-        names: the hosts of the URLs by which it is dialled: names in lower case, or IP addresses.
-        enrolments: by host id, None if none are known yet.
+        names: the hosts of the URLs by which it is dialed: names in lower case, or IP addresses.
+        enrollments: by host id, None if none are known yet.
         boots: the newest boot of each host that has tunnels here.
-        tokens: enrolment tokens by their id.
-        can_store: the shared state takes new enrolments.
-        verifier: the platform can confirm hosts without an enrolment.
+        tokens: enrollment tokens by their id.
+        can_store: the shared state takes new enrollments.
+        verifier: the platform can confirm hosts without an enrollment.
     """
 
     cluster: str
     names: frozenset[str]
-    enrolments: Mapping[str, Enrolment] | None
+    enrollments: Mapping[str, Enrollment] | None
     boots: Mapping[str, int]
-    tokens: Mapping[str, EnrolmentToken]
+    tokens: Mapping[str, EnrollmentToken]
     can_store: bool
     verifier: bool = False
 
     def knows(self, opening: TunnelOpening) -> bool:
         """Return whether an opening names an enrolled host with its key (contract 13.12)."""
-        enrolment = (self.enrolments or {}).get(opening.claims.host_id)
-        return enrolment is not None and enrolment.key == opening.description.key
+        enrollment = (self.enrollments or {}).get(opening.claims.host_id)
+        return enrollment is not None and enrollment.key == opening.description.key
 
     def invites(self, opening: TunnelOpening, wall: float) -> bool:
         """Return whether an opening has a token that can enroll its host. `wall`: Unix seconds."""
@@ -51,14 +51,14 @@ class Admission:
 
     Attributes:
         apps: the apps that the host may serve, of those that it named.
-        token: the token that enrols the host, None if it is enrolled. The gateway stores the
-            enrolment before it answers.
+        token: the token that enrolls the host, None if it is enrolled. The gateway stores the
+            enrollment before it answers.
         unconfirmed: the verifier decides about the host and its apps.
     """
 
     opening: TunnelOpening
     apps: tuple[str, ...]
-    token: EnrolmentToken | None = None
+    token: EnrollmentToken | None = None
     unconfirmed: bool = False
 
 
@@ -79,33 +79,33 @@ def judge(
     if opening.cluster != trust.cluster:
         detail = f"this gateway is of cluster {trust.cluster}"
         raise OpeningRefused(OpeningFault.WRONG_CLUSTER, detail)
-    dialled = parse_address(described.address).host
-    if dialled not in trust.names:
-        detail = f"{dialled} is no name of this gateway"
+    dialed = parse_address(described.address).host
+    if dialed not in trust.names:
+        detail = f"{dialed} is no name of this gateway"
         raise OpeningRefused(OpeningFault.WRONG_ADDRESS, detail)
-    if trust.enrolments is None:
-        raise OpeningRefused(OpeningFault.NOT_READY, "no enrolments are known yet")
-    enrolment = trust.enrolments.get(host_id)
-    if enrolment is not None and enrolment.cluster != trust.cluster:
-        enrolment = None
+    if trust.enrollments is None:
+        raise OpeningRefused(OpeningFault.NOT_READY, "no enrollments are known yet")
+    enrollment = trust.enrollments.get(host_id)
+    if enrollment is not None and enrollment.cluster != trust.cluster:
+        enrollment = None
     issued = (opening.token or "").partition(".")[0] in trust.tokens
-    unconfirmed = enrolment is None and trust.verifier and not issued
+    unconfirmed = enrollment is None and trust.verifier and not issued
     if unconfirmed:
-        enrolment = Enrolment(host_id, described.key, trust.cluster, ("*",))
-    if enrolment is None and opening.token is None:
+        enrollment = Enrollment(host_id, described.key, trust.cluster, ("*",))
+    if enrollment is None and opening.token is None:
         raise not_enrolled()
-    if enrolment is not None and enrolment.key != described.key:
+    if enrollment is not None and enrollment.key != described.key:
         raise not_enrolled()
     if not opening.is_signed_by(described.key):
         detail = f"not signed by key {described.key.key_id} for this host and cluster"
         raise OpeningRefused(OpeningFault.BAD_SIGNATURE, detail)
     token = None
-    if enrolment is None:
+    if enrollment is None:
         token = _valid_token(opening, trust, wall)
-        enrolment = Enrolment(host_id, described.key, trust.cluster, token.apps)
-    elif enrolment.expires is not None and enrolment.expires <= wall:
-        raise OpeningRefused(OpeningFault.EXPIRED_ENROLMENT, "the host's enrolment is over")
-    apps = allowed_apps(enrolment, described.apps)
+        enrollment = Enrollment(host_id, described.key, trust.cluster, token.apps)
+    elif enrollment.expires is not None and enrollment.expires <= wall:
+        raise OpeningRefused(OpeningFault.EXPIRED_ENROLLMENT, "the host's enrollment is over")
+    apps = allowed_apps(enrollment, described.apps)
     if not unconfirmed:
         check_boot(opening, trust.boots)
     return Admission(opening, apps, token, unconfirmed)
@@ -121,15 +121,15 @@ def check_boot(opening: TunnelOpening, boots: Mapping[str, int]) -> None:
         raise OpeningRefused(OpeningFault.SUPERSEDED_BOOT, detail)
 
 
-def allowed_apps(enrolment: Enrolment, apps: tuple[str, ...]) -> tuple[str, ...]:
+def allowed_apps(enrollment: Enrollment, apps: tuple[str, ...]) -> tuple[str, ...]:
     """Return those of a host's apps that it may serve. Raises OpeningRefused if there is none."""
-    found = enrolment.allowed(apps)
+    found = enrollment.allowed(apps)
     if not found:
         raise OpeningRefused(OpeningFault.APP_REFUSED, "the host may serve none of its apps")
     return found
 
 
-def _valid_token(opening: TunnelOpening, trust: TunnelTrust, wall: float) -> EnrolmentToken:
+def _valid_token(opening: TunnelOpening, trust: TunnelTrust, wall: float) -> EnrollmentToken:
     """Return the token of an opening. Raises OpeningRefused."""
     token_id, _, secret = (opening.token or "").partition(".")
     token = trust.tokens.get(token_id)
@@ -140,7 +140,7 @@ def _valid_token(opening: TunnelOpening, trust: TunnelTrust, wall: float) -> Enr
     if token.is_over(wall):
         raise token_over()
     if not trust.can_store:
-        detail = "the enrolment cannot be stored now"
+        detail = "the enrollment cannot be stored now"
         raise OpeningRefused(OpeningFault.STATE_UNAVAILABLE, detail)
     return token
 
@@ -152,4 +152,4 @@ def not_enrolled() -> OpeningRefused:
 
 def token_over() -> OpeningRefused:
     """Return the answer for a token that has expired or has no uses left."""
-    return OpeningRefused(OpeningFault.TOKEN_OVER, "the enrolment token is used up or too old")
+    return OpeningRefused(OpeningFault.TOKEN_OVER, "the enrollment token is used up or too old")

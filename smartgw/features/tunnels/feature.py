@@ -11,7 +11,7 @@ from smartgw.control.context import Context
 from smartgw.control.feature import Feature
 from smartgw.control.handover import Taking
 from smartgw.features.hosts.feature import HostsFeature
-from smartgw.features.hosts.records import ENROLMENTS, TOKENS
+from smartgw.features.hosts.records import ENROLLMENTS, TOKENS
 from smartgw.features.tunnels.api import ClusterKeysApi
 from smartgw.features.tunnels.data.extension import HANDOVER_BEGAN
 from smartgw.features.tunnels.problems import CLUSTER_KEY_PENDING, TUNNELS_MISSING
@@ -33,7 +33,7 @@ class TunnelsFeature(Feature):
         self._hosts = context.feature(HostsFeature)
         self._successors: Sequence[TunnelPlace] = ()
         self.service = HostTunnels(
-            context, self._hosts.state, self._hosts.dialled, on_hosts=self._hosts.known.dialled
+            context, self._hosts.state, self._hosts.dialed, on_hosts=self._hosts.known.dialed
         )
         self._hosts.tunnel_address = self.service.address_of
         self._reported_places: tuple[tuple[str, str], ...] = ()
@@ -50,8 +50,8 @@ class TunnelsFeature(Feature):
         self.service.start()
 
     def apply(self, state: Desired, changed: StateDifference) -> None:
-        if (changed.of(ENROLMENTS) or changed.of(TOKENS)) and self._hosts.trust is not None:
-            self._hosts.trust.enrol(self.service.follow(state))
+        if (changed.of(ENROLLMENTS) or changed.of(TOKENS)) and self._hosts.trust is not None:
+            self._hosts.trust.enroll(self.service.follow(state))
 
     async def stop(self) -> None:
         await self.service.stop()
@@ -115,6 +115,6 @@ class TunnelsFeature(Feature):
     def _report(self) -> Mapping[str, Any]:
         return {
             "places": self._reported_places,
-            "tunnelled": self.service.hosts.served,
+            "tunneled": self.service.hosts.served,
             "idle": tuple(self.service.idle()),
         }

@@ -24,7 +24,7 @@ from smartgw.base.settings.values import split_host_port
 from smartgw.features.apps.queries import app_names, get_app, is_internal_app, name_holder
 from smartgw.features.apps.records import app_key, register
 from smartgw.features.hosts.records import token_key
-from smartgw.features.hosts.tokens import EnrolmentToken
+from smartgw.features.hosts.tokens import EnrollmentToken
 from smartgw.features.rollouts.settings import RolloutsConfig
 from smartgw.features.tunnels.admission import not_enrolled, token_over
 from smartgw.features.tunnels.settings import TunnelsConfig
@@ -36,7 +36,7 @@ from smartgw.state.interface import (
     NameTaken,
     StateUnavailable,
 )
-from smartgw_hosts.protocol.enrolment import Enrolment, check_patterns
+from smartgw_hosts.protocol.enrollment import Enrollment, check_patterns
 from smartgw_hosts.protocol.identity import PublicKey
 from smartgw_hosts.protocol.ids import check_app_id
 from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
@@ -65,11 +65,11 @@ class HostClaim:
 
 
 class _Verified:
-    __slots__ = ("claim", "confirmed", "due", "enrolment")
+    __slots__ = ("claim", "confirmed", "due", "enrollment")
 
-    def __init__(self, claim: HostClaim, enrolment: Enrolment, now: float) -> None:
+    def __init__(self, claim: HostClaim, enrollment: Enrollment, now: float) -> None:
         self.claim = claim
-        self.enrolment = enrolment
+        self.enrollment = enrollment
         self.confirmed = now
         self.due = now + FRESH_SECONDS
 
@@ -83,14 +83,14 @@ class VerifiedHosts:
     def __len__(self) -> int:
         return len(self._hosts)
 
-    def enrolment(self, host_id: str) -> Enrolment | None:
-        """Return the enrolment that the last yes stands for, or None."""
+    def enrollment(self, host_id: str) -> Enrollment | None:
+        """Return the enrollment that the last yes stands for, or None."""
         found = self._hosts.get(host_id)
-        return None if found is None else found.enrolment
+        return None if found is None else found.enrollment
 
-    def confirm(self, claim: HostClaim, enrolment: Enrolment, now: float) -> None:
+    def confirm(self, claim: HostClaim, enrollment: Enrollment, now: float) -> None:
         """Record a yes."""
-        self._hosts[claim.host_id] = _Verified(claim, enrolment, now)
+        self._hosts[claim.host_id] = _Verified(claim, enrollment, now)
 
     def deny(self, claim: HostClaim) -> None:
         """Record a no. It says nothing about a host that has shown something else."""
@@ -137,7 +137,7 @@ class JoinRequest:
         apps: the announced apps that the token allows.
     """
 
-    token: EnrolmentToken
+    token: EnrollmentToken
     host_id: str
     key: PublicKey
     apps: tuple[str, ...]
@@ -152,14 +152,14 @@ class JoinWriter:
 
     Args:
         settings: returns the current settings.
-        enrolments: returns the current enrollments by host id.
+        enrollments: returns the current enrollments by host id.
     """
 
     def __init__(
-        self, settings: Callable[[], Settings], enrolments: Callable[[], Mapping[str, Enrolment]]
+        self, settings: Callable[[], Settings], enrollments: Callable[[], Mapping[str, Enrollment]]
     ) -> None:
         self._settings = settings
-        self._enrolments = enrolments
+        self._enrollments = enrollments
         self._waiting: list[JoinRequest] = []
         self._writing = asyncio.Lock()
 
@@ -179,14 +179,14 @@ class JoinWriter:
         if request.refusal is not None:
             raise request.refusal
 
-    async def _write_batch(self, durable: DurableState, token: EnrolmentToken) -> None:
+    async def _write_batch(self, durable: DurableState, token: EnrollmentToken) -> None:
         batch = [
             request
             for request in self._waiting
             if not request.decided and request.token.token_id == token.token_id
         ]
         try:
-            await self._enrol(durable, token_key(token.cluster, token.token_id), batch)
+            await self._enroll(durable, token_key(token.cluster, token.token_id), batch)
         except (ChangeRefused, StateUnavailable) as error:
             detail = f"{error}; try again"
             for request in batch:
@@ -212,18 +212,18 @@ class JoinWriter:
             else:
                 _log.info("app %a was registered by token %s", app_id, token.token_id)
 
-    async def _enrol(self, durable: DurableState, key: str, batch: Sequence[JoinRequest]) -> None:
+    async def _enroll(self, durable: DurableState, key: str, batch: Sequence[JoinRequest]) -> None:
         """Store a batch and set its refusals. Raises ChangeRefused, StateUnavailable."""
         for _ in range(_MAX_ATTEMPTS):
             stored = durable.desired.stored(key)
-            if not isinstance(stored, Stored) or not isinstance(stored.record, EnrolmentToken):
+            if not isinstance(stored, Stored) or not isinstance(stored.record, EnrollmentToken):
                 for request in batch:
                     request.refusal = not_enrolled()
                 return
             token = stored.record
             for request in batch:
                 try:
-                    token = _with_host(token, request, self._enrolments(), now=time.time())
+                    token = _with_host(token, request, self._enrollments(), now=time.time())
                     request.refusal = None
                 except OpeningRefused as refusal:
                     request.refusal = refusal
@@ -239,21 +239,25 @@ class JoinWriter:
 
 
 def _with_host(
-    token: EnrolmentToken, request: JoinRequest, enrolments: Mapping[str, Enrolment], *, now: float
-) -> EnrolmentToken:
+    token: EnrollmentToken,
+    request: JoinRequest,
+    enrollments: Mapping[str, Enrollment],
+    *,
+    now: float,
+) -> EnrollmentToken:
     """Return the token with the host enrolled. `now` is in Unix seconds. Raises OpeningRefused."""
     if token.digest != request.token.digest:
         raise not_enrolled()  # the token was replaced after the request was checked
     key = dict(token.hosts).get(request.host_id)
-    if key is None and (enrolment := enrolments.get(request.host_id)) is not None:
-        key = enrolment.key if enrolment.cluster == token.cluster else None
+    if key is None and (enrollment := enrollments.get(request.host_id)) is not None:
+        key = enrollment.key if enrollment.cluster == token.cluster else None
     if key is not None:
         if key != request.key:
             raise not_enrolled()
         return token  # another tunnel of the same host came first
     if token.is_over(now):
         raise token_over()
-    return token.enrol(request.host_id, request.key)
+    return token.enroll(request.host_id, request.key)
 
 
 def apps_to_register(request: JoinRequest, settings: Settings) -> list[str]:
@@ -319,15 +323,15 @@ class HostVerifier:
         """Whether the settings name a verifier."""
         return self._settings().section(TunnelsConfig).verifier is not None
 
-    def enrolment(self, host_id: str) -> Enrolment | None:
-        """Return the enrolment of a host that the verifier has confirmed, or None."""
-        return self._hosts.enrolment(host_id) if self.is_set else None
+    def enrollment(self, host_id: str) -> Enrollment | None:
+        """Return the enrollment of a host that the verifier has confirmed, or None."""
+        return self._hosts.enrollment(host_id) if self.is_set else None
 
-    async def verify(self, claim: HostClaim) -> Enrolment:
-        """Return the enrolment of a host that wants to open a tunnel. Raises OpeningRefused."""
+    async def verify(self, claim: HostClaim) -> Enrollment:
+        """Return the enrollment of a host that wants to open a tunnel. Raises OpeningRefused."""
         hosts, found = self._hosts, None
         if hosts.counts(claim, time.monotonic()):
-            found = hosts.enrolment(claim.host_id)
+            found = hosts.enrollment(claim.host_id)
         else:
             try:
                 found = await self._ask(claim)
@@ -335,7 +339,7 @@ class HostVerifier:
                 if not hosts.counts(claim, time.monotonic(), away=True):
                     detail = "the verifier of hosts does not answer"
                     raise OpeningRefused(OpeningFault.STATE_UNAVAILABLE, detail) from None
-                found = hosts.enrolment(claim.host_id)
+                found = hosts.enrollment(claim.host_id)
         if found is None:
             raise not_enrolled()
         return found
@@ -356,7 +360,7 @@ class HostVerifier:
         with contextlib.suppress(_VerifierAway):  # no tunnel ends for that
             await self._ask(claim)
 
-    async def _ask(self, claim: HostClaim) -> Enrolment | None:
+    async def _ask(self, claim: HostClaim) -> Enrollment | None:
         """Ask about a host, and record the answer. Raises _VerifierAway."""
         try:
             apps = await self._answer(claim)
@@ -366,9 +370,9 @@ class HostVerifier:
         if apps is None:
             self._hosts.deny(claim)
             return None
-        enrolment = Enrolment(claim.host_id, claim.key, self._settings().cluster, apps)
-        self._hosts.confirm(claim, enrolment, time.monotonic())
-        return enrolment
+        enrollment = Enrollment(claim.host_id, claim.key, self._settings().cluster, apps)
+        self._hosts.confirm(claim, enrollment, time.monotonic())
+        return enrollment
 
     async def _answer(self, claim: HostClaim) -> tuple[str, ...] | None:
         """Return the apps that a host may serve, None if it is denied. Raises _VerifierAway."""

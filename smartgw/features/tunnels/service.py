@@ -31,9 +31,9 @@ from smartgw.control.health.events import named
 from smartgw.control.health.heartbeat import MAX_IDLE, REPORT_SECONDS, GatewayReport
 from smartgw.features.apps.queries import get_app
 from smartgw.features.hosts.cache import DiscoveryState
-from smartgw.features.hosts.dialled import TunnelledHosts
+from smartgw.features.hosts.dialed import TunneledHosts
 from smartgw.features.hosts.records import token_key
-from smartgw.features.hosts.tokens import EnrolmentToken
+from smartgw.features.hosts.tokens import EnrollmentToken
 from smartgw.features.tunnels.admission import (
     TunnelTrust,
     allowed_apps,
@@ -64,7 +64,7 @@ from smartgw.routing.tunnels import (
 from smartgw.state.desired import Desired, Stored
 from smartgw.state.interface import Conflict, StateUnavailable
 from smartgw_hosts.protocol.addresses import authority_of
-from smartgw_hosts.protocol.enrolment import Enrolment
+from smartgw_hosts.protocol.enrollment import Enrollment
 from smartgw_hosts.protocol.identity import PublicKey
 from smartgw_hosts.protocol.messages import (
     MessageFault,
@@ -88,7 +88,7 @@ class Siblings:
 
     def reports(self) -> Sequence[GatewayReport]:
         """Return the last reports of the gateways that still need tunnels."""
-        return list(self._book.dialled(self._cluster, time.monotonic()))
+        return list(self._book.dialed(self._cluster, time.monotonic()))
 
     @property
     def all_reporting(self) -> bool:
@@ -142,9 +142,9 @@ def pin_state(pins: Collection[PublicKey] | None, keys: Sequence[PublicKey]) -> 
 START_SECONDS: Final = 15.0
 """Time for which a new gateway waits for hosts, and after which missing ones are a problem."""
 LOOK_SECONDS: Final = 0.5
-"""Between two looks at enrolments and places, so that a change applies within a second."""
+"""Between two looks at enrollments and places, so that a change applies within a second."""
 EPHEMERAL_SECONDS: Final = 300.0
-"""Time without a tunnel after which the enrolment by an ephemeral token ends."""
+"""Time without a tunnel after which the enrollment by an ephemeral token ends."""
 _MAX_APPS: Final = 30_000
 """Apps of the hosts that the next generation is told of, so that the message stays small."""
 _MAX_OF_HOST: Final = 64
@@ -203,7 +203,7 @@ class HostTunnels:
         self,
         gateway: Context,
         state: DiscoveryState,
-        hosts: TunnelledHosts,
+        hosts: TunneledHosts,
         on_hosts: Callable[[Sequence[HostRecord], Sequence[str]], None],
     ) -> None:
         settings = gateway.settings
@@ -219,8 +219,8 @@ class HostTunnels:
         self._opened = StrangerLimit(openings=_MAX_OPENED, failures=0)
         self._shares: dict[str, _TunnelShares] = {}
         self._verifier = HostVerifier(lambda: gateway.settings)
-        self._tokens: Mapping[str, EnrolmentToken] = {}
-        self._joins = JoinWriter(lambda: gateway.settings, lambda: self._pool.enrolments)
+        self._tokens: Mapping[str, EnrollmentToken] = {}
+        self._joins = JoinWriter(lambda: gateway.settings, lambda: self._pool.enrollments)
         self._idle: dict[str, float] = {}
         identity = identity_of(settings)
         self.own_key = None if identity is None else identity.public_key
@@ -231,7 +231,7 @@ class HostTunnels:
         self._succeeds = False
         self._successors: Sequence[TunnelPlace] = ()
         self._successors_until = 0.0
-        self._inherited: dict[str, Enrolment] = {}
+        self._inherited: dict[str, Enrollment] = {}
         self._note = RateLimitedLogger(REPORT_SECONDS, _log)
 
     def subscribe(self, handlers: Handlers) -> None:
@@ -246,7 +246,7 @@ class HostTunnels:
         self._began = self._complete_at = time.monotonic()
 
     async def stop(self) -> None:
-        """Stop to look at enrolments."""
+        """Stop to look at enrollments."""
         await end(self._run)
         await self._verifier.stop()
 
@@ -264,11 +264,11 @@ class HostTunnels:
     def _before(self) -> int:
         """Return how many hosts had tunnels before a restart. They are forgotten as lost ones."""
         lasts = self._began + self._gateway.settings.discovery.unhealthy_ttl
-        return 0 if self._succeeds or time.monotonic() >= lasts else self._state.tunnelled_before
+        return 0 if self._succeeds or time.monotonic() >= lasts else self._state.tunneled_before
 
     def _expected(self) -> int:
         """Return how many hosts had tunnels before a restart, or have them elsewhere."""
-        elsewhere = (report.tunnelled for report in self.siblings.reports())
+        elsewhere = (report.tunneled for report in self.siblings.reports())
         return max(self._before(), *elsewhere, 0)
 
     def _counts(self) -> Mapping[str, int]:
@@ -283,7 +283,7 @@ class HostTunnels:
         here, wanted = min(self._counts().values(), default=0), self._expected()
         if here >= wanted:
             return ()
-        return (f"tunnels: {here} of {wanted} hosts have dialled",)
+        return (f"tunnels: {here} of {wanted} hosts have dialed",)
 
     def faults(self) -> Iterator[PartFault]:
         """Yield a fault if hosts have no tunnel to a process for long."""
@@ -325,11 +325,11 @@ class HostTunnels:
         keys = self.cluster_keys
         wall = time.time()
         found = {host_id: one.pins for host_id, one in self._pins.items() if not one.enrolled}
-        for host_id, enrolment in self._pool.enrolments.items():
-            expired = enrolment.expires is not None and enrolment.expires <= wall
-            if enrolment.cluster == cluster and not expired:
+        for host_id, enrollment in self._pool.enrollments.items():
+            expired = enrollment.expires is not None and enrollment.expires <= wall
+            if enrollment.cluster == cluster and not expired:
                 reported = self._pins.get(host_id)
-                if reported is not None and reported.host_key == enrolment.key:
+                if reported is not None and reported.host_key == enrollment.key:
                     found[host_id] = reported.pins
                 elif self._pool.record(host_id) is None:
                     found[host_id] = None
@@ -360,7 +360,7 @@ class HostTunnels:
         self._pins[host_id] = _ReportedPins(
             host_key=host_key,
             pins=self.hosts.pins(host_id),
-            enrolled=host_id in self._pool.enrolments,
+            enrolled=host_id in self._pool.enrollments,
         )
 
     # ---- the next generation of this gateway ----
@@ -391,7 +391,7 @@ class HostTunnels:
             if grant in _UNLISTED and self._verifier.is_set:
                 # The verifier is asked when the host dials. Until then its requests only wait.
                 cluster = self._gateway.settings.cluster
-                grant = Enrolment(host_id, key, cluster, host.description.apps)
+                grant = Enrollment(host_id, key, cluster, host.description.apps)
                 self._inherited[host_id] = grant
             self.hosts.expect(host, grant, now, HANDOVER_SECONDS)
         if known:
@@ -431,7 +431,7 @@ class HostTunnels:
         opening, caller = asked.opening, caller_of(asked.client)
         claims, described = opening.claims, opening.description
         trust, now, wall = self._trust(asked), time.monotonic(), time.time()
-        verified = self._verifier.enrolment(claims.host_id)
+        verified = self._verifier.enrollment(claims.host_id)
         known = trust.knows(opening) or (verified is not None and verified.key == described.key)
         # The token's own uses limit its hosts, of which many may share one address.
         invited = not known and trust.invites(opening, wall)
@@ -470,7 +470,7 @@ class HostTunnels:
             detail = f"this host has opened {_MAX_OPENED} tunnels here within 60 s"
             return RefusedTunnel(OpeningFault.TOO_MANY, detail, wait)
         grant = self._grant_of(claims.host_id, described.key)
-        holder = self._holder(grant.apps if isinstance(grant, Enrolment) else admission.apps)
+        holder = self._holder(grant.apps if isinstance(grant, Enrollment) else admission.apps)
         shares = self._shares.setdefault(asked.place_id, _TunnelShares())
         if not shares.add(asked.number, holder, asked.capacity):
             detail = "the hosts of this tenant or these apps hold their share of the connections"
@@ -493,7 +493,7 @@ class HostTunnels:
 
     def _app_url(self, grant: Grant, announced: tuple[str, ...]) -> str:
         """Return the URL of the first app that a host may serve, or "" if there is none."""
-        apps = grant.allowed(announced) if isinstance(grant, Enrolment) else ()
+        apps = grant.allowed(announced) if isinstance(grant, Enrollment) else ()
         if not apps:
             return ""
         durable = self._gateway.durable
@@ -517,14 +517,16 @@ class HostTunnels:
         if (shares := self._shares.get(place_id)) is not None:
             shares.remove(number)
 
-    def follow(self, desired: Desired) -> list[Enrolment]:
-        """Use the present enrolment tokens. Return all enrolments, those by tokens first."""
-        own, tokens = self._gateway.settings.cluster, desired.all_of(EnrolmentToken)
+    def follow(self, desired: Desired) -> list[Enrollment]:
+        """Use the present enrollment tokens. Return all enrollments, those by tokens first."""
+        own, tokens = self._gateway.settings.cluster, desired.all_of(EnrollmentToken)
         self._tokens = {token.token_id: token for token in tokens if token.cluster == own}
         if any(token.ephemeral for token in self._tokens.values()):
             self._start()
-        by_token = (enrolment for token in self._tokens.values() for enrolment in token.enrolments)
-        return [*by_token, *desired.all_of(Enrolment)]
+        by_token = (
+            enrollment for token in self._tokens.values() for enrollment in token.enrollments
+        )
+        return [*by_token, *desired.all_of(Enrollment)]
 
     def address_of(self, cluster_id: str) -> tuple[str | None, tuple[str, ...]]:
         """Return the URL at which hosts reach a cluster, and the keys to pin there.
@@ -556,7 +558,7 @@ class HostTunnels:
             return f"https://{settings.hostnames[0]}:{split_host_port(listen.https[0])[1]}", ()
         return f"http://{authority_of(*split_host_port(listen.http[0]))}", ()
 
-    async def _replace(self, token: EnrolmentToken, changed: EnrolmentToken) -> None:
+    async def _replace(self, token: EnrollmentToken, changed: EnrollmentToken) -> None:
         """Store a changed token. Raises Conflict, StateUnavailable."""
         durable = self._gateway.durable
         assert durable is not None, "without a store there are no tokens"
@@ -565,7 +567,7 @@ class HostTunnels:
             raise Conflict(0)
         await durable.write(changed, stored.revision)
 
-    # ---- ephemeral enrolments ----
+    # ---- ephemeral enrollments ----
 
     def idle(self) -> list[str]:
         """Return the hosts of ephemeral tokens that have had no tunnel here for five minutes."""
@@ -577,8 +579,8 @@ class HostTunnels:
         # Sorted, so that all gateways name the same ones.
         return sorted(ended)[:MAX_IDLE]
 
-    async def _end_enrolments(self) -> None:
-        """End the enrolments of ephemeral hosts that have no tunnel to any gateway."""
+    async def _end_enrollments(self) -> None:
+        """End the enrollments of ephemeral hosts that have no tunnel to any gateway."""
         if not self.siblings.all_reporting:
             return  # who is silent may have their tunnels, and no token brings such a host back
         reports = self.siblings.reports()
@@ -589,7 +591,9 @@ class HostTunnels:
                 with contextlib.suppress(Conflict, StateUnavailable):  # again in ten seconds
                     await self._replace(token, left)
                     ended = (host_id for host_id, _ in token.hosts if host_id in gone)
-                    _log.info("enrolments by token %s have ended: %s", token.token_id, named(ended))
+                    _log.info(
+                        "enrollments by token %s have ended: %s", token.token_id, named(ended)
+                    )
 
     def _trust(self, asked: AskedOpening) -> TunnelTrust:
         gateway = self._gateway
@@ -601,27 +605,27 @@ class HostTunnels:
         return TunnelTrust(
             cluster=settings.cluster,
             names=names | _LOCAL_NAMES if asked.local else names,
-            enrolments=self._enrolments(asked.opening) if known else None,
+            enrollments=self._enrollments(asked.opening) if known else None,
             boots=self.hosts.boots,
             tokens=self._tokens,
             can_store=gateway.durable is not None,
             verifier=self._verifier.is_set,
         )
 
-    def _enrolments(self, opening: TunnelOpening) -> Mapping[str, Enrolment]:
-        """Return the enrolment list, or in development that of a host with its first key."""
-        if self._gateway.settings.trust.mode == "enrolment":
-            return self._pool.enrolments
+    def _enrollments(self, opening: TunnelOpening) -> Mapping[str, Enrollment]:
+        """Return the enrollment list, or in development that of a host with its first key."""
+        if self._gateway.settings.trust.mode == "enrollment":
+            return self._pool.enrollments
         host_id = opening.claims.host_id
         before = self.hosts.record(host_id) or self._pool.record(host_id)
         grant = self._grant_of(host_id, opening.description.key if before is None else before.key)
-        return {host_id: grant} if isinstance(grant, Enrolment) else {}
+        return {host_id: grant} if isinstance(grant, Enrollment) else {}
 
     def _grant_of(self, host_id: str, key: PublicKey) -> Grant:
         grant = self._pool.grant(host_id, key, time.monotonic(), time.time())
         if grant in _UNLISTED:
             inherited = self._inherited.get(host_id) if self.hosts.is_expected(host_id) else None
-            return self._verifier.enrolment(host_id) or inherited or grant
+            return self._verifier.enrollment(host_id) or inherited or grant
         return grant
 
     # ---- what follows ----
@@ -652,7 +656,7 @@ class HostTunnels:
             self._places = places
             gateway.data_plane.publish(PLACES, places)
         if own:  # a gateway that drains has fewer and fewer
-            self._state.keep_tunnelled(max(self.hosts.served, self._before()))
+            self._state.keep_tunneled(max(self.hosts.served, self._before()))
         updates, removed = self.hosts.changes()
         if updates or removed:
             self._on_hosts(updates, removed)
@@ -668,6 +672,6 @@ class HostTunnels:
                 self._tell()
                 if now >= due:
                     due = now + REPORT_SECONDS
-                    await self._end_enrolments()
-            except Exception:  # an error of ours must not leave a lost enrolment unseen
+                    await self._end_enrollments()
+            except Exception:  # an error of ours must not leave a lost enrollment unseen
                 _log.exception("the tunnels could not be looked at; again soon")

@@ -74,7 +74,7 @@ class TunnelsConfig(FeatureSection):
     verifier: ValidatorUrl | None = Field(
         default=None,
         examples=["https://platform.example/smartgw/hosts"],
-        description="URL that decides which hosts without an enrolment may join, and with which "
+        description="URL that decides which hosts without an enrollment may join, and with which "
         "apps. It gets the host's id, key and token.",
     )
     verifier_token_file: FilePath | None = Field(

@@ -19,7 +19,7 @@ from smartgw.base.rights import DEFAULT_TENANT
 from smartgw.routing.access_policy import UnitBudgets
 from smartgw.routing.consumer import CallerRefusal, Consumer, ConsumerKind
 from smartgw_hosts.http.syntax import is_token
-from smartgw_hosts.protocol.enrolment import allows
+from smartgw_hosts.protocol.enrollment import allows
 
 EVERYTHING: Final = "* /*"
 MAX_SCOPE: Final = 1_024

@@ -507,11 +507,11 @@ class Authenticator:
 
 
 def reaches_tenant(vhost: VirtualHost) -> bool:
-    """Return whether an app is a tenant's, or is a catalogue, whose hosts may be a tenant's."""
+    """Return whether an app is a tenant's, or is a catalog, whose hosts may be a tenant's."""
     if vhost.tenant and vhost.tenant != DEFAULT_TENANT:
         return True
     terms = vhost.policy.terms
-    return terms is not None and terms.catalogue is not None
+    return terms is not None and terms.catalog is not None
 
 
 def _issuers(auth: "AuthConfig") -> "Sequence[IssuerConfig]":

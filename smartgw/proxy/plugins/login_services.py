@@ -16,7 +16,7 @@ from smartgw.proxy.plugins.forward_auth import AskService, ServiceFailure
 from smartgw.routing.rules.egress import Networks
 from smartgw.routing.rules.routed import PluginAnswer
 from smartgw.transport.exchange import Exchange
-from smartgw.transport.upstream.dialler import Dialler, url_owner
+from smartgw.transport.upstream.dialer import Dialer, url_owner
 from smartgw_hosts.http.connection_auth import authenticates_connection
 from smartgw_hosts.http.syntax import LINE_BYTES, Bounds
 from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
@@ -46,9 +46,9 @@ class _ForbiddenAddress(OSError):
 class LoginServices:
     """The connections to login services."""
 
-    def __init__(self, dialler: Dialler) -> None:
-        """`dialler` tells which addresses may be dialled."""
-        self._dialler = dialler
+    def __init__(self, dialer: Dialer) -> None:
+        """`dialer` tells which addresses may be dialed."""
+        self._dialer = dialer
         self._asked = FairShare()
         self._tasks: set[asyncio.Task[None]] = set()
         self._sessions: dict[_Service, aiohttp.ClientSession] = {}
@@ -120,7 +120,7 @@ class LoginServices:
         if ":" in url.host or url.host.replace(".", "").isdigit():
             # aiohttp does not call the resolver for what looks like an IP address, such as 127.1.
             self._allowed(asked, (url.host,))
-        sent = asked.lines if asked.networks is None else (*asked.lines, self._dialler.tenant_via)
+        sent = asked.lines if asked.networks is None else (*asked.lines, self._dialer.tenant_via)
         headers = []
         for line in sent:
             name, _, value = line.partition(b":")
@@ -147,13 +147,13 @@ class LoginServices:
             return PluginAnswer(response.status, tuple(lines), bytes(body))
 
     def _allowed(self, asked: AskService, found: Sequence[str]) -> Sequence[str]:
-        """Return the IP addresses that may be dialled. Raises OSError without any."""
-        dialler = self._dialler
+        """Return the IP addresses that may be dialed. Raises OSError without any."""
+        dialer = self._dialer
         try:
-            permitted = dialler.allowed(asked.url, found, asked.networks)
+            permitted = dialer.allowed(asked.url, found, asked.networks)
         except ValueError as refusal:
             raise _ForbiddenAddress(str(refusal)) from None
-        allowed = [ip for ip in permitted if not dialler.is_own(ip, asked.url.port)]
+        allowed = [ip for ip in permitted if not dialer.is_own(ip, asked.url.port)]
         if not allowed:
             raise _ForbiddenAddress("it is this gateway itself")
         return allowed
@@ -167,7 +167,7 @@ class LoginServices:
             target = replace(asked, lines=())
 
             async def resolve(host: str) -> Sequence[str]:
-                found = await self._dialler.urls.resolve(host, url_owner(target.tenant))
+                found = await self._dialer.urls.resolve(host, url_owner(target.tenant))
                 return self._allowed(target, found)
 
             connector = aiohttp.TCPConnector(
@@ -175,7 +175,7 @@ class LoginServices:
                 resolver=GivenAddresses(resolve),
                 use_dns_cache=False,
                 force_close=_is_private(asked),
-                ssl=self._dialler.tls_for_urls(None),
+                ssl=self._dialer.tls_for_urls(None),
             )
             session = aiohttp.ClientSession(
                 connector=connector,

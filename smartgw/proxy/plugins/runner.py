@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from smartgw.proxy.limits.shared_counters import SharedCounters
     from smartgw.proxy.plugins.login_services import LoginServices
     from smartgw.proxy.plugins.python.process import PythonFiles
-    from smartgw.transport.upstream.dialler import Dialler
+    from smartgw.transport.upstream.dialer import Dialer
 
 Then = Callable[[Exchange, object], None]
 
@@ -50,14 +50,14 @@ class PluginRunner:
     def __init__(
         self,
         handler: ExchangeHandler,
-        dialler: "Dialler",
+        dialer: "Dialer",
         store: Callable[[], "SharedCounters | None"],
     ) -> None:
         """`store`: see `PluginLimits`."""
         self.head_bounds = Bounds()
         self._settings: PluginsConfig | None = None
         self._handler = handler
-        self._dialler = dialler
+        self._dialer = dialer
         self._names = headers.response_names()
         self._limits = PluginLimits(store)
         self._passwords: PasswordChecks | None = None
@@ -143,7 +143,7 @@ class PluginRunner:
             # Late, for it takes memory that most gateways need not spend.
             from smartgw.proxy.plugins.login_services import LoginServices
 
-            self._logins = LoginServices(self._dialler)
+            self._logins = LoginServices(self._dialer)
         return self._logins.ask(exchange, ask, then, self.head_bounds)
 
     def _tell(self, exchange: Exchange, result: object) -> None:

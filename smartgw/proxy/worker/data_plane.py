@@ -35,7 +35,7 @@ from smartgw.transport.downstream.http1_server import Http1Downstream
 from smartgw.transport.downstream.listener import Listener
 from smartgw.transport.downstream.proxy_protocol import Make, ProxyPreface
 from smartgw.transport.timeouts import Deadlines
-from smartgw.transport.upstream.dialler import UNIX
+from smartgw.transport.upstream.dialer import UNIX
 from smartgw.transport.upstream.peer_addresses import GatewayResolver
 from smartgw.transport.upstream.peer_pool import PeerLinks
 from smartgw.transport.upstream.pool import HostPool, Pools, probe_after
@@ -222,7 +222,7 @@ class LocalDataPlane:
             make_pool=_pool_of,
             link_url=lambda host: self.routes.urls.pools().link(host),
         )
-        self.pools.dialler.avoid(process.own, frozenset())
+        self.pools.dialer.avoid(process.own, frozenset())
         self.links = PeerLinks(self.pools)
         self.proxy = Proxy(
             settings,
@@ -240,7 +240,7 @@ class LocalDataPlane:
         self.routes = TableUpdater(settings, self.proxy, self.listeners.server, self.handlers)
         self._keyring: Keyring | None = None
         self._resolver = GatewayResolver(
-            partial(self.pools.dialler.avoid, process.own), self.pools.dialler.peers
+            partial(self.pools.dialer.avoid, process.own), self.pools.dialer.peers
         )
         self._tracer = self._make_tracer() if settings.traces.url else None
         self._set_bounds()

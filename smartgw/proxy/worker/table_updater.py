@@ -181,7 +181,7 @@ class TableUpdater:
             # There will be no more news of it, not even that it lost its enrollment (1.4).
             pools.follow(host_id, None, cut=True)
         for host in updates:
-            pools.dialler.learn(host)
+            pools.dialer.learn(host)
             pools.follow(host.host_id, self.table.entry(host.host_id), host.cut)
             pools.restrict(host.host_id, host.may_carry)
             if host.unresponsive:

@@ -83,7 +83,7 @@ class ClusterView:
 
     @property
     def endpoints(self) -> frozenset[tuple[str, int]]:
-        """IP address and port of each gateway on the list. No host may be dialled there (2.5)."""
+        """IP address and port of each gateway on the list. No host may be dialed there (2.5)."""
         listed = () if self.clusters is None else self.clusters.clusters
         return frozenset(
             (gateway.host, gateway.port)

@@ -90,10 +90,10 @@ class PluginResponse:
 
 
 class DeployedCall:
-    """The deployment that serves a call of a catalogue (contract 13.17).
+    """The deployment that serves a call of a catalog (contract 13.17).
 
     Attributes:
-        catalogue_id: the app that the client has called.
+        catalog_id: the app that the client has called.
         model: as the client has named it, empty until the body of a forward is read.
         app_id: the app whose hosts serve it.
         lines: the field lines for the host: the deployment and the salts.
@@ -107,7 +107,7 @@ class DeployedCall:
     __slots__ = (
         "app_id",
         "cache_salt",
-        "catalogue_id",
+        "catalog_id",
         "deployment_id",
         "lines",
         "link_line",
@@ -120,14 +120,14 @@ class DeployedCall:
 
     def __init__(
         self,
-        catalogue_id: str,
+        catalog_id: str,
         model: str,
         app_id: str,
         deployment_id: str,
         lines: list[bytes],
         link_line: bytes,
     ) -> None:
-        self.catalogue_id = catalogue_id
+        self.catalog_id = catalog_id
         self.model = model
         self.app_id = app_id
         self.deployment_id = deployment_id
@@ -162,7 +162,7 @@ class Routed:
         encoder: what changes the body of the host's response, or None.
         told: the result of the I/O that the next plugin has asked for, or None.
         held: the response that waits for a plugin, or None.
-        deployed: the deployment that serves a call of a catalogue, else None.
+        deployed: the deployment that serves a call of a catalog, else None.
         guarded, guarded_in_response: the header names that each plugin has removed or replaced.
             They do not pass as trailers either.
         withheld: the original lines of the headers from which credentials were removed for a

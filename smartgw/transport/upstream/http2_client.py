@@ -697,11 +697,11 @@ class Http2HostPool(HostPool):
             self._speak(connection)
 
     def is_full(self) -> bool:
-        opening = self._endpoint.dialling or not all(client.ready for client in self._clients)
+        opening = self._endpoint.dialing or not all(client.ready for client in self._clients)
         return not opening and super().is_full()
 
     def wants_one(self) -> bool:
-        return not self._endpoint.dialling and super().wants_one()
+        return not self._endpoint.dialing and super().wants_one()
 
     def serve(self, exchange: Exchange, connection: UpstreamConnection | None) -> None:
         if connection is None:

@@ -1,6 +1,6 @@
 """Resolves the addresses of peer gateways and checks that they respond (contract 2.5, 17.3).
 
-Names are resolved repeatedly. The dialler refuses the addresses.
+Names are resolved repeatedly. The dialer refuses the addresses.
 """
 
 import asyncio
@@ -69,7 +69,7 @@ class GatewayResolver:
     """Follows the addresses of gateways. Create it in its loop.
 
     `tell` is called with all IP addresses and ports when they change. `resolver` is also the
-    dialler's.
+    dialer's.
     """
 
     def __init__(self, tell: Callable[[Endpoints], None], resolver: CachingResolver) -> None:

@@ -26,7 +26,7 @@ from smartgw.routing.rules.document import SomeHosts
 from smartgw.routing.snapshot import VirtualHost
 from smartgw.transport import headers
 from smartgw.transport.exchange import PENDING_LIMIT, Exchange, UpstreamStream
-from smartgw.transport.upstream.dialler import ConnectFailed
+from smartgw.transport.upstream.dialer import ConnectFailed
 from smartgw.transport.upstream.http1_client import Marking, UpstreamConnection
 from smartgw.transport.upstream.pool import ANSWER_FOR, ExchangePool, PoolEndpoint, Pools
 from smartgw_hosts import pinned_tls
@@ -218,7 +218,7 @@ class GatewayEndpoint(PoolEndpoint):
     Attributes:
         failing: its last error, empty if there is none.
         probed: this gateway is checked again in the background. `probing`: a check is in progress.
-        window: limits `dialling`, if the link has TLS.
+        window: limits `dialing`, if the link has TLS.
     """
 
     __slots__ = ("failing", "gateway", "probed", "probing", "window")
@@ -367,7 +367,7 @@ class PeerPool(ExchangePool):
         return [gate for gate in gates if gate.is_wanted() and not self._is_crowded(gate)]
 
     def _is_crowded(self, gate: GatewayEndpoint) -> bool:
-        return gate.dialling >= gate.window.size and not self._cluster.plain
+        return gate.dialing >= gate.window.size and not self._cluster.plain
 
     async def connect(self, endpoint: PoolEndpoint, prove: bool) -> UpstreamConnection:
         """Open a peer connection. These are always verified; `prove` tells that it is a check."""
@@ -376,7 +376,7 @@ class PeerPool(ExchangePool):
         tls = None if self._cluster.plain else self._links.tls
         began, heard = time.monotonic(), gate.heard
         try:
-            return await self.pools.dialler.dial_gateway(gate.gateway, tls, opening, opening)
+            return await self.pools.dialer.dial_gateway(gate.gateway, tls, opening, opening)
         except ConnectFailed as failed:
             if gate.heard > heard:
                 busy = failed.dropped or failed.silent
@@ -429,7 +429,7 @@ class PeerPool(ExchangePool):
 
     def tell(self, endpoint: PoolEndpoint, verdict: Verdict) -> None:
         super().tell(endpoint, verdict)
-        if self.doubts_all() and len(self.waiting) > sum(gate.dialling for gate in self._gates):
+        if self.doubts_all() and len(self.waiting) > sum(gate.dialing for gate in self._gates):
             # Else those without a handshake of their own would wait for one failure after another.
             self.turn_away(ANSWER_FOR[verdict.reason], moving=refused_as_elsewhere(verdict))
 
@@ -456,9 +456,9 @@ class PeerPool(ExchangePool):
         if not gate.probed:
             return
         self.pools.loop.call_later(_PROBE_SECONDS, self._probe, gate)
-        if not gate.dialling and not gate.probing and self.pools.make_room():
+        if not gate.dialing and not gate.probing and self.pools.make_room():
             gate.probing = True
-            self.pools.dialling += 1
+            self.pools.dialing += 1
             self.pools.spawn(self._look(gate))
 
     async def _look(self, gate: GatewayEndpoint) -> None:
@@ -469,7 +469,7 @@ class PeerPool(ExchangePool):
             verdict = failed.verdict
         finally:
             gate.probing = False
-            self.pools.dialling -= 1
+            self.pools.dialing -= 1
             self.opened(gate, connection, verdict)
             self.pools.freed()
 

@@ -15,7 +15,7 @@ from smartgw.base.os import descriptors
 from smartgw.routing.snapshot import HostEntry
 from smartgw.transport.exchange import ConnectionPool, Exchange, ExchangeHandler, UpstreamStream
 from smartgw.transport.timeouts import NEVER, Deadlines
-from smartgw.transport.upstream.dialler import UNIX, ConnectFailed, Dialler
+from smartgw.transport.upstream.dialer import UNIX, ConnectFailed, Dialer
 from smartgw.transport.upstream.fair_queue import FairQueue, Shares
 from smartgw.transport.upstream.http1_client import (
     NO_KEEPALIVE,
@@ -76,7 +76,7 @@ class PoolEndpoint(ConnectionOwner):
         connections: all connections, including the `idle` ones.
         long_lived: the connections that carry a WebSocket or another long-lived stream. They do not
             count toward the limit of the pool, which is sized for short requests.
-        dialling: the number of connections being opened for waiting requests.
+        dialing: the number of connections being opened for waiting requests.
         heard: monotonic time of the last response.
         retired: connections are closed after their exchange.
         shares: the connections that each app holds, once half of the pool is in use.
@@ -85,7 +85,7 @@ class PoolEndpoint(ConnectionOwner):
     __slots__ = (
         "_liveness",
         "connections",
-        "dialling",
+        "dialing",
         "heard",
         "idle",
         "long_lived",
@@ -99,7 +99,7 @@ class PoolEndpoint(ConnectionOwner):
         self.connections: set[UpstreamConnection] = set()
         self.idle: list[UpstreamConnection] = []
         self.long_lived: set[UpstreamConnection] = set()
-        self.dialling = 0
+        self.dialing = 0
         self.heard = 0.0
         self.retired = False
         self.shares: Shares[UpstreamConnection] = Shares()
@@ -136,11 +136,11 @@ class PoolEndpoint(ConnectionOwner):
     @property
     def load(self) -> int:
         """The number of requests and upgraded connections in progress."""
-        return len(self.connections) - len(self.idle) + self.dialling
+        return len(self.connections) - len(self.idle) + self.dialing
 
     def has_room(self) -> bool:
         """Return whether another connection may be opened."""
-        return not self.retired and self.pooled + self.dialling < self.pool.limit
+        return not self.retired and self.pooled + self.dialing < self.pool.limit
 
     def is_wanted(self) -> bool:
         """Return whether another connection may be opened, and a request waits for it."""
@@ -355,14 +355,14 @@ class ExchangePool(ConnectionPool):
 
     def is_full(self) -> bool:
         """Return whether a request has to wait until another one frees a connection."""
-        dialling = 0
+        dialing = 0
         pooled = 0
         for endpoint in self.endpoints:
             if endpoint.is_wanted():
                 return False
-            dialling += endpoint.dialling
+            dialing += endpoint.dialing
             pooled += endpoint.pooled
-        return pooled > 0 and len(self.waiting) > dialling
+        return pooled > 0 and len(self.waiting) > dialing
 
     def serve(self, exchange: Exchange, connection: UpstreamConnection | None) -> None:
         """Give a free connection to the next waiting request.
@@ -398,7 +398,7 @@ class ExchangePool(ConnectionPool):
 
     def is_open(self) -> bool:
         """Return whether an open or opening connection could later serve a waiting request."""
-        return any(one.connections or one.dialling for one in self.endpoints)
+        return any(one.connections or one.dialing for one in self.endpoints)
 
     def dial(self) -> None:
         """Open another connection if a request needs one."""
@@ -417,7 +417,7 @@ class ExchangePool(ConnectionPool):
         """
         wanted, room = len(self.waiting), False
         for one in self.endpoints:
-            wanted -= one.dialling
+            wanted -= one.dialing
             room = room or one.is_wanted()
         return wanted > 0 and room and not self.paused
 
@@ -427,8 +427,8 @@ class ExchangePool(ConnectionPool):
 
     def open_at(self, endpoint: PoolEndpoint) -> None:
         """Open a connection to this endpoint for a waiting request."""
-        endpoint.dialling += 1
-        self.pools.dialling += 1
+        endpoint.dialing += 1
+        self.pools.dialing += 1
         self.pools.spawn(self._open(endpoint))
 
     async def _open(self, endpoint: PoolEndpoint) -> None:
@@ -439,8 +439,8 @@ class ExchangePool(ConnectionPool):
         except ConnectFailed as failed:
             verdict = failed.verdict
         finally:
-            endpoint.dialling -= 1
-            self.pools.dialling -= 1
+            endpoint.dialing -= 1
+            self.pools.dialing -= 1
             if self.opened(endpoint, connection, verdict):
                 self.tell(endpoint, verdict)
             self.pools.freed()
@@ -673,13 +673,13 @@ class Pools:
         link_url: Callable[[HostEntry], HostPool] | None = None,
     ) -> None:
         """`make_pool` creates the pool of a host, and `link_url` returns the pool of a URL."""
-        self.dialler = Dialler(settings, loop, deadlines, bounds, self.freed)
+        self.dialer = Dialer(settings, loop, deadlines, bounds, self.freed)
         self.loop = loop
         self.deadlines = deadlines
         self.on_suspect = on_suspect
         self.most = 0
         """Connections to hosts and peers that may be open at once, all together."""
-        self.dialling = 0
+        self.dialing = 0
         self.tunnels_due = 0.0
         """Loop time until which requests wait for a host's first tunnel after a handover."""
         self.windows = Windows()
@@ -704,7 +704,7 @@ class Pools:
 
     @handler.setter
     def handler(self, handler: ExchangeHandler) -> None:
-        self._handler = self.dialler.handler = handler
+        self._handler = self.dialer.handler = handler
 
     def configure(self, settings: "Settings") -> None:
         """Apply settings to new connections."""
@@ -716,7 +716,7 @@ class Pools:
         self.url_check = settings.upstream.url_check
         self.url_out = settings.upstream.url_out
         self.connect_seconds = settings.upstream.connect_timeout + self.silence
-        self.dialler.configure(settings)
+        self.dialer.configure(settings)
         _, most = connection_limits(descriptors.allowed(), settings.limits.connections)
         self.allow(most)
 
@@ -741,7 +741,7 @@ class Pools:
 
         If needed, an idle one is closed for it.
         """
-        if self.handler.counters.upstream_connections + self.dialling < self.most:
+        if self.handler.counters.upstream_connections + self.dialing < self.most:
             return True
         while self.resting:
             endpoint = next(iter(self.resting))
@@ -875,7 +875,7 @@ class Pools:
     async def prove(self, host_id: str, address: str, key: PublicKey) -> Verdict:
         """Verify a host: open a connection, and check that it stays open (contract 2.1)."""
         try:
-            connection = await self.dialler.dial(host_id, address, key, True)
+            connection = await self.dialer.dial(host_id, address, key, True)
         except ConnectFailed as failed:
             return failed.verdict
         kept = False
@@ -900,6 +900,6 @@ class Pools:
     ) -> UpstreamConnection:
         """Open a connection for requests. Raises ConnectFailed."""
         if address.startswith(UNIX):
-            return await self.dialler.dial_unix(address.removeprefix(UNIX))
+            return await self.dialer.dial_unix(address.removeprefix(UNIX))
         assert key is not None
-        return await self.dialler.dial(host_id, address, key, prove or self._prove_connections)
+        return await self.dialer.dial(host_id, address, key, prove or self._prove_connections)

@@ -300,7 +300,7 @@ class TunnelPool(HostPool):
 
     def __init__(self, pools: Pools, host: HostEntry) -> None:
         super().__init__(pools, host)
-        self.tunnelled = True
+        self.tunneled = True
         self._tunnels: dict[TunnelClient, None] = {}
         self._until = 0.0
         self._await_return(pools.tunnels_due)
@@ -404,7 +404,7 @@ class TunnelPool(HostPool):
         return bool(self.outstanding or self._tunnels)
 
     def retire(self, cut: bool) -> None:
-        """Give the host no more requests. Its tunnels stay, unless it lost its enrolment."""
+        """Give the host no more requests. Its tunnels stay, unless it lost its enrollment."""
         self._endpoint.retired = True
         self.turn_away(Reason.NO_UPSTREAM)
         if cut:

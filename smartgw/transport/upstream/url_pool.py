@@ -11,7 +11,7 @@ import re
 from typing import Final
 
 from smartgw.routing.snapshot import HostEntry
-from smartgw.transport.upstream.dialler import ConnectFailed
+from smartgw.transport.upstream.dialer import ConnectFailed
 from smartgw.transport.upstream.http1_client import UpstreamConnection
 from smartgw.transport.upstream.pool import HostPool, PoolEndpoint, Pools
 from smartgw.transport.upstream.url_health import UrlHealth
@@ -61,7 +61,7 @@ class UrlPool(HostPool):
     async def connect(self, endpoint: PoolEndpoint, prove: bool) -> UpstreamConnection:
         assert self.url is not None
         try:
-            connection = await self.pools.dialler.dial_url(
+            connection = await self.pools.dialer.dial_url(
                 self.url, self._pinned, self.networks, self._tenant, ca=self._ca
             )
         except ConnectFailed as failed:
@@ -99,7 +99,7 @@ class UrlPool(HostPool):
         except ConnectFailed:
             pass
         else:
-            via = "" if self.networks is None else self.pools.dialler.tenant_via.decode() + "\r\n"
+            via = "" if self.networks is None else self.pools.dialer.tenant_via.decode() + "\r\n"
             head = _CHECK % (self._path, self.host_header or url.authority, via)
             good = 200 <= await _status(connection, head.encode(), self.pools.silence) < 400
         if self.health.checked(good):

@@ -86,7 +86,7 @@ def test_a_custom_domain_may_share_its_cookies(cluster: Cluster, gateways: list[
     host = cluster.host(answering_as("shop", "200 OK", *fields))
     service = Service(gateways[0])
     service.put(host.app, hostnames=["shop.example.com"])
-    service.put("neighbour", hostnames=["other.example.com", "a.shop.example.com"])
+    service.put("neighbor", hostnames=["other.example.com", "a.shop.example.com"])
     for gateway in gateways:
         wait_until(lambda gateway=gateway: gateway.ask("shop.example.com").status == 200)  # type: ignore[misc]
         told = [value.decode() for value in gateway.ask("shop.example.com").all("set-cookie")]
@@ -128,12 +128,12 @@ def test_both_listeners_answer_the_same_401(gateway: Gateway) -> None:
     assert Service(gateway).call("GET", "/api/v3/apps").status == 200
 
 
-def test_an_enrolment_lets_a_host_in_and_out(cluster: Cluster, gateways: list[Gateway]) -> None:
-    """1.4: trust comes from an enrolment, and a removed one ends routing within 2 s."""
+def test_an_enrollment_lets_a_host_in_and_out(cluster: Cluster, gateways: list[Gateway]) -> None:
+    """1.4: trust comes from an enrollment, and a removed one ends routing within 2 s."""
     host = cluster.host(host_id="stranger", app=cluster.new_app(), wait=False)
     wait_until(lambda: gateways[0].state("stranger") == "provisional")
     service = Service(gateways[1])
-    path = f"/api/v3/enrolments/{cluster.cluster_id}/stranger"
+    path = f"/api/v3/enrollments/{cluster.cluster_id}/stranger"
     body = {"key": host.identity.public_key.text, "apps": [host.app]}
     assert service.call("PUT", path, body).status == 201
     cluster.wait_healthy(host)

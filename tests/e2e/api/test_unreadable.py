@@ -8,7 +8,7 @@ import pytest
 
 from smartgw.features.apps.records import app_key
 from smartgw.features.dns.records import head_key
-from smartgw.features.hosts.records import enrolment_key
+from smartgw.features.hosts.records import enrollment_key
 from smartgw.state.kinds import MAX_BYTES
 from tests.support.api import issuer as issuing
 from tests.support.api.services import Service, reason
@@ -17,7 +17,7 @@ from tests.support.gateway import Cluster, Gateway, identity_of, wait_until
 from tests.support.raw_http import Answer
 from tests.support.servers import Nats
 
-ENROLMENT = {"key": identity_of("spoilt").public_key.text, "apps": ["spoilt"]}
+ENROLLMENT = {"key": identity_of("spoilt").public_key.text, "apps": ["spoilt"]}
 FILE = "$TTL 300\n@ SOA ns1 hostmaster 1 7200 900 1209600 300\n@ NS ns1\nns1 A 192.0.2.53\n"
 UNREADABLE = [
     *(b"{}", b"", b"garbage", b"[]", b"\xff\xfe", b'{"v":1}', b'{"v":0}', b'{"v":1,"v":1}'),
@@ -34,15 +34,15 @@ class Kind:
     body: object
 
     def key(self, name: str) -> str:
-        if "enrolments" in self.path:
-            return enrolment_key("c1", name)
+        if "enrollments" in self.path:
+            return enrollment_key("c1", name)
         return head_key(wire(f"{name}.")) if "zones" in self.path else app_key(name)
 
 
 KINDS = {
     "app": Kind("/api/v3/apps/{}", {}),
     "app with names": Kind("/api/v3/apps/{}", {"label": "spoilt", "limit": 7}),
-    "enrolment": Kind("/api/v3/enrolments/c1/{}", ENROLMENT),
+    "enrollment": Kind("/api/v3/enrollments/c1/{}", ENROLLMENT),
     "zone": Kind("/api/v3/dns/zones/{}", {"nameservers": ["ns1.example.net."]}),
     "zone file": Kind("/api/v3/dns/zones/{}/file", FILE),
 }
@@ -105,7 +105,7 @@ def test_what_cannot_be_read_is_written_over(cluster: Cluster, service: Service,
         assert service.call("DELETE", whole).status in (200, 204)
 
 
-@pytest.mark.parametrize("name", ["app", "enrolment", "zone"])
+@pytest.mark.parametrize("name", ["app", "enrollment", "zone"])
 def test_what_cannot_be_read_is_deleted(cluster: Cluster, service: Service, name: str) -> None:
     """10.3: it can be deleted too; until then nothing is there that could be read."""
     kind = KINDS[name]

@@ -9,7 +9,7 @@ import pytest
 
 from smartgw.commands import main
 from smartgw_hosts.bus.user_key import user_key
-from smartgw_hosts.protocol import enrolment
+from smartgw_hosts.protocol import enrollment
 from tests.support.gateway import Cluster, seed_file, wait_until
 from tests.support.programs import SMARTGW, Program
 from tests.support.servers import Nats, free_port
@@ -145,7 +145,7 @@ def test_a_host_that_is_not_enrolled(given: Given, capsys: pytest.CaptureFixture
     """17.31: nobody challenges it; the entry that would help is the remedy."""
     code, steps, text = check(capsys, given.argv(id="stranger"))
     assert (code, steps[-1]) == (1, "enrolled")
-    [entry] = enrolment.parse(text[text.index("[[host]]") :])
+    [entry] = enrollment.parse(text[text.index("[[host]]") :])
     assert (entry.host_id, entry.cluster, entry.apps) == ("stranger", "c1", ("shop",))
     assert "another cluster than c1" in text
     assert "another bus" in text

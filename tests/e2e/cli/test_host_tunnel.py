@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from smartgw.commands.host.enrol import is_local_only
+from smartgw.commands.host.enroll import is_local_only
 from smartgw.commands.host.join import label_of
 from smartgw.commands.main import main
 from smartgw.features.hosts.tokens import read_join
@@ -40,11 +40,11 @@ class Place:
     url: str
     pin: str
 
-    def enrol(self, name: str, key: Path) -> str:
-        """Enrol a new key for an app and a host of this name. Return the app's hostname."""
+    def enroll(self, name: str, key: Path) -> str:
+        """Enroll a new key for an app and a host of this name. Return the app's hostname."""
         public = keyfile.generate(key).public_key.text
         entry = self.cluster.entry(name, [name])
-        self.cluster.enrol(entry.replace(identity_of(name).public_key.text, public))
+        self.cluster.enroll(entry.replace(identity_of(name).public_key.text, public))
         return f"{name}.{BASE_DOMAIN}"
 
     def serves(self, hostname: str) -> bool:
@@ -69,7 +69,7 @@ def place(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Place]:
 def test_it_dials_a_gateway_that_proves_the_pinned_key(place: Place, tmp_path: Path) -> None:
     """13.4: over TLS with the key of the cluster; with another key nothing is sent."""
     key = tmp_path / "far.seed"
-    hostname = place.enrol("far", key)
+    hostname = place.enroll("far", key)
     argv = (place.app.address, "--app", "far", "--id", "far", "--key", str(key))
     other = keyfile.load(key).public_key.text
     with host(*argv, "--tunnel", place.url, SMARTGW_HOST_PIN=other) as process:
@@ -85,7 +85,7 @@ def test_it_dials_a_gateway_that_proves_the_pinned_key(place: Place, tmp_path: P
 def test_upstream_options_apply_through_a_tunnel(place: Place, tmp_path: Path) -> None:
     """12.4: a pinned key, a base path, the Host header and a health check."""
     key = tmp_path / "nas.seed"
-    hostname = place.enrol("nas", key)
+    hostname = place.enroll("nas", key)
     app = TlsServer(tmp_path, new_authority("private", "localhost", time.time()))
     with host(
         f"https://127.0.0.1:{app.upstream.port}/base",
@@ -117,7 +117,7 @@ def test_a_check_says_what_is_wrong(
 ) -> None:
     """13.3, 17.31: it opens a tunnel and leaves again, and names the remedy for a refusal."""
     key = tmp_path / "checked.seed"
-    place.enrol("checked", key)
+    place.enroll("checked", key)
     argv = ["host", place.app.address, "--app", "checked", "--key", str(key), "--check"]
     argv += ["--tunnel", place.url, "--pin", place.pin]
     assert main([*argv, "--id", "checked"]) == 0
@@ -127,18 +127,18 @@ def test_a_check_says_what_is_wrong(
     assert main([*argv, "--id", "unchecked"]) == 1
     output = capsys.readouterr().out
     assert "403 not_enrolled: no such host is enrolled with this key" in output
-    assert "enrol the host with this key: smartgw enrol" in output
+    assert "enroll the host with this key: smartgw enroll" in output
 
 
 def test_one_string_is_a_whole_host(
     place: Place, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """13.5: it enrols one host, for good. Taking the token back ends that host's tunnels."""
+    """13.5: it enrolls one host, for good. Taking the token back ends that host's tunnels."""
     hostname = f"joined.{BASE_DOMAIN}"
     at = ("--endpoint", f"127.0.0.1:{place.gateway.internal_port}", "--json")
-    assert main(["enrol", "--token", "--app", "joined", *at]) == 0
+    assert main(["enroll", "--token", "--app", "joined", *at]) == 0
     made = json.loads(capsys.readouterr().out)
-    assert main(["enrol", "--token", "--app", "joined", *at[:2]]) == 0
+    assert main(["enroll", "--token", "--app", "joined", *at[:2]]) == 0
     command = capsys.readouterr().out.partition("\n\n")[0]
     # A shell takes the command as it is printed, in two lines.
     shell = f"smartgw() {{ printf '%s\\n' \"$@\"; }}; {command}"
@@ -152,7 +152,7 @@ def test_one_string_is_a_whole_host(
         assert any("token_over" in line for line in process.stderr)
     with host(*argv, XDG_STATE_HOME=str(tmp_path / "first")):
         wait_until(lambda: place.serves(hostname))
-        assert main(["enrol", made["token_id"], "--token", "--remove", *at]) == 0
+        assert main(["enroll", made["token_id"], "--token", "--remove", *at]) == 0
         wait_until(lambda: not place.serves(hostname))
 
 
@@ -170,7 +170,7 @@ def smartgw(place: Place, capsys: pytest.CaptureFixture[str], *argv: str) -> str
 
 
 def join_string(place: Place, capsys: pytest.CaptureFixture[str], *options: str) -> str:
-    return str(json.loads(smartgw(place, capsys, "enrol", "--token", *options, "--json"))["join"])
+    return str(json.loads(smartgw(place, capsys, "enroll", "--token", *options, "--json"))["join"])
 
 
 def test_a_joining_host_registers_its_app_and_prints_the_url(
@@ -187,10 +187,10 @@ def test_a_joining_host_registers_its_app_and_prints_the_url(
     status, body = place.gateway.internal("/api/v3/apps/printed")
     assert status == 200
     assert json.loads(body)["limit"] is None
-    tokens = json.loads(smartgw(place, capsys, "enrol", "--json"))["tokens"]
+    tokens = json.loads(smartgw(place, capsys, "enroll", "--json"))["tokens"]
     (host_id,) = (one for token in tokens if token["apps"] == ["printed"] for one in token["hosts"])
     assert host_id.startswith(label_of(socket.gethostname().partition(".")[0]))
-    assert host_id in smartgw(place, capsys, "enrol")
+    assert host_id in smartgw(place, capsys, "enroll")
 
 
 def test_a_host_never_joins_another_cluster_than_it_was_given(
@@ -198,9 +198,9 @@ def test_a_host_never_joins_another_cluster_than_it_was_given(
 ) -> None:
     """13.5: every way to mix up two clusters ends in an error that says so."""
     endpoint = ("--endpoint", f"127.0.0.1:{place.gateway.internal_port}")
-    assert main(["enrol", "--token", "--app", "a", "--cluster", "north", *endpoint]) == 1
+    assert main(["enroll", "--token", "--app", "a", "--cluster", "north", *endpoint]) == 1
     assert "--url" in capsys.readouterr().err
-    assert "north" not in smartgw(place, capsys, "enrol")
+    assert "north" not in smartgw(place, capsys, "enroll")
     argv = ["host", place.app.address, "--key", str(tmp_path / "a.seed"), "--check", "--join"]
     with pytest.raises(SystemExit):
         main([*argv, join_string(place, capsys, "--app", "a"), "--cluster", "north"])
@@ -247,7 +247,7 @@ def test_a_hundred_hosts_join_with_one_token_without_a_rejection(
 def test_a_host_in_another_language_serves(place: Place, tmp_path: Path) -> None:
     """13.2: the example of the documentation, on the HTTP/2 server of Node.js."""
     key = tmp_path / "node.seed"
-    hostname = place.enrol("node", key)
+    hostname = place.enroll("node", key)
     variables = {"GATEWAY": place.url, "PIN": place.pin, "HOST": "node", "APP": "node"}
     process = subprocess.Popen(
         ["node", "-e", node_example()], env={**os.environ, **variables, "KEY_FILE": str(key)}

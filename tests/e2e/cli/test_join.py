@@ -21,7 +21,7 @@ from smartgw.commands.main import main
 from smartgw.features.apps.api.apps import AppWrite
 from smartgw.features.apps.cli.options import MEMBERS
 from smartgw_hosts.ownership.clusters import owner
-from smartgw_hosts.protocol import enrolment
+from smartgw_hosts.protocol import enrollment
 from tests.support.demo import Demo
 from tests.support.gateway import wait_until
 from tests.support.plain_app import USED, OwnApp, use
@@ -187,7 +187,7 @@ def test_the_demos_own_apps_keep_their_names(demo: Demo, tmp_path: Path) -> None
 
 
 def test_by_hand_beside_a_demo_it_finds_the_demos_bus(demo: Demo, tmp_path: Path) -> None:
-    """17.30, 17.31: options that are given keep their meaning, so nobody enrols this host; it says
+    """17.30, 17.31: options that are given keep their meaning, so nobody enrolls this host; it says
     so, and the entry that it prints helps. A foreign bus at the usual port is never asked.
     """
     name = name_owned_by("north", "hand")
@@ -195,13 +195,13 @@ def test_by_hand_beside_a_demo_it_finds_the_demos_bus(demo: Demo, tmp_path: Path
     main(["keygen", str(tmp_path / "h.seed")])
     given = ["--app", name, "--cluster", "north", "--id", "by-hand", "--key", "h.seed"]
     listen = ["--listen", f"127.0.0.1:{free_port()}"]
-    file = demo.folder / "north-enrolment.toml"
+    file = demo.folder / "north-enrollment.toml"
     before = file.read_text()
     with OwnApp(name) as app, host(tmp_path, app.url, *given, *listen) as running:
         running.says("[[host]]")
         running.says("apps = ")
         entry = running.log[running.log.index("[[host]]") :]
-        assert enrolment.parse(entry)[0].host_id == "by-hand"
+        assert enrollment.parse(entry)[0].host_id == "by-hand"
         try:
             file.write_text(f"{before}\n{entry}")
             running.says("a gateway has challenged this host")

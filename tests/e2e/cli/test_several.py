@@ -20,7 +20,7 @@ ASKING = (
         "apps show shop",
         "owner shop blog",
     ),
-    *("owner --forecast --add eu-9", "explain shop.smart-app.localhost", "zones", "enrol"),
+    *("owner --forecast --add eu-9", "explain shop.smart-app.localhost", "zones", "enroll"),
     *(
         "explain https://shop.smart-app.localhost/a?b=1 --method POST",
         "dig shop.smart-app.localhost",

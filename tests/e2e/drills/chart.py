@@ -49,7 +49,7 @@ SETTINGS: Final[dict[str, Any]] = {
     "limits": {"memory_mib": 900},
     "state": {"replicas": 3},
     "identity": {"seed_file": None},
-    "trust": {"file": "/files/enrolment.toml"},
+    "trust": {"file": "/files/enrollment.toml"},
 }
 CERTIFICATE: Final = {"certificate": "/keys/site.pem", "key": "/keys/site.key"}
 ALL: Final[dict[str, Any]] = {
@@ -156,7 +156,7 @@ def configuration(gateways: dict[str, Any]) -> Settings:
     with tempfile.TemporaryDirectory() as folder:
         for name in ("files", "keys", "var/lib/smartgw"):
             Path(folder, name).mkdir(parents=True)
-        Path(folder, "files/enrolment.toml").touch()
+        Path(folder, "files/enrollment.toml").touch()
         write_certificate(Path(folder, "keys"))
         seed_file(Path(folder, "keys/cluster.seed"), "the cluster")
         return load_config(

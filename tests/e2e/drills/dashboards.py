@@ -21,7 +21,7 @@ import yaml
 
 from smartgw.cli.client import ApiEndpoint, done
 from smartgw.cli.client import ask as ask_api
-from smartgw.commands.demo.cluster import CATALOGUE
+from smartgw.commands.demo.cluster import CATALOG
 from smartgw.commands.demo.model import MODEL
 from tests.support.budget_gateway import CHAT
 from tests.support.demo import Demo, ask
@@ -131,7 +131,7 @@ def unanswered(prometheus: Prometheus, facts: dict[str, Any]) -> Iterator[str]:
     # A rate needs two different samples, so the model is called before and after a scrape.
     call = {"model": MODEL, "messages": [{"role": "user", "content": "hi"}], "stream": True}
     for _ in range(3):
-        ask(facts, CHAT, "POST", app=CATALOGUE, body=json.dumps(call).encode())
+        ask(facts, CHAT, "POST", app=CATALOG, body=json.dumps(call).encode())
         wait_until(lambda: prometheus.has_data("gen_ai_server_request_duration_seconds_count"))
     for path in DASHBOARDS:
         dashboard = json.loads(path.read_text())

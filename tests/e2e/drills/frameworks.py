@@ -212,7 +212,7 @@ def with_sdk(stage: Stage, app: str, host_id: str) -> Program:
     of = ("--cluster", cluster["id"])
     made = [sys.executable, "-m", "smartgw", "keygen", str(key), "--host", host_id, "--app", app]
     subprocess.run([*made, *of], check=True, stdout=subprocess.DEVNULL)
-    beside.smartgw("enrol", host_id, "--app", app, "--key", str(key), *of).check_returncode()
+    beside.smartgw("enroll", host_id, "--app", app, "--key", str(key), *of).check_returncode()
     beside.smartgw("apps", "set", app, "--limit", "6000").check_returncode()
     variables = {
         "CLUSTER": cluster["id"],

@@ -21,7 +21,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
-from infra.release import artefacts
+from infra.release import artifacts
 from smartgw.base.build import record
 from tests.support.gateway import Cluster, Gateway
 from tests.support.generations import QUICK, end, restore
@@ -94,8 +94,8 @@ class Images:
 
     def build(self) -> Path:
         """Build the image as a release does. Return its archive."""
-        sdist = artefacts.Builder(sys.executable, REPO, self.folder).sdist(REPO, self.folder)
-        name = artefacts.image(self, artefacts.unpack(sdist, self.folder), BASE, "new", self.folder)
+        sdist = artifacts.Builder(sys.executable, REPO, self.folder).sdist(REPO, self.folder)
+        name = artifacts.image(self, artifacts.unpack(sdist, self.folder), BASE, "new", self.folder)
         self("rmi", name)
         return self.folder / "smartgw-new.image.tar"
 
@@ -167,13 +167,13 @@ def recorded(root: Path, image: dict[str, Any]) -> int:
     """Print what the image tells of its source and components; 0 if that is complete and true."""
     verify = ("/opt/smartgw/bin/smartgw", "version", "--verify", "--json")
     same = (
-        json.loads(artefacts.call("chroot", root, *verify))["source"] == record.of_source().digest
+        json.loads(artifacts.call("chroot", root, *verify))["source"] == record.of_source().digest
     )
-    components = json.loads((root / artefacts.COMPONENTS).read_bytes())["components"]
+    components = json.loads((root / artifacts.COMPONENTS).read_bytes())["components"]
     licensed = sum(bool(component["licenses"]) for component in components)
     builder = image["Labels"]["smartgw.builder"]
     print(f"built by {builder}, from this source: {same}")
-    print(f"{licensed} of {len(components)} components name their licences")
+    print(f"{licensed} of {len(components)} components name their licenses")
     return int(not same or licensed < len(components) or "@sha256:" not in builder)
 
 
@@ -186,7 +186,7 @@ def judged(root: Path, image: dict[str, Any]) -> int:
     python = ("env", "-u", "SSL_CERT_FILE", "chroot", root, "/opt/smartgw/bin/python")
     # A new volume takes the owner of its folder.
     assert (root / "var/lib/smartgw").stat().st_uid == int(image["User"])
-    authorities = int(artefacts.call(*python, "-c", count))
+    authorities = int(artifacts.call(*python, "-c", count))
     print(
         f"{mib:.0f} MiB, user {image['User']}, {authorities} trusted authorities; "
         f"shells, compilers and installers: {tools or 'none'}"

@@ -1,8 +1,8 @@
 """Large prompts and answers.
 
-`python -m tests.e2e.drills.large_calls [embeddings|prompts|neighbour]`.
+`python -m tests.e2e.drills.large_calls [embeddings|prompts|neighbor]`.
 
-`neighbour` needs wrk, two cores and a quiet machine.
+`neighbor` needs wrk, two cores and a quiet machine.
 """
 
 from __future__ import annotations
@@ -61,7 +61,7 @@ def embeddings(folder: Path) -> tuple[str, bool]:
 
 
 def prompts(folder: Path) -> tuple[str, bool]:
-    """Send 200 prompts of 20 MiB at once to a catalogue, from 20 addresses, with `model` last."""
+    """Send 200 prompts of 20 MiB at once to a catalog, from 20 addresses, with `model` last."""
     body, same = _prompt(20 * MIB), []
 
     def serve(connection: Connection, request: Request) -> None:
@@ -71,7 +71,7 @@ def prompts(folder: Path) -> tuple[str, bool]:
     with Metered(folder) as metered, ThreadPoolExecutor(200) as pool:
         host, hostname = metered.cluster.host(each(serve)), f"acme.{BASE_DOMAIN}"
         models = {"models": {"m": [{"id": "one", "app": host.app}]}}
-        metered.put("acme", catalogue=models, budget={"app": None, "caller": None})
+        metered.put("acme", catalog=models, budget={"app": None, "caller": None})
         port, grown = metered.gateway.port, _growth(metered.gateway)
         twice = _post(port, hostname, b'{"model": "other", ' + body[1:])
         unheard = reason(twice) == "bad_call" and not host.upstream.requests
@@ -87,7 +87,7 @@ def prompts(folder: Path) -> tuple[str, bool]:
     return figure, good and unheard and most <= 1.1 * bound
 
 
-def neighbour(folder: Path) -> tuple[str, bool]:
+def neighbor(folder: Path) -> tuple[str, bool]:
     """Measure an open app in turn alone, and beside a prompt of 16 MiB each second."""
     body, cores, stop = _prompt(16 * MIB), Cores.of_this_process(), threading.Event()
     alone, beside, calls = [], [], []
@@ -149,4 +149,4 @@ def _growth(gateway: Gateway) -> Callable[[], float]:
 
 
 if __name__ == "__main__":
-    sys.exit(main((embeddings, prompts, neighbour), sys.argv[1:]))
+    sys.exit(main((embeddings, prompts, neighbor), sys.argv[1:]))

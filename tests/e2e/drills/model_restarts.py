@@ -87,7 +87,7 @@ def operate(beside: Beside, *words: str) -> str:
 
 
 def join_by_tunnel(beside: Beside, server: ModelServer) -> None:
-    printed = operate(beside, "enrol", "--token", "--app", "tunnel", "--app", "both")
+    printed = operate(beside, "enroll", "--token", "--app", "tunnel", "--app", "both")
     join = re.search(r"--join=\S+", printed)
     assert join is not None, printed
     command = [sys.executable, "-m", "smartgw", "host", f"http://127.0.0.1:{server.port}/v1"]

@@ -1,4 +1,4 @@
-"""The catalogues of a demo of two clusters: `python -m tests.e2e.drills.models [NAME]`.
+"""The catalogs of a demo of two clusters: `python -m tests.e2e.drills.models [NAME]`.
 
 `client` has OpenAI's own client use them, by a cluster whose hosts have the model and by one whose
 peer has it. The package is installed into a temporary folder. `weights` has 10,000 calls drawn.
@@ -25,7 +25,7 @@ from tests.support.gateway import wait_until
 from tests.support.paths import DATA_DIR
 from tests.support.upstreams import Connection, Upstream
 
-CLIENT = DATA_DIR / "models/catalogue.py"
+CLIENT = DATA_DIR / "models/catalog.py"
 CALLS = 10_000
 
 
@@ -37,10 +37,10 @@ def scribe(connection: Connection) -> None:
 
 
 def register(beside: Beside, app_id: str, models: Mapping[str, object], **members: object) -> None:
-    """Register a catalogue, and wait until all gateways serve it."""
+    """Register a catalog, and wait until all gateways serve it."""
     token = beside.facts["tokens"]["service"]
     gateway = ApiEndpoint(beside.facts["clusters"][0]["internal"], token)
-    wanted = {"catalogue": {"models": models}, **members}
+    wanted = {"catalog": {"models": models}, **members}
     answer = ask(gateway, "PUT", f"/api/v3/apps/{app_id}", wanted)
     assert answer.status in (200, 201), answer.body
     for cluster in beside.facts["clusters"]:
@@ -48,7 +48,7 @@ def register(beside: Beside, app_id: str, models: Mapping[str, object], **member
 
 
 def listed(address: str, app_id: str) -> bool:
-    """Return whether a gateway lists the models of a catalogue."""
+    """Return whether a gateway lists the models of a catalog."""
     connection = http.client.HTTPConnection(address)
     connection.request("GET", "/v1/models", headers={"Host": f"{app_id}.{BASE_DOMAIN}"})
     return connection.getresponse().status == 200

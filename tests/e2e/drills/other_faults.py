@@ -101,7 +101,7 @@ def _clock_skew(demo: BrokenDemo) -> Iterator[None]:
     name = "late-1"
     seed_file(demo.folder / f"{name}.seed", name)
     words = ("--key", str(demo.folder / f"{name}.seed"), "--app", demo.app["app_id"])
-    _smartgw(demo, "enrol", name, "--cluster", demo.owner["id"], *words)
+    _smartgw(demo, "enroll", name, "--cluster", demo.owner["id"], *words)
     with _host(demo, name, f"{name}.seed", sys.executable, "-c", _LATE):
         yield
 
@@ -191,7 +191,7 @@ OTHERS: Final[Mapping[str, Callable[[BrokenDemo], AbstractContextManager[None]]]
     "app_suspended": _app_suspended,
     "clock_skew": _clock_skew,
     "directory_down": _damaged("clusters.json"),
-    "enrolment_rejected": _damaged("{}-enrolment.toml"),
+    "enrollment_rejected": _damaged("{}-enrollment.toml"),
     "forged_messages": _forged_messages,
     "host_duplicate": _host_duplicate,
     "host_not_enrolled": _host_not_enrolled,
@@ -210,7 +210,7 @@ OTHERS_KNOWN_AFTER: Final[dict[str, tuple[float, float]]] = {
     # A program has to start first. Who is silent may come back within 30 s.
     "clock_skew": (5.0, 35.0),
     "directory_down": (2.0, 2.0),
-    "enrolment_rejected": (2.0, 2.0),
+    "enrollment_rejected": (2.0, 2.0),
     "forged_messages": (1.0, 62.0),
     "host_duplicate": (20.0, 35.0),
     "host_not_enrolled": (5.0, 35.0),

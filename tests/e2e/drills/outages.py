@@ -245,7 +245,7 @@ def stepped(trial: Trial) -> str:
 
 
 def resynchronised(trial: Trial) -> str:
-    """Bus, hosts and enrolment list all begin anew at once, with wildcard claims (R09)."""
+    """Bus, hosts and enrollment list all begin anew at once, with wildcard claims (R09)."""
     trial.cluster.nats.kill()
     for number, host in enumerate(trial.hosts):
         host.boot += 1
@@ -253,7 +253,7 @@ def resynchronised(trial: Trial) -> str:
     trial.cluster.entries = [
         entry.replace('["*"]', '["*", "app-*", "another"]') for entry in trial.cluster.entries
     ]
-    trial.cluster.write_enrolment()
+    trial.cluster.write_enrollment()
     trial.bus_back()
     time.sleep(max(2.0, 1.5 * trial.scale.term))
     weights = [trial.gateway.hosts()[host.host_id]["weight"] for host in trial.hosts]

@@ -22,7 +22,7 @@ from pathlib import Path
 
 from tests.support.gateway import BASE_DOMAIN, Cluster, Gateway, seed_file, wait_until
 from tests.support.servers import PATIENCE
-from tests.support.tunnel_hosts import TunnelledHost, node_example, opened, over_tls, tunnelled
+from tests.support.tunnel_hosts import TunneledHost, node_example, opened, over_tls, tunneled
 from tests.support.upstreams import Connection, Upstream
 
 CLIENTS, AT_ONCE, PAUSE_SECONDS = 10_000, 60, 0.1
@@ -67,7 +67,7 @@ def leave() -> tuple[str, bool]:
     app, cluster = App(), Cluster(enrolled=1)
     try:
         gateway = cluster.gateway()
-        with tunnelled(cluster, gateway, script=app) as host:
+        with tunneled(cluster, gateway, script=app) as host:
             wait_until(lambda: sum(opened(gateway, host.host_id, 0.0)) == 2)
             began = time.monotonic()
             got: list[int] = []
@@ -84,7 +84,7 @@ def leave() -> tuple[str, bool]:
         cluster.stop()
 
 
-def _download(gateway: Gateway, host: TunnelledHost) -> int:
+def _download(gateway: Gateway, host: TunneledHost) -> int:
     return len(gateway.ask(host.hostname, "/slow").body)
 
 
@@ -155,7 +155,7 @@ def full() -> tuple[str, bool]:
     try:
         gateway = cluster.gateway({"tunnels": {"streams": STREAMS}})
         with (
-            tunnelled(cluster, gateway, script=hang, tunnels=1) as host,
+            tunneled(cluster, gateway, script=hang, tunnels=1) as host,
             contextlib.ExitStack() as held,
         ):
             for _ in range(STREAMS):
@@ -164,7 +164,7 @@ def full() -> tuple[str, bool]:
             wait_until(lambda: len(host.upstream.requests) == STREAMS)
             answers = [gateway.ask(host.hostname, "/", _method(n)) for n in range(REQUESTS)]
             refused = sum(one.status == 503 and b'"saturated"' in one.body for one in answers)
-            with tunnelled(cluster, gateway, app=host.app):
+            with tunneled(cluster, gateway, app=host.app):
                 answers = [gateway.ask(host.hostname, "/", _method(n)) for n in range(REQUESTS)]
             served = sum(one.status == 200 for one in answers)
             waiting = not release.is_set() and len(host.upstream.requests) == STREAMS
@@ -185,7 +185,7 @@ def stalled() -> tuple[str, bool]:
     seconds: dict[int, list[float]] = {0: [], STALLED: []}
     try:
         gateway = cluster.gateway()
-        with tunnelled(cluster, gateway, script=_bulk, tunnels=1) as host:
+        with tunneled(cluster, gateway, script=_bulk, tunnels=1) as host:
             for _ in range(ROUNDS):
                 for beside, found in seconds.items():
                     with contextlib.ExitStack() as stack:
@@ -266,7 +266,7 @@ def far() -> tuple[str, bool]:
     try:
         gateway = cluster.gateway()
         url = f"http://127.0.0.1:{LongPath(gateway.port).port}"
-        host = TunnelledHost(cluster, "far", cluster.new_host_id(), _bulk, [url])
+        host = TunneledHost(cluster, "far", cluster.new_host_id(), _bulk, [url])
         wait_until(lambda: gateway.state(host.host_id) == "healthy")
         gateway.in_table()
         port = LongPath(plain.port).port

@@ -30,7 +30,7 @@ from tests.e2e.drills.networks import Machine, Network
 from tests.e2e.drills.outages import FAKETIME
 from tests.support.gateway import BASE_DOMAIN, Cluster, Gateway, seed_file, wait_until
 from tests.support.servers import Server
-from tests.support.tunnel_hosts import DiallingHost, opened, over_tls
+from tests.support.tunnel_hosts import DialingHost, opened, over_tls
 from tests.support.upstreams import Connection, Upstream, serve
 
 GATEWAY = "10.18.0.1"
@@ -67,10 +67,10 @@ class Site:
             raise AssertionError("the gateway can dial the host")
         return made
 
-    def host(self, home: Machine, to_port: int, *before: str) -> DiallingHost:
+    def host(self, home: Machine, to_port: int, *before: str) -> DialingHost:
         """Start a host there, for an app at a port of its machine."""
         app, host_id = self.cluster.new_app(), self.cluster.new_host_id()
-        made = DiallingHost(
+        made = DialingHost(
             self.cluster,
             app,
             host_id,
@@ -248,7 +248,7 @@ def frozen() -> tuple[str, bool]:
         for host in hosts:
             host.wait_ready()
 
-        def is_back(host: DiallingHost, moment: float) -> bool:
+        def is_back(host: DialingHost, moment: float) -> bool:
             _, fresh = opened(gateway, host.host_id, moment)
             return fresh > 0 and gateway.ask(host.hostname).status == 200
 

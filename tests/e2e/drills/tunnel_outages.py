@@ -2,7 +2,7 @@
 
 `python -m tests.e2e.drills.tunnel_outages away|revoked`. `away`: without the bus and the shared
 state a tunnel is cut 100 times, then the gateway starts anew, with its last good state and without.
-Fails if the host does not come back, or if its app is ever unknown. `revoked`: 100 enrolments and
+Fails if the host does not come back, or if its app is ever unknown. `revoked`: 100 enrollments and
 tokens are taken back under load. Fails if a request reaches a host after status has said so. Prints
 the figure last.
 """
@@ -28,22 +28,22 @@ from tests.support.relays import Relay
 from tests.support.restarting_gateway import KeepingGateway
 from tests.support.servers import Nats
 from tests.support.state_stores import BUCKET
-from tests.support.tunnel_hosts import TunnelledHost, opened
+from tests.support.tunnel_hosts import TunneledHost, opened
 from tests.support.upstreams import serve
 
 CUTS, HOSTS, AT_ONCE = 100, 100, 20
 
 
-def _enrol(gateway: Gateway, cluster_id: str, name: str, *, by_token: bool) -> tuple[str, str]:
-    """Enrol a host for the app of its name. Return the path that ends this, and the token."""
+def _enroll(gateway: Gateway, cluster_id: str, name: str, *, by_token: bool) -> tuple[str, str]:
+    """Enroll a host for the app of its name. Return the path that ends this, and the token."""
     token = ""
     if by_token:
         token = token_text(name, secrets.token_bytes(SECRET_BYTES))
-        path = f"/api/v3/enrolment-tokens/{cluster_id}/{name}"
+        path = f"/api/v3/enrollment-tokens/{cluster_id}/{name}"
         soon = time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(time.time() + 3600))
         wanted = {"digest": digest_of(token.partition(".")[2]), "uses": 1, "expires": soon}
     else:
-        path = f"/api/v3/enrolments/{cluster_id}/{name}"
+        path = f"/api/v3/enrollments/{cluster_id}/{name}"
         wanted = {"key": identity_of(name).public_key.text, "expires": None}
     status, body = gateway.internal(path, "PUT", {**wanted, "apps": [name]})
     assert status in (200, 201), body
@@ -60,9 +60,9 @@ def away() -> tuple[str, bool]:
         gateway = KeepingGateway(cluster, folder, state={"dir": str(folder), "bucket": BUCKET})
         gateway.start()
         relay = stack.enter_context(Relay(gateway.port))
-        _enrol(gateway, cluster.cluster_id, "far", by_token=False)
+        _enroll(gateway, cluster.cluster_id, "far", by_token=False)
         urls = [f"http://127.0.0.1:{relay.port}"]
-        host = TunnelledHost(cluster, "far", "far", serve, urls, tunnels=1)
+        host = TunneledHost(cluster, "far", "far", serve, urls, tunnels=1)
         stack.callback(host.end)
         wait_until(lambda: gateway.ask(host.hostname).status == 200)
         cluster.nats.kill()
@@ -106,16 +106,16 @@ def _statuses(gateway: Gateway, hostname: str, over: Callable[[int], bool]) -> s
 
 
 def _refused(gateway: Gateway) -> float:
-    """Return how many openings were refused because no enrolments are known."""
+    """Return how many openings were refused because no enrollments are known."""
     return metric(gateway, 'smartgw_openings_refused_total{reason="not_ready"}')
 
 
 def _revoke(cluster: Cluster, gateway: Gateway, number: int) -> bool:
     """Take back what one host has. Return whether no request came to it that was sent later."""
     name = f"leaver-{number}"
-    path, token = _enrol(gateway, cluster.cluster_id, name, by_token=number % 2 == 1)
+    path, token = _enroll(gateway, cluster.cluster_id, name, by_token=number % 2 == 1)
     urls = [f"http://127.0.0.1:{gateway.port}"]
-    host = TunnelledHost(cluster, name, name, serve, urls, token=token or None)
+    host = TunneledHost(cluster, name, name, serve, urls, token=token or None)
     over = threading.Event()
     sent = ["/0"]
 
@@ -141,7 +141,7 @@ def _revoke(cluster: Cluster, gateway: Gateway, number: int) -> bool:
 
 
 def revoked() -> tuple[str, bool]:
-    """Take enrolments and tokens back. Return the figure, and whether it is good."""
+    """Take enrollments and tokens back. Return the figure, and whether it is good."""
     cluster = Cluster(nats=Nats(jetstream=True).start(), enrolled=0)
     try:
         # The hosts go on to dial, and would use up what strangers of this address may do.

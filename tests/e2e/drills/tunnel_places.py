@@ -21,7 +21,7 @@ from tests.support.generations import end
 from tests.support.raw_http import Answer, BadAnswer, Downstream
 from tests.support.servers import Nats, Server, free_port
 from tests.support.state_stores import BUCKET
-from tests.support.tunnel_hosts import DiallingHost
+from tests.support.tunnel_hosts import DialingHost
 from tests.support.upstreams import Upstream
 
 GATEWAYS, WORKERS, HOSTS = 3, 2, 2
@@ -116,7 +116,7 @@ def change() -> tuple[str, bool]:
         stack.callback(upstream.close)
         served, url = cluster.new_app(), f"http://127.0.0.1:{balancer.hosts_port}"
         for _ in range(HOSTS):
-            host = DiallingHost(cluster, served, cluster.new_host_id(), upstream.port, url)
+            host = DialingHost(cluster, served, cluster.new_host_id(), upstream.port, url)
             stack.enter_context(host)
         for gateway in cluster.gateways:
             _await_hosts(gateway)
@@ -158,7 +158,7 @@ def source() -> tuple[str, bool]:
         upstream = Upstream(App())
         stack.callback(upstream.close)
         url = f"http://127.0.0.1:{balancer.hosts_port}"
-        host = DiallingHost(cluster, "far", cluster.new_host_id(), upstream.port, url)
+        host = DialingHost(cluster, "far", cluster.new_host_id(), upstream.port, url)
         stack.callback(host.stop)
         host.spawn()
         wait_until(lambda: "did not meet these gateways" in host.log(), what=host.log)

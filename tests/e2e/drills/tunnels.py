@@ -22,7 +22,7 @@ from tests.support.generations import end
 from tests.support.raw_http import Answer
 from tests.support.relays import Relay
 from tests.support.servers import PATIENCE
-from tests.support.tunnel_hosts import DiallingHost, TunnelledHost
+from tests.support.tunnel_hosts import DialingHost, TunneledHost
 from tests.support.upstreams import Connection, Upstream
 
 HOSTS, CLIENTS, PAUSE = 4, 4, 0.05
@@ -138,7 +138,7 @@ def cuts(count: int) -> tuple[str, bool]:
         with Relay(gateway.port) as relay:
             served, urls = cluster.new_app(), [f"http://127.0.0.1:{relay.port}"]
             hosts = [
-                TunnelledHost(
+                TunneledHost(
                     cluster, served, cluster.new_host_id(), app, urls, tunnels=TUNNELS // HOSTS
                 )
                 for _ in range(HOSTS)
@@ -175,8 +175,8 @@ def restarts(count: int) -> tuple[str, bool]:
         served, host_id = cluster.new_app(), cluster.new_host_id()
         url = f"http://127.0.0.1:{gateway.port}"
 
-        def started() -> DiallingHost:
-            return DiallingHost(cluster, served, host_id, upstream.port, url).start()
+        def started() -> DialingHost:
+            return DialingHost(cluster, served, host_id, upstream.port, url).start()
 
         running = started()
         with Load(gateway, f"{served}.{BASE_DOMAIN}") as load:
@@ -200,19 +200,19 @@ def cost(count: int) -> tuple[str, bool]:
         gateway = cluster.gateway()
         direct = cluster.host(app)
         urls = [f"http://127.0.0.1:{gateway.port}"]
-        dialled = TunnelledHost(cluster, cluster.new_app(), cluster.new_host_id(), app, urls)
+        dialed = TunneledHost(cluster, cluster.new_app(), cluster.new_host_id(), app, urls)
         wait_until(lambda: _tunnels(gateway) == 2, PATIENCE)
         least: dict[str, float] = {}
         for _ in range(ROUNDS):
-            for hostname in (direct.hostname, dialled.hostname):
+            for hostname in (direct.hostname, dialed.hostname):
                 spent = _spent(gateway, hostname, count)
                 least[hostname] = min(spent, least.get(hostname, spent))
-        dialled.end()
+        dialed.end()
     finally:
         cluster.stop()
-    plain, tunnelled = least[direct.hostname], least[dialled.hostname]
-    figure = f"{tunnelled * 1e6:.0f} us on a tunnel, {plain * 1e6:.0f} us to a direct host"
-    return figure, tunnelled <= 2 * plain
+    plain, tunneled = least[direct.hostname], least[dialed.hostname]
+    figure = f"{tunneled * 1e6:.0f} us on a tunnel, {plain * 1e6:.0f} us to a direct host"
+    return figure, tunneled <= 2 * plain
 
 
 def _spent(gateway: Gateway, hostname: str, count: int) -> float:

@@ -21,7 +21,7 @@ from typing import Any
 
 import aiohttp
 
-from infra.release.artefacts import call, environment
+from infra.release.artifacts import call, environment
 from smartgw.commands.demo.cluster import issuer_keys, write_issuer
 from smartgw.proxy.auth.jwt import AUDIENCE, ISSUER
 from smartgw_hosts.ownership.clusters import owner
@@ -153,7 +153,7 @@ def changes(cluster: str) -> Iterator[tuple[str, dict[str, Any] | None]]:
     for n in count(1):
         key = identity_of(f"{cluster} {n}").public_key.text
         yield f"apps/{cluster}-{n}", {"limit": n, "hostnames": [f"{n}.{cluster}.example.org"]}
-        yield f"enrolments/{cluster}/other-{n}", {"key": key, "apps": ["other"]}
+        yield f"enrollments/{cluster}/other-{n}", {"key": key, "apps": ["other"]}
         yield f"{zone}/rrsets/n{n}.{cluster}.example/A", {"ttl": 60, "rdata": ["192.0.2.1"]}
         if n > 10:
             # Often the other version has written it.

@@ -17,7 +17,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from infra.release.__main__ import REPORT, build
-from infra.release.artefacts import call, environment
+from infra.release.artifacts import call, environment
 from smartgw.base.build.record import hash_files
 from tests.support import walkthroughs
 from tests.support.servers import free_port

@@ -12,7 +12,7 @@ from tests.support.gateway import Cluster, Gateway, MakeHost, wait_until
 from tests.support.programs import run
 from tests.support.servers import MissingProgram, Nats, find_binary
 from tests.support.state_stores import BUCKET
-from tests.support.tunnel_hosts import tunnelled
+from tests.support.tunnel_hosts import tunneled
 
 VIEWS = (
     "now",
@@ -94,7 +94,7 @@ async def test_the_page_shows_what_is_wrong(
             problem = await page.until("document.querySelector('.warning')?.innerText")
             assert "nonsense: is no setting" in problem
             assert "Next: Correct the file" in problem
-            # 17.17: a sign and a word, not only a colour (Kubernetes dashboard 7132).
+            # 17.17: a sign and a word, not only a color (Kubernetes dashboard 7132).
             assert problem.split()[:2] == ["▲", "warning"]
             gateway.config.write_text(text)
             gateway.kill()
@@ -187,7 +187,7 @@ async def test_a_page_knows_routes_tunnels_and_changes(chromium: Chromium) -> No
     cluster = Cluster(nats=Nats(jetstream=True).start())
     try:
         gateway = cluster.gateway({"state": {"bucket": BUCKET}})
-        with tunnelled(cluster, gateway) as host:
+        with tunneled(cluster, gateway) as host:
             path = f"/api/v3/apps/{host.app}"
             rules = {"routes": [{"name": "beta", "match": [{"cookies": {"beta": "1"}}]}]}
             assert gateway.internal(path, "PUT", {"limit": 60})[0] == 201

@@ -104,7 +104,7 @@ def test_ready_is_ready(tmp_path: Path) -> None:
 
 def test_secrets_are_for_their_owner_alone(demo: Demo) -> None:
     """12.1: keys and configurations that the demo generates are mode 0600."""
-    for name in ("east-1.seed", "east-2.seed", "east-enrolment.toml", "demo.json"):
+    for name in ("east-1.seed", "east-2.seed", "east-enrollment.toml", "demo.json"):
         assert stat.S_IMODE((demo.folder / name).stat().st_mode) == 0o600
 
 

@@ -113,11 +113,11 @@ def test_the_command_line_finds_the_clusters(demo: Demo) -> None:
         ("esat", "the directory has no cluster esat; did you mean east?"),
     ],
 )
-def test_enrol_doubts_a_cluster(demo: Demo, cluster: str, warning: str, tmp_path: Path) -> None:
+def test_enroll_doubts_a_cluster(demo: Demo, cluster: str, warning: str, tmp_path: Path) -> None:
     """4.2, 12.4: a host outside the owner answers GET and never sees a POST."""
     key = str(tmp_path / "host.seed")
     assert run("keygen", key)[0] == 0
-    words = ("enrol", "shop-9", "--app=shop", "--app=shop-*", "--key", key, "--cluster", cluster)
+    words = ("enroll", "shop-9", "--app=shop", "--app=shop-*", "--key", key, "--cluster", cluster)
     code, _, errors = run(*words, "--dir", str(demo.folder))
     assert (code, len(errors.splitlines())) == (0, bool(warning))
     assert warning in errors

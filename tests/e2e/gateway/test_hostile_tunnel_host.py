@@ -21,7 +21,7 @@ from tests.support.raw_tunnel_host import (
     frame,
     response,
 )
-from tests.support.tunnel_hosts import TunnelledHost, tunnelled
+from tests.support.tunnel_hosts import TunneledHost, tunneled
 
 
 @pytest.fixture(scope="module")
@@ -32,8 +32,8 @@ def gateway(cluster: Cluster) -> Iterator[Gateway]:
 
 
 @pytest.fixture(scope="module")
-def neighbor(cluster: Cluster, gateway: Gateway) -> Iterator[TunnelledHost]:
-    with tunnelled(cluster, gateway) as host:
+def neighbor(cluster: Cluster, gateway: Gateway) -> Iterator[TunneledHost]:
+    with tunneled(cluster, gateway) as host:
         yield host
 
 
@@ -57,7 +57,7 @@ ATTACKS: dict[str, Callable[[int], bytes]] = {
 
 @pytest.mark.parametrize("attack", ATTACKS)
 def test_hostile_frames_fail_only_the_hosts_own_request(
-    cluster: Cluster, gateway: Gateway, neighbor: TunnelledHost, attack: str
+    cluster: Cluster, gateway: Gateway, neighbor: TunneledHost, attack: str
 ) -> None:
     host = RawHost(cluster, gateway)
     with host.tunnel, gateway.downstream() as client:

@@ -20,11 +20,11 @@ from tests.support.generations import Successor, end, exit_code, handing_over
 from tests.support.raw_peer import entry, write_list
 from tests.support.servers import Nats, free_port
 from tests.support.state_stores import BUCKET
-from tests.support.tunnel_hosts import DiallingHost, TunnelledHost
+from tests.support.tunnel_hosts import DialingHost, TunneledHost
 from tests.support.upstreams import Upstream, serve
 
 
-class JoinedHost(DiallingHost):
+class JoinedHost(DialingHost):
     """`smartgw host --join`."""
 
     def __init__(self, cluster: Cluster, host_id: str, to_port: int, join: str) -> None:
@@ -75,7 +75,7 @@ def test_a_key_rotation_loses_no_request(
         return json.loads(capsys.readouterr().out)
 
     def join_string(app_id: str) -> str:
-        return str(smartgw("enrol", "--token", "--app", app_id)["join"])
+        return str(smartgw("enroll", "--token", "--app", app_id)["join"])
 
     def pending(*listed: str) -> dict[str, str] | None:
         (report,) = smartgw("cluster-keys")["gateways"]
@@ -83,18 +83,18 @@ def test_a_key_rotation_loses_no_request(
         del states["marker"]  # the test cluster's own entry in the enrollment file
         return states if set(report["listed"]) == set(listed) else None
 
-    def dialing(host_id: str, pin: str) -> DiallingHost:
-        host = DiallingHost(cluster, host_id, host_id, app.port, url, "--pin", pin)
+    def dialing(host_id: str, pin: str) -> DialingHost:
+        host = DialingHost(cluster, host_id, host_id, app.port, url, "--pin", pin)
         stack.callback(host.stop)
         return host
 
-    def joining(host_id: str, join: str) -> DiallingHost:
+    def joining(host_id: str, join: str) -> DialingHost:
         host = JoinedHost(cluster, host_id, app.port, join)
         stack.callback(host.stop)
         return host
 
-    def sdk_host() -> TunnelledHost:
-        host = TunnelledHost(
+    def sdk_host() -> TunneledHost:
+        host = TunneledHost(
             cluster, "sdk", "sdk", serve, [url], pin=old.public_key, pin_file=tmp_path / "sdk.pins"
         )
         stack.callback(host.end)
@@ -110,7 +110,7 @@ def test_a_key_rotation_loses_no_request(
         app = Upstream(serve)
         stack.callback(app.close)
         enrolled = ("sidecar", "pinned", "sdk", "asleep", "absent")
-        cluster.enrol(*(cluster.entry(name, [name]) for name in enrolled))
+        cluster.enroll(*(cluster.entry(name, [name]) for name in enrolled))
         list_keys(old_pin)
         gateway = handing_over(
             cluster,
@@ -216,7 +216,7 @@ def test_gateways_with_different_keys_see_each_other(tmp_path: Path) -> None:
             for seed, address in zip(seeds, addresses, strict=True)
         ]
         gateways = cluster.start(*made)
-        host = TunnelledHost(
+        host = TunneledHost(
             cluster, "shop", "host-0", serve, urls[:1], pin=keys[0], pin_file=tmp_path / "pins"
         )
         stack.callback(host.end)

@@ -83,9 +83,9 @@ from smartgw.routing.access_policy import UnitBudgets
 from smartgw.routing.policy import AppPolicy
 
 callers = [{"issuer": "staff", "role": "reader"}]
-catalogue = {"models": {"small": [{"id": "one", "app": "shop"}]}}
+catalog = {"models": {"small": [{"id": "one", "app": "shop"}]}}
 sent = {
-    "policy": AppPolicy(terms=read_terms({"callers": callers, "catalogue": catalogue})),
+    "policy": AppPolicy(terms=read_terms({"callers": callers, "catalog": catalog})),
     "key": ApiKey("key", "digest", (), budget=UnitBudgets(day=5)),
 }
 assert Frames().feed(encode(sent)) == [sent]

@@ -78,7 +78,7 @@ def test_a_frozen_server_fails_no_request(installation: Installation) -> None:
 
         sidecar.terminate()
         wait_until(lambda: gateway.reason(sidecar.host_id) == "left")
-    cluster.unenrol(revoked)
+    cluster.unenroll(revoked)
     wait_until(lambda: gateway.reason(revoked.host_id) == "not_enrolled")
     dying.upstream.close()
     wait_until(lambda: gateway.reason(dying.host_id).startswith("verification"))

@@ -97,13 +97,13 @@ def test_records_of_apps(plain: float) -> None:
     assert faults(work.records(work.APP_KEY), inputs, plain) == []
 
 
-def test_records_of_enrolments(plain: float) -> None:
-    """1.4: nor one of an enrolment."""
+def test_records_of_enrollments(plain: float) -> None:
+    """1.4: nor one of an enrollment."""
     inputs = (
-        *work_inputs.in_json(work.enrolment_record, RECORD_BYTES),
-        *work_inputs.apps(work.enrolment_record, RECORD_BYTES),
+        *work_inputs.in_json(work.enrollment_record, RECORD_BYTES),
+        *work_inputs.apps(work.enrollment_record, RECORD_BYTES),
     )
-    assert faults(work.records(work.ENROLMENT_KEY), inputs, plain) == []
+    assert faults(work.records(work.ENROLLMENT_KEY), inputs, plain) == []
 
 
 def test_credentials(plain: float) -> None:

@@ -5,7 +5,7 @@ from datetime import UTC, datetime, timedelta
 
 from tests.support.gateway import Cluster, Gateway, MakeHost, wait_until
 from tests.support.generations import metric
-from tests.support.tunnel_hosts import DiallingHost
+from tests.support.tunnel_hosts import DialingHost
 from tests.support.upstreams import Upstream, serve
 
 
@@ -14,11 +14,11 @@ def test_a_host_loses_its_traffic_when_its_enrollment_expires(
 ) -> None:
     """1.4: the host keeps sending heartbeats, and the enrollment file does not change."""
     expires = datetime.now(UTC) + timedelta(seconds=20)
-    cluster.enrol(cluster.entry("temporary", ["*"], expires=expires.isoformat()))
+    cluster.enroll(cluster.entry("temporary", ["*"], expires=expires.isoformat()))
     host = make_host(host_id="temporary")
     assert gateway.ask(host.hostname).status == 200
 
-    wait_until(lambda: gateway.reason("temporary") == "expired_enrolment")
+    wait_until(lambda: gateway.reason("temporary") == "expired_enrollment")
     wait_until(lambda: gateway.ask(host.hostname).status != 200)
 
 
@@ -30,7 +30,7 @@ def test_the_gateway_drops_a_tunnel_whose_pings_go_unanswered(
     url = f"http://127.0.0.1:{gateway.port}"
     with (
         closing(Upstream(serve)) as app,
-        DiallingHost(cluster, cluster.new_app(), host_id, app.port, url) as host,
+        DialingHost(cluster, cluster.new_app(), host_id, app.port, url) as host,
     ):
         assert gateway.known(host_id)["tunnels"]
         host.freeze()

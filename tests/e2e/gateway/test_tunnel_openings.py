@@ -25,18 +25,18 @@ WITHOUT_TOKENS = {"good-token-edge", "token-late"}
 
 @pytest.fixture(scope="module")
 def gateway() -> Iterator[Gateway]:
-    """The gateway of the cases, which enrols the same hosts."""
+    """The gateway of the cases, which enrolls the same hosts."""
     facts = json.loads((CASES / "gateway.json").read_text())
     cluster = Cluster(facts["cluster"], enrolled=0)
     try:
-        for one in facts["enrolments"]:
+        for one in facts["enrollments"]:
             entry = {name: one[name] for name in ("key", "cluster", "apps")} | {"id": one["host"]}
             lines = [f"{name} = {toml(value)}" for name, value in entry.items()]
             if one["expires"] is not None:
                 ends = time.time() + 100 * (one["expires"] - facts["now"])
                 lines.append(f"expires = {datetime.fromtimestamp(ends, UTC).isoformat()}")
             cluster.entries.append("\n".join(["[[host]]", *lines, ""]))
-        cluster.write_enrolment()
+        cluster.write_enrollment()
         limits = {"names": facts["names"], "failures": 0, "openings": 0}
         yield cluster.gateway({"tunnels": limits})
     finally:

@@ -18,7 +18,7 @@ from tests.support.gateway import Cluster, Gateway, identity_of, wait_until
 from tests.support.http2 import Http2Client
 from tests.support.servers import PATIENCE, Nats
 from tests.support.state_stores import BUCKET
-from tests.support.tunnel_hosts import tunnelled
+from tests.support.tunnel_hosts import tunneled
 from tests.support.upstreams import HANDSHAKE, Connection, Request, Upstream, accept, each
 
 
@@ -70,7 +70,7 @@ def echo(connection: Connection) -> None:
 
 def test_a_host_that_nobody_can_dial_serves(cluster: Cluster, gateway: Gateway) -> None:
     """13.1, 13.10: requests, an upload and a WebSocket, as with any other host."""
-    with tunnelled(cluster, gateway, script=echo) as host:
+    with tunneled(cluster, gateway, script=echo) as host:
         assert gateway.ask(host.hostname).body == b"GET "
         sent = os.urandom(1 << 20)
         assert gateway.ask(host.hostname, "/", "POST", body=sent).body == b"POST " + sent
@@ -100,7 +100,7 @@ def test_a_full_host_gets_no_more(cluster: Cluster, gateway: Gateway) -> None:
                 assert release.wait(PATIENCE)
             connection.reply(b"served")
 
-    with tunnelled(cluster, gateway, script=hang) as host:
+    with tunneled(cluster, gateway, script=hang) as host:
         wait_until(lambda: len(gateway.hosts()[host.host_id]["tunnels"]) == 2)
         held = [gateway.downstream() for _ in range(8)]
         for client in held:
@@ -110,7 +110,7 @@ def test_a_full_host_gets_no_more(cluster: Cluster, gateway: Gateway) -> None:
             answer = gateway.ask(host.hostname, "/", "POST")
             assert (answer.status, answer.one("retry-after")) == (503, "1")
             assert b'"saturated"' in answer.body
-        with tunnelled(cluster, gateway, app=host.app) as other:
+        with tunneled(cluster, gateway, app=host.app) as other:
             assert {gateway.ask(host.hostname).status for _ in range(10)} == {200}
             assert len(other.upstream.requests) == 10
         release.set()
@@ -130,13 +130,13 @@ def test_a_new_process_takes_over(cluster: Cluster, gateway: Gateway) -> None:
             for method in ("GET", "POST"):
                 statuses.append(gateway.ask(f"{app}.smart-app.test", "/", method).status)
 
-    running = tunnelled(cluster, gateway, app=app, host_id=host_id)
+    running = tunneled(cluster, gateway, app=app, host_id=host_id)
     running.__enter__()
     client = threading.Thread(target=ask)
     client.start()
     try:
         for _ in range(3):
-            following = tunnelled(cluster, gateway, app=app, host_id=host_id)
+            following = tunneled(cluster, gateway, app=app, host_id=host_id)
             host = following.__enter__()
             wait_until(lambda host=host: host.upstream.requests)  # type: ignore[misc]
             running.__exit__(None, None, None)
@@ -148,14 +148,14 @@ def test_a_new_process_takes_over(cluster: Cluster, gateway: Gateway) -> None:
     assert set(statuses) == {200}
 
 
-def test_a_host_loses_its_enrolment(cluster: Cluster, gateway: Gateway) -> None:
+def test_a_host_loses_its_enrollment(cluster: Cluster, gateway: Gateway) -> None:
     """1.4, 13.3: its tunnels end within two seconds, and it opens no other."""
     host_id = "leaver"
-    cluster.enrol(cluster.entry(host_id, ["*"]))
-    with tunnelled(cluster, gateway, host_id=host_id, script=each(lambda c, _: c.reply())) as host:
+    cluster.enroll(cluster.entry(host_id, ["*"]))
+    with tunneled(cluster, gateway, host_id=host_id, script=each(lambda c, _: c.reply())) as host:
         assert gateway.ask(host.hostname).status == 200
         cluster.entries = [text for text in cluster.entries if f'"{host_id}"' not in text]
-        cluster.write_enrolment()
+        cluster.write_enrollment()
         wait_until(lambda: gateway.reason(host_id) == "not_enrolled")
         got = len(host.upstream.requests)
         assert gateway.ask(host.hostname).status == 404
@@ -172,7 +172,7 @@ def test_a_host_loses_its_enrolment(cluster: Cluster, gateway: Gateway) -> None:
 
 
 def test_a_platform_decides_about_its_hosts(gateway: Gateway, platform: Upstream) -> None:
-    """13.5: it is asked where no enrolment is; while it is away, its last yes counts."""
+    """13.5: it is asked where no enrollment is; while it is away, its last yes counts."""
 
     def join(host_id: str, token: str) -> str:
         agent = TunnelAgent(
@@ -213,7 +213,7 @@ def test_a_host_finds_every_gateway() -> None:
             gateways.append(made)
         first, second = gateways
         cluster.start(first)
-        with tunnelled(cluster, first) as host:
+        with tunneled(cluster, first) as host:
             wait_until(lambda: len(first.hosts()[host.host_id]["tunnels"]) == 4)
             cluster.start(second)
             # It was not ready before.
@@ -233,7 +233,7 @@ def test_a_page_is_no_websocket(cluster: Cluster, gateway: Gateway, length: int)
     def page(connection: Connection, request: Request) -> None:
         connection.send(b"HTTP/1.1 200 OK\r\nContent-Length: %d\r\n\r\n" % length + b"ab"[:length])
 
-    with tunnelled(cluster, gateway, script=each(page)) as host, gateway.downstream() as client:
+    with tunneled(cluster, gateway, script=each(page)) as host, gateway.downstream() as client:
         client.send(HANDSHAKE.format(hostname=host.hostname).encode())
         assert client.answer().status == 400
 
@@ -244,14 +244,14 @@ def test_a_websocket_that_ends_before_it_opens(cluster: Cluster, gateway: Gatewa
     def connections() -> int:
         return int(gateway.internal("/metrics")[1].split(b"\nsmartgw_connections ")[1].split()[0])
 
-    def behaviour(connection: Connection, request: Request) -> None:
+    def behavior(connection: Connection, request: Request) -> None:
         assert ended.wait(PATIENCE)
         accept(connection, request)
         connection.ended()
 
     ended = threading.Event()
     fields = ((":protocol", "websocket"), ("sec-websocket-version", "13"))
-    with tunnelled(cluster, gateway, script=each(behaviour)) as host:
+    with tunneled(cluster, gateway, script=each(behavior)) as host:
         with Http2Client(gateway, host.hostname) as client:
             number = client.request("/", "CONNECT", *fields, end=False)
             wait_until(lambda: host.upstream.requests)
@@ -286,7 +286,7 @@ def test_an_ended_tunnel_is_freed_at_once(cluster: Cluster) -> None:
     """3.11: the unsent uploads of all its streams waited for the garbage collector."""
     (gateway,) = cluster.start(TellingGarbage(cluster))
     try:
-        with tunnelled(cluster, gateway) as host:
+        with tunneled(cluster, gateway) as host:
             assert gateway.ask(host.hostname).status == 200
         wait_until(lambda: b"\nsmartgw_tunnels 0\n" in gateway.internal("/metrics")[1])
         os.kill(gateway.pid, signal.SIGRTMIN)

@@ -11,7 +11,7 @@ import pytest
 from tests.support.gateway import Cluster, Gateway, wait_until
 from tests.support.servers import Nats
 from tests.support.state_stores import BUCKET
-from tests.support.tunnel_hosts import DiallingHost, TunnelledHost
+from tests.support.tunnel_hosts import DialingHost, TunneledHost
 from tests.support.upstreams import Upstream, serve
 
 SEARCH_SECONDS = 90.0
@@ -57,7 +57,7 @@ def test_hosts_find_every_gateway_across_restarts(pair: Cluster) -> None:
     first, second = pair.gateways
     with (
         closing(Upstream(serve)) as app,
-        DiallingHost(pair, pair.new_app(), pair.new_host_id(), app.port, url_of(first)) as host,
+        DialingHost(pair, pair.new_app(), pair.new_host_id(), app.port, url_of(first)) as host,
     ):
         stored = host.folder / "host.seed.gateways"
         wait_until(lambda: stored.exists() and url_of(second) in stored.read_text())
@@ -75,7 +75,7 @@ def test_hosts_find_every_gateway_across_restarts(pair: Cluster) -> None:
 
         # A host without that file, whose first dials all meet the same gateway.
         urls = [url_of(second), *[url_of(first)] * 5]
-        new = TunnelledHost(pair, pair.new_app(), pair.new_host_id(), serve, urls)
+        new = TunneledHost(pair, pair.new_app(), pair.new_host_id(), serve, urls)
         try:
             wait_for_service(first, new.hostname)
             wait_for_service(second, new.hostname)

@@ -15,7 +15,7 @@ import pytest
 from tests.support.federation import Federation
 from tests.support.gateway import Gateway, Sidecar, wait_until
 from tests.support.servers import Server
-from tests.support.tunnel_hosts import DiallingHost
+from tests.support.tunnel_hosts import DialingHost
 from tests.support.upstreams import Connection, Request, Upstream, each
 
 CHECK = ("--upstream-check", "/healthz")
@@ -75,7 +75,7 @@ def test_a_frozen_or_failing_app_leaves_and_returns(clusters: Federation, kind: 
             host = CheckedSidecar(owner, host_id, [app_id], app.server.port, raw=False)
         else:
             url = f"http://127.0.0.1:{gateway.port}"
-            host = DiallingHost(owner, app_id, host_id, app.server.port, url, *CHECK)
+            host = DialingHost(owner, app_id, host_id, app.server.port, url, *CHECK)
         with host:
             wait_until(lambda: gateway.ask(hostname).body == b"owner")
             app.running.clear()

@@ -10,7 +10,7 @@ import pytest
 from tests.support.budget_gateway import CHAT, Metered
 from tests.support.gateway import BASE_DOMAIN, Sidecar, wait_until
 from tests.support.servers import Server
-from tests.support.tunnel_hosts import DiallingHost
+from tests.support.tunnel_hosts import DialingHost
 from tests.support.upstreams import Connection, Upstream
 
 BUDGET = dict.fromkeys(("app", "caller"), 1_000_000_000)
@@ -59,11 +59,11 @@ def test_the_remaining_server_gets_all_calls(
             host.how = options
         else:
             url = f"http://127.0.0.1:{gateway.port}"
-            host = DiallingHost(cluster, app, host_id, stable.port, url, *options)
+            host = DialingHost(cluster, app, host_id, stable.port, url, *options)
         with host:
             deployments = [{"id": name, "app": app} for name in servers]
             metered.put(
-                catalog, catalogue={"models": {"m": deployments}}, limit=100_000, budget=BUDGET
+                catalog, catalog={"models": {"m": deployments}}, limit=100_000, budget=BUDGET
             )
             wait_until(lambda: call() == failing)
             servers[failing].close()

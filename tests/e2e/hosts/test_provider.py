@@ -88,7 +88,7 @@ def test_the_host_puts_the_key_in(metered: Metered, tmp_path: Path, dials: bool)
         assert gateway.ask(hostname, "/v1/models").body == LARGE
         # A catalog adds its salt, which providers reject as an unknown field.
         catalog = cluster.new_app()
-        metered.put(catalog, catalogue={"models": {"m": [{"id": "a", "app": app}]}, "default": "m"})
+        metered.put(catalog, catalog={"models": {"m": [{"id": "a", "app": app}]}, "default": "m"})
         answer = gateway.ask(f"{catalog}.{BASE_DOMAIN}", CHAT, "POST", body=CALL)
         assert b"[DONE]" in answer.body
         assert b"salt" not in far.requests[-1].head + far.requests[-1].body

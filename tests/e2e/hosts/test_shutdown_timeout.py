@@ -20,7 +20,7 @@ from tests.support.hosts.sidecar_client import front
 from tests.support.programs import run
 from tests.support.raw_http import Downstream
 from tests.support.servers import PATIENCE, Server
-from tests.support.tunnel_hosts import DiallingHost, tunnelled
+from tests.support.tunnel_hosts import DialingHost, tunneled
 from tests.support.upstreams import HANDSHAKE, Connection, Request, Upstream, accept, each
 
 
@@ -67,7 +67,7 @@ def stopping_host(
         host.how = list(options)
     else:
         url = f"http://127.0.0.1:{gateway.port}"
-        host = DiallingHost(cluster, app_id, host_id, upstream.port, url, *options)
+        host = DialingHost(cluster, app_id, host_id, upstream.port, url, *options)
     with contextlib.closing(upstream), host, gateway.downstream() as client:
         try:
             start_stream(client, f"{app_id}.{BASE_DOMAIN}")
@@ -113,7 +113,7 @@ def test_a_tunnel_closes_websockets_before_streams(
     monkeypatch.setattr(agent, "UPGRADED_TIMEOUT", 0.1)
     app = StreamingApp()
     with (
-        tunnelled(cluster, gateway, script=each(app)) as host,
+        tunneled(cluster, gateway, script=each(app)) as host,
         gateway.downstream() as stream,
         gateway.downstream() as websocket,
     ):

@@ -5,7 +5,7 @@ from collections.abc import Iterator
 import pytest
 
 from tests.support.gateway import BASE_DOMAIN, Cluster, Gateway, Sidecar
-from tests.support.tunnel_hosts import tunnelled
+from tests.support.tunnel_hosts import tunneled
 from tests.support.upstreams import Connection, Upstream
 
 
@@ -45,5 +45,5 @@ def test_sidecar(gateway: Gateway) -> None:
 
 
 def test_tunnel(gateway: Gateway) -> None:
-    with tunnelled(gateway.cluster, gateway, script=closes_after_a_stream) as host:
+    with tunneled(gateway.cluster, gateway, script=closes_after_a_stream) as host:
         assert statuses(gateway, host.hostname) == [200] * 4

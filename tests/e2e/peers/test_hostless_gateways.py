@@ -11,7 +11,7 @@ import pytest
 from tests.support.federation import Federation
 from tests.support.gateway import Gateway, wait_until
 from tests.support.servers import free_port
-from tests.support.tunnel_hosts import TunnelledHost, tunnelled
+from tests.support.tunnel_hosts import TunneledHost, tunneled
 
 
 @pytest.fixture(scope="module")
@@ -38,7 +38,7 @@ def write_all(gateway: Gateway, hostname: str, bodies: list[bytes]) -> Counter[i
         return Counter(answer.status for answer in answers)
 
 
-def check_writes(sender: Gateway, host: TunnelledHost, *, hostless: Gateway) -> None:
+def check_writes(sender: Gateway, host: TunneledHost, *, hostless: Gateway) -> None:
     """Check that every write succeeds and reaches the app exactly once."""
     sent: list[bytes] = []
     before = rejections(hostless)
@@ -62,8 +62,8 @@ def test_each_app_is_served_by_the_gateway_with_its_host(clusters: Federation) -
     owner = clusters.clusters["c2"]
     first, second = owner.gateways
     with (
-        tunnelled(owner, first, app=clusters.app("c2")) as one,
-        tunnelled(owner, second, app=clusters.app("c2")) as other,
+        tunneled(owner, first, app=clusters.app("c2")) as one,
+        tunneled(owner, second, app=clusters.app("c2")) as other,
     ):
         check_writes(sender, one, hostless=second)
         check_writes(sender, other, hostless=first)

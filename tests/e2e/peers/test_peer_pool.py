@@ -107,7 +107,7 @@ def test_an_answer_within_the_bounds_is_so_through_a_forward(
 ) -> None:
     """4.2, 3.11: the largest head that a host may answer with is no larger for being passed on."""
 
-    def behaviour(connection: Connection, request: Request) -> None:
+    def behavior(connection: Connection, request: Request) -> None:
         head = b"HTTP/1.1 200 OK\r\nContent-Length: 0"
         if what == "fields":
             head += b"\r\nX-A: 1" * 99
@@ -116,7 +116,7 @@ def test_an_answer_within_the_bounds_is_so_through_a_forward(
             head += b"b" * (32_768 - len(head))
         connection.send(head, b"\r\n\r\n")
 
-    host = clusters.host("c2", app, each(behaviour))
+    host = clusters.host("c2", app, each(behavior))
     assert clusters.gateways["c1"].ask(host.hostname, "/", "POST").status == 200
     host.stop()
 
@@ -161,7 +161,7 @@ def test_links_are_kept(clusters: Federation, app: str) -> None:
 def test_bodies_trailers_and_interim_answers(clusters: Federation, app: str) -> None:
     """3.5, 4.5: bodies, trailers and 1xx pass a forward as they pass one gateway."""
 
-    def behaviour(connection: Connection, request: Request) -> None:
+    def behavior(connection: Connection, request: Request) -> None:
         connection.send(b"HTTP/1.1 102 Processing\r\nLink: </a>\r\n\r\n")
         connection.send(b"HTTP/1.1 100 Continue\r\n\r\n")
         connection.read_body(request)
@@ -171,7 +171,7 @@ def test_bodies_trailers_and_interim_answers(clusters: Federation, app: str) -> 
             b"5\r\nhello\r\n0\r\nX-Sum: " + digest + b"\r\n\r\n"
         )
 
-    host = clusters.host("c2", app, each(behaviour))
+    host = clusters.host("c2", app, each(behavior))
     body = b"%x\r\n%b\r\n0\r\nX-Mine: 1\r\n\r\n" % (1 << 17, bytes(1 << 17))
     with clusters.gateways["c1"].downstream() as client:
         client.send(
@@ -193,11 +193,11 @@ def test_bodies_trailers_and_interim_answers(clusters: Federation, app: str) -> 
 def test_an_early_answer_reaches_the_client(clusters: Federation, app: str) -> None:
     """3.6, 4.5: an early 413 during an upload reaches the client through a forward, too (R21)."""
 
-    def behaviour(connection: Connection, request: Request) -> None:
+    def behavior(connection: Connection, request: Request) -> None:
         connection.reply(b"too much", "413 Content Too Large", "Connection: close")
         connection.ended()
 
-    host = clusters.host("c2", app, each(behaviour))
+    host = clusters.host("c2", app, each(behavior))
     with clusters.gateways["c1"].downstream() as client:
         client.send(
             f"POST /up HTTP/1.1\r\nHost: {host.hostname}\r\n"
@@ -248,13 +248,13 @@ def test_events_arrive_one_by_one(clusters: Federation, app: str) -> None:
 def test_websockets_pass(clusters: Federation, app: str) -> None:
     """4.5: an upgraded WebSocket through a forward is as locally: bytes, both ways, to its end."""
 
-    def behaviour(connection: Connection, request: Request) -> None:
+    def behavior(connection: Connection, request: Request) -> None:
         accept(connection, request, b"first")
         while data := connection.socket.recv(1 << 16):
             connection.send(data.upper())
         connection.close()
 
-    host = clusters.host("c2", app, each(behaviour))
+    host = clusters.host("c2", app, each(behavior))
     with clusters.gateways["c1"].downstream() as client:
         client.send(HANDSHAKE.format(hostname=host.hostname).encode())
         answer = client.head()
@@ -272,11 +272,11 @@ def test_a_client_that_goes_away_cancels_the_work(clusters: Federation, app: str
     """3.6, 4.5: the end of the client reaches the host at the other side of a forward."""
     ended = threading.Event()
 
-    def behaviour(connection: Connection, request: Request) -> None:
+    def behavior(connection: Connection, request: Request) -> None:
         if connection.ended():
             ended.set()
 
-    host = clusters.host("c2", app, each(behaviour))
+    host = clusters.host("c2", app, each(behavior))
     with clusters.gateways["c1"].downstream() as client:
         client.send(f"GET /slow HTTP/1.1\r\nHost: {host.hostname}\r\n\r\n".encode())
         wait_until(lambda: host.upstream.requests, what="the request at the host")
@@ -288,12 +288,12 @@ def test_an_answer_that_breaks_off_is_never_a_whole_one(clusters: Federation, ap
     """3.6, 4.5: a host that dies within its answer is seen as such through a forward."""
     taken = threading.Event()
 
-    def behaviour(connection: Connection, request: Request) -> None:
+    def behavior(connection: Connection, request: Request) -> None:
         connection.send(b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n5\r\nhello\r\n")
         assert taken.wait(PATIENCE)
         connection.reset()
 
-    host = clusters.host("c2", app, each(behaviour))
+    host = clusters.host("c2", app, each(behavior))
     with clusters.gateways["c1"].downstream() as client:
         client.send(f"GET / HTTP/1.1\r\nHost: {host.hostname}\r\n\r\n".encode())
         client.final_head()
@@ -429,7 +429,7 @@ def test_a_listener_named_in_every_field_gets_no_connection(clusters: Federation
     named.close()
 
 
-def test_the_directorys_gateways_are_never_dialled_as_hosts(clusters: Federation, app: str) -> None:
+def test_the_directorys_gateways_are_never_dialed_as_hosts(clusters: Federation, app: str) -> None:
     """2.5: never an address that a gateway of the directory listens on, listed by name or not."""
     impostor = Impostor()
     name = f"{'https' if clusters.tls else 'http'}://localhost:{impostor.port}"
@@ -444,7 +444,7 @@ def test_the_directorys_gateways_are_never_dialled_as_hosts(clusters: Federation
                 what="the address refused",
             )
             host.stop()
-        # As a gateway of a peer it may be dialled, too.
+        # As a gateway of a peer it may be dialed, too.
         assert challenge.PATH not in impostor.got
     finally:
         clusters.follow()
@@ -545,12 +545,12 @@ def test_a_list_without_a_peer_ends_new_requests_and_no_stream(
     """4.3, 4.5: who leaves the list gets no new request at once; what it answers goes on."""
     more = threading.Event()
 
-    def behaviour(connection: Connection, request: Request) -> None:
+    def behavior(connection: Connection, request: Request) -> None:
         connection.send(b"HTTP/1.1 200 OK\r\nContent-Length: 10\r\n\r\nfirst")
         more.wait(PATIENCE)
         connection.send(b"later")
 
-    host = clusters.host("c2", app, each(behaviour))
+    host = clusters.host("c2", app, each(behavior))
     gateway = clusters.gateways["c1"]
     with gateway.downstream() as client:
         client.send(f"GET / HTTP/1.1\r\nHost: {host.hostname}\r\n\r\n".encode())

@@ -82,8 +82,8 @@ def test_sighup(reloading: Cluster, tmp_path: Path, workers: int) -> None:
         clean(gateway)
 
 
-def test_sighup_changes_the_enrolment_file(reloading: Cluster, tmp_path: Path) -> None:
-    """11.1, 1.4: another enrolment file is followed from then on; a bad one changes nothing."""
+def test_sighup_changes_the_enrollment_file(reloading: Cluster, tmp_path: Path) -> None:
+    """11.1, 1.4: another enrollment file is followed from then on; a bad one changes nothing."""
     gateway = Gateway(reloading)
     try:
         gateway.start()
@@ -92,7 +92,7 @@ def test_sighup_changes_the_enrolment_file(reloading: Cluster, tmp_path: Path) -
         good = gateway.config.read_text()
         other = tmp_path / "other.toml"
         other.write_text("[[host]]\nid = 1\n")
-        gateway.config.write_text(good.replace(str(reloading.enrolment), str(other)))
+        gateway.config.write_text(good.replace(str(reloading.enrollment), str(other)))
         hang_up(gateway, "the configuration in force stays")
         assert gateway.state(host.host_id) == "healthy"
         other.write_text("")

@@ -20,13 +20,13 @@ import pytest
 
 from smartgw.control.health.heartbeat import GatewayReport, decode, subject_of
 from smartgw.routing.tunnels import RETURN_SECONDS
-from smartgw_hosts.tunnel.dial import GatewayDialler
+from smartgw_hosts.tunnel.dial import GatewayDialer
 from tests.support.crashing_gateway import NEW_STEPS, OLD_STEPS
 from tests.support.gateway import BASE_DOMAIN, Cluster, Gateway, Sidecar, wait_until
 from tests.support.generations import Successor, clean, end, exit_code, handing_over
 from tests.support.raw_http import Downstream
 from tests.support.servers import PATIENCE, Nats, free_port
-from tests.support.tunnel_hosts import DiallingHost, tunnelled
+from tests.support.tunnel_hosts import DialingHost, tunneled
 from tests.support.upstreams import Connection, Request, Upstream, each, serve
 
 
@@ -159,7 +159,7 @@ def test_either_process_is_killed_at_each_step(
     def serves(gateway: Gateway) -> bool:
         return all(gateway.ask(one.hostname).status == 200 for one in (host, tunnel_host))
 
-    with tunnelled(cluster, first) as tunnel_host:
+    with tunneled(cluster, first) as tunnel_host:
         current = generation().start()
         for step in NEW_STEPS:
             with open_stream(current, host.hostname):
@@ -195,7 +195,7 @@ def test_requests_wait_for_slow_tunnel_hosts(
     generations += [before, after]
     set_workers(before, 2)
     may_dial = threading.Event()
-    connect = GatewayDialler.connect
+    connect = GatewayDialer.connect
 
     async def delayed_connect(*args: Any) -> Any:
         while not may_dial.is_set():  # noqa: ASYNC110 - each host has its own event loop
@@ -204,13 +204,13 @@ def test_requests_wait_for_slow_tunnel_hosts(
 
     with contextlib.ExitStack() as stack:
         stack.callback(verifier.close)
-        verified = tunnelled(cluster, before, app="pods", host_id="pod-1", token="secret")
+        verified = tunneled(cluster, before, app="pods", host_id="pod-1", token="secret")
         hosts = [stack.enter_context(verified)]
         after.spawn()
         wait_until(lambda: "the next generation is starting" in before.log())
         after.freeze()
-        hosts.append(stack.enter_context(tunnelled(cluster, before)))
-        monkeypatch.setattr(GatewayDialler, "connect", delayed_connect)
+        hosts.append(stack.enter_context(tunneled(cluster, before)))
+        monkeypatch.setattr(GatewayDialer, "connect", delayed_connect)
         after.thaw()
         wait_until(lambda: "took over" in after.log())
         clients = stack.enter_context(ThreadPoolExecutor(8))
@@ -342,7 +342,7 @@ def test_handovers_under_load_lose_no_request(
     sidecar_app = cluster.new_app("sidecar")
     sidecar = Sidecar(cluster, cluster.new_host_id(), [sidecar_app], app.port, raw=False)
     tunnel_app = cluster.new_app("tunnel")
-    tunnel = DiallingHost(cluster, tunnel_app, cluster.new_host_id(), app.port, first_url, *options)
+    tunnel = DialingHost(cluster, tunnel_app, cluster.new_host_id(), app.port, first_url, *options)
     hostnames = [f"{sidecar_app}.{BASE_DOMAIN}", tunnel.hostname]
     with contextlib.closing(app), sidecar, tunnel:
         wait_until(lambda: all(first.ask(hostname).status == 200 for hostname in hostnames))

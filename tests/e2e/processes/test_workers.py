@@ -182,7 +182,7 @@ def test_a_stuck_worker_is_replaced(several: Cluster, pair: Gateway) -> None:
 
 
 def test_a_change_reaches_every_worker(several: Cluster, pair: Gateway) -> None:
-    """1.4: a removed enrolment ends routing and connections in every worker."""
+    """1.4: a removed enrollment ends routing and connections in every worker."""
     host = several.host()
     clients = [pair.downstream() for _ in range(20)]
     request = f"GET / HTTP/1.1\r\nHost: {host.hostname}\r\n\r\n".encode()
@@ -191,7 +191,7 @@ def test_a_change_reaches_every_worker(several: Cluster, pair: Gateway) -> None:
         assert client.answer().status == 200
     entry = next(text for text in several.entries if f'"{host.host_id}"' in text)
     several.entries.remove(entry)
-    several.write_enrolment()
+    several.write_enrollment()
     for client in clients:
         answered = 200
         while answered in (200, 502):  # 502: it was under way as the host's connection ended
@@ -200,7 +200,7 @@ def test_a_change_reaches_every_worker(several: Cluster, pair: Gateway) -> None:
         assert answered in (503, 404)
         client.close()
     several.entries.append(entry)
-    several.write_enrolment()
+    several.write_enrollment()
     several.wait_healthy(host)
     answers = [pair.ask(host.hostname).status for _ in range(20)]
     assert answers == [200] * 20

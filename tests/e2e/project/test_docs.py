@@ -33,7 +33,7 @@ from smartgw.control.feature import problem_types
 from smartgw.control.workers.reload import fixed_settings
 from smartgw.features.changes.api.document import ChangeWrite, read_document
 from smartgw.features.hosts import cache as host_cache
-from smartgw.features.hosts import dialled
+from smartgw.features.hosts import dialed
 from smartgw.proxy import app_rules
 from smartgw.proxy.log_line import Formatter
 from smartgw.routing.clusters import view
@@ -45,7 +45,7 @@ from smartgw_hosts import keyfile
 from smartgw_hosts.ownership.clusters import parse as parse_clusters
 from smartgw_hosts.protocol import messages
 from smartgw_hosts.protocol.challenge import Proof
-from smartgw_hosts.protocol.enrolment import parse as parse_enrolments
+from smartgw_hosts.protocol.enrollment import parse as parse_enrollments
 from smartgw_hosts.registry import pool
 from smartgw_hosts.registry.records import HostState
 from tests.support.gateway import wait_until
@@ -176,10 +176,10 @@ def test_python_in_hosts_runs(tmp_path: Path, text: str) -> None:
 
 @pytest.mark.parametrize("path", PAGES, ids=lambda path: path.name)
 def test_toml_in_pages_is_accepted(path: Path) -> None:
-    """11.5, 1.4, 15.1, 16.2: each TOML block is enrolments, rules, a change or a configuration."""
+    """11.5, 1.4, 15.1, 16.2: each TOML block is enrollments, rules, a change or a configuration."""
     for text in blocks(path, "toml"):
         if text.startswith("[[host]]"):
-            assert parse_enrolments(text)
+            assert parse_enrollments(text)
         elif text.startswith(("[[routes]]", "[[plugins]]")):
             rules = app_rules.read(tomllib.loads(text))
             assert rules.routes or rules.plugins
@@ -325,7 +325,7 @@ def literals(where: Callable[..., object]) -> set[str]:
 
 def host_reasons() -> set[str]:
     """Every reason that the gateway gives a host, beside the refusals and the proofs."""
-    trees = [ast.parse(inspect.getsource(module)) for module in (pool, dialled)]
+    trees = [ast.parse(inspect.getsource(module)) for module in (pool, dialed)]
     found: set[str] = set()
     for node in (node for tree in trees for node in ast.walk(tree)):
         values: list[ast.expr] = []
@@ -372,7 +372,7 @@ def test_reasons_of_hosts_are_described() -> None:
     assert {"verified", "lease_expired", "left", "verification: ..."} <= given
     shown = set(named(section("hosts.md", "### Reasons of a host")))
     assert shown - set(messages.MessageFault) == given - set(messages.MessageFault)
-    assert {"not_enrolled", "wrong_cluster", "expired_enrolment", "key_changed"} <= shown
+    assert {"not_enrolled", "wrong_cluster", "expired_enrollment", "key_changed"} <= shown
 
 
 def test_errors_have_their_status_and_fault() -> None:

@@ -76,7 +76,7 @@ def composed(folder: Path) -> Settings:
     """The settings that compose.yaml's variables make, with its volumes in `folder`."""
     for name in ("secrets", "var/lib/smartgw"):
         (folder / name).mkdir(parents=True)
-    (folder / "secrets/enrolment.toml").touch()
+    (folder / "secrets/enrollment.toml").touch()
     make_key(folder / "secrets/gw-1.nkey")
     return load_config(None, {k: re.sub("^/", f"{folder}/", v) for k, v in ENVIRONMENT.items()})
 

@@ -9,7 +9,7 @@ import pytest
 
 from tests.support.gateway import BASE_DOMAIN, Sidecar
 from tests.support.tenant_gateways import Platform, platform_of
-from tests.support.tunnel_hosts import tunnelled
+from tests.support.tunnel_hosts import tunneled
 from tests.support.upstreams import Connection, Upstream
 
 
@@ -55,7 +55,7 @@ def test_sidecar(platform: Platform, server: Upstream, raw: bool) -> None:
 
 
 def test_tunnel(platform: Platform) -> None:
-    with tunnelled(platform.cluster, platform.gateway, script=logs_connection_in) as host:
+    with tunneled(platform.cluster, platform.gateway, script=logs_connection_in) as host:
         assert_no_leak(platform, host.hostname)
 
 

@@ -316,7 +316,7 @@ def owner_of(three: Wired, app: str) -> str | None:
 def guarding(name: str, owner: str, ids: tuple[str, ...]) -> Any:
     """A host's guard that goes by a list of its own: a 421 for every write."""
 
-    def behaviour(connection: Connection, request: Request) -> None:
+    def behavior(connection: Connection, request: Request) -> None:
         connection.read_body(request)
         if request.method in ("GET", "HEAD", "OPTIONS"):
             connection.reply(name.encode(), "200 OK", f"X-Host-Of: {name}")
@@ -324,7 +324,7 @@ def guarding(name: str, owner: str, ids: tuple[str, ...]) -> Any:
             marked = f"X-Smartgw-Owner: {owner}; epoch={epoch(ids)}"
             connection.reply(b"{}", "421 Misdirected Request", marked)
 
-    return each(behaviour)
+    return each(behavior)
 
 
 def test_a_421_of_a_guard_is_followed_to_the_owner(three: Wired) -> None:

@@ -76,7 +76,7 @@ class App(grpc.GenericRpcHandler):  # type: ignore[misc]
         return b""
 
 
-class DiallingSidecar(Sidecar):
+class DialingSidecar(Sidecar):
     """A host that dials one gateway."""
 
     def __init__(self, gateway: Gateway, host_id: str, app: str, to_port: int) -> None:
@@ -125,7 +125,7 @@ def site(cluster: Cluster, tmp_path_factory: pytest.TempPathFactory) -> Iterator
     name, far = cluster.new_app(), cluster.new_app()
     hostname = f"{name}.{BASE_DOMAIN}"
     sidecar = Sidecar(cluster, cluster.new_host_id(), [name], port, http2=True).start()
-    dialling = DiallingSidecar(gateway, cluster.new_host_id(), far, port).start()
+    dialing = DialingSidecar(gateway, cluster.new_host_id(), far, port).start()
     trust = grpc.ssl_channel_credentials(authority().root)
     named = (("grpc.ssl_target_name_override", hostname),)
     host, plain = gateway.public
@@ -138,7 +138,7 @@ def site(cluster: Cluster, tmp_path_factory: pytest.TempPathFactory) -> Iterator
     yield Site(app, gateway, hostname, channels)
     for channel in channels:
         channel.close()
-    dialling.stop()
+    dialing.stop()
     sidecar.stop()
     gateway.stop()
     server.stop(None)
@@ -320,7 +320,7 @@ def test_a_tunnel_passes_on_that_the_app_refused_a_stream(site: Site, cluster: C
 
     app = Upstream(serve)
     name = cluster.new_app()
-    with DiallingSidecar(site.gateway, cluster.new_host_id(), name, app.port):
+    with DialingSidecar(site.gateway, cluster.new_host_id(), name, app.port):
         answer = site.gateway.ask(f"{name}.{BASE_DOMAIN}", "/", "POST", body=b"once")
     app.close()
     assert (answer.status, answer.body, len(streams)) == (200, b"done", 2)

@@ -58,14 +58,14 @@ def test_uploads_and_trailers(gateway: Gateway, make_host: MakeHost) -> None:
     host's trailers the client.
     """
 
-    def behaviour(connection: Connection, request: Request) -> None:
+    def behavior(connection: Connection, request: Request) -> None:
         connection.read_body(request)
         connection.send(
             b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\nTrailer: X-Sum\r\n\r\n"
             b"3\r\nabc\r\n0\r\nX-Sum: 7\r\n\r\n"
         )
 
-    host = make_host(each(behaviour))
+    host = make_host(each(behavior))
     body = os.urandom(3_000_000)
     with Http2Client(gateway, host.hostname) as client:
         number = client.request("/", "POST", ("te", "trailers"), body=body, end=False)
@@ -80,13 +80,13 @@ def test_uploads_and_trailers(gateway: Gateway, make_host: MakeHost) -> None:
 def test_early_hints_and_continue(gateway: Gateway, make_host: MakeHost) -> None:
     """3.5: 103 passes over HTTP/2, and 100 to whoever asked for it."""
 
-    def behaviour(connection: Connection, request: Request) -> None:
+    def behavior(connection: Connection, request: Request) -> None:
         connection.send(b"HTTP/1.1 100 Continue\r\n\r\n")
         connection.read_body(request)
         connection.send(b"HTTP/1.1 103 Early Hints\r\nLink: </a.css>; rel=preload\r\n\r\n")
         connection.reply()
 
-    host = make_host(each(behaviour))
+    host = make_host(each(behavior))
     with Http2Client(gateway, host.hostname) as client:
         number = client.request("/", "POST", ("expect", "100-continue"), end=False)
         client.until(lambda: client.streams[number].interim)
@@ -99,11 +99,11 @@ def test_early_hints_and_continue(gateway: Gateway, make_host: MakeHost) -> None
 def test_an_early_answer_arrives_whole(gateway: Gateway, make_host: MakeHost) -> None:
     """3.6: an answer during an upload comes whole, and only then the word to stop sending."""
 
-    def behaviour(connection: Connection, request: Request) -> None:
+    def behavior(connection: Connection, request: Request) -> None:
         connection.reply(b"x" * 100_000, "413 Content Too Large", "Connection: close")
         connection.ended()  # whoever closes with bytes unread takes back what it has sent
 
-    host = make_host(each(behaviour))
+    host = make_host(each(behavior))
     with Http2Client(gateway, host.hostname) as client:
         number = client.request("/", "POST", end=False)
         client.send(number, bytes(100_000), end=False)
@@ -149,11 +149,11 @@ def test_a_reset_cancels_the_hosts_work(gateway: Gateway, make_host: MakeHost) -
     """3.6: giving up a stream cancels its request; who resets at once costs nothing."""
     ended = threading.Event()
 
-    def behaviour(connection: Connection, request: Request) -> None:
+    def behavior(connection: Connection, request: Request) -> None:
         if connection.ended():
             ended.set()
 
-    host = make_host(each(behaviour))
+    host = make_host(each(behavior))
     with Http2Client(gateway, host.hostname) as client:
         number = client.request("/")
         wait_until(lambda: host.upstream.requests)
@@ -177,11 +177,11 @@ def test_a_reset_cancels_the_hosts_work(gateway: Gateway, make_host: MakeHost) -
 def test_windows_open_again_after_resets(gateway: Gateway, make_host: MakeHost) -> None:
     """3.12: what came for streams that are gone counts as taken: else the connection starves."""
 
-    def behaviour(connection: Connection, request: Request) -> None:
+    def behavior(connection: Connection, request: Request) -> None:
         connection.read_body(request)
         connection.reply()
 
-    host = make_host(each(behaviour))
+    host = make_host(each(behavior))
     with Http2Client(gateway, host.hostname) as client:
         for _ in range(24):
             number = client.request("/", "POST", body=bytes(100_000), end=False)
@@ -219,13 +219,13 @@ def test_a_paused_upload_is_not_held(gateway: Gateway, make_host: MakeHost) -> N
     """3.6: while a host takes nothing, its client's window closes; other streams go on."""
     release = threading.Event()
 
-    def behaviour(connection: Connection, request: Request) -> None:
+    def behavior(connection: Connection, request: Request) -> None:
         if request.method == "POST":
             release.wait(30)
             connection.read_body(request)
         connection.reply()
 
-    host = make_host(each(behaviour), narrow=True)
+    host = make_host(each(behavior), narrow=True)
     with Http2Client(gateway, host.hostname) as client:
         number = client.request("/", "POST", end=False)
         sent = 0
@@ -249,13 +249,13 @@ def test_an_unread_answer_holds_the_host_back(gateway: Gateway, make_host: MakeH
     """3.6: of an answer that a client does not read only a little waits here."""
     sent = []
 
-    def behaviour(connection: Connection, request: Request) -> None:
+    def behavior(connection: Connection, request: Request) -> None:
         connection.send(b"HTTP/1.1 200 OK\r\nContent-Length: 100000000\r\n\r\n")
         for _ in range(1_000):
             connection.send(bytes(100_000))
             sent.append(100_000)
 
-    host = make_host(each(behaviour))
+    host = make_host(each(behavior))
     with Http2Client(gateway, host.hostname, reads=False) as client:
         number = client.request("/")
         client.until(lambda: len(client.streams[number].body) >= 65_535)
@@ -310,12 +310,12 @@ def test_who_reads_nothing_is_let_go(cluster: Cluster, make_host: MakeHost, floo
         {"deadlines": {"keepalive": 1.0, "linger": 0.5, "response_body": 1.0}}
     )
 
-    def behaviour(connection: Connection, request: Request) -> None:
+    def behavior(connection: Connection, request: Request) -> None:
         connection.send(b"HTTP/1.1 200 OK\r\nContent-Length: 100000000\r\n\r\n")
         for _ in range(1_000):
             connection.send(bytes(100_000))
 
-    host = make_host(each(behaviour))
+    host = make_host(each(behavior))
     try:
         with Http2Client(gateway, host.hostname, reads=False) as client:
             number = client.request("/")
@@ -335,7 +335,7 @@ def test_answers_for_who_was_let_go(gateway: Gateway, make_host: MakeHost) -> No
     """3.12: an answer that comes while the end of its connection is on its way is no error."""
     release = threading.Event()
 
-    def behaviour(connection: Connection, request: Request) -> None:
+    def behavior(connection: Connection, request: Request) -> None:
         if request.raw_target == b"/late":
             release.wait(30)
             connection.reply()
@@ -344,7 +344,7 @@ def test_answers_for_who_was_let_go(gateway: Gateway, make_host: MakeHost) -> No
             for _ in range(1_000):
                 connection.send(bytes(100_000))
 
-    host = make_host(each(behaviour))
+    host = make_host(each(behavior))
     floods = counted(gateway, "smartgw_floods_total")
     with Http2Client(gateway, host.hostname, reads=False) as client:
         client.request("/late")
@@ -374,11 +374,11 @@ def test_a_drain_ends_connections_in_order(cluster: Cluster, make_host: MakeHost
     gateway = cluster.gateway({"processes": {"unready_wait": 0.1, "drain": 10.0}})
     release = threading.Event()
 
-    def behaviour(connection: Connection, request: Request) -> None:
+    def behavior(connection: Connection, request: Request) -> None:
         release.wait(30)
         connection.reply()
 
-    host = make_host(each(behaviour))
+    host = make_host(each(behavior))
     try:
         with Http2Client(gateway, host.hostname) as client:
             number = client.request("/")
@@ -399,14 +399,14 @@ def test_who_opens_windows_eagerly_is_no_flood(gateway: Gateway, make_host: Make
     """
     events = 3_000
 
-    def behaviour(connection: Connection, request: Request) -> None:
+    def behavior(connection: Connection, request: Request) -> None:
         connection.send(b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n")
         for _ in range(events):
             connection.send(b"1\r\nx\r\n")
             time.sleep(0.0005)
         connection.send(b"0\r\n\r\n")
 
-    host = make_host(each(behaviour))
+    host = make_host(each(behavior))
     with Http2Client(gateway, host.hostname) as client:
         stream = client.streams[client.request("/")]
         seen = 0
@@ -497,11 +497,11 @@ def test_nothing_is_smuggled_behind_an_upgrade(gateway: Gateway, make_host: Make
     whose answer would be another client's.
     """
 
-    def behaviour(connection: Connection, request: Request) -> None:
+    def behavior(connection: Connection, request: Request) -> None:
         time.sleep(0.2)
         connection.reply(request.raw_target)
 
-    host = make_host(each(behaviour))
+    host = make_host(each(behavior))
     fields = ((":protocol", "websocket"), ("sec-websocket-version", "13"))
     smuggled = f"GET /smuggled HTTP/1.1\r\nHost: {host.hostname}\r\n\r\n"
     with Http2Client(gateway, host.hostname) as client:
@@ -554,7 +554,7 @@ def test_unread_responses_end_with_their_connection(gateway: Gateway, make_host:
     relays and of requests that have not ended.
     """
 
-    def behaviour(connection: Connection, request: Request) -> None:
+    def behavior(connection: Connection, request: Request) -> None:
         if request.raw_target == b"/":
             connection.reply(bytes(1_000_000))
         else:
@@ -562,7 +562,7 @@ def test_unread_responses_end_with_their_connection(gateway: Gateway, make_host:
             connection.ended()
             raise EOFError
 
-    host = make_host(each(behaviour))
+    host = make_host(each(behavior))
     fields = ((":protocol", "websocket"), ("sec-websocket-version", "13"))
     sizes = []
     for _ in range(4):
@@ -579,7 +579,7 @@ def test_unread_responses_end_with_their_connection(gateway: Gateway, make_host:
 def test_websockets_count_as_connections(small: Gateway, make_host: MakeHost) -> None:
     """3.11, 3.12: each holds a connection to a host, and is no request in flight."""
 
-    def behaviour(connection: Connection, request: Request) -> None:
+    def behavior(connection: Connection, request: Request) -> None:
         if request.raw_target == b"/no":
             connection.reply(b"", "403 Forbidden")
         else:
@@ -593,7 +593,7 @@ def test_websockets_count_as_connections(small: Gateway, make_host: MakeHost) ->
         client.until(lambda: stream.status)
         return stream.status
 
-    host = make_host(each(behaviour))
+    host = make_host(each(behavior))
     with Http2Client(small, host.hostname) as client:
         assert [status() for _ in range(8)] == [200] * 7 + [503]
         client.h2.reset_stream(1, 8)

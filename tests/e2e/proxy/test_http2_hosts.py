@@ -33,7 +33,7 @@ def test_what_a_host_has_not_begun_goes_again(gateway: Gateway, make_host: MakeH
     bodies: dict[int, bytes] = {}
     paths: dict[int, bytes] = {}
 
-    def behaviour(host: HostSide, event: ev.Event) -> None:
+    def behavior(host: HostSide, event: ev.Event) -> None:
         if isinstance(event, ev.RequestReceived):
             paths[event.stream_id] = dict(event.headers)[b":path"]
             bodies[event.stream_id] = b""
@@ -53,7 +53,7 @@ def test_what_a_host_has_not_begun_goes_again(gateway: Gateway, make_host: MakeH
                 host.answer(number, bodies[number])
         host.flush()
 
-    host = make_host(speaking(behaviour), http2=True)
+    host = make_host(speaking(behavior), http2=True)
     for path in ("/refused", "/goaway"):
         answer = gateway.ask(host.hostname, path, "POST", body=b"once")
         assert (answer.status, answer.body) == (200, b"once")
@@ -65,7 +65,7 @@ def test_what_a_host_has_not_begun_goes_again(gateway: Gateway, make_host: MakeH
 def test_a_large_refused_request_is_safe_to_retry(gateway: Gateway, make_host: MakeHost) -> None:
     """3.13: the gateway no longer has the body, so it tells the client that nothing was done."""
 
-    def behaviour(host: HostSide, event: ev.Event) -> None:
+    def behavior(host: HostSide, event: ev.Event) -> None:
         if isinstance(event, ev.RequestReceived):
             errors[event.stream_id] = int(dict(event.headers)[b":path"][1:])
         elif isinstance(event, ev.DataReceived):
@@ -76,7 +76,7 @@ def test_a_large_refused_request_is_safe_to_retry(gateway: Gateway, make_host: M
 
     errors: dict[int, int] = {}
     body = bytes(200_000)
-    host = make_host(speaking(behaviour), http2=True)
+    host = make_host(speaking(behavior), http2=True)
     answer = gateway.ask(host.hostname, f"/{_REFUSED}", "POST", body=body)
     assert (answer.status, answer.one("x-smartgw-request-sent")) == (502, "none")
     with Http2Client(gateway, host.hostname) as client:
@@ -90,7 +90,7 @@ def test_what_has_not_left_goes_again(gateway: Gateway, make_host: MakeHost) -> 
     """13.9: a write that waits behind a full connection moves to another one when that breaks."""
     broken, seen = threading.Event(), Counter[bytes]()
 
-    def behaviour(host: HostSide, event: ev.Event) -> None:
+    def behavior(host: HostSide, event: ev.Event) -> None:
         if isinstance(event, ev.RequestReceived):
             path = dict(event.headers)[b":path"]
             seen[path] += 1
@@ -107,7 +107,7 @@ def test_what_has_not_left_goes_again(gateway: Gateway, make_host: MakeHost) -> 
         return b"\nsmartgw_in_flight 2\n" in gateway.internal("/metrics")[1]
 
     windows = {h2.settings.SettingCodes.INITIAL_WINDOW_SIZE: 1 << 30}
-    host = make_host(speaking(behaviour, windows), http2=True)
+    host = make_host(speaking(behavior, windows), http2=True)
     with gateway.downstream(timeout=0.5) as big, ThreadPoolExecutor(1) as clients:
         head = f"POST /big HTTP/1.1\r\nHost: {host.hostname}\r\nContent-Length: {1 << 30}\r\n\r\n"
         big.send(head.encode())
@@ -126,7 +126,7 @@ def test_what_has_not_left_goes_again(gateway: Gateway, make_host: MakeHost) -> 
 def test_interim_answers_and_trailers_pass(gateway: Gateway, make_host: MakeHost) -> None:
     """3.13: what HTTP/2 has and HTTP/1.1 has too reaches a client of either."""
 
-    def behaviour(host: HostSide, event: ev.Event) -> None:
+    def behavior(host: HostSide, event: ev.Event) -> None:
         if isinstance(event, ev.StreamEnded):
             number = event.stream_id
             host.h2.send_headers(number, [(":status", "103"), ("link", "</a.css>")])
@@ -135,7 +135,7 @@ def test_interim_answers_and_trailers_pass(gateway: Gateway, make_host: MakeHost
             host.h2.send_headers(number, [("x-sum", "7")], end_stream=True)
             host.flush()
 
-    host = make_host(speaking(behaviour), http2=True)
+    host = make_host(speaking(behavior), http2=True)
     old = gateway.ask(host.hostname, "/", "GET", "TE: trailers", "Connection: TE")
     assert (old.status, old.body, old.trailers) == (200, b"abc", [(b"x-sum", b"7")])
     with Http2Client(gateway, host.hostname) as client:
@@ -161,7 +161,7 @@ def test_a_response_that_comes_in_one_read(
 ) -> None:
     """3.13: it passes whole. With another length than it says, the client can tell that."""
 
-    def behaviour(host: HostSide, event: ev.Event) -> None:
+    def behavior(host: HostSide, event: ev.Event) -> None:
         if isinstance(event, ev.StreamEnded):
             number = event.stream_id
             host.h2.send_headers(number, [(":status", "200"), ("content-length", "4")])
@@ -173,7 +173,7 @@ def test_a_response_that_comes_in_one_read(
                 host.h2.reset_stream(number, _CANCEL)
         host.flush()
 
-    host = make_host(speaking(behaviour), http2=True)
+    host = make_host(speaking(behavior), http2=True)
     answer = gateway.ask(host.hostname, "/", "POST", body=b"once")
     assert (answer.status == 200 and answer.complete) == whole
     assert (answer.body == b"abcd") == whole
@@ -185,7 +185,7 @@ def test_what_is_never_indexed_stays_so(gateway: Gateway, make_host: MakeHost) -
     """
     asked: list[Any] = []
 
-    def behaviour(host: HostSide, event: ev.Event) -> None:
+    def behavior(host: HostSide, event: ev.Event) -> None:
         if isinstance(event, ev.RequestReceived):
             asked.extend(event.headers)
             cookie: Any = NeverIndexedHeaderTuple("set-cookie", "a=b; Domain=example.test")
@@ -196,7 +196,7 @@ def test_what_is_never_indexed_stays_so(gateway: Gateway, make_host: MakeHost) -
         own = b"x-request-id", b"x-ratelimit-remaining", b"ratelimit"
         return [field[0] for field in fields if not field.indexable and field[0] not in own]
 
-    host = make_host(speaking(behaviour), http2=True)
+    host = make_host(speaking(behavior), http2=True)
     # The same first without the mark: what is remembered of it has none.
     marked: Any = NeverIndexedHeaderTuple("x-key", "abc")
     for field in (("x-key", "abc"), marked):
@@ -213,7 +213,7 @@ def test_streams_hold_back_only_themselves(gateway: Gateway, make_host: MakeHost
     left: dict[int, int] = {}
     sent: Counter[int] = Counter()
 
-    def behaviour(host: HostSide, event: ev.Event) -> None:
+    def behavior(host: HostSide, event: ev.Event) -> None:
         if isinstance(event, ev.RequestReceived):
             fields = dict(event.headers)
             if fields[b":path"] == b"/endless":
@@ -227,7 +227,7 @@ def test_streams_hold_back_only_themselves(gateway: Gateway, make_host: MakeHost
                 sent[number] += size
         host.flush()
 
-    host = make_host(speaking(behaviour), http2=True)
+    host = make_host(speaking(behavior), http2=True)
     with Http2Client(gateway, host.hostname, reads=False) as client:
         for _ in range(8):
             client.request("/endless")
@@ -248,7 +248,7 @@ def test_the_window_of_a_response_grows(gateway: Gateway, make_host: MakeHost) -
     windows: list[int] = []
     ended = threading.Event()
 
-    def behaviour(host: HostSide, event: ev.Event) -> None:
+    def behavior(host: HostSide, event: ev.Event) -> None:
         if isinstance(event, ev.RequestReceived):
             host.h2.send_headers(1, [(":status", "200")])
         elif not isinstance(event, ev.WindowUpdated) or event.stream_id != 1 or ended.is_set():
@@ -263,7 +263,7 @@ def test_the_window_of_a_response_grows(gateway: Gateway, make_host: MakeHost) -
                 host.h2.send_data(1, bytes(min(16_384, window - start)))
         host.flush()
 
-    host = make_host(speaking(behaviour), http2=True)
+    host = make_host(speaking(behavior), http2=True)
     assert gateway.ask(host.hostname).status == 200
     assert windows[0] == 262_144 < windows[-1]
 
@@ -273,13 +273,13 @@ def test_an_app_that_is_taken_from_a_host(
 ) -> None:
     """1.4: it loses its streams; those of the host's other app go on, on the same connection."""
 
-    def behaviour(host: HostSide, event: ev.Event) -> None:
+    def behavior(host: HostSide, event: ev.Event) -> None:
         if isinstance(event, ev.RequestReceived):
             host.h2.send_headers(event.stream_id, [(":status", "200")])
             host.flush()
 
     apps = cluster.new_app(), cluster.new_app()
-    host = make_host(speaking(behaviour), app=apps, http2=True)
+    host = make_host(speaking(behavior), app=apps, http2=True)
     with Http2Client(gateway, host.hostname) as client:
         kept, gone = (
             client.streams[client.request(hostname=f"{app}.{BASE_DOMAIN}")] for app in apps
@@ -299,7 +299,7 @@ def test_clients_who_leave_are_no_flood_to_a_host(gateway: Gateway, make_host: M
     borne: defaultdict[int, TokenBucket] = defaultdict(lambda: TokenBucket(33, 1_000))
     attacks: list[bool] = []
 
-    def behaviour(host: HostSide, event: ev.Event) -> None:
+    def behavior(host: HostSide, event: ev.Event) -> None:
         number = host.connection.number
         if isinstance(event, ev.RequestReceived):
             asked[number] += 1
@@ -309,7 +309,7 @@ def test_clients_who_leave_are_no_flood_to_a_host(gateway: Gateway, make_host: M
     def has_all(number: int) -> bool:
         return asked.total() == number
 
-    host = make_host(speaking(behaviour), http2=True)
+    host = make_host(speaking(behavior), http2=True)
     for _ in range(2):
         with Http2Client(gateway, host.hostname) as client:
             for _ in range(6):
@@ -327,7 +327,7 @@ def test_a_host_that_floods_is_let_go(gateway: Gateway, make_host: MakeHost) -> 
     """3.13: thousands of PINGs cost the host its connection, and what that carried."""
     calm = threading.Event()
 
-    def behaviour(host: HostSide, event: ev.Event) -> None:
+    def behavior(host: HostSide, event: ev.Event) -> None:
         if isinstance(event, ev.StreamEnded):
             if calm.is_set():
                 host.answer(event.stream_id)
@@ -337,7 +337,7 @@ def test_a_host_that_floods_is_let_go(gateway: Gateway, make_host: MakeHost) -> 
             calm.set()
             host.flush()
 
-    host = make_host(speaking(behaviour), http2=True)
+    host = make_host(speaking(behavior), http2=True)
     assert gateway.ask(host.hostname, "/", "POST", body=b"x").status == 502
     assert gateway.ask(host.hostname, "/").status == 200
 
@@ -355,7 +355,7 @@ def test_an_app_without_http2_gets_no_request(gateway: Gateway, make_host: MakeH
 def test_websockets_to_hosts(gateway: Gateway, make_host: MakeHost) -> None:
     """3.13: RFC 8441, where the host offers it."""
 
-    def behaviour(host: HostSide, event: ev.Event) -> None:
+    def behavior(host: HostSide, event: ev.Event) -> None:
         if isinstance(event, ev.RequestReceived):
             fields = dict(event.headers)
             assert (fields[b":method"], fields[b":protocol"]) == (b"CONNECT", b"websocket")
@@ -367,7 +367,7 @@ def test_websockets_to_hosts(gateway: Gateway, make_host: MakeHost) -> None:
         host.flush()
 
     offers = {h2.settings.SettingCodes.ENABLE_CONNECT_PROTOCOL: 1}
-    host = make_host(speaking(behaviour, offers), http2=True)
+    host = make_host(speaking(behavior, offers), http2=True)
     with Http2Client(gateway, host.hostname) as client:
         client.until(lambda: client.h2.remote_settings.enable_connect_protocol)
         fields = ((":protocol", "websocket"), ("sec-websocket-version", "13"))
@@ -385,12 +385,12 @@ def test_websockets_to_hosts(gateway: Gateway, make_host: MakeHost) -> None:
 def test_a_refused_websocket_holds_no_stream(gateway: Gateway, make_host: MakeHost) -> None:
     """3.13: a host need not reset it (RFC 9113 8.1), and its streams would run out."""
 
-    def behaviour(host: HostSide, event: ev.Event) -> None:
+    def behavior(host: HostSide, event: ev.Event) -> None:
         if isinstance(event, ev.RequestReceived):
             host.answer(event.stream_id, b"%d" % host.h2.open_inbound_streams, status="403")
 
     offers = {h2.settings.SettingCodes.ENABLE_CONNECT_PROTOCOL: 1}
-    host = make_host(speaking(behaviour, offers), http2=True)
+    host = make_host(speaking(behavior, offers), http2=True)
     for _ in range(2):
         with gateway.downstream() as client:
             client.send(HANDSHAKE.format(hostname=host.hostname).encode())

@@ -96,7 +96,7 @@ class OtherAddress(Forger):
 
 
 def gets_nothing(gateway: Gateway, host: Host, reason: str) -> None:
-    """The host is dialled, never routed to, and status says `reason`."""
+    """The host is dialed, never routed to, and status says `reason`."""
     wait_until(
         lambda: gateway.state(host.host_id) == "unhealthy",
         what=lambda: gateway.hosts().get(host.host_id),
@@ -151,7 +151,7 @@ def test_app_that_it_may_not_serve(gateway: Gateway, make_host: MakeHost) -> Non
     a reason.
     """
     honest = make_host()
-    honest.cluster.enrol(honest.cluster.entry("narrow", ["narrow-*"]))
+    honest.cluster.enroll(honest.cluster.entry("narrow", ["narrow-*"]))
     host = make_host(app=("narrow-1", honest.app, "unclaimed"), host_id="narrow")
     assert gateway.ask(host.hostname).status == 200
     for _ in range(20):
@@ -165,7 +165,7 @@ def test_app_that_it_may_not_serve(gateway: Gateway, make_host: MakeHost) -> Non
 
 
 def test_not_enrolled(gateway: Gateway, make_host: MakeHost) -> None:
-    """1.4: a key that is not enrolled stays provisional, is never dialled and never routed."""
+    """1.4: a key that is not enrolled stays provisional, is never dialed and never routed."""
     host = make_host(wait=False, host_id="stranger")
     wait_until(lambda: gateway.state("stranger") == "provisional")
     assert gateway.ask(host.hostname).status == 404
@@ -190,10 +190,10 @@ def test_another_key_for_an_enrolled_host(gateway: Gateway, make_host: MakeHost)
     assert forger.upstream.accepted == 0
 
 
-def test_expired_enrolment(gateway: Gateway, make_host: MakeHost) -> None:
-    """1.4: an enrolment that has expired serves nobody."""
+def test_expired_enrollment(gateway: Gateway, make_host: MakeHost) -> None:
+    """1.4: an enrollment that has expired serves nobody."""
     cluster = make_host().cluster
-    cluster.enrol(cluster.entry("expired", ["*"], "2020-01-01T00:00:00Z"))
+    cluster.enroll(cluster.entry("expired", ["*"], "2020-01-01T00:00:00Z"))
     host = make_host(wait=False, host_id="expired")
     wait_until(lambda: gateway.state("expired"))
     time.sleep(0.3)
@@ -202,13 +202,13 @@ def test_expired_enrolment(gateway: Gateway, make_host: MakeHost) -> None:
     wait_until(lambda: "expired" in gateway.reason("expired"))
 
 
-def test_removed_enrolment_ends_routing_and_connections(
+def test_removed_enrollment_ends_routing_and_connections(
     gateway: Gateway, make_host: MakeHost
 ) -> None:
-    """1.4: a removed enrolment ends routing and connections."""
+    """1.4: a removed enrollment ends routing and connections."""
     cluster = make_host().cluster
     entry = cluster.entry("removed", ["*"])
-    cluster.enrol(entry)
+    cluster.enroll(entry)
     ends: list[bool] = []
 
     def script(connection: Connection) -> None:
@@ -223,7 +223,7 @@ def test_removed_enrolment_ends_routing_and_connections(
         client.send(f"GET /stream HTTP/1.1\r\nHost: {host.hostname}\r\n\r\n".encode())
         assert client.until(b"abc") is not None
         cluster.entries.remove(entry)
-        cluster.write_enrolment()
+        cluster.write_enrollment()
         assert client.closed()
     assert gateway.ask(host.hostname).status in (404, 503)
     wait_until(lambda: ends == [True])

@@ -19,7 +19,7 @@ from tests.support.federation import Federation
 from tests.support.gateway import BASE_DOMAIN, Cluster, Gateway, Sidecar, wait_until
 from tests.support.raw_http import Answer, Downstream
 from tests.support.servers import PATIENCE
-from tests.support.tunnel_hosts import DiallingHost, tunnelled
+from tests.support.tunnel_hosts import DialingHost, tunneled
 from tests.support.upstreams import GUID, HANDSHAKE, Connection, Request, Script, each
 
 LIMIT = 4
@@ -81,7 +81,7 @@ def served(cluster: Cluster, gateway: Gateway, kind: str, port: int) -> Iterator
         with Sidecar(cluster, host_id, [app], port, raw=False):
             yield f"{app}.{BASE_DOMAIN}"
     else:
-        with DiallingHost(cluster, app, host_id, port, f"http://127.0.0.1:{gateway.port}"):
+        with DialingHost(cluster, app, host_id, port, f"http://127.0.0.1:{gateway.port}"):
             wait_until(lambda: len(gateway.known(host_id)["tunnels"]) == 2)
             yield f"{app}.{BASE_DOMAIN}"
 
@@ -169,7 +169,7 @@ def test_a_full_tunnel_names_its_limit(cluster: Cluster, gateway: Gateway) -> No
         connection.reply()
 
     ended = threading.Event()
-    with tunnelled(cluster, gateway, script=each(answer)) as host, ExitStack() as stack:
+    with tunneled(cluster, gateway, script=each(answer)) as host, ExitStack() as stack:
         stack.callback(release.set)
         wait_until(lambda: len(gateway.known(host.host_id)["tunnels"]) == 2)
         for _ in range(LIMIT):

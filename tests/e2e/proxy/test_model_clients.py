@@ -61,7 +61,7 @@ def catalog(metered: Metered, host: Host, **record: Any) -> str:
     """Return the app id of a new catalog with the models `small` and `large`."""
     app = metered.cluster.new_app()
     models = {name: [{"id": "gpu", "app": host.app}] for name in ("small", "large")}
-    metered.put(app, catalogue={"models": models, "default": "small"}, **record)
+    metered.put(app, catalog={"models": models, "default": "small"}, **record)
     return app
 
 

@@ -16,7 +16,7 @@ from tests.support.budget_gateway import CHAT, left_of
 from tests.support.federation import Federation
 from tests.support.gateway import BASE_DOMAIN, Gateway, wait_until
 from tests.support.raw_http import Answer
-from tests.support.tunnel_hosts import tunnelled
+from tests.support.tunnel_hosts import tunneled
 from tests.support.upstreams import Connection
 
 USED = 50
@@ -89,7 +89,7 @@ class Models:
         ]
         catalog = {"models": {"m": deployments}, "fallback_on": {"m": fallback_on}}
         app = f"catalog-{next(self._numbers)}"
-        register(self.gateway, app, catalogue=catalog, budget={"day": day}, **record)
+        register(self.gateway, app, catalog=catalog, budget={"day": day}, **record)
         hostname = f"{app}.{BASE_DOMAIN}"
 
         def lists(gateway: Gateway) -> bool:
@@ -533,7 +533,7 @@ def test_fallbacks_stop_when_the_retry_budget_is_used_up(models: Models) -> None
 
 def test_a_server_behind_a_tunnel_falls_back(models: Models) -> None:
     cluster = models.clusters.clusters["c1"]
-    with tunnelled(cluster, models.gateway, script=partial(models.serve, "tunnel")) as host:
+    with tunneled(cluster, models.gateway, script=partial(models.serve, "tunnel")) as host:
         for failure in (refusing(503), refusing_in_chunks(b"Loading model"), Connection.reset):
             models.failing["tunnel"] = failure
             assert models.route(models.catalog(host.app, "b")) == (200, ["tunnel", "b"])
@@ -568,7 +568,7 @@ def test_the_cli_sets_priorities_settings_and_statuses(
     assert main(["models", "set", "by-cli", "other", "gpu=a"]) == 0
     capsys.readouterr()
     assert main(["models", "--json"]) == 0
-    catalog = json.loads(capsys.readouterr().out)["catalogues"]["by-cli"]
+    catalog = json.loads(capsys.readouterr().out)["catalogs"]["by-cli"]
     assert catalog["fallback_on"] == {"m": [500]}
     assert catalog["models"]["m"][1]["llm"]["weights"]["output"] == 2.5
     hostname = f"by-cli.{BASE_DOMAIN}"

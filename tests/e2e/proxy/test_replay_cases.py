@@ -470,7 +470,7 @@ def test_r37_transfer_codings(gateway: Gateway, echo: Host, lines: str, version:
 
 @pytest.mark.parametrize("method", ["CONNECT", "TRACE"])
 def test_r38_connect_and_trace(gateway: Gateway, echo: Host, method: str) -> None:
-    """R38, 3.5: CONNECT and TRACE are 405, nothing tunnelled."""
+    """R38, 3.5: CONNECT and TRACE are 405, nothing tunneled."""
     raw_target, hostname = "/r38", echo.hostname
     if method == "CONNECT":
         raw_target = hostname = f"{echo.hostname}:80"

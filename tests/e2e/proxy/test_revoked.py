@@ -1,4 +1,4 @@
-"""A host that lost its enrolment: what was open to it ends, and nothing more is begun with it."""
+"""A host that lost its enrollment: what was open to it ends, and nothing more is begun with it."""
 
 from __future__ import annotations
 
@@ -74,7 +74,7 @@ def test_a_removed_host_loses_what_it_carries(
     streams = open_both(gateway, host.hostname)
     between(gateway, host)
     assert not any(stream.readable(0.0) for stream in streams)
-    cluster.unenrol(host)
+    cluster.unenroll(host)
     assert [stream.closed() for stream in streams] == [True, True]
     for stream in streams:
         stream.close()
@@ -95,7 +95,7 @@ def test_an_app_that_is_taken_from_a_host_loses_its_streams(
     make_host: MakeHost,
     between: Callable[[Gateway, Host], None],
 ) -> None:
-    """1.4, 3.8: an app that a host's enrolment no longer allows loses its streams at that host
+    """1.4, 3.8: an app that a host's enrollment no longer allows loses its streams at that host
     within 2 s, whatever the host claims; its other app's streams go on.
     """
     apps = cluster.new_app(), cluster.new_app()
@@ -128,7 +128,7 @@ def test_a_write_whose_host_is_removed(
             f"POST /pay HTTP/1.1\r\nHost: {host.hostname}\r\nContent-Length: 3\r\n\r\nabc".encode()
         )
         assert taken.wait(PATIENCE)
-        cluster.unenrol(host)
+        cluster.unenroll(host)
         answer = client.answer("POST")
     assert (answer.status, answer.one("x-smartgw-request-sent")) == (502, "full")
 
@@ -158,7 +158,7 @@ def test_a_removed_host_gets_nothing_from_before(
             both = first.upstream.requests, second.upstream.requests
             wait_until(lambda: [len(requests) for requests in both] == [8, 8], what=str(both))
             wait_until(lambda: in_flight(cramped) >= 28)
-            cluster.unenrol(second)
+            cluster.unenroll(second)
             wait_until(lambda: cramped.state(second.host_id) == "unhealthy")
             cramped.in_table()
             known = second.upstream.accepted

@@ -132,7 +132,7 @@ def test_fallback_replaces_the_reservation_in_redis(metered: Metered, valkey: Va
     app = metered.cluster.new_app("catalog")
     hostname = f"{app}.{BASE_DOMAIN}"
     budget = {"app": None, "caller": None, "day": day}
-    metered.put(app, catalogue={"models": {"m": deployments}}, budget=budget)
+    metered.put(app, catalog={"models": {"m": deployments}}, budget=budget)
 
     def call(number: int) -> None:
         gateway = workers if number % 3 else metered.gateway

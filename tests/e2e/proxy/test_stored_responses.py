@@ -118,7 +118,7 @@ def put(clusters: Federation, path: str, **record: object) -> None:
 
 def put_catalog(clusters: Federation, app: str, *apps: str, **record: object) -> None:
     deployments = [{"id": name, "app": name} for name in apps]
-    put(clusters, app, catalogue={"models": {"m": deployments}}, **record)
+    put(clusters, app, catalog={"models": {"m": deployments}}, **record)
 
 
 def clients(clusters: Federation, app: str, key: str = "") -> list[Client]:
@@ -289,7 +289,7 @@ def test_a_missing_home_does_not_cool_down_its_cluster(clusters: Federation) -> 
         {"id": "missing", "app": "missing"},
         {"id": "r", "app": "reserve", "priority": 5},
     ]
-    put(clusters, "warm", catalogue={"models": {"m": deployments}})
+    put(clusters, "warm", catalog={"models": {"m": deployments}})
     clusters.leaves(home)
     assert error_of(near.post("b", signed)) == (503, "response_unavailable")
     created = parse_id(near.create("a"))

@@ -316,7 +316,7 @@ def test_a_server_that_does_not_prove_its_name_gets_nothing(
     assert bool(told["fault"]) == (fault != "none")
 
 
-def test_addresses_of_others_are_never_dialled(two: Ruled) -> None:
+def test_addresses_of_others_are_never_dialed(two: Ruled) -> None:
     """15.9, 2.5: plain HTTP outside host_networks, what is no public address, a gateway's own."""
     own = two.gateways["c2"].port
     for url in ("http://192.0.2.1", "https://10.0.0.5", f"http://127.0.0.1:{own}"):

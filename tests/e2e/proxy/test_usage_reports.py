@@ -33,7 +33,7 @@ class Site:
         register(self.near, "plain", tenant="beta", protocol="llm")
         deployments = [{"id": "gpu", "app": "llama"}]
         catalog = {"models": {"big": deployments, "=small": deployments}}
-        register(self.near, "acme", tenant="acme", catalogue=catalog, callers=["keys"])
+        register(self.near, "acme", tenant="acme", catalog=catalog, callers=["keys"])
         assert self.run("models", "set", "acme", "big", *PRICE) == 0
         self.key_id, self.key = make_key(self.near, "acme", tenant="acme")
 

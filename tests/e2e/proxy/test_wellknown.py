@@ -115,7 +115,7 @@ def test_no_spelling_reaches_a_host(gateway: Gateway, sees_all: Host) -> None:
     ["/.well-known/smartgwx/challenge", "/x/.well-known/smartgw/challenge",
      "/.well-known/acme-challenge/token", "/?/.well-known/smartgw/challenge", "/.well-known/"],
 )  # fmt: skip
-def test_neighbours_belong_to_the_app(
+def test_neighbors_belong_to_the_app(
     gateway: Gateway, make_host: MakeHost, raw_target: str
 ) -> None:
     """3.1: everything else on an app's hostname belongs to the app."""

@@ -89,15 +89,15 @@ def test_a_secret_of_new_rules_stays(platform: Platform) -> None:
     rollout.reach("rolled_back", "abort")
 
 
-def test_a_catalogue_keeps_its_deployments(platform: Platform) -> None:
+def test_a_catalog_keeps_its_deployments(platform: Platform) -> None:
     """16.11, 16.16: or it would open the next app with that id, whoever registers it."""
-    catalogue = {"llm": {}, "catalogue": {"models": {"m": [{"id": "d", "app": "gpu"}]}}}
+    catalog = {"llm": {}, "catalog": {"models": {"m": [{"id": "d", "app": "gpu"}]}}}
     platform.done("PUT", "apps/gpu", {})
-    rollout = Rolling(platform.gateway, "canary", apps={"models": catalogue})
+    rollout = Rolling(platform.gateway, "canary", apps={"models": catalog})
     assert platform.call("DELETE", "apps/gpu").outcome == (409, "in_rollout")
     rollout.reach("rolled_back", "abort")
     rollout = Rolling(platform.gateway, "canary", delete=["apps/gpu"])
-    assert platform.call("PUT", "apps/others", catalogue).outcome == (409, "in_rollout")
+    assert platform.call("PUT", "apps/others", catalog).outcome == (409, "in_rollout")
     rollout.reach("rolled_back", "abort")
 
 

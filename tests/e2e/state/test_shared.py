@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 
 from smartgw.features.apps.records import app_key, register
-from smartgw.features.hosts.records import enrolment_key
-from smartgw_hosts.protocol.enrolment import Enrolment
+from smartgw.features.hosts.records import enrollment_key
+from smartgw_hosts.protocol.enrollment import Enrollment
 from tests.e2e.drills.machine import metrics
 from tests.support.app_status import reason, wait_reason
 from tests.support.gateway import BASE_DOMAIN, Cluster, Gateway, Host, wait_until
@@ -77,7 +77,7 @@ def test_what_is_decided_of_an_app(cluster: Cluster, workers: int) -> None:
 
 
 def test_who_is_enrolled_by_the_platform(cluster: Cluster) -> None:
-    """1.4: a host that the platform enrolled is routed to; a removed enrolment ends routing and
+    """1.4: a host that the platform enrolled is routed to; a removed enrollment ends routing and
     connections. The file's entry counts where both name a host.
     """
     (gateway,) = cluster.start(sharing(cluster))
@@ -88,12 +88,12 @@ def test_who_is_enrolled_by_the_platform(cluster: Cluster) -> None:
     other = Host(cluster, "other", ["mail"]).identity.public_key
     put(
         cluster,
-        Enrolment("late", ours.identity.public_key, cluster.cluster_id, ("shop",)),
-        Enrolment(file_host.host_id, other, cluster.cluster_id, ("mail",)),
+        Enrollment("late", ours.identity.public_key, cluster.cluster_id, ("shop",)),
+        Enrollment(file_host.host_id, other, cluster.cluster_id, ("mail",)),
     )
     cluster.wait_healthy(ours)
     assert reason(gateway, ours.hostname) == ""
-    delete(cluster, enrolment_key(cluster.cluster_id, "late"))
+    delete(cluster, enrollment_key(cluster.cluster_id, "late"))
     wait_until(lambda: gateway.state("late") != "healthy")
     wait_until(lambda: reason(gateway, ours.hostname) != "")
     assert reason(gateway, file_host.hostname) == ""

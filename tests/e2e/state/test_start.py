@@ -46,12 +46,12 @@ def test_without_a_bus(cluster: Cluster, tmp_path: Path) -> None:
     """11.2: Started without a bus it serves from the last good snapshot, each host challenged
     first, and says so; when the bus is back, leases begin and nothing else has to be done."""
     gateway, (good, stolen, gone, moved) = started_once(cluster, tmp_path / "state", 4)
-    # While nobody looked: a program took a port, a host went away, another lost its enrolment.
+    # While nobody looked: a program took a port, a host went away, another lost its enrollment.
     stolen.upstream.responder = None
     stolen.upstream.script = IMPOSTOR
     gone.upstream.close()
     cluster.entries = [entry for entry in cluster.entries if f'"{moved.host_id}"' not in entry]
-    cluster.write_enrolment()
+    cluster.write_enrollment()
     gateway.start()
     readiness = gateway.readiness()
     assert readiness["missing"] == []

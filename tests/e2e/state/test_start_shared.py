@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from smartgw.features.apps.records import register
-from smartgw_hosts.protocol.enrolment import Enrolment
+from smartgw_hosts.protocol.enrollment import Enrollment
 from tests.support.app_status import reason, wait_reason
 from tests.support.gateway import Cluster, Host, wait_until
 from tests.support.restarting_gateway import KeepingGateway, bus_back
@@ -47,7 +47,7 @@ def test_it_serves_by_what_was_decided(cluster: Cluster, tmp_path: Path, workers
         cluster,
         register(app_id="shop", label="store", hostnames=["www.shop.example"]),
         register(app_id="mail", state="suspended"),
-        Enrolment("late", late.identity.public_key, cluster.cluster_id, ("late",)),
+        Enrollment("late", late.identity.public_key, cluster.cluster_id, ("late",)),
     )
     cluster.wait_healthy(late)
     wait_reason([gateway], "www.shop.example", "")

@@ -128,11 +128,11 @@ def test_a_tenant_takes_nothing_of_another(platform: Platform) -> None:
         platform.done("PUT", f"tenants/{name}", {"hostnames": 1})
     platform.done("PUT", "apps/bank", {"hostnames": ["bank.example"]}, BETA)
     assert platform.done("PUT", "apps/shop", {}, ACME)["tenant"] == "acme"
-    catalogue = {"llm": {}, "catalogue": {"models": {"m": [{"id": "d", "app": "bank"}]}}}
+    catalog = {"llm": {}, "catalog": {"models": {"m": [{"id": "d", "app": "bank"}]}}}
     for app_id, body in (
         ("bank", {"tenant": "acme"}),
         ("shop", {"tenant": "beta"}),
-        ("shop", catalogue),
+        ("shop", catalog),
     ):
         assert platform.call("PUT", f"apps/{app_id}", body, ACME).status == 404
         assert platform.call("POST", "changes", {"apps": {app_id: body}}, ACME).status == 404
@@ -175,7 +175,7 @@ def each_way(platform: Platform, bearer: str, app: str, body: object) -> set[tup
 
 
 def test_writes_at_once_leave_nothing_for_the_next_app(platform: Platform) -> None:
-    """16.2, 16.16: rules or a catalogue that outlive an app would take the next one with its id."""
+    """16.2, 16.16: rules or a catalog that outlive an app would take the next one with its id."""
 
     def statuses(*calls: tuple[str, str, object]) -> list[int]:
         sent = [pool.submit(platform.call, how, path, body, racer) for how, path, body in calls]
@@ -184,8 +184,8 @@ def test_writes_at_once_leave_nothing_for_the_next_app(platform: Platform) -> No
     racer = token(tenants=["racer"])
     with ThreadPoolExecutor(4) as pool:
         for app in (f"race-{number}" for number in range(8)):
-            catalogue = {"llm": {}, "catalogue": {"models": {"m": [{"id": "d", "app": app}]}}}
-            for path, body in ((f"apps/{app}/rules", {}), (f"apps/{app}-models", catalogue)):
+            catalog = {"llm": {}, "catalog": {"models": {"m": [{"id": "d", "app": app}]}}}
+            for path, body in ((f"apps/{app}/rules", {}), (f"apps/{app}-models", catalog)):
                 platform.done("PUT", f"apps/{app}", {}, racer)
                 if statuses(("DELETE", f"apps/{app}", None), ("PUT", path, body))[0] == 204:
                     assert platform.call("GET", path).status == 404

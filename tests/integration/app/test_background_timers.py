@@ -20,7 +20,7 @@ from tests.support.api.server import serving
 from tests.support.api.zone_stores import with_vault, with_zones
 from tests.support.dns.zones import wire, zone
 from tests.support.hosts.sidecars import sidecar
-from tests.support.hosts.tunnels import HandMadeGateway, dialling
+from tests.support.hosts.tunnels import HandMadeGateway, dialing
 from tests.support.state_stores import until
 from tests.support.upstreams import Upstream, serve
 
@@ -118,7 +118,7 @@ def test_a_host_replaces_a_tunnel_whose_pings_go_unanswered(
 ) -> None:
     """13.7: the connection stays open, as it does when a NAT device forgets it."""
     gateway = HandMadeGateway()
-    with closing(Upstream(serve)) as app, dialling(gateway, app.port):
+    with closing(Upstream(serve)) as app, dialing(gateway, app.port):
         monkeypatch.setattr(connection, "PING_SECONDS", 1.0)
         with gateway.tunnel():
             gateway.downstream().rest()  # returns when the host closes the connection

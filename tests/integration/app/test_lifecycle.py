@@ -24,7 +24,7 @@ from smartgw.proxy.worker import topics
 from smartgw.state.desired import Desired
 from smartgw.state.kinds import key_of
 from smartgw.state.service import SharedState
-from smartgw_hosts.protocol.enrolment import Enrolment
+from smartgw_hosts.protocol.enrollment import Enrollment
 from smartgw_hosts.registry.discovery import Discovery
 from tests.support.gateway import identity_of
 
@@ -55,7 +55,7 @@ def sample_state() -> Desired:
     records = (
         ApiKey("0" * 12, "0" * 64, ("shop",)),
         register(app_id="shop"),
-        Enrolment("shop-1", identity_of("shop-1").public_key, "east", ("shop",)),
+        Enrollment("shop-1", identity_of("shop-1").public_key, "east", ("shop",)),
     )
     return Desired().after({key_of(record): record for record in records})[0]
 
@@ -89,7 +89,7 @@ async def test_the_cached_state_is_applied_before_hosts_are_discovered(
     async def start(self: Discovery, *args: Any) -> None:
         trust = gateway.core.feature(HostsFeature).trust
         assert trust is not None
-        enrolled.extend(enrolment.host_id for enrolment in trust.current)
+        enrolled.extend(enrollment.host_id for enrollment in trust.current)
         await start_discovery(self, *args)
 
     monkeypatch.setattr(SharedState, "load", load_state)

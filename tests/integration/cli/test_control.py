@@ -1,4 +1,4 @@
-"""`smartgw apps`, `hosts`, `enrol` and `token` against the real API."""
+"""`smartgw apps`, `hosts`, `enroll` and `token` against the real API."""
 
 import asyncio
 import json
@@ -233,9 +233,9 @@ async def test_refusals_are_in_the_gateways_words(run: Run, gateway: Gateway) ->
         ("apps", "set", "shop", "--sticky", "cookie:"),
         ("apps", "set", "shop", "--labels", "x"),
         ("apps", "set", "shop", "--state", "gone"),
-        ("enrol", "h1"),
-        ("enrol", "--remove"),
-        ("enrol", "a.b", "--remove"),
+        ("enroll", "h1"),
+        ("enroll", "--remove"),
+        ("enroll", "a.b", "--remove"),
         ("token", "x", "--ttl", "soon"),
         ("token", "x", "--role", "admin"),
     ],
@@ -246,7 +246,7 @@ async def test_wrong_usage(run: Run, words: tuple[str, ...]) -> None:
     assert (code, err.startswith("usage: ")) == (2, True)
 
 
-@pytest.mark.parametrize("command", ["apps", "hosts", "enrol", "explain", "token"])
+@pytest.mark.parametrize("command", ["apps", "hosts", "enroll", "explain", "token"])
 async def test_help_teaches(run: Run, command: str) -> None:
     """12.4: --help has examples that the command line takes."""
     code, out, _ = await run(command, "--help")
@@ -255,14 +255,14 @@ async def test_help_teaches(run: Run, command: str) -> None:
 
 async def test_nobody_there(run: Run) -> None:
     """12.4: exit code 1 for failed, and what to do."""
-    for command in ("apps", "hosts", "enrol"):
+    for command in ("apps", "hosts", "enroll"):
         code, _, err = await run(command, "--endpoint", "127.0.0.1:1")
         assert (code, "no gateway answers at 127.0.0.1:1" in err) == (1, True)
 
 
 async def test_who_may_not_is_told_what_to_do(run: Run, tmp_path: Path) -> None:
     """12.4: a token that does not count is told with a remedy, and not shown."""
-    for command in ("apps", "hosts", "enrol", "status", "drain"):
+    for command in ("apps", "hosts", "enroll", "status", "drain"):
         code, _, err = await run(command, "--token", "a.b.c")
         assert (code, "--token-file" in err, "a.b.c" in err) == (1, True, False)
 
@@ -280,19 +280,19 @@ async def test_who_may_not_is_told_what_to_do(run: Run, tmp_path: Path) -> None:
         ("hosts ship-1", "no host ship-1 is known; did you mean shop-1?"),
         ("hosts zebra", "no host zebra is known"),
         ("drain --host shop1", "no host shop1 is known; did you mean shop-1?"),
-        ("enrol shop-11 --remove", "no enrolment shop-11 is there; did you mean shop-1?"),
+        ("enroll shop-11 --remove", "no enrollment shop-11 is there; did you mean shop-1?"),
     ],
 )
 async def test_the_nearest_name_is_told(run: Run, gateway: Gateway, words: str, said: str) -> None:
     """12.4: a mistyped app or host is answered with the nearest one, wherever it is named."""
     gateway.all_hosts = [FakeHost("shop-1"), FakeHost("blog-1")]
     await run("apps", "set", "shop")
-    await run("enrol", "shop-1", "--key", KEY, "--app", "shop")
+    await run("enroll", "shop-1", "--key", KEY, "--app", "shop")
     command = words.partition(" ")[0]
     assert await run(*words.split()) == (1, "", f"smartgw {command}: {said}\n")
 
 
-# ---- hosts and enrolments ----
+# ---- hosts and enrollments ----
 
 
 async def test_hosts_are_shown_with_their_reasons(run: Run) -> None:
@@ -310,20 +310,20 @@ async def test_hosts_are_shown_with_their_reasons(run: Run) -> None:
 
 async def test_a_host_is_enrolled_and_removed(run: Run) -> None:
     """1.4, 12.4: who may host what, in the gateway's own cluster by default."""
-    assert (await run("enrol"))[1].startswith("no host is enrolled")
-    code, out, _ = await run("enrol", "shop-1", "--key", KEY, "--app", "shop", "--app", "shop-*")
+    assert (await run("enroll"))[1].startswith("no host is enrolled")
+    code, out, _ = await run("enroll", "shop-1", "--key", KEY, "--app", "shop", "--app", "shop-*")
     assert (code, out) == (0, "host shop-1 of east may serve shop, shop-*\n")
-    await run("enrol", "shop-2", "--key", KEY, "--app", "a", "--cluster", "west", "--json")
-    code, out, _ = await run("enrol")
+    await run("enroll", "shop-2", "--key", KEY, "--app", "a", "--cluster", "west", "--json")
+    code, out, _ = await run("enroll")
     assert [line.split()[:2] for line in out.splitlines()[1:]] == [
         ["shop-1", "east"],
         ["shop-2", "west"],
     ]
-    code, out, _ = await run("enrol", "shop-1", "--remove")
+    code, out, _ = await run("enroll", "shop-1", "--remove")
     assert (code, out) == (0, "host shop-1 of east is trusted no more\n")
-    code, out, _ = await run("enrol", "--cluster", "east", "--json")
-    assert json.loads(out)["enrolments"] == []
-    code, _, err = await run("enrol", "shop-3", "--key", "ed25519:x", "--app", "a")
+    code, out, _ = await run("enroll", "--cluster", "east", "--json")
+    assert json.loads(out)["enrollments"] == []
+    code, _, err = await run("enroll", "shop-3", "--key", "ed25519:x", "--app", "a")
     assert (code, "/key: public key" in err) == (1, True)
 
 

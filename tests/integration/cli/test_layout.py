@@ -147,7 +147,7 @@ def at_a_terminal(columns: int, *words: str, **variables: str) -> str:
 
 @pytest.mark.parametrize("words", [("status",), ("apps", "shoow"), ("--help",)])
 def test_errors_and_help_at_a_terminal(words: tuple[str, ...]) -> None:
-    """12.4: Errors are broken where a person reads them, and have no colours with NO_COLOR."""
+    """12.4: Errors are broken where a person reads them, and have no colors with NO_COLOR."""
     for columns in (80, 200):
         said = at_a_terminal(columns, *words, SMARTGW_ENDPOINT="127.0.0.1:1", NO_COLOR="1")
         assert "smartgw" in said

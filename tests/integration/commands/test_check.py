@@ -83,8 +83,8 @@ def test_bad(file: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert captured.err == "2 problems\n"
 
 
-def test_a_bad_enrolment_list(file: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    """1.4, 11.5: the enrolment list is judged too."""
+def test_a_bad_enrollment_list(file: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    """1.4, 11.5: the enrollment list is judged too."""
     (file.parent / "hosts.toml").write_text(HOST.replace("shop-1", "shop.1"))
     assert main.main(["check", "--config", str(file)]) == 1
     out = capsys.readouterr().out

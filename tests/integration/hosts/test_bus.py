@@ -389,7 +389,7 @@ async def test_servers_in_order_of_preference() -> None:
 
 
 async def test_other_servers_of_the_cluster_are_learnt() -> None:
-    """Servers that the configured one names are dialled when it is gone."""
+    """Servers that the configured one names are dialed when it is gone."""
     ports = free_port(), free_port()
 
     def member(number: int) -> str:

@@ -8,7 +8,7 @@ import pytest
 from smartgw_hosts import agent
 from smartgw_hosts import agent as agent_module
 from smartgw_hosts.agent import AGAIN_SECONDS, ChallengeWatch
-from smartgw_hosts.protocol import enrolment
+from smartgw_hosts.protocol import enrollment
 from tests.support.hosts.agents import make
 from tests.support.hosts.bus_messages import identity_of
 from tests.support.servers import Nats, free_port
@@ -92,7 +92,7 @@ async def test_a_host_that_nobody_asks_says_why(
         assert "cluster c1" in text
         assert f"another bus than {nats.url.removeprefix('nats://')}:" in text
         assert "hush" not in text
-        [entry] = enrolment.parse(text[text.index("[[host]]") :])
+        [entry] = enrollment.parse(text[text.index("[[host]]") :])
         assert (entry.host_id, entry.cluster, entry.apps) == ("h1", "c1", ("shop", "blog"))
         assert entry.key == identity_of("h1").public_key
     async with make(f"nats://127.0.0.1:{free_port()}"):

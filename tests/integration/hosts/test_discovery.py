@@ -17,12 +17,12 @@ from smartgw.features.hosts.trust import Trust
 from smartgw_hosts.bus.client import Bus
 from smartgw_hosts.protocol import messages
 from smartgw_hosts.protocol.challenge import Proof, Verdict
-from smartgw_hosts.protocol.enrolment import Enrolment
+from smartgw_hosts.protocol.enrollment import Enrollment
 from smartgw_hosts.protocol.identity import PublicKey
 from smartgw_hosts.protocol.messages import MessageKind
 from smartgw_hosts.registry import discovery as listener_module
 from smartgw_hosts.registry.anomalies import DUPLICATE_TTL, LASTING
-from smartgw_hosts.registry.discovery import AT_ONCE, MANY_APPS, SLOW, Discovery, EnrolmentSource
+from smartgw_hosts.registry.discovery import AT_ONCE, MANY_APPS, SLOW, Discovery, EnrollmentSource
 from smartgw_hosts.registry.pool import Pool
 from smartgw_hosts.registry.records import HostRecord, HostState, PoolSettings, Update
 from tests.support.hosts.bus_messages import CLUSTER, Speaker, identity_of
@@ -63,14 +63,14 @@ class FakeProber:
 
 
 class FixedTrust:
-    """An enrolment list that never changes."""
+    """An enrollment list that never changes."""
 
     def __init__(self, *hosts: str, apps: tuple[str, ...] = ("*",)) -> None:
         self.current = tuple(
-            Enrolment(host, identity_of(host).public_key, CLUSTER, apps) for host in hosts
+            Enrollment(host, identity_of(host).public_key, CLUSTER, apps) for host in hosts
         )
 
-    async def watch(self, changed: Callable[[tuple[Enrolment, ...]], None]) -> None:
+    async def watch(self, changed: Callable[[tuple[Enrollment, ...]], None]) -> None:
         await asyncio.Event().wait()
 
 
@@ -163,7 +163,7 @@ class Ear:
 @asynccontextmanager
 async def ear(
     server: Nats,
-    trust: EnrolmentSource | None = None,
+    trust: EnrollmentSource | None = None,
     settings: PoolSettings = SETTINGS,
     patience: float = 5.0,
 ) -> AsyncIterator[Ear]:
@@ -396,11 +396,11 @@ async def test_a_stopped_gateway_demotes_nobody() -> None:
             await process.wait()
 
 
-async def test_a_removed_enrolment_ends_routing(tmp_path: Path) -> None:
-    """1.4: a removed enrolment ends routing within 2 s; one that is added begins it."""
+async def test_a_removed_enrollment_ends_routing(tmp_path: Path) -> None:
+    """1.4: a removed enrollment ends routing within 2 s; one that is added begins it."""
     file = tmp_path / "hosts.toml"
 
-    def enrol(*hosts: str) -> None:
+    def enroll(*hosts: str) -> None:
         # A name that stands for a whole new file, as an operator's editor writes it.
         (tmp_path / "new").write_text(
             "".join(
@@ -411,7 +411,7 @@ async def test_a_removed_enrolment_ends_routing(tmp_path: Path) -> None:
         )
         (tmp_path / "new").replace(file)
 
-    enrol("h1")
+    enroll("h1")
     async with (
         Nats() as server,
         ear(server, Trust(file, "c1", lambda apps: None)) as heard,
@@ -419,13 +419,13 @@ async def test_a_removed_enrolment_ends_routing(tmp_path: Path) -> None:
     ):
         await heard.until(lambda: heard.state("h1") == HostState.HEALTHY)
         await heard.until(lambda: heard.state("h2") == HostState.PROVISIONAL)
-        enrol("h2")
+        enroll("h2")
         await heard.until(lambda: heard.state("h1") == HostState.UNHEALTHY)
         assert heard.table["h1"].reason == "not_enrolled"
         await heard.until(lambda: heard.state("h2") == HostState.HEALTHY)
 
 
-async def test_a_provisional_host_is_never_dialled() -> None:
+async def test_a_provisional_host_is_never_dialed() -> None:
     """1.4: a key that is not enrolled stays provisional and is never challenged."""
     async with Nats() as server, ear(server) as heard:
         async with heard.beating(Speaker("stranger"), Speaker("h1")):
@@ -540,7 +540,7 @@ async def test_many_hosts_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 async def test_hosts_with_many_apps_come_one_by_one() -> None:
-    """1.8, 1.4: each has a batch of its own, and one that loses its enrolment overtakes them."""
+    """1.8, 1.4: each has a batch of its own, and one that loses its enrollment overtakes them."""
     names = [f"h{number}" for number in range(10)]
     trust, apps = FixedTrust(*names), tuple(f"app-{number}" for number in range(MANY_APPS))
     async with Nats() as server, ear(server, trust, PoolSettings()) as heard:
@@ -549,7 +549,7 @@ async def test_hosts_with_many_apps_come_one_by_one() -> None:
         await heard.until(lambda: all(heard.state(name) == HostState.HEALTHY for name in names))
         heard.history.clear()
         renewed = FixedTrust(*names[:-1], apps=("app-*",))
-        heard.listener._enrol(renewed.current)
+        heard.listener._enroll(renewed.current)
         await heard.until(lambda: len(heard.history) == len(names))
         assert heard.history[0] == (names[-1], HostState.UNHEALTHY, "not_enrolled")
         assert set(heard.batches) == {1}

@@ -5,7 +5,7 @@ from contextlib import closing
 
 import pytest
 
-from tests.support.hosts.tunnels import APP, Accepted, HandMadeGateway, dialling
+from tests.support.hosts.tunnels import APP, Accepted, HandMadeGateway, dialing
 from tests.support.http2 import Http2Client
 from tests.support.upstreams import Connection, Upstream, accept
 
@@ -45,7 +45,7 @@ def upstream() -> Iterator[Upstream]:
 @pytest.fixture(scope="module")
 def tunnel(upstream: Upstream) -> Iterator[Http2Client]:
     gateway = HandMadeGateway()
-    with dialling(gateway, upstream.port), gateway.tunnel() as client:
+    with dialing(gateway, upstream.port), gateway.tunnel() as client:
         yield client
 
 
@@ -104,7 +104,7 @@ def test_many_clients_that_leave_do_not_end_the_tunnel(
 def test_a_host_dials_again_after_an_answer_that_is_no_http(upstream: Upstream) -> None:
     """13.7: whatever stands at the address for a moment, the gateway comes back."""
     gateway = HandMadeGateway()
-    with dialling(gateway, upstream.port):
+    with dialing(gateway, upstream.port):
         other = Accepted(gateway.listener.accept()[0])
         other.request_head()
         other.send(b"220 mail.example ESMTP\r\n\r\n")
@@ -116,7 +116,7 @@ def test_a_host_dials_again_after_an_answer_that_is_no_http(upstream: Upstream) 
 def test_a_host_that_ends_finishes_its_requests(upstream: Upstream) -> None:
     """13.11: GOAWAY first, then what is in flight, then the end."""
     gateway = HandMadeGateway()
-    with dialling(gateway, upstream.port) as end, gateway.tunnel() as client:
+    with dialing(gateway, upstream.port) as end, gateway.tunnel() as client:
         number = client.request("/", "POST", body=b"x", end=False)
         end()
         client.until(lambda: client.goaway is not None)
@@ -130,7 +130,7 @@ def test_a_host_tells_that_its_app_is_away() -> None:
     gateway = HandMadeGateway()
     with (
         closing(Upstream(app)) as upstream,
-        dialling(gateway, upstream.port),
+        dialing(gateway, upstream.port),
         gateway.tunnel() as first,
     ):
         assert first.answer(first.request("/")).status == 200
@@ -150,7 +150,7 @@ def test_a_host_tells_that_its_app_is_away() -> None:
 def test_a_host_ends_when_a_newer_process_runs(upstream: Upstream) -> None:
     """13.3: it does not dial again, and says so."""
     gateway = HandMadeGateway()
-    with dialling(gateway, upstream.port, superseded=True):
+    with dialing(gateway, upstream.port, superseded=True):
         accepted, _ = gateway.admit()
         body = b'{"error": {"reason": "superseded_boot", "message": "newer"}}'
         head = b"HTTP/1.1 409 Conflict\r\nContent-Length: %d\r\n\r\n" % len(body)

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from infra.release import artefacts
+from infra.release import artifacts
 from smartgw.base.build import record
 from tests.support.lock_files import pins
 from tests.support.paths import REPO
@@ -28,7 +28,7 @@ def build(target: str, source: Path, out: Path, **env: str) -> Path:
 @pytest.fixture(scope="module")
 def source(tmp_path_factory: pytest.TempPathFactory) -> Path:
     folder = tmp_path_factory.mktemp("sdist")
-    return artefacts.unpack(build("sdist", REPO, folder), folder)
+    return artifacts.unpack(build("sdist", REPO, folder), folder)
 
 
 @pytest.fixture(scope="module")
@@ -103,7 +103,7 @@ def test_releases_are_built_by_the_tools_that_are_tested() -> None:
 
 def test_the_requirements_are_for_every_python() -> None:
     """17.33: they have hashes, and the backports that this Python does not need, but no tools."""
-    hashed = set(re.findall(r"(?m)^(\S+)==.+\n +--hash", artefacts.requirements(REPO)))
+    hashed = set(re.findall(r"(?m)^(\S+)==.+\n +--hash", artifacts.requirements(REPO)))
     assert {"async-timeout", "backports-zstd", "linkify-it-py", "valkey"} <= hashed
     assert not {"hatchling", "mypy", "pytest"} & hashed
 

@@ -34,7 +34,7 @@ from smartgw.features.tenants.records import Tenant
 from smartgw.routing.policy import AppState
 from smartgw.state.desired import Desired
 from smartgw.state.interface import ChangeRefused
-from smartgw_hosts.protocol.enrolment import Enrolment
+from smartgw_hosts.protocol.enrollment import Enrollment
 from tests.support.gateway import identity_of
 from tests.support.servers import Nats
 from tests.support.state_stores import Gateways
@@ -61,7 +61,7 @@ def catalog(*deployments: tuple[str, str, str], **llm: Any) -> Change:
     models: dict[str, list[object]] = {}
     for model, deployment_id, app_id in deployments:
         models.setdefault(model, []).append({"id": deployment_id, "app": app_id})
-    return apps(chat={"catalogue": {"models": models}, "llm": llm})
+    return apps(chat={"catalog": {"models": models}, "llm": llm})
 
 
 MOVE_LABEL = apps(a1={}, a2={"label": "promo"})
@@ -74,7 +74,7 @@ async def populate(gateways: Gateways, bucket: str = "smartgw") -> TenantWrites:
         await writes.store.write(Tenant(name, hostnames=1))
     for cluster, app_id in zip(("c1", "north"), HOSTED, strict=True):
         await writes.store.write(
-            Enrolment("web", identity_of("web").public_key, cluster, (app_id,))
+            Enrollment("web", identity_of("web").public_key, cluster, (app_id,))
         )
     first = apps(a1={"label": "promo"}, a2={}, b1={}, b2={}, gpu={})
     assert await writes.apply(OPERATOR, first) == OK
@@ -176,7 +176,7 @@ async def test_a_rollout_keeps_the_rights_of_its_author(writes: TenantWrites, st
     rollout_id = writes.rollouts()[0].id
     for _ in range(steps):
         await writes.step(rollout_id)
-    await writes.store.write(Enrolment("new", identity_of("new").public_key, "c1", ("late",)))
+    await writes.store.write(Enrollment("new", identity_of("new").public_key, "c1", ("late",)))
     await (writes.lead() if steps else writes.step(rollout_id))
     assert writes.rollouts()[0].progress.state.undone
     assert get_app(writes.desired, "late") is None
@@ -261,8 +261,8 @@ def access_of(app: App | None, rules: bytes | None) -> set[tuple[str, ...]]:
     access: set[tuple[str, ...]] = set()
     if rules and (b"rewrite" in rules or b"strip_path" in rules):
         access.add(("rules", json.dumps(json.loads(rules), sort_keys=True)))
-    if app is not None and app.terms is not None and app.terms.catalogue and app.terms.llm:
-        for model, deployments in app.terms.catalogue.models.items():
+    if app is not None and app.terms is not None and app.terms.catalog and app.terms.llm:
+        for model, deployments in app.terms.catalog.models.items():
             access |= {(model, one.deployment_id, one.app_id) for one in deployments}
         access |= {("path", path) for path, _ in app.terms.llm.paths}
         if app.terms.llm.model:

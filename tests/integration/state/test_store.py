@@ -6,14 +6,14 @@ import pytest
 
 from smartgw.features.apps.queries import app_names, get_app, name_holder
 from smartgw.features.apps.records import app_key, register
-from smartgw.features.hosts.records import ENROLMENTS, TOKENS, enrolment_key
+from smartgw.features.hosts.records import ENROLLMENTS, TOKENS, enrollment_key
 from smartgw.routing.policy import AppState
 from smartgw.state import jetstream
 from smartgw.state.interface import Conflict, NameTaken, StateUnavailable
 from smartgw.state.keyvalue import Nobody
 from smartgw.state.kinds import VERSION, encode
 from smartgw_hosts.bus.queue import Delivery
-from smartgw_hosts.protocol.enrolment import Enrolment
+from smartgw_hosts.protocol.enrollment import Enrollment
 from smartgw_hosts.protocol.identity import Identity
 from tests.support.reported_errors import told as faults_told
 from tests.support.servers import PATIENCE, Nats
@@ -30,16 +30,16 @@ async def test_a_write_at_one_gateway_is_in_force_at_all(gateways: Gateways) -> 
     assert one.store.desired.stored(app_key("shop")) == stored
     await until(lambda: get_app(other.store.desired, "shop") == SHOP)
     assert other.store.desired.stored(app_key("shop")) == stored
-    enrolment = Enrolment("shop-1", KEY, "eu-1", ("shop",))
-    enrolled = await other.store.write(enrolment)
-    await until(lambda: one.store.desired.stored(enrolment_key("eu-1", "shop-1")) == enrolled)
-    assert one.changes[-1].of(ENROLMENTS) or one.changes[-1].of(TOKENS)
+    enrollment = Enrollment("shop-1", KEY, "eu-1", ("shop",))
+    enrolled = await other.store.write(enrollment)
+    await until(lambda: one.store.desired.stored(enrollment_key("eu-1", "shop-1")) == enrolled)
+    assert one.changes[-1].of(ENROLLMENTS) or one.changes[-1].of(TOKENS)
     digest = await gateways.agree()
     deleted = await one.store.delete(app_key("shop"))
     assert deleted == stored
     await until(lambda: get_app(other.store.desired, "shop") is None)
     assert await gateways.agree() != digest
-    await one.store.delete(enrolment_key("eu-1", "shop-1"))
+    await one.store.delete(enrollment_key("eu-1", "shop-1"))
     assert int(await gateways.agree(), 16) == 0
     assert one.store.age == 0
     assert list(one.store.faults()) == []

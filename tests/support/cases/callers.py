@@ -15,7 +15,7 @@ from smartgw.proxy.auth.jwt import Issuer, Refusal, Role, consumer_of, judge, re
 from smartgw.routing.access_policy import OPEN
 from smartgw.routing.consumer import CallerRefusal, may_ask
 from smartgw.routing.credentials import shown, without_keys
-from smartgw_hosts.protocol.enrolment import allows
+from smartgw_hosts.protocol.enrollment import allows
 from tests.support.cases.domains import Outcome, lines
 
 SKEW = 30.0

@@ -32,7 +32,7 @@ from tests.support.policy_gateway import PolicyGateway
 from tests.support.raw_http import BadAnswer, Downstream
 from tests.support.servers import Nats
 from tests.support.tls import TlsDownstream, serving_https
-from tests.support.tunnel_hosts import DiallingHost
+from tests.support.tunnel_hosts import DialingHost
 from tests.support.upstreams import Connection, Upstream
 
 APP = "app1"
@@ -89,7 +89,7 @@ class Lane:
         self.cluster.gateways.append(self.gateway)
         url = f"http://127.0.0.1:{self.gateway.port}"
         self.sidecar = (
-            DiallingHost(self.cluster, APP, "host-0", self.upstream.port, url)
+            DialingHost(self.cluster, APP, "host-0", self.upstream.port, url)
             if tunnel
             else Sidecar(self.cluster, "host-0", [APP], self.upstream.port)
         )

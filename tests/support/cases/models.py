@@ -1,6 +1,6 @@
-"""Calls of catalogues through the data path, without sockets: who gets them, or what is answered.
+"""Calls of catalogs through the data path, without sockets: who gets them, or what is answered.
 
-The cases of `tests.support.cases.tunnels` describe apps, catalogues and keys. All that decides is
+The cases of `tests.support.cases.tunnels` describe apps, catalogs and keys. All that decides is
 real; the hosts only say whether they are full.
 """
 
@@ -75,8 +75,8 @@ class Client:
         self.body = cast("bytes", more[0])
 
 
-class Catalogues:
-    """The data path of a gateway with the apps of `catalogues.json`."""
+class Catalogs:
+    """The data path of a gateway with the apps of `catalogs.json`."""
 
     def __init__(self, described: Mapping[str, Any]) -> None:
         loop = asyncio.get_running_loop()
@@ -91,7 +91,7 @@ class Catalogues:
         table = RoutingTable(settings.base_domains, ())
         updates = [
             *(self._app(app, found["state"], {}) for app, found in described["apps"].items()),
-            *(self._catalogue(app, found) for app, found in described["catalogues"].items()),
+            *(self._catalog(app, found) for app, found in described["catalogs"].items()),
         ]
         table.register(updates, ())
         table.publish()
@@ -109,13 +109,13 @@ class Catalogues:
         app = register(app_id=app_id, state=state, terms=read_terms(terms))
         return AppUpdate(app_id, None, tuple(name.encode() for name in names), app.policy)
 
-    def _catalogue(self, app_id: str, found: Mapping[str, Any]) -> AppUpdate:
+    def _catalog(self, app_id: str, found: Mapping[str, Any]) -> AppUpdate:
         for name in found["keys"]:
             key_id = name.replace("-", "")[:12].ljust(12, "0")
             self._keys[name] = text = make_text(key_id, "x" * 32)
             key = ApiKey(key_id, digest_of(text), (app_id,))
             self._path.filters.callers.take_keys({key_id: key})
-        terms = {"callers": found["callers"], "catalogue": {"models": found["models"]}}
+        terms = {"callers": found["callers"], "catalog": {"models": found["models"]}}
         return self._app(app_id, found["state"], terms, found["hostname"])
 
     def call(self, case: Mapping[str, Any]) -> dict[str, Any]:

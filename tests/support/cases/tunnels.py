@@ -17,7 +17,7 @@ from typing import Any
 from smartgw.base.client_ip import caller_of
 from smartgw.base.errors import Reason
 from smartgw.base.telemetry.outcomes import outcome_of
-from smartgw.features.hosts.tokens import EnrolmentToken
+from smartgw.features.hosts.tokens import EnrollmentToken
 from smartgw.features.metering.data.body_reader import BadCall
 from smartgw.features.metering.data.held_body import HeldBody
 from smartgw.features.metering.data.requested_model import is_form, requested_model
@@ -25,14 +25,14 @@ from smartgw.features.metering.data.salts import salts_of
 from smartgw.features.tunnels.admission import TunnelTrust, judge
 from smartgw.features.tunnels.anonymous_limit import StrangerLimit
 from smartgw.routing.clusters.retries import RULES, Failure, Replay, RequestKind, may_retry
-from smartgw.routing.model_catalogue import Deployment, Standing, candidates
+from smartgw.routing.model_catalog import Deployment, Standing, candidates
 from smartgw.routing.tunnels import OpeningNonce
 from smartgw_hosts.http.heads import PASS, Bounds, FieldNames, parse_request
-from smartgw_hosts.protocol.enrolment import Enrolment
+from smartgw_hosts.protocol.enrollment import Enrollment
 from smartgw_hosts.protocol.identity import Identity, PublicKey
 from smartgw_hosts.tunnel.opening import OpeningRefused, opening_length, read_opening
 from tests.support.cases.domains import Outcome, Part, lines, rows, run
-from tests.support.cases.models import Catalogues
+from tests.support.cases.models import Catalogs
 
 _NOW = 1_000.0
 _NAMES = FieldNames(lambda _: PASS)
@@ -74,23 +74,23 @@ def opened(gateway: Mapping[str, Any], request: bytes) -> dict[str, Any]:
     except OpeningRefused as refused:
         return {"status": refused.status, "reason": refused.fault.value}
     answer: dict[str, Any] = {"status": 101, "apps": [*admission.apps]}
-    return answer | ({"enrols": True} if admission.token else {})
+    return answer | ({"enrolls": True} if admission.token else {})
 
 
 def trust_of(gateway: Mapping[str, Any]) -> TunnelTrust:
     """Return what a gateway of the cases knows."""
-    enrolments = {
-        one["host"]: Enrolment(
+    enrollments = {
+        one["host"]: Enrollment(
             one["host"],
             PublicKey.parse(one["key"]),
             one["cluster"],
             tuple(one["apps"]),
             one["expires"],
         )
-        for one in gateway["enrolments"]
+        for one in gateway["enrollments"]
     }
     tokens = {
-        one["id"]: EnrolmentToken(
+        one["id"]: EnrollmentToken(
             one["id"], one["sha256"], tuple(one["apps"]), one["uses"], one["expires"], one["prefix"]
         )
         for one in gateway["tokens"]
@@ -98,7 +98,7 @@ def trust_of(gateway: Mapping[str, Any]) -> TunnelTrust:
     return TunnelTrust(
         cluster=gateway["cluster"],
         names=frozenset(gateway["names"]),
-        enrolments=None if gateway["state"] == "unknown" else enrolments,
+        enrollments=None if gateway["state"] == "unknown" else enrollments,
         boots=gateway["boots"],
         tokens=tokens,
         can_store=gateway["state"] == "there",
@@ -185,7 +185,7 @@ def draws(folder: Path) -> Iterator[Outcome]:
 
 
 def salts(folder: Path) -> Iterator[Outcome]:
-    """13.19: the salts of a catalogue."""
+    """13.19: the salts of a catalog."""
     path = folder / "salts.json"
     for case in json.loads(path.read_text()) if path.exists() else ():
         identity = Identity.from_seed(bytes.fromhex(case["identity_seed"]))
@@ -201,10 +201,10 @@ def outcomes(folder: Path) -> Iterator[Outcome]:
 
 
 def models(folder: Path) -> Iterator[Outcome]:
-    """13.14, 13.16, 13.17: who gets the calls of catalogues, and what is answered to others."""
+    """13.14, 13.16, 13.17: who gets the calls of catalogs, and what is answered to others."""
 
     async def found() -> list[Outcome]:
-        gateway = Catalogues(json.loads((folder / "catalogues.json").read_text()))
+        gateway = Catalogs(json.loads((folder / "catalogs.json").read_text()))
         return [
             (f"{case['id']}: {case['why']}", case["answer"], _answered(case, gateway.call(case)))
             for case in lines(folder / "models.jsonl")

@@ -31,7 +31,7 @@ from smartgw_dns.zones import master
 from smartgw_hosts.http.heads import Bounds, parse_request
 from smartgw_hosts.http.syntax import MessageRefused
 from smartgw_hosts.protocol import messages
-from smartgw_hosts.protocol.enrolment import Enrolment
+from smartgw_hosts.protocol.enrollment import Enrollment
 from smartgw_hosts.protocol.identity import encode64
 from smartgw_hosts.registry.pool import Pool
 from tests.bench import proc
@@ -222,7 +222,7 @@ def signed_messages(*apps: str) -> Called:
     """Signed bodies of messages, of a host that may serve these apps; without any, a stranger."""
     identity = identity_of(HOST_ID)
     context = b"smartgw/bus/announce/v1"
-    enrolled = (Enrolment(HOST_ID, identity.public_key, "c1", apps),) if apps else ()
+    enrolled = (Enrollment(HOST_ID, identity.public_key, "c1", apps),) if apps else ()
 
     def sign(body: bytes) -> bytes:
         signature = encode64(identity.sign(context, SUBJECT.encode() + b"\n" + body))
@@ -230,7 +230,7 @@ def signed_messages(*apps: str) -> Called:
 
     def work(payload: bytes) -> None:
         pool = Pool("c1")
-        pool.enrol(enrolled, 0.0, _SAID_MS / 1_000)
+        pool.enroll(enrolled, 0.0, _SAID_MS / 1_000)
         try:
             signed = messages.decode(SUBJECT, payload, cluster="c1")
         except messages.BusMessageRefused:
@@ -240,7 +240,7 @@ def signed_messages(*apps: str) -> Called:
     return Called(work, sign)
 
 
-APP_KEY, ENROLMENT_KEY = f"apps.{b'shop'.hex()}", f"enrolments.c1.{HOST_ID}"
+APP_KEY, ENROLLMENT_KEY = f"apps.{b'shop'.hex()}", f"enrollments.c1.{HOST_ID}"
 
 
 def app_record(**members: object) -> dict[str, object]:
@@ -248,9 +248,9 @@ def app_record(**members: object) -> dict[str, object]:
     return {**json.loads(encode(register(app_id="shop"))), **members}
 
 
-def enrolment_record(**members: object) -> dict[str, object]:
-    """Return the record of an enrolment."""
-    enrolled = Enrolment(HOST_ID, identity_of(HOST_ID).public_key, "c1", ())
+def enrollment_record(**members: object) -> dict[str, object]:
+    """Return the record of an enrollment."""
+    enrolled = Enrollment(HOST_ID, identity_of(HOST_ID).public_key, "c1", ())
     return {**json.loads(encode(enrolled)), **members}
 
 

@@ -420,7 +420,7 @@ def in_json(make: Make, most: int) -> Iterator[Input]:
 
 
 def apps(make: Make, most: int) -> Iterator[Input]:
-    """Return a message or an enrolment with many apps, or with hard ones."""
+    """Return a message or an enrollment with many apps, or with hard ones."""
 
     def input_of(what: str, of_size: Callable[[int], list[str]]) -> Input:
         return Input(what, lambda size: _in_json(make(apps=of_size(size))), most)

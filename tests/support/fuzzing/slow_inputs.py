@@ -156,7 +156,7 @@ def ways(site: work.Site, ruled: work.Site) -> list[Way]:
     """Return all ways in, with what is tried first. The app of `ruled` has hard rules."""
     described, message = work.description, work_inputs.MESSAGE_BYTES
     registered, record = work.app_record, work_inputs.RECORD_BYTES
-    enrolled = work.enrolment_record
+    enrolled = work.enrollment_record
     said = [*work_inputs.in_json(described, message), *work_inputs.apps(described, message)]
     apps = [*work_inputs.in_json(registered, record), *work_inputs.names(registered, record)]
     hosts = [*work_inputs.in_json(enrolled, record), *work_inputs.apps(enrolled, record)]
@@ -173,7 +173,7 @@ def ways(site: work.Site, ruled: work.Site) -> list[Way]:
         Way("messages of strangers", work.signed_messages(), said, b"", message),
         Way("messages of hosts", work.signed_messages(*work_inputs.PATTERNS), said, b"", message),
         Way("apps", work.records(work.APP_KEY), apps, b"", record),
-        Way("enrolments", work.records(work.ENROLMENT_KEY), hosts, b"", record),
+        Way("enrollments", work.records(work.ENROLLMENT_KEY), hosts, b"", record),
         Way("credentials", work.tokens(keys), work_inputs.TOKENS, b"", token),
     ]
 

@@ -3,7 +3,7 @@
 from collections.abc import Iterable
 
 from smartgw_hosts.protocol.challenge import Proof, Verdict
-from smartgw_hosts.protocol.enrolment import Enrolment
+from smartgw_hosts.protocol.enrollment import Enrollment
 from smartgw_hosts.protocol.messages import MessageFault, MessageKind, SignedMessage
 from smartgw_hosts.registry.pool import Pool
 from smartgw_hosts.registry.records import (
@@ -27,25 +27,25 @@ HEALTHY, UNHEALTHY, PROVISIONAL = (
 )
 
 
-def enrolment(
+def enrollment(
     host_id: str = "h1",
     apps: tuple[str, ...] = ("shop",),
     key_of: str = "",
     cluster: str = CLUSTER,
     expires: float | None = None,
-) -> Enrolment:
-    return Enrolment(host_id, identity_of(key_of or host_id).public_key, cluster, apps, expires)
+) -> Enrollment:
+    return Enrollment(host_id, identity_of(key_of or host_id).public_key, cluster, apps, expires)
 
 
 class Playbook:
     """Drives a pool as its listener would, with a wall clock that runs as the monotonic one."""
 
     def __init__(
-        self, *enrolments: Enrolment, settings: PoolSettings | None = None, wall: float = WALL
+        self, *enrollments: Enrollment, settings: PoolSettings | None = None, wall: float = WALL
     ) -> None:
         self.pool = Pool(CLUSTER, settings)
         self.wall = wall
-        self.pool.enrol(enrolments, 0.0, wall)
+        self.pool.enroll(enrollments, 0.0, wall)
 
     def receive(self, message: SignedMessage, now: float = 0.0) -> list[Action]:
         return self.pool.receive(message, now, round((self.wall + now) * 1000))
@@ -53,8 +53,8 @@ class Playbook:
     def say(self, host: Speaker, kind: MessageKind, now: float = 0.0) -> list[Action]:
         return self.receive(host.signed(kind, now), now)
 
-    def enrol(self, *enrolments: Enrolment, now: float = 0.0) -> list[Action]:
-        return self.pool.enrol(enrolments, now, self.wall + now)
+    def enroll(self, *enrollments: Enrollment, now: float = 0.0) -> list[Action]:
+        return self.pool.enroll(enrollments, now, self.wall + now)
 
     def tick(self, now: float) -> list[Action]:
         return self.pool.tick(now, self.wall + now)

@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
 from smartgw_hosts.protocol.challenge import Proof, Verdict
-from smartgw_hosts.protocol.enrolment import Enrolment
+from smartgw_hosts.protocol.enrollment import Enrollment
 from smartgw_hosts.protocol.messages import MessageKind, SignedMessage
 from smartgw_hosts.registry.pool import Pool
 from smartgw_hosts.registry.records import (
@@ -38,8 +38,8 @@ ADDRESSES = ("http://10.0.0.1:80", "http://10.0.0.2:80", "http://10.0.0.3:80")
 hosts = st.sampled_from(IDS)
 keys = st.sampled_from(KEYS)
 kinds = st.sampled_from(MessageKind)
-enrolments = st.builds(
-    lambda host_id, key, cluster, apps, expires: Enrolment(
+enrollments = st.builds(
+    lambda host_id, key, cluster, apps, expires: Enrollment(
         host_id, identity_of(key or host_id).public_key, cluster, apps, expires
     ),
     hosts,
@@ -70,7 +70,7 @@ class PoolMachine(RuleBasedStateMachine):
         self.told: list[tuple[Told, list[Action]]] = []
         self.speakers = {host_id: Speaker(host_id, apps=APPS) for host_id in IDS}
         self.captured: list[SignedMessage] = []
-        self.list: dict[str, Enrolment] = {}
+        self.list: dict[str, Enrollment] = {}
         self.asked: dict[int, Asked] = {}
         self.answered: set[int] = set()
         # By host: the last message taken, when, and what was proven since it was not healthy.
@@ -141,7 +141,7 @@ class PoolMachine(RuleBasedStateMachine):
             elif isinstance(action, Verify):
                 # An expiry ends what a host has at the next tick, well within 2 s.
                 record, entry = after[action.host_id], self.in_force(action.host_id, self.ticked)
-                assert entry is not None, "1.4: not enrolled: never dialled"
+                assert entry is not None, "1.4: not enrolled: never dialed"
                 assert action.key == entry.key == record.key
                 assert action.address in (record.address, record.pending_address)
                 if record.pending_address is not None and not record.pending_reason:
@@ -149,7 +149,7 @@ class PoolMachine(RuleBasedStateMachine):
         without = partial(replace, verified_at=None)
         assert {k: without(v) for k, v in view.items()} == {k: without(v) for k, v in after.items()}
 
-    def in_force(self, host_id: str, at: float) -> Enrolment | None:
+    def in_force(self, host_id: str, at: float) -> Enrollment | None:
         entry = self.list.get(host_id)
         if entry is None or entry.cluster != CLUSTER:
             return None
@@ -187,8 +187,10 @@ class PoolMachine(RuleBasedStateMachine):
     # Rules.
 
     @initialize()
-    def enrol_the_first(self) -> None:
-        self.enrol([Enrolment(h, identity_of(h).public_key, CLUSTER, ("*",)) for h in ("h1", "h2")])
+    def enroll_the_first(self) -> None:
+        self.enroll(
+            [Enrollment(h, identity_of(h).public_key, CLUSTER, ("*",)) for h in ("h1", "h2")]
+        )
 
     @rule(host_id=hosts, kind=kinds)
     def speak(self, host_id: str, kind: MessageKind) -> None:
@@ -314,12 +316,12 @@ class PoolMachine(RuleBasedStateMachine):
             assert all(self.pool.wants(t) for t in wanted)
 
     @rule(
-        entries=st.lists(enrolments, min_size=2, max_size=5, unique_by=lambda entry: entry.host_id)
+        entries=st.lists(enrollments, min_size=2, max_size=5, unique_by=lambda entry: entry.host_id)
     )
-    def enrol(self, entries: list[Enrolment]) -> None:
+    def enroll(self, entries: list[Enrollment]) -> None:
         self.list = {entry.host_id: entry for entry in entries}
         now = self.now
-        self.tell(lambda pool: pool.enrol(entries, now, WALL + now))
+        self.tell(lambda pool: pool.enroll(entries, now, WALL + now))
 
     @rule(host_id=hosts)
     def suspect(self, host_id: str) -> None:

@@ -14,7 +14,7 @@ import pytest
 from smartgw.features.tunnels.admission import Admission, TunnelTrust, judge
 from smartgw.routing.tunnels import OpeningNonce
 from smartgw_hosts.http.heads import PASS, Bounds, FieldNames, parse_request
-from smartgw_hosts.protocol.enrolment import Enrolment
+from smartgw_hosts.protocol.enrollment import Enrollment
 from smartgw_hosts.protocol.identity import Identity, encode64
 from smartgw_hosts.tunnel.agent import Superseded, TunnelAgent
 from smartgw_hosts.tunnel.opening import NONCE_BYTES, Greeting, opening_length, read_opening
@@ -24,8 +24,8 @@ from tests.support.servers import PATIENCE
 
 CLUSTER, HOST, APP = "eu-1", "gpu-7", "shop"
 IDENTITY = Identity.from_seed(b"7" * 32)
-ENROLMENT = Enrolment(HOST, IDENTITY.public_key, CLUSTER, (APP,))
-TRUST = TunnelTrust(CLUSTER, frozenset({"127.0.0.1"}), {HOST: ENROLMENT}, {}, {}, True)
+ENROLLMENT = Enrollment(HOST, IDENTITY.public_key, CLUSTER, (APP,))
+TRUST = TunnelTrust(CLUSTER, frozenset({"127.0.0.1"}), {HOST: ENROLLMENT}, {}, {}, True)
 _NAMES = FieldNames(lambda _: PASS)
 
 
@@ -104,7 +104,7 @@ class HandMadeGateway:
 
 
 @contextmanager
-def dialling(
+def dialing(
     gateway: HandMadeGateway, to: int, *, superseded: bool = False
 ) -> Iterator[Callable[[], None]]:
     """Run a host of the app at 127.0.0.1:`to`. Gives what ends it.

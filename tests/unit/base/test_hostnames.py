@@ -90,7 +90,7 @@ def test_what_is_no_label_is_refused(text: str) -> None:
     ],
 )
 def test_an_origin_has_one_form(text: str, origin: str) -> None:
-    """3.9: origins are compared exactly with the serialised origin."""
+    """3.9: origins are compared exactly with the serialized origin."""
     assert canonical_origin(text) == origin
     assert is_origin(origin)
 

@@ -1,4 +1,4 @@
-"""12.4: `smartgw keygen` makes a host's key and the entry that enrols it."""
+"""12.4: `smartgw keygen` makes a host's key and the entry that enrolls it."""
 
 import json
 import stat
@@ -10,7 +10,7 @@ import pytest
 from smartgw.commands import main
 from smartgw_hosts import keyfile
 from smartgw_hosts.ownership import clusters
-from smartgw_hosts.protocol import enrolment
+from smartgw_hosts.protocol import enrollment
 
 
 def test_makes_a_private_file(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
@@ -66,15 +66,15 @@ def test_never_overwrites(tmp_path: Path, capsys: pytest.CaptureFixture[str]) ->
     assert capsys.readouterr().err.count("\n") == 1
 
 
-def test_enrolment_entry_is_ready_to_paste(
+def test_enrollment_entry_is_ready_to_paste(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """1.4: what is printed is an entry that the enrolment list accepts, for any app id."""
+    """1.4: what is printed is an entry that the enrollment list accepts, for any app id."""
     path = tmp_path / "host.seed"
     entry = ["--host", "shop-1", "--cluster", "eu-1", "--app", 'sh"op\\', "--app", "bü-*😀"]
     assert main.main(["keygen", str(path), *entry]) == 0
     printed = capsys.readouterr().out
-    [found] = enrolment.parse(printed[printed.index("[[host]]") :])
+    [found] = enrollment.parse(printed[printed.index("[[host]]") :])
     assert (found.host_id, found.cluster) == ("shop-1", "eu-1")
     assert found.apps == ('sh"op\\', "bü-*😀")
     assert found.key == keyfile.load(path).public_key
@@ -93,13 +93,13 @@ def test_the_key_of_a_cluster_is_told_where_it_goes(
     assert listed.clusters[0].keys == (keyfile.load(path).public_key,)
     settings = tomllib.loads(printed[printed.index("[identity]") :])
     assert settings == {"identity": {"seed_file": str(path)}}
-    assert "enrol" not in printed
+    assert "enroll" not in printed
 
 
 @pytest.mark.parametrize(
     ("given", "told"),
     [
-        ([], ["smartgw enrol ID --app APP --key ", "a.seed --cluster ID\n"]),
+        ([], ["smartgw enroll ID --app APP --key ", "a.seed --cluster ID\n"]),
         (["--host", "h"], ["--show and --app APP and --cluster ID as well"]),
         (["--app", "a", "--cluster", "c"], ["--show and --host ID as well"]),
     ],

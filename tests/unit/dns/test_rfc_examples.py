@@ -244,7 +244,7 @@ def test_the_substitutions_of_rfc_6672(
 
 
 def test_a_dname_at_the_apex_beside_other_data() -> None:
-    """8.3: RFC 6672 6.1: a renamed organisation, whose old zone has its own SOA, NS and MX."""
+    """8.3: RFC 6672 6.1: a renamed organization, whose old zone has its own SOA, NS and MX."""
     old = zone(
         "@ DNAME frobozz-division.acme.example.\n@ MX 10 mailhub.acme.example.\n", "frobozz."
     )

@@ -1,4 +1,4 @@
-"""addresses.py: what may be announced, and what may be dialled for it."""
+"""addresses.py: what may be announced, and what may be dialed for it."""
 
 import socket
 from collections.abc import Sequence
@@ -41,7 +41,7 @@ def _resolve(host: str) -> list[str]:
 
 
 def _dial(text: str, networks: Sequence[IPv4Network | IPv6Network]) -> tuple[Endpoint, ...]:
-    """What a dialler does."""
+    """What a dialer does."""
     address = parse_address(text)
     resolved = [] if address.ip else _resolve(address.host)
     return endpoints(address, resolved, networks, _NOTHING_OWN)
@@ -54,7 +54,7 @@ def test_every_case_is_here() -> None:
 
 @pytest.mark.parametrize(("text", "want", "why"), _CASES, ids=[case[0] for case in _CASES])
 def test_upstream_address(text: str, want: str, why: str) -> None:
-    """2.5: only addresses inside host_networks are dialled, whatever form they come in."""
+    """2.5: only addresses inside host_networks are dialed, whatever form they come in."""
     if want == "allow only when the cluster's CIDR is configured":
         assert _dial(text, _TEN) == (Endpoint("10.0.0.5", 3000),)
         with pytest.raises(AddressRefused, match="host_networks"):
@@ -207,7 +207,7 @@ def test_only_a_canonical_ip_is_one(host: str, ip: str | None) -> None:
     ],
 )
 def test_embedded_ipv4_is_judged_too(ip: str, stands_for: str) -> None:
-    """2.5: embedded-IPv4 forms are judged by the address actually dialled."""
+    """2.5: embedded-IPv4 forms are judged by the address actually dialed."""
     elsewhere = IPv4Network("0.0.0.0/0").address_exclude(IPv4Network(stands_for))
     refusal = permitted(ip, 80, [*elsewhere, IPv6Network("::/0")], _NOTHING_OWN)
     assert refusal is not None
@@ -278,7 +278,7 @@ def test_never_permitted(ip: str, reason: str) -> None:
         ("127.0.0.1", 8081, ("0.0.0.0", 8080), False),
     ],
 )
-def test_own_listeners_are_never_dialled(
+def test_own_listeners_are_never_dialed(
     ip: str, port: int, own: tuple[str, int], is_own: bool
 ) -> None:
     """2.5: never an address that a gateway of ours or of the directory listens on."""
@@ -310,8 +310,8 @@ def test_no_ipv6_reaches_ipv4_unseen(ip: IPv6Address) -> None:
         assert refusal is not None
 
 
-def test_a_name_is_dialled_where_it_may_be() -> None:
-    """2.5: of a name's addresses those permitted are dialled, once each, in order."""
+def test_a_name_is_dialed_where_it_may_be() -> None:
+    """2.5: of a name's addresses those permitted are dialed, once each, in order."""
     address = parse_address("http://host:3000")
     resolved = ["127.0.0.1", "10.0.0.7", "10.0.0.5", "10.0.0.7"]
     assert endpoints(address, resolved, _TEN, _NOTHING_OWN) == (
@@ -324,7 +324,7 @@ def test_a_name_is_dialled_where_it_may_be() -> None:
         endpoints(address, [], _TEN, _NOTHING_OWN)
 
 
-def test_a_literal_is_dialled_as_it_is() -> None:
+def test_a_literal_is_dialed_as_it_is() -> None:
     """2.5: no resolver can send the connection to a literal address elsewhere."""
     address = parse_address("http://10.0.0.5:3000")
     assert endpoints(address, ["10.6.6.6"], _TEN, _NOTHING_OWN) == (Endpoint("10.0.0.5", 3000),)

@@ -7,7 +7,7 @@ import pytest
 from hypothesis import settings
 
 from smartgw_hosts.protocol.challenge import Verdict
-from smartgw_hosts.protocol.enrolment import Enrolment
+from smartgw_hosts.protocol.enrollment import Enrollment
 from smartgw_hosts.protocol.messages import MessageFault, MessageKind
 from smartgw_hosts.registry.event_log import (
     FORMAT,
@@ -23,7 +23,7 @@ from smartgw_hosts.registry.event_log import (
 from smartgw_hosts.registry.pool import Pool
 from smartgw_hosts.registry.records import Action, KnownHost
 from tests.support.hosts.bus_messages import CLUSTER, WALL, Speaker
-from tests.support.hosts.pool import BAD, Playbook, enrolment, verify
+from tests.support.hosts.pool import BAD, Playbook, enrollment, verify
 from tests.support.hosts.pool_machine import SETTINGS, PoolMachine
 
 
@@ -77,18 +77,18 @@ TestTape = RecordedMachine.TestCase
 class Recorded(Playbook):
     """A playbook whose pool is recorded."""
 
-    def __init__(self, *enrolments: Enrolment) -> None:
+    def __init__(self, *enrollments: Enrollment) -> None:
         super().__init__()
         self.noted: list[Input] = []
         self.pool = RecordedPool(CLUSTER, None, self.noted.append)
         self.noted.append(beginning(self.pool, 0.0, WALL, "start"))
-        self.pool.enrol(enrolments, 0.0, WALL)
+        self.pool.enroll(enrollments, 0.0, WALL)
 
 
 @pytest.fixture
 def lines() -> list[bytes]:
     """A recording with every kind of input."""
-    play = Recorded(enrolment(apps=("shop", "blög*"), expires=WALL + 500), enrolment("h2"))
+    play = Recorded(enrollment(apps=("shop", "blög*"), expires=WALL + 500), enrollment("h2"))
     first, second = Speaker(apps=("shop", "blög\u2028s", "no")), Speaker("h2")
     play.pool.restore([KnownHost("h2", 100, second.describe())], 0.0, WALL)
     play.routed(first, 0.5)
@@ -175,7 +175,7 @@ def test_of_another_version(lines: list[bytes]) -> None:
 
 def test_a_later_beginning_replaces_all(lines: list[bytes]) -> None:
     """1.9: A gateway that was restarted begins anew in the same recording."""
-    fresh = Recorded(enrolment("h9"))
+    fresh = Recorded(enrollment("h9"))
     fresh.say(Speaker("h9"), MessageKind.ANNOUNCE)
     pool, _ = played([*lines, *lines_of(fresh.noted)])
     assert [record.host_id for record in pool.records()] == ["h9"]

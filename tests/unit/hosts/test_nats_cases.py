@@ -12,7 +12,7 @@ from dataclasses import replace
 import pytest
 
 from smartgw_hosts.protocol.challenge import Proof, Verdict
-from smartgw_hosts.protocol.enrolment import Enrolment
+from smartgw_hosts.protocol.enrollment import Enrollment
 from smartgw_hosts.protocol.messages import (
     BusMessageRefused,
     MessageFault,
@@ -48,10 +48,10 @@ class Gateway:
         self.h1 = Speaker("h1", apps=("shop",), address="http://10.0.0.1:8001")
         self.h2 = Speaker("h2", apps=("blog",), address="http://10.0.0.2:8001")
         entries = [
-            Enrolment(host.host_id, host.identity.public_key, CLUSTER, host.apps)
+            Enrollment(host.host_id, host.identity.public_key, CLUSTER, host.apps)
             for host in (self.h1, self.h2)
         ]
-        self.pool.enrol(entries, 0.0, WALL)
+        self.pool.enroll(entries, 0.0, WALL)
         (asked,) = self.verifies(self.publish(self.encoded(self.h1, MessageKind.ANNOUNCE)))
         self.pool.verdict(asked.ticket, Verdict(Proof.OK), NOW)
 

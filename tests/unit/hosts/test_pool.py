@@ -27,7 +27,7 @@ from tests.support.hosts.pool import (
     PROVISIONAL,
     UNHEALTHY,
     Playbook,
-    enrolment,
+    enrollment,
     updated,
     verify,
 )
@@ -35,7 +35,7 @@ from tests.support.hosts.pool import (
 
 @pytest.fixture
 def play() -> Playbook:
-    return Playbook(enrolment())
+    return Playbook(enrollment())
 
 
 @pytest.fixture
@@ -116,8 +116,8 @@ def test_not_stale(play: Playbook, h1: Speaker, late: float) -> None:
 # 1.4: trust
 
 
-def test_not_enrolled_is_never_dialled(h1: Speaker) -> None:
-    """1.4: A key that is not enrolled stays provisional, is never dialled and never routed."""
+def test_not_enrolled_is_never_dialed(h1: Speaker) -> None:
+    """1.4: A key that is not enrolled stays provisional, is never dialed and never routed."""
     play = Playbook()
     for second in range(0, 120, 5):
         actions = play.say(h1, ANNOUNCE, second) + play.tick(second)
@@ -138,10 +138,10 @@ def test_provisional_goes_after_30_s(h1: Speaker) -> None:
 
 
 def test_other_reasons_for_no_trust(h1: Speaker) -> None:
-    """1.4: An enrolment gives the cluster a host belongs to and an expiry."""
+    """1.4: An enrollment gives the cluster a host belongs to and an expiry."""
     for entry, reason in (
-        (enrolment(cluster="c2"), "wrong_cluster"),
-        (enrolment(expires=WALL), "expired_enrolment"),
+        (enrollment(cluster="c2"), "wrong_cluster"),
+        (enrollment(expires=WALL), "expired_enrollment"),
     ):
         play = Playbook(entry)
         play.say(h1, ANNOUNCE)
@@ -149,13 +149,13 @@ def test_other_reasons_for_no_trust(h1: Speaker) -> None:
 
 
 def test_entry_of_our_cluster_counts(h1: Speaker) -> None:
-    """1.4: An enrolment gives the cluster a host belongs to."""
-    play = Playbook(enrolment(cluster="c2", key_of="x"), enrolment(), enrolment(cluster="c3"))
+    """1.4: An enrollment gives the cluster a host belongs to."""
+    play = Playbook(enrollment(cluster="c2", key_of="x"), enrollment(), enrollment(cluster="c3"))
     play.routed(h1)
 
 
 def test_unknown_key(play: Playbook) -> None:
-    """1.4: The enrolment list gives each host's public key."""
+    """1.4: The enrollment list gives each host's public key."""
     play.refused(Speaker(key_of="other").signed(ANNOUNCE), MessageFault.UNKNOWN_KEY)
 
 
@@ -180,40 +180,40 @@ def test_stranger_is_bound_to_its_first_key(h1: Speaker) -> None:
     play.refused(Speaker(key_of="other", boot=999).signed(ANNOUNCE), MessageFault.KEY_CHANGED)
 
 
-def test_removed_enrolment(play: Playbook, h1: Speaker) -> None:
-    """1.4: A removed enrolment ends routing at once; a new one needs a fresh verification."""
+def test_removed_enrollment(play: Playbook, h1: Speaker) -> None:
+    """1.4: A removed enrollment ends routing at once; a new one needs a fresh verification."""
     play.routed(h1)
     asked = verify(play.say(h1, ANNOUNCE, 5.0))
-    record = updated(play.enrol(now=6.0))
+    record = updated(play.enroll(now=6.0))
     assert (record.state, record.reason, record.since) == (UNHEALTHY, "not_enrolled", 6.0)
     assert record.apps == ()
     assert not play.pool.wants(asked.ticket)
     assert play.pool.verdict(asked.ticket, OK, 6.0) == []
     play.refused(h1.signed(HEARTBEAT, 7.0), MessageFault.NOT_ENROLLED, 7.0)
-    back = play.enrol(enrolment(), now=8.0)
+    back = play.enroll(enrollment(), now=8.0)
     assert updated(back).state is UNHEALTHY
     play.pool.verdict(verify(back).ticket, OK, 8.0)
     assert play.at(h1).state is HEALTHY
 
 
-def test_enrolment_expires(h1: Speaker) -> None:
-    """1.4: An enrolment has an expiry."""
-    play = Playbook(enrolment(expires=WALL + 60))
+def test_enrollment_expires(h1: Speaker) -> None:
+    """1.4: An enrollment has an expiry."""
+    play = Playbook(enrollment(expires=WALL + 60))
     play.routed(h1)
     play.say(h1, HEARTBEAT, 55.0)
     assert play.at(h1).state is HEALTHY
     record = updated(play.tick(60.0))
-    assert (record.state, record.reason) == (UNHEALTHY, "expired_enrolment")
-    play.refused(h1.signed(HEARTBEAT, 61.0), MessageFault.EXPIRED_ENROLMENT, 61.0)
-    renewed = play.enrol(enrolment(), now=62.0)
+    assert (record.state, record.reason) == (UNHEALTHY, "expired_enrollment")
+    play.refused(h1.signed(HEARTBEAT, 61.0), MessageFault.EXPIRED_ENROLLMENT, 61.0)
+    renewed = play.enroll(enrollment(), now=62.0)
     play.pool.verdict(verify(renewed).ticket, OK, 62.0)
     assert play.at(h1).state is HEALTHY
 
 
 def test_enrolled_key_changes(play: Playbook, h1: Speaker) -> None:
-    """1.4: The enrolment list gives the key: another key there ends the old one at once."""
+    """1.4: The enrollment list gives the key: another key there ends the old one at once."""
     play.routed(h1)
-    record = updated(play.enrol(enrolment(key_of="new"), now=1.0))
+    record = updated(play.enroll(enrollment(key_of="new"), now=1.0))
     assert (record.state, record.reason) == (UNHEALTHY, "key_changed")
     assert record.refused_apps == (("shop", "key_changed"),)
     play.refused(h1.signed(HEARTBEAT, 2.0), MessageFault.KEY_CHANGED, 2.0)
@@ -225,22 +225,22 @@ def test_enrolled_key_changes(play: Playbook, h1: Speaker) -> None:
 
 
 def test_enrolled_later(h1: Speaker) -> None:
-    """1.4: What a stranger becomes is the enrolment list's to say: its key's, and no other."""
+    """1.4: What a stranger becomes is the enrollment list's to say: its key's, and no other."""
     play = Playbook()
     play.say(h1, ANNOUNCE)
-    actions = play.enrol(enrolment(), now=1.0)
+    actions = play.enroll(enrollment(), now=1.0)
     assert updated(actions).apps == ("shop",)
     play.pool.verdict(verify(actions).ticket, OK, 1.0)
     assert play.at(h1).state is HEALTHY
 
     play = Playbook()
     play.say(h1, ANNOUNCE)
-    assert play.enrol(enrolment(key_of="other"), now=1.0) == [Remove("h1")]
+    assert play.enroll(enrollment(key_of="other"), now=1.0) == [Remove("h1")]
 
 
 def test_apps_are_granted_one_by_one() -> None:
     """1.4: An announcement for an app its host may not serve is refused for that app."""
-    play = Playbook(enrolment(apps=("shop", "blog-*")))
+    play = Playbook(enrollment(apps=("shop", "blog-*")))
     host = Speaker(apps=("shop", "admin", "blog-7", "Shop"))
     record = play.routed(host)
     assert record.apps == ("shop", "blog-7")
@@ -253,15 +253,15 @@ def test_apps_are_granted_one_by_one() -> None:
 def test_enrolled_apps_change(play: Playbook, h1: Speaker) -> None:
     """1.4: The list in force says which apps a host may serve; routing others ends at once."""
     play.routed(h1)
-    record = updated(play.enrol(enrolment(apps=("blog",)), now=1.0))
+    record = updated(play.enroll(enrollment(apps=("blog",)), now=1.0))
     assert (record.state, record.apps) == (HEALTHY, ())
     assert record.refused_apps == (("shop", "app_refused"),)
 
 
 def test_first_use() -> None:
     """1.4: `trust = "first-use"` exists for development, is off by default."""
-    assert PoolSettings().trust == "enrolment"
-    play = Playbook(enrolment("h2"), settings=PoolSettings(trust="first-use"))
+    assert PoolSettings().trust == "enrollment"
+    play = Playbook(enrollment("h2"), settings=PoolSettings(trust="first-use"))
     record = play.routed(Speaker(apps=("any", "thing")))
     assert record.apps == ("any", "thing")
     play.refused(Speaker(key_of="other", boot=999).signed(ANNOUNCE), MessageFault.KEY_CHANGED)
@@ -333,7 +333,7 @@ def test_nobody_is_forgotten_while_the_bus_is_away(play: Playbook, h1: Speaker) 
 def test_all_come_back_at_once() -> None:
     """1.7: On return of the bus re-verification is spread out."""
     hosts = [Speaker(f"h{n}") for n in range(300)]
-    play = Playbook(*(enrolment(host.host_id) for host in hosts))
+    play = Playbook(*(enrollment(host.host_id) for host in hosts))
     for host in hosts:
         play.routed(host)
     play.pool.bus_lost(1.0)
@@ -367,7 +367,7 @@ def test_stall(play: Playbook, h1: Speaker) -> None:
 def test_clock_jump(step: float) -> None:
     """1.7: A gateway whose clock jumped must not demote anyone for it."""
     hosts = [Speaker(f"h{n}") for n in range(3)]
-    play = Playbook(*(enrolment(h.host_id, expires=WALL + 1800) for h in hosts))
+    play = Playbook(*(enrollment(h.host_id, expires=WALL + 1800) for h in hosts))
     for host in hosts:
         play.routed(host)
     play.wall += step
@@ -385,7 +385,7 @@ def test_clock_jump(step: float) -> None:
 
 def test_clock_set_right(h1: Speaker) -> None:
     """1.2: The time counts by the wall clock: once that was set right, hosts are heard."""
-    play = Playbook(enrolment(), wall=WALL + 3600)
+    play = Playbook(enrollment(), wall=WALL + 3600)
     play.refused(h1.signed(HEARTBEAT, 1.0), MessageFault.STALE, 1.0)
     play.wall = WALL
     for second in range(2, 20):
@@ -447,7 +447,7 @@ def test_flood_by_number(play: Playbook, h1: Speaker) -> None:
     play.say(Speaker("x5"), LEAVE)
     play.receive(replace(Speaker("x5", sequence=1)).signed(LEAVE))
     assert play.say(Speaker("x1000"), ANNOUNCE)
-    play.enrol(enrolment("h7"))
+    play.enroll(enrollment("h7"))
     assert verify(play.say(Speaker("h7"), ANNOUNCE))
 
 
@@ -471,7 +471,7 @@ def test_flood_by_bytes(play: Playbook, h1: Speaker) -> None:
 
 def test_cap_of_hosts() -> None:
     """1.8: Memory stays bounded."""
-    play = Playbook(*(enrolment(f"h{n}") for n in range(4)), settings=PoolSettings(max_hosts=2))
+    play = Playbook(*(enrollment(f"h{n}") for n in range(4)), settings=PoolSettings(max_hosts=2))
     play.say(Speaker("h0"), ANNOUNCE)
     play.say(Speaker("h1"), ANNOUNCE)
     play.refused(Speaker("h2").signed(ANNOUNCE), MessageFault.TOO_MANY)
@@ -668,5 +668,5 @@ def test_a_stranger_without_its_app_is_a_stranger(play: Playbook) -> None:
     assert updated(play.say(stranger, ANNOUNCE)).reason == "not_enrolled"
     play.say(stranger, HEARTBEAT, 1.0)
     assert play.at(stranger).state is PROVISIONAL
-    play.enrol(enrolment(), enrolment("x1"), now=2.0)
+    play.enroll(enrollment(), enrollment("x1"), now=2.0)
     assert (play.at(stranger).state, play.at(stranger).reason) == (UNHEALTHY, "app_unreachable")

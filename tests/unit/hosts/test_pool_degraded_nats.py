@@ -17,7 +17,7 @@ from tests.support.hosts.pool import (
     OK,
     UNHEALTHY,
     Playbook,
-    enrolment,
+    enrollment,
     verify,
 )
 
@@ -34,7 +34,7 @@ def host() -> Speaker:
 @pytest.fixture
 def play(host: Speaker) -> Playbook:
     """A pool at second 15, whose host has outlived its lease by passing a challenge."""
-    play = Playbook(enrolment())
+    play = Playbook(enrollment())
     play.routed(host)
     play.pool.nats_degraded(True, 5.0)
     play.pool.verdict(verify(advance(play, 15.0)).ticket, OK, 15.0)
@@ -83,7 +83,7 @@ def test_a_leave_or_a_revocation_is_final(play: Playbook, host: Speaker, reason:
     if reason == "left":
         play.say(host, LEAVE, 20.0)
     else:
-        play.enrol(now=20.0)
+        play.enroll(now=20.0)
     play.pool.verdict(pending.ticket, OK, 20.0)
     assert not any(advance(play, now) for now in range(21, 120))
     assert (play.at(host).state, play.at(host).reason) == (UNHEALTHY, reason)

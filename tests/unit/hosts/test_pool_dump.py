@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from smartgw_hosts.protocol.challenge import Proof, Verdict
-from smartgw_hosts.protocol.enrolment import Enrolment
+from smartgw_hosts.protocol.enrollment import Enrollment
 from smartgw_hosts.protocol.messages import MessageKind
 from smartgw_hosts.registry.clock import WallClock
 from smartgw_hosts.registry.grants import Grants, Host
@@ -39,7 +39,7 @@ def lived() -> Pool:
     """A pool in which every kind of thing has happened."""
     pool = Pool(CLUSTER, PoolSettings())
     key = identity_of("h1").public_key
-    pool.enrol([Enrolment("h1", key, CLUSTER, ("*", "named"), WALL + 999.0)], 0.0, WALL)
+    pool.enroll([Enrollment("h1", key, CLUSTER, ("*", "named"), WALL + 999.0)], 0.0, WALL)
     speaker, stranger = Speaker("h1"), Speaker("stranger")
     actions = pool.receive(speaker.signed(now=1.0), 1.0, int((WALL + 1) * 1000))
     (first,) = [action for action in actions if isinstance(action, Verify)]

@@ -17,7 +17,7 @@ from tests.support.hosts.pool import (
     OK,
     UNHEALTHY,
     Playbook,
-    enrolment,
+    enrollment,
     updated,
     verify,
 )
@@ -25,7 +25,7 @@ from tests.support.hosts.pool import (
 
 @pytest.fixture
 def play() -> Playbook:
-    return Playbook(enrolment())
+    return Playbook(enrollment())
 
 
 @pytest.fixture

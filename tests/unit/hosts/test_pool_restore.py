@@ -7,7 +7,7 @@ import pytest
 from smartgw_hosts.protocol.messages import MessageFault, MessageKind
 from smartgw_hosts.registry.records import AskBus, HostState, KnownHost, Remove
 from tests.support.hosts.bus_messages import WALL, Speaker
-from tests.support.hosts.pool import BAD, OK, Playbook, enrolment, verify
+from tests.support.hosts.pool import BAD, OK, Playbook, enrollment, verify
 
 HEALTHY, UNHEALTHY, PROVISIONAL = HostState.HEALTHY, HostState.UNHEALTHY, HostState.PROVISIONAL
 
@@ -23,7 +23,7 @@ def restored(play: Playbook, host: Speaker, now: float = 0.0) -> int:
 
 def test_a_restored_host_serves_after_a_challenge() -> None:
     """11.2: Each of the last healthy hosts serves only after a fresh challenge."""
-    play, host = Playbook(enrolment()), Speaker()
+    play, host = Playbook(enrollment()), Speaker()
     ticket = restored(play, host)
     record = play.at(host)
     assert (record.state, record.reason, record.apps) == (PROVISIONAL, "restored", ("shop",))
@@ -35,14 +35,14 @@ def test_a_restored_host_serves_after_a_challenge() -> None:
     "entries",
     [
         (),
-        (enrolment(key_of="thief"),),
-        (enrolment(cluster="c2"),),
-        (enrolment(expires=WALL - 1),),
+        (enrollment(key_of="thief"),),
+        (enrollment(cluster="c2"),),
+        (enrollment(expires=WALL - 1),),
     ],
     ids=["none", "another key", "another cluster", "expired"],
 )
 def test_trust_is_that_of_today(entries: tuple[object, ...]) -> None:
-    """1.4, 11.2: A host whose enrolment is gone, expired or of another key is not restored."""
+    """1.4, 11.2: A host whose enrollment is gone, expired or of another key is not restored."""
     play = Playbook(*entries)  # type: ignore[arg-type]
     assert play.pool.restore([known(Speaker())], 0.0, WALL) == []
     assert play.pool.records() == []
@@ -50,7 +50,7 @@ def test_trust_is_that_of_today(entries: tuple[object, ...]) -> None:
 
 def test_apps_are_those_of_today() -> None:
     """1.4: A restored host serves the apps that it may serve now."""
-    play = Playbook(enrolment(apps=("blog",)))
+    play = Playbook(enrollment(apps=("blog",)))
     host = Speaker(apps=("shop", "blog"))
     restored(play, host)
     assert play.at(host).apps == ("blog",)
@@ -59,7 +59,7 @@ def test_apps_are_those_of_today() -> None:
 
 def test_the_lease_starts_when_the_bus_returns() -> None:
     """11.2: The lease of a restored host starts when the bus returns: a full term."""
-    play, host = Playbook(enrolment()), Speaker()
+    play, host = Playbook(enrollment()), Speaker()
     play.pool.verdict(restored(play, host), OK, 0.1)
     for now in range(1, 520):
         asked = AskBus() in play.tick(float(now))
@@ -71,7 +71,7 @@ def test_the_lease_starts_when_the_bus_returns() -> None:
 
 def test_a_restored_host_that_does_not_answer_is_tried_again() -> None:
     """11.2: While the bus is away a restored host that was down is challenged again and again."""
-    play, host = Playbook(enrolment()), Speaker()
+    play, host = Playbook(enrollment()), Speaker()
     play.pool.verdict(restored(play, host), BAD, 0.1)
     assert play.at(host).state is UNHEALTHY
     play.pool.verdict(verify(play.tick(2.0)).ticket, BAD, 2.1)
@@ -81,7 +81,7 @@ def test_a_restored_host_that_does_not_answer_is_tried_again() -> None:
 
 def test_a_restored_host_that_nobody_hears_is_forgotten() -> None:
     """1.5: A restored host that never proved itself is gone once the bus does not tell of it."""
-    play, host = Playbook(enrolment()), Speaker()
+    play, host = Playbook(enrollment()), Speaker()
     restored(play, host)
     play.tick(100.0)
     assert play.at(host).state is PROVISIONAL
@@ -93,12 +93,12 @@ def test_a_restored_host_that_nobody_hears_is_forgotten() -> None:
 
 def test_the_bus_knows_better() -> None:
     """1.3: What the bus told already is not overwritten, and a message beats what was stored."""
-    play, host = Playbook(enrolment()), Speaker()
+    play, host = Playbook(enrollment()), Speaker()
     play.routed(host)
     assert play.pool.restore([known(replace(host, address="http://10.0.0.9:1"))], 1.0, WALL) == []
     assert play.at(host).address == host.address
 
-    play = Playbook(enrolment())
+    play = Playbook(enrollment())
     old, moved = Speaker(boot=100), Speaker(boot=101, address="http://10.0.0.9:1")
     ticket = restored(play, old)
     asked = verify(play.say(moved, MessageKind.HEARTBEAT, 1.0))
@@ -112,7 +112,7 @@ def test_the_bus_knows_better() -> None:
 
 def test_the_same_boot_needs_no_second_challenge() -> None:
     """1.7: When the bus returns, restored hosts that were verified are not all asked again."""
-    play, host = Playbook(enrolment()), Speaker()
+    play, host = Playbook(enrollment()), Speaker()
     play.pool.verdict(restored(play, host), OK, 0.1)
     play.pool.bus_answered(1.0, 1.1)
     assert play.say(host, MessageKind.ANNOUNCE, 2.0) == []

@@ -1,4 +1,4 @@
-"""Which addresses that a stranger's DNS names may be dialled (protocol/addresses.py)."""
+"""Which addresses that a stranger's DNS names may be dialed (protocol/addresses.py)."""
 
 from ipaddress import ip_network
 
@@ -21,12 +21,12 @@ OUTSIDE = ["93.184.216.34", "8.8.8.8", "172.32.0.1", "100.128.0.1", "2606:2800:2
 
 @pytest.mark.parametrize("address", INSIDE)
 def test_an_address_that_is_not_public_is_refused(address: str) -> None:
-    """7.2: special addresses, however they are written, are never dialled."""
+    """7.2: special addresses, however they are written, are never dialed."""
     assert public(address) is not None
 
 
 @pytest.mark.parametrize("address", OUTSIDE)
-def test_a_public_address_is_dialled(address: str) -> None:
+def test_a_public_address_is_dialed(address: str) -> None:
     """7.2: all others are."""
     assert public(address) is None
 

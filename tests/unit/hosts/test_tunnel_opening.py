@@ -1,4 +1,4 @@
-"""Openings of tunnels, enrolment tokens and join strings (contract 13.2 to 13.5, 13.9, 13.12)."""
+"""Openings of tunnels, enrollment tokens and join strings (contract 13.2 to 13.5, 13.9, 13.12)."""
 
 import pytest
 

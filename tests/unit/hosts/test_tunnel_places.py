@@ -16,19 +16,19 @@ def test_each_place_gets_its_tunnels() -> None:
     assert plan.start(0.0) == [None]
     assert plan.start(0.0) == []
     plan.opened("a")
-    plan.dialled(None, 0.0, 0.5, useful=True)
+    plan.dialed(None, 0.0, 0.5, useful=True)
     plan.told("a", {"a": None, "b": URL, "c": None})
     assert set(plan.start(0.0)) == {None, URL}
     for place, target in (("a", None), ("b", URL)):
         plan.opened(place)
-        plan.dialled(target, 1.0, 0.5, useful=True)
+        plan.dialed(target, 1.0, 0.5, useful=True)
     assert set(plan.missing()) == {"b", "c"}
     plan.opened("b")
     assert plan.start(1.0) == [None]
     # It met a place that has enough: again at once, then soon.
-    plan.dialled(None, 1.0, 0.5, useful=False)
+    plan.dialed(None, 1.0, 0.5, useful=False)
     assert plan.start(1.0) == [None]
-    plan.dialled(None, 1.0, 0.5, useful=False)
+    plan.dialed(None, 1.0, 0.5, useful=False)
     assert plan.pause(1.0) == pytest.approx(0.1)
     for _ in range(2):
         plan.opened("c")
@@ -40,7 +40,7 @@ def test_dials_become_rarer() -> None:
     plan = TunnelPlan(1)
     plan.start(0.0)
     plan.opened("a")
-    plan.dialled(None, 0.0, 1.0, useful=True)
+    plan.dialed(None, 0.0, 1.0, useful=True)
     plan.told("a", {"a": None})
     plan.ended("a", 0.0, 1.0, served=True)
     now, waits = 0.0, []
@@ -68,8 +68,8 @@ def test_a_place_that_no_dial_meets_is_reported() -> None:
 
 
 @pytest.mark.parametrize("url", [None, URL])
-def test_a_gateway_that_starts_anew_is_dialled_at_once(url: str | None) -> None:
-    """13.6: it waits for its hosts, which have dialled its predecessor in vain."""
+def test_a_gateway_that_starts_anew_is_dialed_at_once(url: str | None) -> None:
+    """13.6: it waits for its hosts, which have dialed its predecessor in vain."""
     plan, now = TunnelPlan(1), 0.0
     plan.opened("a")
     plan.told("a", {"a": "https://gw-1.example", "b": url})
@@ -86,7 +86,7 @@ def test_a_gateway_that_starts_anew_is_dialled_at_once(url: str | None) -> None:
     assert plan.start(now) == [url]
 
 
-def test_a_gateway_that_ends_during_a_renewal_is_dialled_no_more() -> None:
+def test_a_gateway_that_ends_during_a_renewal_is_dialed_no_more() -> None:
     """13.6: when its last old tunnel has ended, the host asks the common address anew."""
     plan = TunnelPlan(1)
     plan.opened("a")
@@ -115,13 +115,13 @@ def test_the_only_gateway_is_replaced() -> None:
     plan = TunnelPlan(1)
     plan.start(0.0)
     plan.opened("a")
-    plan.dialled(None, 0.0, 1.0, useful=True)
+    plan.dialed(None, 0.0, 1.0, useful=True)
     plan.told("a", {"a": None})
     assert plan.pause(0.0) is None
     plan.told("a", {})
     assert plan.start(1.0) == [None]
     plan.opened("b")
-    plan.dialled(None, 1.0, 1.0, useful=True)
+    plan.dialed(None, 1.0, 1.0, useful=True)
     plan.told("b", {"b": None})
     assert plan.pause(1.0) is None
 
@@ -141,7 +141,7 @@ def longest_pause(plan: TunnelPlan) -> float:
     for _ in range(MOST_UNMET + 10):
         now += wait
         assert plan.start(now) == [None]
-        plan.dialled(None, now, 1.0, useful=False)
+        plan.dialed(None, now, 1.0, useful=False)
         wait = plan.pause(now) or 0.0
     return wait
 
@@ -156,7 +156,7 @@ def test_a_search_continues_until_the_list_is_complete() -> None:
     plan.ended("b", 0.0, 0.0, served=True)
     assert plan.search_failing
     assert plan.start(1e6) == [None]
-    plan.dialled(None, 1e6, 1.0, useful=False)
+    plan.dialed(None, 1e6, 1.0, useful=False)
     assert plan.pause(1e6) == 2
     plan.told("a", {"a": None})
     assert plan.pause(1e6) is None

@@ -1,9 +1,9 @@
-"""The hosts that have dialled a gateway: their states, without a connection."""
+"""The hosts that have dialed a gateway: their states, without a connection."""
 
 from dataclasses import replace
 
-from smartgw.features.hosts.dialled import TunnelledHosts
-from smartgw_hosts.protocol.enrolment import Enrolment
+from smartgw.features.hosts.dialed import TunneledHosts
+from smartgw_hosts.protocol.enrollment import Enrollment
 from smartgw_hosts.protocol.identity import Identity, PublicKey
 from smartgw_hosts.protocol.messages import Description, Message, MessageFault, MessageKind
 from smartgw_hosts.registry.grants import Grant
@@ -11,7 +11,7 @@ from smartgw_hosts.registry.records import HostState
 from smartgw_hosts.tunnel.opening import TunnelOpening
 
 KEY = Identity.from_seed(b"7" * 32).public_key
-GRANT = Enrolment("gpu-7", KEY, "eu-1", ("shop",))
+GRANT = Enrollment("gpu-7", KEY, "eu-1", ("shop",))
 
 
 def opening(boot: int = 5, sequence: int = 1, *, ready: bool = True) -> TunnelOpening:
@@ -22,7 +22,7 @@ def opening(boot: int = 5, sequence: int = 1, *, ready: bool = True) -> TunnelOp
 
 def test_a_host_lives_as_long_as_its_last_tunnel_and_a_little_longer() -> None:
     """13.7: healthy for 2 s without a tunnel, then `tunnels_lost`, then forgotten."""
-    hosts = TunnelledHosts(patience=2.0, kept=300.0)
+    hosts = TunneledHosts(patience=2.0, kept=300.0)
     hosts.opened(("a", 1), opening(), GRANT, 10.0)
     hosts.opened(("b", 1), opening(sequence=2), GRANT, 10.0)
     ((record,), _) = hosts.changes()
@@ -40,7 +40,7 @@ def test_a_host_lives_as_long_as_its_last_tunnel_and_a_little_longer() -> None:
 
 def test_the_newest_word_of_a_host_counts() -> None:
     """13.2: by boot, then sequence, in whatever order its openings come."""
-    hosts = TunnelledHosts(patience=2.0, kept=300.0)
+    hosts = TunneledHosts(patience=2.0, kept=300.0)
     hosts.opened(("a", 1), opening(5, 9, ready=False), GRANT, 1.0)
     hosts.opened(("a", 2), opening(5, 8), GRANT, 1.0)
     assert [one.reason for one in hosts.records()] == ["app_unreachable"]
@@ -49,13 +49,13 @@ def test_the_newest_word_of_a_host_counts() -> None:
     assert hosts.boots == {"gpu-7": 6}
 
 
-def test_enrolments_count_as_for_other_hosts() -> None:
+def test_enrollments_count_as_for_other_hosts() -> None:
     """1.4: one that is taken back, or given another key, ends the traffic at the next look."""
-    hosts = TunnelledHosts(patience=2.0, kept=300.0)
+    hosts = TunneledHosts(patience=2.0, kept=300.0)
     hosts.opened(("a", 1), opening(), GRANT, 1.0)
     other = replace(GRANT, key=Identity.from_seed(b"8" * 32).public_key)
     for grant, reason in (
-        (MessageFault.EXPIRED_ENROLMENT, "expired_enrolment"),
+        (MessageFault.EXPIRED_ENROLLMENT, "expired_enrollment"),
         (GRANT, "verified"),
         (other, "key_changed"),
     ):
@@ -68,8 +68,8 @@ def test_enrolments_count_as_for_other_hosts() -> None:
 
 
 def test_an_id_joins_in_one_way() -> None:
-    """13.1: a process that announces itself on the bus replaces an older one that has dialled."""
-    hosts = TunnelledHosts(patience=2.0, kept=300.0)
+    """13.1: a process that announces itself on the bus replaces an older one that has dialed."""
+    hosts = TunneledHosts(patience=2.0, kept=300.0)
     hosts.opened(("a", 1), opening(), GRANT, 1.0)
     (record,) = hosts.records()
     assert not hosts.yields(record)
@@ -81,7 +81,7 @@ def test_an_id_joins_in_one_way() -> None:
 
 def test_a_boot_counts_only_while_it_has_tunnels() -> None:
     """13.3: a host may come back with its clock in 1970, or after a thief with the highest boot."""
-    hosts = TunnelledHosts(patience=2.0, kept=300.0)
+    hosts = TunneledHosts(patience=2.0, kept=300.0)
     hosts.opened(("a", 1), opening(9, ready=False), GRANT, 1.0)
     hosts.ended(("a", 1), "lost", 2.0)
     hosts.opened(("a", 2), opening(5), GRANT, 3.0)

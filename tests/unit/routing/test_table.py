@@ -507,12 +507,12 @@ def many(host_id: str) -> HostUpdate:
     return update(host_id, *(f"{host_id}-{number}" for number in range(3 * STEP)))
 
 
-@pytest.mark.parametrize("cause", ["hosts", "enrolments", "state"])
+@pytest.mark.parametrize("cause", ["hosts", "enrollments", "state"])
 def test_many_apps_come_in_steps(cause: str) -> None:
     """1.8, 11.2: no step builds more than a few apps, and the table is complete after the last."""
     made = RoutingTable(BASES, (), announced=cause != "state")
     updates = [many("h1"), many("h2")]
-    if cause == "enrolments":
+    if cause == "enrollments":
         made.declare([app_id for host in updates for app_id in host.apps], False)
     else:
         made.apply(updates, [])
@@ -556,7 +556,7 @@ def test_a_host_that_keeps_changing_its_apps_lets_the_table_complete() -> None:
 
 
 def test_a_host_loses_all_its_apps_at_once() -> None:
-    """1.4: no request finds a host that lost its enrolment, however many others wait."""
+    """1.4: no request finds a host that lost its enrollment, however many others wait."""
     made, lost = make(), many("h1")
     made.apply([lost], [])
     before = caught_up(made)

@@ -192,7 +192,7 @@ def test_every_character_that_hosts_read_as_another_is_known() -> None:
             assert not wellknown._FOREIGN.match(char), f"U+{code:04X}"
         if "." in read and means:
             assert char.encode() in wellknown._STOPS, f"U+{code:04X}"
-        # What is left for Unicode's normalisation takes it no longer than letters do.
+        # What is left for Unicode's normalization takes it no longer than letters do.
         if not wellknown._FOREIGN.match(char) and not 0xD800 <= code < 0xE000:
             assert len(read) <= 4, f"U+{code:04X}"
             assert not unicodedata.combining(char), f"U+{code:04X}"

@@ -8,10 +8,10 @@ from hypothesis import strategies as st
 
 from smartgw.features.apps.queries import app_names, changed_apps, get_app, name_holder
 from smartgw.features.apps.records import App, app_key, register
-from smartgw.features.hosts.records import ENROLMENTS, TOKENS, enrolment_key
+from smartgw.features.hosts.records import ENROLLMENTS, TOKENS, enrollment_key
 from smartgw.state.desired import Desired, Draft, FullSync, KeyValueEntry, Skipped, StateDifference
 from smartgw.state.kinds import VERSION, Record, encode, key_of
-from smartgw_hosts.protocol.enrolment import Enrolment
+from smartgw_hosts.protocol.enrollment import Enrollment
 from smartgw_hosts.protocol.identity import Identity
 
 KEY = Identity.from_seed(bytes(32)).public_key
@@ -77,7 +77,7 @@ def writes(draw: st.DrawFn) -> list[KeyValueEntry]:
             hostnames=draw(st.lists(st.sampled_from(NAMES), max_size=3)),
         )
         if kind == "host":
-            record = Enrolment(app_id, KEY, "eu-1", ("*",))
+            record = Enrollment(app_id, KEY, "eu-1", ("*",))
         value = {"gone": None, "newer": b'{"v":%d}' % (VERSION + 1), "broken": b"x"}.get(
             kind, encode(record)
         )
@@ -108,8 +108,8 @@ def test_the_way_to_a_state_does_not_matter(history: list[KeyValueEntry]) -> Non
             != {n for n, a in names_of(one_by_one).items() if a == app_id}
         }
         assert changed <= changed_apps(difference)
-        assert set(before.all_of(Enrolment)) == set(one_by_one.all_of(Enrolment)) or (
-            difference.of(ENROLMENTS) or difference.of(TOKENS)
+        assert set(before.all_of(Enrollment)) == set(one_by_one.all_of(Enrollment)) or (
+            difference.of(ENROLLMENTS) or difference.of(TOKENS)
         )
     assert same(at_once, from_the_end)
     assert same(at_once, one_by_one)
@@ -207,12 +207,12 @@ def test_a_name_goes_to_the_next_when_its_holder_lets_go() -> None:
 
 
 def test_what_is_stored_is_found() -> None:
-    """2.4: an app by its id, an enrolment by its key."""
-    enrolment = Enrolment("h", KEY, "eu-1", ())
-    desired, _ = taken(Desired(), [entry(register(app_id="aa"), 1), entry(enrolment, 2)])
-    found = desired.stored(enrolment_key("eu-1", "h"))
+    """2.4: an app by its id, an enrollment by its key."""
+    enrollment = Enrollment("h", KEY, "eu-1", ())
+    desired, _ = taken(Desired(), [entry(register(app_id="aa"), 1), entry(enrollment, 2)])
+    found = desired.stored(enrollment_key("eu-1", "h"))
     assert found is not None
-    assert found.record == enrolment
+    assert found.record == enrollment
     assert get_app(desired, "aa") == register(app_id="aa")
 
 

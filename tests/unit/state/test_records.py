@@ -8,10 +8,10 @@ from hypothesis import strategies as st
 
 from smartgw.base.reserved_names import default_label
 from smartgw.features.apps.records import App, app_key, register
-from smartgw.features.hosts.records import enrolment_key
+from smartgw.features.hosts.records import enrollment_key
 from smartgw.routing.policy import DEFAULT_POLICY, AppPolicy, AppState
 from smartgw.state.kinds import VERSION, Unreadable, decode, encode, key_of
-from smartgw_hosts.protocol.enrolment import Enrolment
+from smartgw_hosts.protocol.enrollment import Enrollment
 from smartgw_hosts.protocol.identity import Identity
 
 KEY = Identity.from_seed(bytes(32)).public_key
@@ -26,8 +26,8 @@ SHOP = register(
     labels={"team": "checkout", "a/b": ""},
 )
 SLOW = register(app_id="slow", deadlines={"head": 300})
-ENROLMENT = Enrolment("shop-1", KEY, "eu-1", ("shop", "shop-*"), 1_900_000_000.0)
-ENROLMENT_KEY = enrolment_key("eu-1", "shop-1")
+ENROLLMENT = Enrollment("shop-1", KEY, "eu-1", ("shop", "shop-*"), 1_900_000_000.0)
+ENROLLMENT_KEY = enrollment_key("eu-1", "shop-1")
 
 
 def test_an_app_is_registered_in_one_form() -> None:
@@ -61,8 +61,8 @@ def test_the_label_is_by_default_the_app_id(app_id: str, label: str | None) -> N
     assert register(app_id=app_id, label="other").served_label == "other"
 
 
-@pytest.mark.parametrize("record", [SHOP, register(app_id="ä b"), ENROLMENT])
-def test_a_record_comes_back_as_it_was_stored(record: App | Enrolment) -> None:
+@pytest.mark.parametrize("record", [SHOP, register(app_id="ä b"), ENROLLMENT])
+def test_a_record_comes_back_as_it_was_stored(record: App | Enrollment) -> None:
     """7.5: what was written at one gateway is the same at all."""
     assert decode(key_of(record), encode(record)) == record
 
@@ -74,10 +74,10 @@ def test_keys_are_safe_in_a_subject_and_sort_as_ids_do() -> None:
     assert all(key.removeprefix("apps.").isalnum() and key.isascii() for key in keys)
     by_bytes = sorted(ids, key=str.encode)
     assert sorted(keys) == [app_key(app_id) for app_id in by_bytes]
-    assert enrolment_key("eu-1", "shop-1") == "enrolments.eu-1.shop-1"
+    assert enrollment_key("eu-1", "shop-1") == "enrollments.eu-1.shop-1"
 
 
-def changed(record: App | Enrolment, **members: object) -> bytes:
+def changed(record: App | Enrollment, **members: object) -> bytes:
     """The stored form of a record, with other members."""
     found = json.loads(encode(record)) | members
     return json.dumps({k: v for k, v in found.items() if v is not ...}).encode()
@@ -120,12 +120,12 @@ def changed(record: App | Enrolment, **members: object) -> bytes:
         (app_key("shop"), b"[" * 50_000, False),
         (app_key("shop"), b" " * 60_001, False),
         (app_key("shop"), b"\xff", False),
-        (ENROLMENT_KEY, changed(ENROLMENT, key="ed25519:x"), False),
-        (ENROLMENT_KEY, changed(ENROLMENT, key=None), False),
-        (ENROLMENT_KEY, changed(ENROLMENT, expires="2027"), False),
-        (ENROLMENT_KEY, changed(ENROLMENT, apps=["a\n"]), False),
-        (ENROLMENT_KEY, changed(ENROLMENT, host_id="shop-2"), False),
-        (ENROLMENT_KEY, changed(ENROLMENT, cluster="a.b"), False),
+        (ENROLLMENT_KEY, changed(ENROLLMENT, key="ed25519:x"), False),
+        (ENROLLMENT_KEY, changed(ENROLLMENT, key=None), False),
+        (ENROLLMENT_KEY, changed(ENROLLMENT, expires="2027"), False),
+        (ENROLLMENT_KEY, changed(ENROLLMENT, apps=["a\n"]), False),
+        (ENROLLMENT_KEY, changed(ENROLLMENT, host_id="shop-2"), False),
+        (ENROLLMENT_KEY, changed(ENROLLMENT, cluster="a.b"), False),
     ],
 )
 def test_what_this_version_cannot_read_is_not_read_in_part(

@@ -85,7 +85,7 @@ def app_families(apps: Mapping[str, AppTotals]) -> Iterator[Family]:
     )
     yield Family(
         "smartgw_upstream_requests_total",
-        "Finished requests for an app by route and upstream, and for a catalogue by model and "
+        "Finished requests for an app by route and upstream, and for a catalog by model and "
         "deployment.",
         "counter",
         {

@@ -121,8 +121,8 @@ def _members(app: Mapping[str, Any]) -> Iterator[str]:
         name: [*map(_caller_text, value)] if isinstance(value, list) else value
         for name, value in app.items()
     }
-    if app.get("catalogue") is not None:
-        fields["catalogue"] = list(app["catalogue"]["models"])
+    if app.get("catalog") is not None:
+        fields["catalog"] = list(app["catalog"]["models"])
     return field_lines(fields, 10)
 
 

@@ -275,5 +275,5 @@ OPTIONS: Final = (
     Option("state", choices=STATES),
 )
 """The options of `smartgw apps set`, in the order of its help."""
-MEMBERS: Final = (*dict.fromkeys(option.field for option in OPTIONS), "catalogue")
+MEMBERS: Final = (*dict.fromkeys(option.field for option in OPTIONS), "catalog")
 """The writable fields. A PUT replaces the whole app, so a change must send all of them back."""

@@ -41,7 +41,7 @@ _SECTIONS: Final = frozenset(
     (
         "apps",
         "rules",
-        "enrolments",
+        "enrollments",
         "domains",
         "zones",
         "tenants",

@@ -42,7 +42,7 @@ _MOST_ADDRESSES: Final = 8
 class OwnLook:
     """Runs the checks.
 
-    `judge` refuses addresses that must not be dialled. `port` is that of the authorities.
+    `judge` refuses addresses that must not be dialed. `port` is that of the authorities.
     """
 
     def __init__(self, authority: Authority, judge: Judge, port: Callable[[], int]) -> None:
@@ -53,7 +53,7 @@ class OwnLook:
     async def over_http(self, name: str, token: str, answer: str) -> str:
         """Return what is wrong at one of the addresses of a hostname, or "" if all have the answer.
 
-        An address that must not be dialled is reported only if there is no other error.
+        An address that must not be dialed is reported only if there is no other error.
         """
         addresses = await self._authority.addresses(name)
         if not addresses:

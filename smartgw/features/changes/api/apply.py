@@ -149,7 +149,7 @@ async def authorize_names(call: Call, body: ChangeWrite, durable: DurableState) 
     This only saves work. The parsed change is authorized again when it is stored.
     """
     if call.tenants is not None and len(body.apps) + len(body.rules) <= MAX_CHANGE:
-        if body.enrolments or body.zones or body.tenants or body.plugins is not None:
+        if body.enrollments or body.zones or body.tenants or body.plugins is not None:
             call.allow(None)
         if _foreign_app(call, body, durable.desired) is not None:
             # It may have been registered at another gateway a moment ago.
@@ -175,7 +175,7 @@ def _foreign_app(call: Call, body: ChangeWrite, desired: Desired) -> str | None:
     return None
 
 
-def authorise(call: Call, document: ChangeDocument, desired: Desired, *, dry_run: bool) -> None:
+def authorize(call: Call, document: ChangeDocument, desired: Desired, *, dry_run: bool) -> None:
     """Raise ApiError unless a caller may make a change. Apps without a tenant become its own."""
     # A dry run shows the present records, and changes none.
     rights, right = call.service.rights, Right.READ if dry_run else Right.WRITE
@@ -302,7 +302,7 @@ class ApplyApi(Endpoints, tag="changes"):
     async def apply_change(self, call: Call) -> Reply:
         """Write and delete many records as one.
 
-        JSON or TOML with `apps` and `rules` by app id, `enrolments` by `cluster/host`, `domains`,
+        JSON or TOML with `apps` and `rules` by app id, `enrollments` by `cluster/host`, `domains`,
         `zones` and `tenants` by name, `plugins` for all apps, `delete` with names such as
         `apps/shop`, `manager`, `prune`, `force`, `note`, `dry_run` and `rollout`, each optional. Up
         to 1,000 records come into force together, or none of them is stored. Zones are stored
@@ -341,7 +341,7 @@ class ApplyApi(Endpoints, tag="changes"):
         self, call: Call, body: ChangeWrite, document: ChangeDocument, desired: Desired
     ) -> _Planned:
         """Authorize a document, and add the records to prune and the managers."""
-        authorise(call, document, desired, dry_run=body.dry_run)
+        authorize(call, document, desired, dry_run=body.dry_run)
         is_rollout = body.rollout is not None
         if body.manager is None or document.faults:
             return _Planned(
@@ -408,7 +408,7 @@ class ApplyApi(Endpoints, tag="changes"):
             await self._deletions.prepare(self._durable().desired)
 
         def resolve(desired: Desired) -> _Planned:
-            authorise(call, document, desired, dry_run=body.dry_run)
+            authorize(call, document, desired, dry_run=body.dry_run)
             _check_since(desired, () if body.force else records)
             inventories = self._inventories.at(desired)
             assignments = assignments_for_rollback(

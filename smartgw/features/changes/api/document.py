@@ -1,6 +1,6 @@
 """Parses the document of a change, and plans its records for a state (contract 16.2).
 
-A record is named by its section and id: `apps/shop`, `rules/shop`, `enrolments/eu-1/shop-1`,
+A record is named by its section and id: `apps/shop`, `rules/shop`, `enrollments/eu-1/shop-1`,
 `domains/shop/www.example.com`, `zones/example.com`, `tenants/acme`, and `plugins` for those of all
 apps.
 """
@@ -44,9 +44,9 @@ from smartgw.features.domains.api import DomainWrite, moved_claims, released_cla
 from smartgw.features.domains.names import canonical_domain
 from smartgw.features.domains.public_suffixes import is_public_suffix
 from smartgw.features.domains.records import DomainClaim, claim_of_key, domain_key, get_claim
-from smartgw.features.hosts.api.enrollments import enrolment_of
-from smartgw.features.hosts.api.models import EnrolmentWrite
-from smartgw.features.hosts.records import enrolment_key
+from smartgw.features.hosts.api.enrollments import enrollment_of
+from smartgw.features.hosts.api.models import EnrollmentWrite
+from smartgw.features.hosts.records import enrollment_key
 from smartgw.features.rollouts.api import RolloutView, RolloutWrite
 from smartgw.features.tenants.api import TenantWrite, tenant_of
 from smartgw.features.tenants.records import Tenant, tenant_key
@@ -76,7 +76,7 @@ class ChangeWrite(Model):
     apps: dict[str, Any] = Field(default={}, examples=[{"shop": {"limit": 600}}])
     rules: dict[str, Any] = Field(default={}, examples=[{}], description="By app.")
     plugins: list[Any] | None = Field(default=None, examples=[None], description="For all apps.")
-    enrolments: dict[str, Any] = Field(default={}, examples=[{}], description="By `cluster/host`.")
+    enrollments: dict[str, Any] = Field(default={}, examples=[{}], description="By `cluster/host`.")
     domains: dict[str, Any] = Field(
         default={},
         examples=[{"www.example.com": {"app": "shop"}}],
@@ -148,7 +148,7 @@ class AppliedChange(Model):
 
 PLUGINS: Final = "plugins"
 _NAMES: Final = (
-    "must be apps/APP, rules/APP, enrolments/CLUSTER/HOST, domains/APP/DOMAIN, zones/ZONE, "
+    "must be apps/APP, rules/APP, enrollments/CLUSTER/HOST, domains/APP/DOMAIN, zones/ZONE, "
     "tenants/TENANT or plugins"
 )
 
@@ -300,7 +300,7 @@ def read_document(body: ChangeWrite, reserved: Reserved) -> ChangeDocument:
     sections = {
         "apps": body.apps,
         "rules": body.rules,
-        "enrolments": body.enrolments,
+        "enrollments": body.enrollments,
         "tenants": body.tenants,
     }
     count = sum(map(len, (*sections.values(), body.domains, body.zones, body.delete)))
@@ -376,7 +376,7 @@ def _content(document: ChangeDocument, section: str, name: str, value: Any) -> C
             document.stateless.add(record.key)
     else:
         cluster, _, host_id = name.partition("/")
-        record = enrolment_of(cluster, host_id, validated(EnrolmentWrite, data))
+        record = enrollment_of(cluster, host_id, validated(EnrollmentWrite, data))
     if len(encode(record)) > MAX_BYTES:
         raise ValueError(f"is larger than {MAX_BYTES} bytes; shorten its lists")
     return record
@@ -432,9 +432,9 @@ def key_named(name: str) -> str:
             raise ValueError("must be domains/APP/DOMAIN, with the domain in lowercase ASCII")
         return domain_key(domain, check_app_id(app_id))
     cluster, slash, host_id = rest.partition("/")
-    if section != "enrolments" or not slash:
+    if section != "enrollments" or not slash:
         raise ValueError(_NAMES)
-    return enrolment_key(check_id("cluster id", cluster), check_id("host id", host_id))
+    return enrollment_key(check_id("cluster id", cluster), check_id("host id", host_id))
 
 
 def pointer_to(key: str) -> str:

@@ -102,7 +102,7 @@ def _changes(args: argparse.Namespace) -> int:
 
 ROLLBACK_EXAMPLES = f"""\
 The records of that one change become what they were before it. Other changes stay. smartgw changes
-lists the generations. Changes of apps, rules, plugins, enrolments, domains and tenants can be
+lists the generations. Changes of apps, rules, plugins, enrollments, domains and tenants can be
 undone.
 
 {WHERE}

@@ -58,11 +58,11 @@ export function plot() {
   }
   chart?.destroy();
   // Asked for at each drawing, since light may have become dark.
-  const colour = (id, property = "color") => () => getComputedStyle($(id))[property];
-  const grid = { stroke: colour("chart", "borderBottomColor"), width: 1 };
-  const axis = { stroke: colour("chart"), grid, ticks: { show: false } };
+  const color = (id, property = "color") => () => getComputedStyle($(id))[property];
+  const grid = { stroke: color("chart", "borderBottomColor"), width: 1 };
+  const axis = { stroke: color("chart"), grid, ticks: { show: false } };
   const lines = Object.entries(DASHES).map(([name, dash]) =>
-    ({ stroke: colour(name), width: 2, dash, scale: name.endsWith("_ms") ? "ms" : "y", points: { show: false } }));
+    ({ stroke: color(name), width: 2, dash, scale: name.endsWith("_ms") ? "ms" : "y", points: { show: false } }));
   const options = {
     ...size(place),
     legend: { show: false },

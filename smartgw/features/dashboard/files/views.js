@@ -151,7 +151,7 @@ const TUNNELS = [
 ];
 
 function host(one, requests, events, { present }) {
-  const enrol = `smartgw enrol ${one.host_id} --key ${one.key}${one.apps.map(id => ` --app ${id}`).join("")}`;
+  const enroll = `smartgw enroll ${one.host_id} --key ${one.key}${one.apps.map(id => ` --app ${id}`).join("")}`;
   return html`<h2>${one.host_id}</h2>
     ${about(present, "host", one.host_id)}
     ${facts([
@@ -166,7 +166,7 @@ function host(one, requests, events, { present }) {
       ["Region", one.region],
       ["Version", one.version],
       ["Key", one.key],
-      ["To enrol it", one.reason === "not_enrolled" ? advice(enrol) : ""],
+      ["To enroll it", one.reason === "not_enrolled" ? advice(enroll) : ""],
       ["To change it", drain(one)],
     ])}
     ${one.tunnels.length ? section("Tunnels", table("Tunnels", TUNNELS, one.tunnels.map((each, key) => ({ ...each, key })))) : nothing}

@@ -243,7 +243,7 @@ class ZoneWrites:
 
     @contextlib.asynccontextmanager
     async def _turn(self, origin: bytes) -> AsyncIterator[None]:
-        """Serialise the changes of a zone, for a limited time.
+        """Serialize the changes of a zone, for a limited time.
 
         Concurrent changes would conflict in the store, and all but one would have to be repeated.
         """

@@ -24,7 +24,7 @@ from smartgw.control.api.relay import ReadCall
 from smartgw.control.api.responses import ApiError, json_body, rfc3339
 from smartgw.control.context import Context
 from smartgw.features.hosts.api.models import HostBriefs, HostFull, HostFulls
-from smartgw.features.hosts.dialled import TunnelledHosts
+from smartgw.features.hosts.dialed import TunneledHosts
 from smartgw.features.hosts.known_hosts import KnownHosts
 from smartgw.features.hosts.status import HOSTS_AT_ONCE
 from smartgw_hosts.registry.records import HostRecord
@@ -40,14 +40,14 @@ class HostsApi(Endpoints, tag="hosts"):
         self,
         gateway: Context,
         known: KnownHosts,
-        dialled: TunnelledHosts,
+        dialed: TunneledHosts,
         is_closed: Callable[[str], bool],
     ) -> None:
         self._is_closed = is_closed
         relay = gateway.api.relay
         self._gateway = gateway
         self._known = known
-        self._dialled = dialled
+        self._dialed = dialed
         self._made_at = float("-inf")
         self._made = asyncio.Lock()
         self._hosts: list[tuple[str, str]] = []
@@ -68,11 +68,11 @@ class HostsApi(Endpoints, tag="hosts"):
         found = heapq.nsmallest(query.limit + 1, later, key=lambda host: host.host_id)
         more = len(found) > query.limit
         found = found[: query.limit]
-        now, dialled = time.monotonic(), self._dialled
+        now, dialed = time.monotonic(), self._dialed
         offset = time.time() - now
         return Reply(
             {
-                "hosts": [host_json(host, now, offset, dialled, self._is_closed) for host in found],
+                "hosts": [host_json(host, now, offset, dialed, self._is_closed) for host in found],
                 "next_cursor": found[-1].host_id if more else None,
             }
         )
@@ -88,8 +88,8 @@ class HostsApi(Endpoints, tag="hosts"):
         host = self._known.find(call.path["host_id"])
         if host is None:
             raise unknown_host(call.path["host_id"])
-        now, dialled = time.monotonic(), self._dialled
-        return Reply(host_json(host, now, time.time() - now, dialled, self._is_closed))
+        now, dialed = time.monotonic(), self._dialed
+        return Reply(host_json(host, now, time.time() - now, dialed, self._is_closed))
 
     @endpoint(
         "GET",
@@ -154,17 +154,17 @@ def host_json(
     host: HostRecord,
     now: float,
     offset: float,
-    dialled: TunnelledHosts | None = None,
+    dialed: TunneledHosts | None = None,
     is_closed: Callable[[str], bool] = lambda _: False,
 ) -> dict[str, Any]:
     """Return a host as JSON.
 
     Args:
         offset: converts monotonic times to Unix seconds.
-        dialled: the hosts that have tunnels.
+        dialed: the hosts that have tunnels.
         is_closed: returns whether an app is not for everybody, yet open on the host's own port.
     """
-    tunnels = {} if dialled is None else dialled.tunnels(host.host_id)
+    tunnels = {} if dialed is None else dialed.tunnels(host.host_id)
     verified = None if host.verified_at is None else rfc3339(host.verified_at + offset)
     return {
         "host_id": host.host_id,
@@ -197,5 +197,5 @@ def host_json(
             }
             for (place, _), tunnel in tunnels.items()
         ],
-        "last_tunnel_end": (dialled and dialled.last_end(host.host_id)) or None,
+        "last_tunnel_end": (dialed and dialed.last_end(host.host_id)) or None,
     }

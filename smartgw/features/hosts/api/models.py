@@ -14,9 +14,9 @@ from smartgw.control.api.models import (
     Time,
     request_model,
 )
-from smartgw.features.hosts.records import ENROLMENT_FIELDS, TOKEN_FIELDS
-from smartgw.features.hosts.tokens import EnrolmentToken
-from smartgw_hosts.protocol.enrolment import Enrolment
+from smartgw.features.hosts.records import ENROLLMENT_FIELDS, TOKEN_FIELDS
+from smartgw.features.hosts.tokens import EnrollmentToken
+from smartgw_hosts.protocol.enrollment import Enrollment
 
 
 class HostBrief(Model):
@@ -83,12 +83,12 @@ class HostFulls(Model):
     next_cursor: NextCursor
 
 
-class EnrolmentWrite(request_model(Enrolment, ENROLMENT_FIELDS)):  # type: ignore[misc]
+class EnrollmentWrite(request_model(Enrollment, ENROLLMENT_FIELDS)):  # type: ignore[misc]
     """The key and the permissions of a host."""
 
 
-class EnrolmentResource(StoredObject):
-    """An enrolment, as in force at this gateway."""
+class EnrollmentResource(StoredObject):
+    """An enrollment, as in force at this gateway."""
 
     host_id: str = Field(examples=["shop-1"])
     cluster: str = Field(examples=["eu-1"])
@@ -98,26 +98,26 @@ class EnrolmentResource(StoredObject):
     expires: Time | None
 
 
-class Enrolments(StoredPage):
-    """A page of enrolments."""
+class Enrollments(StoredPage):
+    """A page of enrollments."""
 
-    enrolments: list[EnrolmentResource]
+    enrollments: list[EnrollmentResource]
 
 
-class EnrolmentsPage(Page):
-    """Selects a page of enrolments."""
+class EnrollmentsPage(Page):
+    """Selects a page of enrollments."""
 
     cluster: Id | None = Field(
         default=None, description="Only hosts of this cluster.", examples=["eu-1"]
     )
 
 
-class TokenWrite(request_model(EnrolmentToken, TOKEN_FIELDS)):  # type: ignore[misc]
-    """An enrolment token. Its secret stays with the caller."""
+class TokenWrite(request_model(EnrollmentToken, TOKEN_FIELDS)):  # type: ignore[misc]
+    """An enrollment token. Its secret stays with the caller."""
 
 
 class TokenResource(StoredObject):
-    """An enrolment token, as in force at this gateway."""
+    """An enrollment token, as in force at this gateway."""
 
     token_id: str = Field(examples=["join-4f1c9a"])
     cluster: str = Field(examples=["eu-1"])
@@ -136,6 +136,6 @@ class TokenResource(StoredObject):
 
 
 class Tokens(StoredPage):
-    """A page of enrolment tokens."""
+    """A page of enrollment tokens."""
 
     tokens: list[TokenResource]

@@ -172,8 +172,8 @@ def _cause(entry: "RecordedInput") -> str:
             return f"verdict of challenge {told[0]}: {told[1]}{told[2] and ', ' + told[2]}"
         case "suspect":
             return f"the data path could not reach {told[0]}"
-        case "enrol":
-            return f"enrolment list of {len(told[1])}"
+        case "enroll":
+            return f"enrollment list of {len(told[1])}"
         case "restore":
             return f"{len(told[1])} hosts of the snapshot"
         case "tick":

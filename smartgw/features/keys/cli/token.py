@@ -87,7 +87,7 @@ def _of_an_issuer(text: str, path: Path) -> str:
     if place >= 0:
         return f"{text[:place]}, and a key is never overwritten; choose another name"
     return text.replace("`smartgw keygen`", f"`smartgw token {path} --keygen`").replace(
-        " and enrol that", ""
+        " and enroll that", ""
     )
 
 

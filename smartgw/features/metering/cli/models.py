@@ -1,4 +1,4 @@
-"""`smartgw models`: the models of catalogues, and their deployments (contract 13.14, 12.4)."""
+"""`smartgw models`: the models of catalogs, and their deployments (contract 13.14, 12.4)."""
 
 import argparse
 import json
@@ -22,16 +22,16 @@ from smartgw.cli.output import listing, print_result
 from smartgw.cli.parser import Command, argument, checked
 from smartgw.features.apps.cli.apps import change
 from smartgw.features.apps.cli.options import CALLERS, METERING_OPTIONS, changed_fields
-from smartgw.routing.model_catalogue import ANY_MODEL, ERROR_STATUSES, MAX_WEIGHT
+from smartgw.routing.model_catalog import ANY_MODEL, ERROR_STATUSES, MAX_WEIGHT
 from smartgw_hosts.protocol.ids import check_id
 
 _APP_OPTIONS = (CALLERS, *METERING_OPTIONS)
 
 
 EXAMPLES = f"""\
-A catalogue is an app that has models instead of hosts. Its clients name a model, and one of the
+A catalog is an app that has models instead of hosts. Its clients name a model, and one of the
 model's deployments gets the call. A deployment is an id and the app whose hosts serve it. `set`
-makes the catalogue if there is none. What is changed is in force within two seconds.
+makes the catalog if there is none. What is changed is in force within two seconds.
 
 Options of a deployment follow it after commas: `priority` (lower numbers are tried first, default
 0), `model` (the name that its servers expect), and other `llm` settings such as `output`, `cap`,
@@ -63,23 +63,23 @@ def run(args: argparse.Namespace) -> int:
         return _list(api, args)
 
     def changed(app: Mapping[str, Any]) -> dict[str, Any]:
-        catalogue = dict(app.get("catalogue") or {"models": {}, "default": None})
-        models = catalogue["models"] = dict(catalogue["models"])
-        fallback_on = catalogue["fallback_on"] = dict(catalogue.get("fallback_on", {}))
+        catalog = dict(app.get("catalog") or {"models": {}, "default": None})
+        models = catalog["models"] = dict(catalog["models"])
+        fallback_on = catalog["fallback_on"] = dict(catalog.get("fallback_on", {}))
         if args.action == "remove":
             fallback_on.pop(args.model, None)
             if models.pop(args.model, None) is None:
                 raise CommandError(f"{args.app} has no model {args.model}; smartgw models")
-            if catalogue["default"] == args.model:
-                catalogue["default"] = None
-            return {"catalogue": catalogue}
+            if catalog["default"] == args.model:
+                catalog["default"] = None
+            return {"catalog": catalog}
         if args.deployments or args.model not in models:
             models[args.model] = args.deployments
         if args.fallback_on is not None:
             fallback_on[args.model] = args.fallback_on
         if args.default is not None:
-            catalogue["default"] = args.model if args.default == "yes" else None
-        changes: dict[str, Any] = {"catalogue": catalogue, "protocol": "llm"}
+            catalog["default"] = args.model if args.default == "yes" else None
+        changes: dict[str, Any] = {"catalog": catalog, "protocol": "llm"}
         changes |= changed_fields(_APP_OPTIONS, args, {**app, **changes})
         if args.price is not None:
             llm = changes.get("llm", app.get("llm")) or {}
@@ -88,7 +88,7 @@ def run(args: argparse.Namespace) -> int:
         return changes
 
     app = done(change(api, args.app, changed), (200, 201))
-    found = app["catalogue"]["models"].get(args.model)
+    found = app["catalog"]["models"].get(args.model)
     text = "is removed from" if found is None else "is a model of"
     names = ", ".join(app["served"]) or "no hostname"
     lines = [f"{args.model} {text} {args.app}, served as {names}"]
@@ -96,7 +96,7 @@ def run(args: argparse.Namespace) -> int:
         lines += _access_notes(api, app, found)
         if args.deployments:
             lines.append(_SHARED_CACHE)
-    return print_result(args, app["catalogue"], lines)
+    return print_result(args, app["catalog"], lines)
 
 
 def _price(text: str) -> tuple[str, float]:
@@ -132,21 +132,21 @@ def _access_notes(
 
 def _list(api: ApiClient, args: argparse.Namespace) -> int:
     apps = api.list_all("/api/v3/apps", "apps")["apps"]
-    found = {app["app_id"]: app["catalogue"] for app in apps if app.get("catalogue")}
-    return print_result(args, {"catalogues": found}, _table(found))
+    found = {app["app_id"]: app["catalog"] for app in apps if app.get("catalog")}
+    return print_result(args, {"catalogs": found}, _table(found))
 
 
-def _table(catalogues: Mapping[str, Any]) -> Iterator[str]:
+def _table(catalogs: Mapping[str, Any]) -> Iterator[str]:
     rows = []
-    for app_id, catalogue in catalogues.items():
-        for model, deployments in catalogue["models"].items():
+    for app_id, catalog in catalogs.items():
+        for model, deployments in catalog["models"].items():
             shown = [_format_deployment(one) for one in deployments]
-            if statuses := catalogue.get("fallback_on", {}).get(model):
+            if statuses := catalog.get("fallback_on", {}).get(model):
                 shown.append(f"also falls back on {' and '.join(map(str, statuses))}")
-            default = " (default)" if model == catalogue["default"] else ""
+            default = " (default)" if model == catalog["default"] else ""
             rows.append((app_id, model + default, ", ".join(shown) or "-"))
-    none = "no app is a catalogue; smartgw models set APP MODEL ID=APP"
-    return listing(("CATALOGUE", "MODEL", "DEPLOYMENTS"), rows, none)
+    none = "no app is a catalog; smartgw models set APP MODEL ID=APP"
+    return listing(("CATALOG", "MODEL", "DEPLOYMENTS"), rows, none)
 
 
 def _format_deployment(deployment: Mapping[str, Any]) -> str:
@@ -211,7 +211,7 @@ def _target(text: str) -> dict[str, Any]:
     return {"id": deployment_id, "app": app, "weight": 1}
 
 
-_APP = argument("app", metavar="CATALOGUE", help="the app id of the catalogue")
+_APP = argument("app", metavar="CATALOG", help="the app id of the catalog")
 _MODEL = argument("model", metavar="MODEL", help="the model's name, as clients write it")
 
 
@@ -221,7 +221,7 @@ COMMAND = Command(
     arguments=GATEWAY,
     run=run,
     actions={
-        "list": action("the models of all catalogues"),
+        "list": action("the models of all catalogs"),
         "set": action(
             "add a model, or change it",
             _APP,

@@ -9,7 +9,7 @@ from smartgw.features.metering.data.body_reader import BadCall
 from smartgw.features.metering.data.call import MeteredCall
 from smartgw.features.metering.data.held_body import HeldBody
 from smartgw.features.metering.data.usage import TokenCounts
-from smartgw.routing.model_catalogue import ANY_MODEL, cost_of, find_price
+from smartgw.routing.model_catalog import ANY_MODEL, cost_of, find_price
 from smartgw.transport.exchange import Exchange
 
 MAX_NAMES_PER_CALLER: Final = 16
@@ -70,7 +70,7 @@ def report_call(
         wall: the same moment in Unix seconds.
     """
     llm = call.llm
-    catalog = call.terms.catalogue
+    catalog = call.terms.catalog
     assert llm is not None
     assert exchange.vhost is not None
     deployed = exchange.deployed

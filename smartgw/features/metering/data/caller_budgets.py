@@ -34,7 +34,7 @@ class CallerBudgets:
     ) -> None:
         """`caller`: a word without spaces that no other caller has.
 
-        `model`: such a word for a model of a catalogue. Each has a budget of its own.
+        `model`: such a word for a model of a catalog. Each has a budget of its own.
         `tenant`: see `Budget`.
         """
         self.limits = limits

@@ -11,7 +11,7 @@ from smartgw.base.vault import key_files
 from smartgw.features.metering.data.call import MeteredCall
 from smartgw.features.metering.data.filter import CallMeter
 from smartgw.features.metering.data.model_router import ModelRouter
-from smartgw.features.metering.data.models import Catalogues
+from smartgw.features.metering.data.models import Catalogs
 from smartgw.features.metering.data.response_ids import ResponseKeys
 from smartgw.features.metering.data.stored_responses import StoredResponses
 from smartgw.proxy.hooks import Filter, Recorder
@@ -38,18 +38,18 @@ class Metering(Extension):
 
     def __init__(self, proxy: Proxy, settings: Settings, random_key: bytes) -> None:
         self._meter = proxy.limits.meter
-        self._catalogues = Catalogues(settings, proxy.router)
-        models = ModelRouter(proxy, self._catalogues.cooldowns)
+        self._catalogs = Catalogs(settings, proxy.router)
+        models = ModelRouter(proxy, self._catalogs.cooldowns)
         responses = StoredResponses(proxy.router, load_response_keys(settings, random_key))
-        self._calls = CallMeter(settings, proxy, self._catalogues, responses, models)
+        self._calls = CallMeter(settings, proxy, self._catalogs, responses, models)
         proxy.router.calls = self._calls
         proxy.router.models = models
-        proxy.filters.receive_deployment = self._catalogues.receive
+        proxy.filters.receive_deployment = self._catalogs.receive
         proxy.filters.add(Filter("price", self._calls.begin, explain=self._explain))
 
     def configure(self, settings: Settings) -> None:
         self._calls.configure(settings)
-        self._catalogues.configure(settings)
+        self._catalogs.configure(settings)
 
     def _explain(self, recorder: Recorder, exchange: Exchange) -> bool:
         """Record the price, and for a catalog the deployments of its default or first model."""
@@ -64,11 +64,11 @@ class Metering(Extension):
         price = "what it uses, by tokens" if units is None else counted(units, "unit")
         recorder.step("price", f"it costs {price}")
         recorder.deferred.append(partial(self._explain_budgets, recorder, exchange, call))
-        catalogue = call.terms.catalogue
-        if catalogue is None:
+        catalog = call.terms.catalog
+        if catalog is None:
             return True
-        model = catalogue.default or next(iter(catalogue.models), "")
-        reason = self._catalogues.choose(exchange, catalogue, model)
+        model = catalog.default or next(iter(catalog.models), "")
+        reason = self._catalogs.choose(exchange, catalog, model)
         if reason is not None:
             recorder.refuse("model", reason)
         elif (first := exchange.deployed) is not None:

@@ -41,7 +41,7 @@ from smartgw.features.metering.data.model_list import (
     retrieved_model,
 )
 from smartgw.features.metering.data.model_router import ModelRouter
-from smartgw.features.metering.data.models import Catalogues, content_type
+from smartgw.features.metering.data.models import Catalogs, content_type
 from smartgw.features.metering.data.operations import (
     find_operation,
     find_rewritten,
@@ -73,7 +73,7 @@ from smartgw.proxy.upstreams import target_of
 from smartgw.routing.access_policy import MAX_TEXT, OPEN, AppProtocol, LlmTerms, TokenWeights
 from smartgw.routing.clusters.retries import Failure
 from smartgw.routing.consumer import may_ask
-from smartgw.routing.model_catalogue import Catalogue
+from smartgw.routing.model_catalog import Catalog
 from smartgw.transport.body_memory import BodyRoom
 from smartgw.transport.exchange import Exchange, FilterAction, Sent
 from smartgw.transport.headers import first_value
@@ -99,13 +99,13 @@ class CallMeter(CallHandler):
         self,
         settings: Settings,
         proxy: Proxy,
-        catalogues: Catalogues,
+        catalogs: Catalogs,
         responses: StoredResponses,
         models: ModelRouter,
     ) -> None:
         self._proxy = proxy
         self._meter = proxy.limits.meter
-        self._catalogues = catalogues
+        self._catalogs = catalogs
         self._responses = responses
         self._models = models
         self._room = BodyRoom(settings.limits.held_bytes)
@@ -125,8 +125,8 @@ class CallMeter(CallHandler):
         terms = exchange.vhost.policy.terms
         if terms is None and exchange.consumer is None:
             return None
-        if terms is not None and terms.catalogue is not None:
-            answer = self._catalogues.answer(exchange, terms.catalogue)
+        if terms is not None and terms.catalog is not None:
+            answer = self._catalogs.answer(exchange, terms.catalog)
             if answer is not None:
                 return answer
         call, request = self.foresee(exchange), exchange.request
@@ -151,9 +151,9 @@ class CallMeter(CallHandler):
         call.stored = stored
         if stored is not None and stored.in_path:
             reason = self._responses.resolve(exchange, stored, None)
-            if reason is not None or terms.catalogue is None:
+            if reason is not None or terms.catalog is None:
                 return reason
-        needs_body = stored is not None or terms.catalogue is not None or _hides_model(exchange)
+        needs_body = stored is not None or terms.catalog is not None or _hides_model(exchange)
         if call.format is None and not needs_body and not _renames(request, terms.llm):
             _allow_fallback(exchange, call, "")
             return None
@@ -291,7 +291,7 @@ class CallMeter(CallHandler):
         call.holding = False
         exchange.pending = body.parts
         exchange.pending_size = body.size
-        catalogue, consumer, asked = call.terms.catalogue, exchange.consumer, ""
+        catalog, consumer, asked = call.terms.catalog, exchange.consumer, ""
         try:
             if body.size or call.format is not None:
                 body.finish()
@@ -301,20 +301,20 @@ class CallMeter(CallHandler):
                 if reason is not None:
                     return reason
             is_limited = consumer is not None and consumer.is_limited
-            if catalogue is not None or is_limited or call.format is None:
-                default = llm.model if catalogue is None else catalogue.default
+            if catalog is not None or is_limited or call.format is None:
+                default = llm.model if catalog is None else catalog.default
                 if call.stored is not None and call.stored.home is not None:
                     default = call.stored.home.model or default
                 asked = requested_model(body, body.content_type, default)
-                if catalogue is None:
+                if catalog is None:
                     asked = llm.model or asked
                 if not may_ask(consumer, asked):
                     return _forbidden_model(exchange, asked)
-            if catalogue is not None:
-                reason = self._choose(exchange, catalogue, asked)
+            if catalog is not None:
+                reason = self._choose(exchange, catalog, asked)
                 if reason is not None:
                     return reason
-                llm = self._catalogues.terms_for(exchange, catalogue, llm)
+                llm = self._catalogs.terms_for(exchange, catalog, llm)
                 if call.format is not None:
                     remove_client_salts(body)
             _allow_fallback(exchange, call, asked)
@@ -323,14 +323,14 @@ class CallMeter(CallHandler):
             return _bad(exchange, error)
         return None
 
-    def _choose(self, exchange: Exchange, catalogue: Catalogue, model: str) -> Reason | None:
+    def _choose(self, exchange: Exchange, catalog: Catalog, model: str) -> Reason | None:
         """Choose the deployment of a call. For a stored response, only its home will do."""
         stored = call_of(exchange).stored
         home = None if stored is None else stored.home
         if home is None or exchange.mark is not None:
-            return self._catalogues.choose(exchange, catalogue, model)
-        found = deployment_of(catalogue, model, home)
-        return found if isinstance(found, Reason) else self._catalogues.pin(exchange, model, found)
+            return self._catalogs.choose(exchange, catalog, model)
+        found = deployment_of(catalog, model, home)
+        return found if isinstance(found, Reason) else self._catalogs.pin(exchange, model, found)
 
     def _plan(self, exchange: Exchange, call: MeteredCall, llm: LlmTerms) -> None:
         """Decide the reservation and the body changes under these settings. Raises BadCall."""
@@ -379,9 +379,9 @@ class CallMeter(CallHandler):
             BadCall: the call is invalid under the settings of that deployment.
         """
         terms = call.terms
-        if terms.catalogue is None or terms.llm is None:
+        if terms.catalog is None or terms.llm is None:
             return
-        llm = self._catalogues.terms_for(exchange, terms.catalogue, terms.llm)
+        llm = self._catalogs.terms_for(exchange, terms.catalog, terms.llm)
         if llm == call.llm and not self._has_other_limits(exchange, call, llm):
             return
         if call.taken and call.charged is not None:
@@ -725,19 +725,19 @@ def _renames(request: RequestHead, llm: LlmTerms) -> bool:
 def _allow_fallback(exchange: Exchange, call: MeteredCall, model: str) -> None:
     """Decide after which failures another server may get a call (13.27). Raises BadCall."""
     fallback = call.fallback
-    catalogue = call.terms.catalogue
+    catalog = call.terms.catalog
     request = exchange.request
     assert fallback is not None
     if request.method == b"POST":
         call.repeatable = is_repeatable(call.format, request.target, call.body)
-    if catalogue is not None and model in catalogue.fallback_on:
-        fallback.statuses = DECLINED.union(catalogue.fallback_on[model])
+    if catalog is not None and model in catalog.fallback_on:
+        fallback.statuses = DECLINED.union(catalog.fallback_on[model])
 
 
 def _sender_falls_back(exchange: Exchange, call: MeteredCall) -> bool:
     """Return whether a forwarded call has failed so that its sender tries another server."""
     fallback = call.fallback
-    if fallback is None or exchange.mark is None or call.terms.catalogue is None:
+    if fallback is None or exchange.mark is None or call.terms.catalog is None:
         return False
     if exchange.reason is None:
         return call.declined

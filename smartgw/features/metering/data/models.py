@@ -1,4 +1,4 @@
-"""Finds the deployment that serves a call of a catalogue (contract 13.16 to 13.19)."""
+"""Finds the deployment that serves a call of a catalog (contract 13.16 to 13.19)."""
 
 import json
 import os
@@ -18,9 +18,9 @@ from smartgw.proxy.router import Router
 from smartgw.routing.access_policy import LLM_GAP, LlmTerms
 from smartgw.routing.clusters.forward_tokens import ForwardToken
 from smartgw.routing.consumer import Consumer, may_ask
-from smartgw.routing.model_catalogue import (
+from smartgw.routing.model_catalog import (
     Candidate,
-    Catalogue,
+    Catalog,
     Deployment,
     Standing,
     candidates,
@@ -39,7 +39,7 @@ _MODELS: Final = b"/v1/models"
 _JSON: Final = (b"Content-Type: application/json",)
 
 
-class Catalogues:
+class Catalogs:
     """Chooses deployments for the calls of this process.
 
     Attributes:
@@ -58,8 +58,8 @@ class Catalogues:
         names = settings.proxy.cache_salt_field, settings.proxy.media_salt_field
         self._salt_names = tuple(name.encode() for name in names)
 
-    def answer(self, exchange: Exchange, catalogue: Catalogue) -> Reason | FilterAction | None:
-        """Answer a request for the models of a catalogue. Return None for any other request.
+    def answer(self, exchange: Exchange, catalog: Catalog) -> Reason | FilterAction | None:
+        """Answer a request for the models of a catalog. Return None for any other request.
 
         It makes no difference whether hosts are up.
         """
@@ -71,14 +71,14 @@ class Catalogues:
         app_id, rest = vhost.app_id, path[len(_MODELS) :]
         found: object
         if not rest:
-            names = _allowed(catalogue, exchange.consumer)
+            names = _allowed(catalog, exchange.consumer)
             found = {"object": "list", "data": [listed(app_id, name) for name in names]}
         elif rest[:1] != b"/":
             return None
         else:
             name = unquote_to_bytes(rest[1:]).decode(errors="replace")
-            if name not in catalogue.models or not may_ask(exchange.consumer, name):
-                exchange.detail = _available(catalogue, exchange.consumer)
+            if name not in catalog.models or not may_ask(exchange.consumer, name):
+                exchange.detail = _available(catalog, exchange.consumer)
                 return Reason.MODEL_NOT_FOUND
             found = listed(app_id, name)
         routed = exchange.routed = exchange.routed or Routed(None, ())
@@ -86,15 +86,15 @@ class Catalogues:
         routed.answer = PluginAnswer(200, _JSON, body)
         return FilterAction.REPLY
 
-    def choose(self, exchange: Exchange, catalogue: Catalogue, model: str) -> Reason | None:
+    def choose(self, exchange: Exchange, catalog: Catalog, model: str) -> Reason | None:
         """Choose the deployment for a call of a model. Return why there is none, or None."""
         routed = exchange.routed = exchange.routed or Routed(None, ())
         if routed.deployed is not None:  # a peer has chosen
             routed.deployed.model = model
             return None
-        deployments = catalogue.models.get(model)
+        deployments = catalog.models.get(model)
         if deployments is None:
-            exchange.detail = _available(catalogue, exchange.consumer)
+            exchange.detail = _available(catalog, exchange.consumer)
             return Reason.MODEL_NOT_FOUND
         view = self._router.view
         standings = self._standings(deployments)
@@ -123,16 +123,16 @@ class Catalogues:
         return None
 
     def _postpone_cooling(
-        self, catalogue_id: str, model: str, caller: str, order: Sequence[Candidate]
+        self, catalog_id: str, model: str, caller: str, order: Sequence[Candidate]
     ) -> list[DeployedCall]:
         """Return the attempts for these candidates, with servers that are cooling down last."""
-        salts = salts_of(self._identity, catalogue_id)
+        salts = salts_of(self._identity, catalog_id)
         now = self._router.pools.loop.time()
         ready: list[DeployedCall] = []
         last_resort: list[DeployedCall] = []
 
         def attempt(candidate: Candidate, skipped: frozenset[str]) -> DeployedCall:
-            deployed = self._deployed(catalogue_id, model, candidate.deployment, salts)
+            deployed = self._deployed(catalog_id, model, candidate.deployment, salts)
             deployed.local = not candidate.remote
             deployed.remote = candidate.remote
             deployed.skipped = skipped
@@ -140,9 +140,7 @@ class Catalogues:
 
         for candidate in order:
             deployment = candidate.deployment
-            key = CooldownKey(
-                catalogue_id, model, deployment.deployment_id, candidate.remote, caller
-            )
+            key = CooldownKey(catalog_id, model, deployment.deployment_id, candidate.remote, caller)
             cooling = self.cooldowns.active(key, now)
             others = self._servers(candidate) - cooling if cooling else frozenset()
             if others or not cooling:
@@ -158,7 +156,7 @@ class Catalogues:
         vhost = self._router.snapshot.app(candidate.deployment.app_id)
         return frozenset(() if vhost is None else (host.host_id for host in vhost.hosts))
 
-    def terms_for(self, exchange: Exchange, catalogue: Catalogue, terms: LlmTerms) -> LlmTerms:
+    def terms_for(self, exchange: Exchange, catalog: Catalog, terms: LlmTerms) -> LlmTerms:
         """Return the settings for a call's present deployment, with the model name for its server.
 
         That name comes from the deployment, else from its app, else from the catalog.
@@ -170,7 +168,7 @@ class Catalogues:
         model = None if named is None else named.model
         # A call for the default names none, and a host's own default may be another tenant's.
         terms = replace(terms, model=model or terms.model or deployed.model)
-        for one in catalogue.models.get(deployed.model, ()):
+        for one in catalog.models.get(deployed.model, ()):
             if one.deployment_id == deployed.deployment_id and one.app_id == deployed.app_id:
                 return replace(terms, **one.overrides)
         return terms
@@ -178,24 +176,24 @@ class Catalogues:
     def receive(self, exchange: Exchange, mark: ForwardToken, told: bytes) -> None:
         """Take over the choice of the peer that has forwarded a call.
 
-        `told` is the value of `x-smartgw-deployment`: its id, two salts and the catalogue.
+        `told` is the value of `x-smartgw-deployment`: its id, two salts and the catalog.
         """
         deployment_id, *words = told.decode("latin-1").split(" ")
         deployment = Deployment(check_id("deployment", deployment_id), mark.app_id)
-        catalogue_id = unquote(words[2]) if len(words) > 2 else ""
+        catalog_id = unquote(words[2]) if len(words) > 2 else ""
         exchange.gap = exchange.gap or LLM_GAP
         exchange.routed = Routed(None, ())
-        exchange.routed.deployed = self._deployed(catalogue_id, "", deployment, words[:2])
+        exchange.routed.deployed = self._deployed(catalog_id, "", deployment, words[:2])
 
     def _deployed(
-        self, catalogue_id: str, model: str, deployment: Deployment, salts: Sequence[str]
+        self, catalog_id: str, model: str, deployment: Deployment, salts: Sequence[str]
     ) -> DeployedCall:
         field = b"%b: %b" % (DEPLOYMENT_FIELD, deployment.deployment_id.encode())
         values = [salt.encode() for salt in salts]
         lines = [b"%b: %b" % pair for pair in zip(self._salt_names, values, strict=False)]
-        link_line = b" ".join((field, *values, quote(catalogue_id).encode()))
+        link_line = b" ".join((field, *values, quote(catalog_id).encode()))
         deployed = DeployedCall(
-            catalogue_id,
+            catalog_id,
             model,
             deployment.app_id,
             deployment.deployment_id,
@@ -224,13 +222,13 @@ class Catalogues:
         return Standing.FULL if full else Standing.AWAY
 
 
-def _allowed(catalogue: Catalogue, consumer: Consumer | None) -> Iterator[str]:
-    return (name for name in catalogue.models if may_ask(consumer, name))
+def _allowed(catalog: Catalog, consumer: Consumer | None) -> Iterator[str]:
+    return (name for name in catalog.models if may_ask(consumer, name))
 
 
-def _available(catalogue: Catalogue, consumer: Consumer | None) -> str:
+def _available(catalog: Catalog, consumer: Consumer | None) -> str:
     """Return the error detail for an unknown model. It is the same for every name (13.16)."""
-    names = list(islice(_allowed(catalogue, consumer), MAX_NAMED + 1))
+    names = list(islice(_allowed(catalog, consumer), MAX_NAMED + 1))
     if not names:
         return "no models are available to this caller"
     return f"choose one of {quoted_names(names)} (see GET /v1/models)"

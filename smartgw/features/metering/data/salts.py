@@ -19,7 +19,7 @@ _FOLDED_NAME: Final = fold(b"cache_salt")
 
 @lru_cache(maxsize=1_024)
 def salts_of(identity: Identity, app_id: str) -> tuple[str, str]:
-    """Return the salts of a catalogue for prompts and for media.
+    """Return the salts of a catalog for prompts and for media.
 
     `identity` is the cluster's, so nobody else can compute them.
     """

@@ -23,7 +23,7 @@ from smartgw.features.metering.data.response_ids import (
 )
 from smartgw.proxy.router import Router
 from smartgw.proxy.sticky import token_of
-from smartgw.routing.model_catalogue import Catalogue, Deployment
+from smartgw.routing.model_catalog import Catalog, Deployment
 from smartgw.transport.exchange import Exchange
 from smartgw.transport.headers import first_value
 from smartgw.transport.upstream.pool import HostPool
@@ -63,7 +63,7 @@ def stored_call_of(call: MeteredCall, method: bytes, target: bytes) -> StoredCal
     return StoredCall(in_path=True, client_id=found[1].decode("latin-1"))
 
 
-def deployment_of(catalogue: Catalogue, model: str, home: Home) -> Deployment | Reason:
+def deployment_of(catalog: Catalog, model: str, home: Home) -> Deployment | Reason:
     """Return the deployment of a model that reaches `home`, whatever its weight or priority.
 
     A conversation may continue with another model if the same app serves that model.
@@ -71,7 +71,7 @@ def deployment_of(catalogue: Catalogue, model: str, home: Home) -> Deployment | 
     Raises:
         BadCall: the call names another model, which the home does not serve.
     """
-    deployments = catalogue.models.get(model)
+    deployments = catalog.models.get(model)
     if deployments is None:
         return Reason.NO_UPSTREAM if model == home.model else Reason.MODEL_NOT_FOUND
     candidates = [one for one in deployments if tag_of(one.app_id) == home.app]

@@ -12,7 +12,7 @@ from smartgw.commands.demo.app import Counter
 from smartgw.commands.demo.authority import write_certificates
 from smartgw.commands.demo.cluster import APPS, CHAT, Ports, plan, write_issuer
 from smartgw_hosts import keyfile
-from smartgw_hosts.protocol import enrolment
+from smartgw_hosts.protocol import enrollment
 
 
 @pytest.mark.parametrize("address", ["127.0.0.1", "0.0.0.0", "127.0.0.2"])
@@ -32,8 +32,8 @@ def test_a_port_is_chosen_once() -> None:
     assert 0 < ports.choose(65536 + 80) < 65536
 
 
-def test_the_gateway_and_the_enrolment_take_what_is_written(tmp_path: Path) -> None:
-    """1.4, 11.5: every cluster's configuration is valid, and enrols the keys of its hosts."""
+def test_the_gateway_and_the_enrollment_take_what_is_written(tmp_path: Path) -> None:
+    """1.4, 11.5: every cluster's configuration is valid, and enrolls the keys of its hosts."""
     clusters = plan(3, 2, 0, tmp_path)
     write_issuer(tmp_path)
     write_certificates(tmp_path)
@@ -53,7 +53,7 @@ def test_the_gateway_and_the_enrolment_take_what_is_written(tmp_path: Path) -> N
         for other in clusters:
             assert reserved.has_label(other.api_hostname.partition(".")[0])
         assert settings.hostnames[0] == cluster.api_hostname
-        entries = enrolment.parse(cluster.file("enrolment.toml").read_text())
+        entries = enrollment.parse(cluster.file("enrollment.toml").read_text())
         assert [entry.host_id for entry in entries] == list(cluster.host_ids)
         for entry in entries:
             key = keyfile.load(tmp_path / f"{entry.host_id}.seed").public_key
@@ -68,21 +68,21 @@ def test_hosts_that_the_user_enrolled_stay(tmp_path: Path) -> None:
     """12.1: a demo that starts again keeps entries that are not its own, and its own once."""
     (cluster,) = plan(1, 2, 0, tmp_path)
     cluster.write_files([cluster])
-    path = cluster.file("enrolment.toml")
+    path = cluster.file("enrollment.toml")
     key = keyfile.generate(tmp_path / "mine.seed").public_key
-    entry = enrolment.enrolment_entry("mine", key, cluster.cluster_id, ["mine", "m-*"])
+    entry = enrollment.enrollment_entry("mine", key, cluster.cluster_id, ["mine", "m-*"])
     with path.open("a") as file:
         file.write(entry + "expires = 2037-01-01T00:00:00Z\n")
-    before = enrolment.parse(path.read_text())[-1]
+    before = enrollment.parse(path.read_text())[-1]
     for hosts in (1, 2):
         (cluster,) = plan(1, hosts, 0, tmp_path)
         cluster.write_files([cluster])
-        entries = enrolment.parse(path.read_text())
+        entries = enrollment.parse(path.read_text())
         assert [entry.host_id for entry in entries] == [*cluster.host_ids, "mine"]
         assert entries[-1] == before
     path.write_text("[[host]]\nid = ")
     cluster.write_files([cluster])
-    assert len(enrolment.parse(path.read_text())) == 2
+    assert len(enrollment.parse(path.read_text())) == 2
     assert path.with_name(path.name + ".refused").exists()
 
 

@@ -26,7 +26,7 @@ PARAMETERS = {
 BODIES = {
     "put_app": "{}",
     "put_domain": "{}",
-    "put_enrolment": '{"key": "ed25519:11qYAYKxCrfVS_7TyWQHOg7hcvPapiMlrwIaaPcHURo", "apps": []}',
+    "put_enrollment": '{"key": "ed25519:11qYAYKxCrfVS_7TyWQHOg7hcvPapiMlrwIaaPcHURo", "apps": []}',
     "drain": '{"host": "h1"}',
     "put_zone": '{"nameservers": ["ns."]}',
     "change_zone": '{"changes": [{"name": "www.z.", "type": "A", "rdata": null}]}',

@@ -1,4 +1,4 @@
-"""Control of apps and enrolments: shapes, conditions, names, and what is told of a change."""
+"""Control of apps and enrollments: shapes, conditions, names, and what is told of a change."""
 
 import asyncio
 import json
@@ -170,7 +170,7 @@ async def test_what_is_no_app_id(call: Caller, path: str) -> None:
     ("path", "parameter"),
     [
         *(("/apps/%zz", "app_id"), ("/apps/a%", "app_id"), ("/apps/a%2", "app_id")),
-        *(("/apps/%C3%2", "app_id"), ("/enrolments/%/h", "cluster")),
+        *(("/apps/%C3%2", "app_id"), ("/enrollments/%/h", "cluster")),
         *(("/apps?state=%zz", "state"), ("/apps?state=active%", "state"), ("/apps?%zz=1", "%zz")),
         *(("/apps?cursor=%FF", "cursor"), ("/status?%FF", "%FF")),
         *(("/discovery/owner?app=%FF", "app"), ("/discovery/owner?app=%zz", "app")),
@@ -252,7 +252,7 @@ async def test_all_faults_are_told_at_once(call: Caller) -> None:
     assert answer.error["pointer"] == "/label"
     assert answer.error["message"] == f"/label: {faults['/label']}"
     wrong = {"key": "x", "apps": ["a\u0007", "b", ""], "expires": "soon", "y": 1}
-    answer = await call("PUT", "/api/v3/enrolments/east/shop-1", wrong)
+    answer = await call("PUT", "/api/v3/enrollments/east/shop-1", wrong)
     assert [fault["pointer"] for fault in answer.error["faults"]] == [
         *("/key", "/apps/0", "/apps/2", "/expires", "/y")
     ]
@@ -449,12 +449,12 @@ async def test_parameters_are_strict(call: Caller, query: str, parameter: str) -
     assert answer.error["parameter"] == parameter
 
 
-# ---- enrolments ----
+# ---- enrollments ----
 
 
-async def test_an_enrolment_is_made_read_listed_and_deleted(call: Caller) -> None:
+async def test_an_enrollment_is_made_read_listed_and_deleted(call: Caller) -> None:
     """1.4, 10.1: who may host what is decided through the API."""
-    path = "/api/v3/enrolments/east/shop-1"
+    path = "/api/v3/enrollments/east/shop-1"
     body = {"key": KEY, "apps": ["shop", "shop-*"], "expires": "2027-01-31T13:00:00+01:00"}
     made = await call("PUT", path, body)
     assert made.status == 201
@@ -462,12 +462,12 @@ async def test_an_enrolment_is_made_read_listed_and_deleted(call: Caller) -> Non
     assert made.body["key_id"]
     assert (await call("PUT", path, body)).status == 200
     assert call.store.writes == 1
-    await call("PUT", "/api/v3/enrolments/west/shop-1", {"key": KEY, "apps": []})
-    listed = (await call("GET", "/api/v3/enrolments?cluster=east")).body["enrolments"]
+    await call("PUT", "/api/v3/enrollments/west/shop-1", {"key": KEY, "apps": []})
+    listed = (await call("GET", "/api/v3/enrollments?cluster=east")).body["enrollments"]
     assert listed == [made.body]
-    assert len((await call("GET", "/api/v3/enrolments")).body["enrolments"]) == 2
+    assert len((await call("GET", "/api/v3/enrollments")).body["enrollments"]) == 2
     assert (await call("DELETE", path, If_Match=made.fields["ETag"])).status == 204
-    assert (await call("GET", path)).error["reason"] == "unknown_enrolment"
+    assert (await call("GET", path)).error["reason"] == "unknown_enrollment"
 
 
 @pytest.mark.parametrize(
@@ -484,16 +484,16 @@ async def test_an_enrolment_is_made_read_listed_and_deleted(call: Caller) -> Non
         ({"key": KEY, "apps": [], "expires": 1}, "/expires"),
     ],
 )
-async def test_an_enrolment_that_is_none(call: Caller, body: Any, pointer: str) -> None:
+async def test_an_enrollment_that_is_none(call: Caller, body: Any, pointer: str) -> None:
     """1.4, 2.4: keys of small order and other faults are refused where they are written."""
-    answer = await call("PUT", "/api/v3/enrolments/east/shop-1", body)
+    answer = await call("PUT", "/api/v3/enrollments/east/shop-1", body)
     assert (answer.status, answer.error["pointer"]) == (400, pointer)
 
 
 @pytest.mark.parametrize("path", ["a.b/h", "a/h*", "a/h%3E", "a/-h", "x%20y/h"])
 async def test_ids_are_checked_before_use(call: Caller, path: str) -> None:
     """Ids: they stand in subjects of the bus, where `*`, `>` or `.` would do harm."""
-    answer = await call("PUT", f"/api/v3/enrolments/{path}", {"key": KEY, "apps": []})
+    answer = await call("PUT", f"/api/v3/enrollments/{path}", {"key": KEY, "apps": []})
     assert (answer.status, answer.error["reason"]) == (400, "bad_parameter")
 
 

@@ -61,7 +61,7 @@ async def api(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Api]:
     api = Api()
     monkeypatch.setattr(hosts_api, "time", SimpleNamespace(monotonic=lambda: api.now))
     context = Mock(**{"api.relay.extend": tuple})
-    hosts = HostsApi(context, known=Mock(all=api.gateway.hosts), dialled=Mock(), is_closed=Mock())
+    hosts = HostsApi(context, known=Mock(all=api.gateway.hosts), dialed=Mock(), is_closed=Mock())
     discovery = [bound for bound in hosts.bounds if bound[0].access is Access.OPEN]
     services = ServiceRates(RatesConfig)
     guard = AccessGuard(Credentials(AuthConfig(), Operator()), services, internal=False)

@@ -382,7 +382,7 @@ async def test_the_page_is_small(visitor: Visitor) -> None:
 
 
 def test_files_of_others_are_as_published() -> None:
-    """17.13: the package has them with version, licence and checksum."""
+    """17.13: the package has them with version, license and checksum."""
     folder = Path(page.__file__).parent / "files"
     listed = dict(
         re.findall(r"\| `(\S+)` \| `([0-9a-f]{64})` \|", (folder / "README.md").read_text())

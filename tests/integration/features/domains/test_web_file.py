@@ -81,8 +81,8 @@ async def test_the_file_proves_the_domain(site: Site) -> None:
     "address",
     ["127.0.0.1", "10.0.0.5", "169.254.169.254", "100.100.100.200", "::1", "::ffff:127.0.0.1"],
 )
-async def test_an_address_inside_is_never_dialled(site: Site, address: str) -> None:
-    """7.2: judged as dialled, whatever the name was a moment ago."""
+async def test_an_address_inside_is_never_dialed(site: Site, address: str) -> None:
+    """7.2: judged as dialed, whatever the name was a moment ago."""
     finding = await site.fetch(address, judge=public)
     assert (finding.reason, finding.seen) == (ProofFault.ADDRESS_REFUSED, address)
     assert site.asked == []
@@ -104,7 +104,7 @@ async def test_a_redirect_leads_nowhere_else(site: Site, location: str) -> None:
 
 
 async def test_each_dial_has_its_own_judgement(site: Site) -> None:
-    """7.2: a name that leads inside only after a redirect is not dialled there."""
+    """7.2: a name that leads inside only after a redirect is not dialed there."""
     site.answer = lambda request: web.Response(
         status=302, headers={"Location": "http://shop.example.com/"}
     )

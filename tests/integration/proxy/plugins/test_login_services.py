@@ -23,11 +23,11 @@ class Asking:
 
 async def test_a_service_that_is_down_keeps_no_request() -> None:
     """3.12: a request holds its connection, and that may hold 19 MiB of unread responses."""
-    dialler: Any = SimpleNamespace(
+    dialer: Any = SimpleNamespace(
         allowed=lambda _, found, __: found, is_own=lambda *_: False, tls_for_urls=lambda _: True
     )
     exchange: Any = Asking()
-    services, kept = LoginServices(dialler), weakref.ref(exchange)
+    services, kept = LoginServices(dialer), weakref.ref(exchange)
     told: asyncio.Future[object] = asyncio.get_running_loop().create_future()
     asked = AskService(UpstreamUrl(False, "127.0.0.1", free_port()), ())
     gc.disable()
@@ -65,11 +65,11 @@ async def test_the_log_names_the_service_and_the_cause(
         writer.write(response)
         writer.close()
 
-    dialler: Any = SimpleNamespace(
+    dialer: Any = SimpleNamespace(
         allowed=lambda _, found, __: found, is_own=lambda *_: False, tls_for_urls=lambda _: True
     )
     exchange: Any = Asking()
-    services = LoginServices(dialler)
+    services = LoginServices(dialer)
     told: asyncio.Future[object] = asyncio.get_running_loop().create_future()
     async with await asyncio.start_server(respond, "127.0.0.1", 0) as server:
         port = server.sockets[0].getsockname()[1]

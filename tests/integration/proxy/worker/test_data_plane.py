@@ -171,7 +171,7 @@ async def test_a_change_of_weight_keeps_the_connections(rig: Rig) -> None:
 
 @pytest.mark.parametrize("forgotten", [False, True])
 async def test_what_may_not_be_spoken_to_is_cut(rig: Rig, forgotten: bool) -> None:
-    """1.4: a host that lost its enrolment loses what it carries, also when it left the table
+    """1.4: a host that lost its enrollment loses what it carries, also when it left the table
     first, and when nobody knows it any more.
     """
     rig.traffic.apply([update("h", rig.address(0))], ())

@@ -75,13 +75,13 @@ class Room:
         self.pools = Pools(settings, loop, Deadlines(loop, 1.0), Bounds(), lambda _: None)
         handler: Any = Handler(self.pools)
         self.pools.handler = handler
-        dialler: Any = self.pools.dialler
-        dialler.dial_gateway = self._dial_gateway
+        dialer: Any = self.pools.dialer
+        dialer.dial_gateway = self._dial_gateway
         self.links = PeerLinks(self.pools)
 
     async def _dial_gateway(self, gateway: Gateway, *_: object) -> UpstreamConnection:
         address, key = f"http://{gateway.host}:{gateway.port}", identity_of("gateway").public_key
-        return await self.pools.dialler.dial("gateway", address, key, prove=False)
+        return await self.pools.dialer.dial("gateway", address, key, prove=False)
 
     def host(self, name: str, port: int | None = None) -> ExchangePool:
         address = f"http://127.0.0.1:{port or self.port}"
@@ -212,7 +212,7 @@ async def test_a_reload_reaches_hosts_that_are_known() -> None:
             upstream = {"verify": "periodic", "connections_per_host": most}
             here.pools.configure(Settings.model_validate(SETTINGS | {"upstream": upstream}))
             waiting.append(here.ask(host))
-            assert bool(host.endpoints[0].dialling) is (most == 2)
+            assert bool(host.endpoints[0].dialing) is (most == 2)
         await asyncio.wait_for(waiting[0].connection, PATIENCE)
 
 

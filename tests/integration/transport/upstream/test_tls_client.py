@@ -18,7 +18,7 @@ from smartgw.base.settings.core import Settings
 from smartgw.base.telemetry.counters import Counters
 from smartgw.routing.rules.document import UpstreamUrl
 from smartgw.transport.timeouts import Deadlines
-from smartgw.transport.upstream.dialler import ConnectFailed, Dialler
+from smartgw.transport.upstream.dialer import ConnectFailed, Dialer
 from smartgw.transport.upstream.tls_client import TlsClient
 from smartgw_hosts.http.heads import Bounds
 from smartgw_hosts.http.writer import FlushQueue
@@ -69,7 +69,7 @@ async def listening(serve: Serve, context: ssl.SSLContext | None) -> asyncio.Ser
 
 
 @contextlib.asynccontextmanager
-async def dialled(
+async def dialed(
     serve: Serve, context: ssl.SSLContext | None, name: str = NAME
 ) -> AsyncIterator[tuple[TlsClient, Above]]:
     """Connect to a new server."""
@@ -108,7 +108,7 @@ async def test_tiny_records_behind_the_handshake_take_turns(context: ssl.SSLCont
             tls.write(b"x")
         return b""
 
-    async with dialled(with_handshake(context, tiny), None) as (_, above):
+    async with dialed(with_handshake(context, tiny), None) as (_, above):
         await above.lost.wait()
     assert above.largest < len(above.received) == 2_000
 
@@ -125,13 +125,13 @@ async def refusal(serve: Serve, pinned: bytes | None) -> str:
             "upstream": {"connect_timeout": 20.0},
         }
     )
-    dialler = Dialler(settings, loop, Deadlines(loop, 1.0), Bounds(), lambda: None)
+    dialer = Dialer(settings, loop, Deadlines(loop, 1.0), Bounds(), lambda: None)
     handler: Any = SimpleNamespace(counters=Counters(), flush_queue=FlushQueue(loop))
-    dialler.handler = handler
+    dialer.handler = handler
     async with await listening(serve, None) as server:
         url = UpstreamUrl(True, "127.0.0.1", server.sockets[0].getsockname()[1])
         try:
-            await dialler.dial_url(url, pinned)
+            await dialer.dial_url(url, pinned)
         except ConnectFailed as failed:
             return failed.verdict.detail
     raise AssertionError("it has connected")
@@ -172,7 +172,7 @@ async def test_megabytes_pass_both_ways(context: ssl.SSLContext) -> None:
         writer.write(await reader.readexactly(len(sent)))
         await writer.drain()
 
-    async with dialled(echo, context) as (client, above):
+    async with dialed(echo, context) as (client, above):
         assert await client.outcome is None
         client.write(sent[:100])
         client.write(sent[100:])
@@ -190,18 +190,18 @@ async def test_a_server_without_tls(said: bytes, error: type[OSError]) -> None:
         await reader.read(65_536)
         writer.write(said)
 
-    async with dialled(refuse, None) as (client, above):
+    async with dialed(refuse, None) as (client, above):
         assert isinstance(await client.outcome, error)
     assert not above.made
     assert not above.received
 
 
 async def test_a_certificate_for_another_name(context: ssl.SSLContext) -> None:
-    """2.5: the name counts that was asked for, not the address that was dialled."""
+    """2.5: the name counts that was asked for, not the address that was dialed."""
 
     async def nothing(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         raise AssertionError("the handshake has succeeded")
 
-    async with dialled(nothing, context, "other.test") as (client, above):
+    async with dialed(nothing, context, "other.test") as (client, above):
         assert isinstance(await client.outcome, ssl.SSLCertVerificationError)
     assert not above.made

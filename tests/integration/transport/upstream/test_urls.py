@@ -1,4 +1,4 @@
-"""15.9, 15.10: which addresses that are no hosts' are dialled, and when they get requests."""
+"""15.9, 15.10: which addresses that are no hosts' are dialed, and when they get requests."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from smartgw.base.settings.core import Settings
 from smartgw.base.telemetry.counters import Counters
 from smartgw.routing.rules.document import UpstreamUrl
 from smartgw.transport.timeouts import Deadlines
-from smartgw.transport.upstream.dialler import ConnectFailed
+from smartgw.transport.upstream.dialer import ConnectFailed
 from smartgw.transport.upstream.pool import Pools
 from smartgw.transport.upstream.url_health import UrlHealth
 from smartgw_hosts.http.heads import Bounds
@@ -46,8 +46,8 @@ def test_checks_count_in_a_row() -> None:
 SETTINGS = {"cluster": "c1", "base_domains": ["apps.test"], "host_networks": ["127.0.0.0/8"]}
 
 
-async def test_only_judged_addresses_of_a_name_are_dialled() -> None:
-    """15.9, 2.5: a name leads only to those that may be dialled, also if its addresses change
+async def test_only_judged_addresses_of_a_name_are_dialed() -> None:
+    """15.9, 2.5: a name leads only to those that may be dialed, also if its addresses change
     between the check and the dial.
     """
     loop = asyncio.get_running_loop()
@@ -63,13 +63,13 @@ async def test_only_judged_addresses_of_a_name_are_dialled() -> None:
     handler: Any = SimpleNamespace(counters=Counters(), flush_queue=FlushQueue(loop))
     pools.handler = handler
     answers = [("169.254.169.254", "127.0.0.1"), ("169.254.169.254",)]
-    pools.dialler.urls = CachingResolver(2, lambda _: answers.pop(0))
-    (await pools.dialler.dial_url(url, None)).close()
+    pools.dialer.urls = CachingResolver(2, lambda _: answers.pop(0))
+    (await pools.dialer.dial_url(url, None)).close()
     assert await met.get() == "127.0.0.1"
     assert len(answers) == 1
-    pools.dialler.urls = CachingResolver(2, lambda _: ("169.254.169.254",))
+    pools.dialer.urls = CachingResolver(2, lambda _: ("169.254.169.254",))
     with pytest.raises(ConnectFailed, match="not inside host_networks"):
-        await pools.dialler.dial_url(url, None)
+        await pools.dialer.dial_url(url, None)
     assert met.empty()
     await stop_listening(server)
     await server.wait_closed()

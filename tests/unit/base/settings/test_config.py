@@ -184,7 +184,7 @@ BROKEN: list[tuple[str, dict[str, Any], str, str, str]] = [
         *("trust.file", "is missing", "[trust]"),
     ),
     ("first use with file", {"trust": {"mode": "first-use", "file": "smartgw.toml"}}, "trust.file",
-     "trusts any key", 'mode = "enrolment"'),
+     "trusts any key", 'mode = "enrollment"'),
     ("no such file", {"trust": {"file": "/nowhere/hosts.toml"}}, "trust.file",
      "No such file", "create it, an empty one will do"),
     ("folder for file", {"upstream": {"tls_ca": "/"}}, "upstream.tls_ca", "is not a file",

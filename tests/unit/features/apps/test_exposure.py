@@ -21,7 +21,7 @@ from tests.support.in_process_proxy import ADMITTED, InProcessProxy
 
 def app(app_id: str, *deployed: str, tenant: str | None = None, **terms: Any) -> App:
     if deployed:
-        terms["catalogue"] = {"models": {"m": [{"id": one, "app": one} for one in deployed]}}
+        terms["catalog"] = {"models": {"m": [{"id": one, "app": one} for one in deployed]}}
     return App(app_id, tenant=tenant, terms=read_terms(terms))
 
 

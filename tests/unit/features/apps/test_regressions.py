@@ -158,10 +158,10 @@ _GPU = {"id": "gpu", "app": "gpu", "weight": 1}
     ("fields", "suspected"),
     [
         ({"llm": {"prices": {"qwen": {"input": 1}}}}, False),
-        ({"catalogue": {"models": {"qwen": [_GPU], "new": [_GPU]}}}, False),
-        ({"catalogue": {"models": {"qwen": [{**_GPU, "weight": 5, "priority": 1}]}}}, False),
-        ({"catalogue": {"models": {"renamed": [_GPU]}}}, True),
-        ({"catalogue": {"models": {"qwen": [{**_GPU, "llm": {"weights": {"output": 4}}}]}}}, True),
+        ({"catalog": {"models": {"qwen": [_GPU], "new": [_GPU]}}}, False),
+        ({"catalog": {"models": {"qwen": [{**_GPU, "weight": 5, "priority": 1}]}}}, False),
+        ({"catalog": {"models": {"renamed": [_GPU]}}}, True),
+        ({"catalog": {"models": {"qwen": [{**_GPU, "llm": {"weights": {"output": 4}}}]}}}, True),
         ({"llm": {"prices": {"qwen": {"input": 1}}, "weights": {"output": 4}}}, True),
         ({"budget": {"day": 100}}, True),
         ({"callers": ["keys"]}, True),
@@ -172,7 +172,7 @@ def test_only_catalog_changes_that_can_reject_calls_are_suspected(
 ) -> None:
     """A caller that uses up its budget just after a new price was set is not a regression."""
     key = app_key("acme")
-    catalog = {"protocol": "llm", "catalogue": {"models": {"qwen": [_GPU]}}}
+    catalog = {"protocol": "llm", "catalog": {"models": {"qwen": [_GPU]}}}
     before, _ = Desired().after({key: App("acme", terms=read_terms(catalog))})
     after, _ = before.after({key: App("acme", terms=read_terms(catalog | fields))})
     assert (app_change(key, before, after, 7) is not None) is suspected

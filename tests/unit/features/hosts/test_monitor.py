@@ -174,7 +174,7 @@ def test_a_wrong_clock_explains_a_lost_host() -> None:
 
 
 def test_strangers_are_no_hosts_of_an_app() -> None:
-    """1.4, 17.2: what somebody announces without enrolment neither serves nor is missed."""
+    """1.4, 17.2: what somebody announces without enrollment neither serves nor is missed."""
     watch = HostWatch("east", EventLog())
     watch.follow([replace(host("x", "not_enrolled"), verified_at=None)], [], 0.0)
     (problem,) = problems(watch, 100.0)

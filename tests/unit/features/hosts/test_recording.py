@@ -11,7 +11,7 @@ import pytest
 from smartgw.features.hosts import recording
 from smartgw.features.hosts.recording import Recording
 from smartgw_hosts.protocol.challenge import Proof, Verdict
-from smartgw_hosts.protocol.enrolment import Enrolment
+from smartgw_hosts.protocol.enrollment import Enrollment
 from smartgw_hosts.protocol.messages import MessageKind
 from smartgw_hosts.registry.event_log import Player, RecordedPool, read
 from smartgw_hosts.registry.pool import Pool
@@ -33,7 +33,7 @@ class Session:
         self.host = Speaker(apps=tuple(f"app-{n}" for n in range(20)))
         self.began = time.monotonic()
         key = identity_of("h1").public_key
-        self.pool.enrol([Enrolment("h1", key, CLUSTER, ("*",))], self.began, WALL)
+        self.pool.enroll([Enrollment("h1", key, CLUSTER, ("*",))], self.began, WALL)
 
     def beat(self) -> None:
         now = time.monotonic()

@@ -1,4 +1,4 @@
-"""Where trust comes from: a changed enrolment list reaches whoever must hear of it."""
+"""Where trust comes from: a changed enrollment list reaches whoever must hear of it."""
 
 import asyncio
 import contextlib
@@ -9,9 +9,9 @@ from pathlib import Path
 import pytest
 
 from smartgw.features.hosts.trust import Trust
-from smartgw_hosts.protocol.enrolment import Enrolment
+from smartgw_hosts.protocol.enrollment import Enrollment
 from smartgw_hosts.protocol.identity import Identity
-from smartgw_hosts.registry.enrolment_file import POLL_SECONDS
+from smartgw_hosts.registry.enrollment_file import POLL_SECONDS
 from tests.support.servers import PATIENCE
 
 KEY = Identity.from_seed(b"k" * 32).public_key
@@ -44,10 +44,10 @@ def path(tmp_path: Path) -> Path:
 async def watching(file: Trust, fails: Callable[[], bool] = lambda: False) -> AsyncIterator[Told]:
     told: Told = asyncio.Queue()
 
-    def changed(enrolments: tuple[Enrolment, ...]) -> None:
+    def changed(enrollments: tuple[Enrollment, ...]) -> None:
         if fails():
             raise RuntimeError("receiver failed")
-        told.put_nowait([enrolment.host_id for enrolment in enrolments])
+        told.put_nowait([enrollment.host_id for enrollment in enrollments])
 
     task = asyncio.create_task(file.watch(changed))
     await asyncio.sleep(0)
@@ -64,8 +64,8 @@ async def heard(told: Told) -> list[str]:
         return await told.get()
 
 
-async def test_a_removed_enrolment_is_passed_on_in_time(path: Path) -> None:
-    """1.4: a removed enrolment ends routing within 2 s; its apps are declared before."""
+async def test_a_removed_enrollment_is_passed_on_in_time(path: Path) -> None:
+    """1.4: a removed enrollment ends routing within 2 s; its apps are declared before."""
     declared: list[set[str]] = []
     async with watching(Trust(path, "eu", declared.append)) as told:
         for ids in (["h2"], []):
@@ -112,16 +112,16 @@ async def test_another_file_is_told_at_once(path: Path) -> None:
         assert told.get_nowait() == ["h1", "h2"]
 
 
-def enrolment(host_id: str, cluster: str = "eu", *apps: str) -> Enrolment:
-    return Enrolment(host_id, OTHER_KEY, cluster, apps or (f"stored-{host_id}",))
+def enrollment(host_id: str, cluster: str = "eu", *apps: str) -> Enrollment:
+    return Enrollment(host_id, OTHER_KEY, cluster, apps or (f"stored-{host_id}",))
 
 
-async def test_the_platform_enrols_what_the_file_does_not_name(path: Path) -> None:
+async def test_the_platform_enrolls_what_the_file_does_not_name(path: Path) -> None:
     """1.4: of a host that both name, the operator's file counts; the store adds the others."""
     declared: list[set[str]] = []
     trust = Trust(path, "eu", declared.append)
     async with watching(trust) as told:
-        trust.enrol([enrolment("h1"), enrolment("h3"), enrolment("h4", "us")])
+        trust.enroll([enrollment("h1"), enrollment("h3"), enrollment("h4", "us")])
         assert sorted(await heard(told)) == ["h1", "h2", "h3", "h4"]
         assert {e.host_id: e.key for e in trust.current}["h1"] == KEY
         assert declared[-1] == {"app-h1", "app-h2", "stored-h3", "stored-h4"}
@@ -131,7 +131,7 @@ async def test_the_platform_enrols_what_the_file_does_not_name(path: Path) -> No
         assert {e.host_id: e.key == KEY for e in trust.current} == {
             **{"h1": False, "h2": True, "h3": True, "h4": False}
         }
-        trust.enrol([])
+        trust.enroll([])
         assert sorted(told.get_nowait()) == ["h2", "h3"]
 
 
@@ -140,7 +140,9 @@ async def test_trust_without_a_file() -> None:
     trust = Trust(None, "eu", lambda apps: None)
     async with watching(trust) as told:
         for order in (1, -1):
-            trust.enrol([enrolment("h1"), enrolment("h1", "us"), enrolment("h1", "aa")][::order])
+            trust.enroll(
+                [enrollment("h1"), enrollment("h1", "us"), enrollment("h1", "aa")][::order]
+            )
             assert told.get_nowait() == ["h1"]
             assert trust.current[0].cluster == "eu"
         assert trust.faults() == []

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from smartgw.base.secrets import Secret
 from smartgw.features.apps.records import PLATFORM, App, RulesHead
-from smartgw.features.hosts.tokens import EnrolmentToken
+from smartgw.features.hosts.tokens import EnrollmentToken
 from smartgw.features.remote.records import GatewayApart
 from smartgw.features.remote.service import KeptBundle
 from smartgw.features.remote.source import BundleSource, Portion
@@ -26,7 +26,7 @@ from smartgw.state.disk.bundle import (
     SnapshotRefused,
 )
 from smartgw.state.kinds import Record, decode, key_of
-from smartgw_hosts.protocol.enrolment import Enrolment
+from smartgw_hosts.protocol.enrollment import Enrollment
 from tests.support.gateway import identity_of
 from tests.support.tenant_gateways import SIGNER
 
@@ -45,10 +45,10 @@ OTHERS: list[Record] = [
     ApiKey("0" * 12, "0" * 64, ("*",), tenant="beta"),
     *(Secret("beta", "own", "AAAA"), Secret(None, "unused", "AAAA")),
     *(Tenant("beta"), GatewayApart("edge", ("acme",), "0" * 64)),
-    Enrolment("both", KEY, "c1", ("bank", "shop", "ba*", "s*")),
-    Enrolment("theirs", KEY, "c1", ("bank",)),
-    Enrolment("far", KEY, "c2", ("shop",)),
-    EnrolmentToken("t", "0" * 64, ("*",), 2, 1.0, "", "c1", (("dials", KEY), ("theirs", KEY))),
+    Enrollment("both", KEY, "c1", ("bank", "shop", "ba*", "s*")),
+    Enrollment("theirs", KEY, "c1", ("bank",)),
+    Enrollment("far", KEY, "c2", ("shop",)),
+    EnrollmentToken("t", "0" * 64, ("*",), 2, 1.0, "", "c1", (("dials", KEY), ("theirs", KEY))),
 ]
 SCOPE, EDGE = BundleScope("c1", "edge", ("acme",)), Addressee("c1", "edge", [KEY])
 
@@ -65,9 +65,9 @@ def portion_of(desired: Desired) -> Portion:
 
 
 def test_nothing_of_other_tenants_is_in_it() -> None:
-    """16.9: not even their apps in the enrolment of a host that serves both."""
+    """16.9: not even their apps in the enrollment of a host that serves both."""
     values = portion_of(having(Desired(), *OWN, *OTHERS)).values
-    hosts = Enrolment("both", KEY, "c1", ("shop", "s*")), Enrolment("dials", KEY, "c1", ("*",))
+    hosts = Enrollment("both", KEY, "c1", ("shop", "s*")), Enrollment("dials", KEY, "c1", ("*",))
     assert {decode(key, value) for key, value in values.items()} == {*OWN, *hosts}
 
 

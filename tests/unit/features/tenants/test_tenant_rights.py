@@ -14,12 +14,12 @@ from smartgw.control.api.operations import Call
 from smartgw.control.api.responses import ApiError, allow, tenant_named
 from smartgw.features.apps.records import PLATFORM, App, RulesHead, app_key, register, rules_key
 from smartgw.features.apps.terms import read_terms
-from smartgw.features.changes.api.apply import authorise, sees_past
+from smartgw.features.changes.api.apply import authorize, sees_past
 from smartgw.features.changes.api.document import ChangeDocument
 from smartgw.features.changes.history import PastRecord
 from smartgw.features.domains.lifecycle import ClaimState
 from smartgw.features.domains.records import DomainClaim, domain_key
-from smartgw.features.hosts.tokens import EnrolmentToken
+from smartgw.features.hosts.tokens import EnrollmentToken
 from smartgw.features.tenants.checks import SelfService
 from smartgw.features.tenants.entitlements import Entitlements
 from smartgw.features.tenants.feature import note_tenants
@@ -42,8 +42,8 @@ def app(app_id: str = "shop", tenant: str | None = "acme", **fields: Any) -> Cha
 
 def catalog(*deployed: str, fallback_on: tuple[int, ...] = (), **fields: Any) -> Change:
     deployments = [{"id": name, "app": name, **fields} for name in deployed]
-    catalogue = {"models": {"m": deployments}, "fallback_on": {"m": [*fallback_on]}}
-    return app("chat", terms=read_terms({"catalogue": catalogue}))
+    document = {"models": {"m": deployments}, "fallback_on": {"m": [*fallback_on]}}
+    return app("chat", terms=read_terms({"catalog": document}))
 
 
 def rules(app_id: str = "shop", **document: Any) -> Change:
@@ -144,7 +144,7 @@ SELF_SERVICE: dict[str, tuple[Change, Change, str]] = {
     ),
     "id of a deployed app": (catalog("gpu"), app("gpu"), "name_taken"),
     "id in an enrollment token": (
-        {"tokens.t": EnrolmentToken("t", "0" * 64, ("gpu",), uses=1, expires=0.0)},
+        {"tokens.t": EnrollmentToken("t", "0" * 64, ("gpu",), uses=1, expires=0.0)},
         app("gpu"),
         "name_taken",
     ),
@@ -306,9 +306,11 @@ def call_with(rights: ServiceRights) -> Call:
     return Call(cast("Any", None), caller, {}, None, None, Right.WRITE)
 
 
-def authorize(document: ChangeDocument, rights: ServiceRights, *, dry_run: bool = False) -> str:
+def authorization_outcome(
+    document: ChangeDocument, rights: ServiceRights, *, dry_run: bool = False
+) -> str:
     desired = state(app() | THEIRS)
-    return outcome(lambda: authorise(call_with(rights), document, desired, dry_run=dry_run))
+    return outcome(lambda: authorize(call_with(rights), document, desired, dry_run=dry_run))
 
 
 @pytest.mark.parametrize(
@@ -328,19 +330,19 @@ def authorize(document: ChangeDocument, rights: ServiceRights, *, dry_run: bool 
 def test_a_change_may_touch_only_the_tenants_own_records(
     wanted: Change, expected: str, dry_run: bool
 ) -> None:
-    assert authorize(ChangeDocument(dict(wanted)), ACME, dry_run=dry_run) == expected
-    assert authorize(ChangeDocument(dict(wanted)), UNBOUNDED, dry_run=dry_run) == OK
+    assert authorization_outcome(ChangeDocument(dict(wanted)), ACME, dry_run=dry_run) == expected
+    assert authorization_outcome(ChangeDocument(dict(wanted)), UNBOUNDED, dry_run=dry_run) == OK
 
 
 @pytest.mark.parametrize("rights", [READ_ONLY, ServiceRights(may=READ_ONLY.may)])
 def test_a_read_only_token_may_only_do_a_dry_run(rights: ServiceRights) -> None:
-    assert authorize(ChangeDocument(app()), rights) == "not_allowed"
-    assert authorize(ChangeDocument(app()), rights, dry_run=True) == OK
+    assert authorization_outcome(ChangeDocument(app()), rights) == "not_allowed"
+    assert authorization_outcome(ChangeDocument(app()), rights, dry_run=True) == OK
 
 
 def test_foreign_deletions_are_dropped_and_new_apps_get_the_tokens_tenant() -> None:
     document = ChangeDocument(deleted(THEIRS | rules("theirs") | app()) | app("new", None))
-    assert authorize(document, ACME) == OK
+    assert authorization_outcome(document, ACME) == OK
     assert document.wanted == deleted(app()) | app("new")
 
 

@@ -20,9 +20,9 @@ from smartgw.features.apps.queries import get_app
 from smartgw.features.apps.records import App, register
 from smartgw.features.apps.terms import read_terms
 from smartgw.features.hosts.cache import DiscoveryState
-from smartgw.features.hosts.dialled import TunnelledHosts
+from smartgw.features.hosts.dialed import TunneledHosts
 from smartgw.features.hosts.known_hosts import pool_settings
-from smartgw.features.hosts.tokens import EnrolmentToken, digest_of
+from smartgw.features.hosts.tokens import EnrollmentToken, digest_of
 from smartgw.features.tunnels import service
 from smartgw.features.tunnels.joining import HostClaim, HostVerifier, app_url
 from smartgw.features.tunnels.service import HostTunnels
@@ -38,7 +38,7 @@ from smartgw.routing.tunnels import (
     RefusedTunnel,
 )
 from smartgw_hosts.ownership.clusters import parse
-from smartgw_hosts.protocol.enrolment import Enrolment
+from smartgw_hosts.protocol.enrollment import Enrollment
 from smartgw_hosts.protocol.messages import Description, Message, MessageKind
 from smartgw_hosts.registry.records import HostRecord
 from smartgw_hosts.resolver import CachingResolver
@@ -68,12 +68,12 @@ class Gateway:
         self.heartbeat = Mock()
         self.broken = False
         self.state = DiscoveryState(self.settings, pool_settings(self.settings))
-        hosts = TunnelledHosts(RETURN_SECONDS, self.settings.discovery.unhealthy_ttl)
-        self.tunnels = HostTunnels(cast(Context, self), self.state, hosts, self.dialled)
+        hosts = TunneledHosts(RETURN_SECONDS, self.settings.discovery.unhealthy_ttl)
+        self.tunnels = HostTunnels(cast(Context, self), self.state, hosts, self.dialed)
         self.others = Mock(reports=lambda: self.siblings, all_reporting=True, unknown_places=list)
         self.tunnels.siblings = self.others
 
-    def dialled(self, updates: Sequence[HostRecord], removed: Sequence[str]) -> None:
+    def dialed(self, updates: Sequence[HostRecord], removed: Sequence[str]) -> None:
         """Route nothing."""
         if self.broken:
             raise RuntimeError("an error of the gateway")
@@ -134,7 +134,7 @@ async def test_a_gateway_waits_for_as_many_hosts_as_before_a_restart(tmp_path: P
     await before.state.stop()
     after = Gateway(tmp_path, "first-use")
     await after.state.load(CachingResolver())
-    assert after.tunnels.waits() == ("tunnels: 0 of 1 hosts have dialled",)
+    assert after.tunnels.waits() == ("tunnels: 0 of 1 hosts have dialed",)
     assert isinstance(await after.open(), AdmittedTunnel)
     assert after.tunnels.waits() == ()
     await after.tunnels.stop()
@@ -150,7 +150,7 @@ async def test_who_is_not_confirmed_learns_nothing_of_a_host(
         return ("shop",) if claim.key == identity_of(HOST).public_key else None
 
     monkeypatch.setattr(HostVerifier, "_answer", answer)
-    gateway = Gateway(tmp_path, "enrolment")
+    gateway = Gateway(tmp_path, "enrollment")
     tunnels = gateway.settings.section(TunnelsConfig).model_copy(
         update={"verifier": "https://platform.test/"}
     )
@@ -160,7 +160,7 @@ async def test_who_is_not_confirmed_learns_nothing_of_a_host(
     assert await gateway.open() is OpeningFault.SUPERSEDED_BOOT
     # Nor does a token get its id.
     gateway.tunnels.hosts.boots[HOST] = 1
-    token = EnrolmentToken("join-1", digest_of("a"), ("*",), 1, time.time() + 600, "", CLUSTER)
+    token = EnrollmentToken("join-1", digest_of("a"), ("*",), 1, time.time() + 600, "", CLUSTER)
     await gateway.durable.write(token, 0)
     gateway.tunnels.follow(gateway.durable.desired)
     assert await gateway.open("another", "join-1.a") is OpeningFault.NOT_ENROLLED
@@ -169,14 +169,16 @@ async def test_who_is_not_confirmed_learns_nothing_of_a_host(
     await gateway.tunnels.stop()
 
 
-async def test_an_ephemeral_enrolment_ends(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_an_ephemeral_enrollment_ends(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """13.5: some time after the last tunnel to any gateway. Its use of the token becomes free."""
     monkeypatch.setattr(service, "EPHEMERAL_SECONDS", 0.0)
     monkeypatch.setattr(service, "REPORT_SECONDS", 0.0)
     monkeypatch.setattr(service, "LOOK_SECONDS", 0.01)
-    gateway = Gateway(tmp_path, "enrolment")
+    gateway = Gateway(tmp_path, "enrollment")
     ends = time.time() + 60
-    token = EnrolmentToken("join-1", digest_of("secret"), ("shop",), 1, ends, "", CLUSTER)
+    token = EnrollmentToken("join-1", digest_of("secret"), ("shop",), 1, ends, "", CLUSTER)
     token = replace(token, ephemeral=True)
     await gateway.durable.write(token)
     gateway.tunnels.follow(gateway.durable.desired)
@@ -184,7 +186,7 @@ async def test_an_ephemeral_enrolment_ends(tmp_path: Path, monkeypatch: pytest.M
 
     def hosts() -> list[str]:
         gateway.tunnels.follow(gateway.durable.desired)
-        (found,) = gateway.durable.desired.all_of(EnrolmentToken)
+        (found,) = gateway.durable.desired.all_of(EnrollmentToken)
         return [host_id for host_id, _ in found.hosts]
 
     facts = {"gateway": "g2", "cluster": CLUSTER, "version": "1", "revision": None, "mode": "live"}
@@ -218,13 +220,13 @@ async def test_one_host_takes_not_all_descriptors(tmp_path: Path) -> None:
 
 async def test_one_tenants_hosts_leave_connections_for_others(tmp_path: Path) -> None:
     """13.12: tunnels count as upstream connections, whichever apps a tenant spreads them over."""
-    gateway = Gateway(tmp_path, "enrolment")
+    gateway = Gateway(tmp_path, "enrollment")
     tenants = {"a1": "acme", "a2": "acme", "a3": "acme", "b1": "other"}
     key = identity_of(HOST).public_key
     for app_id, tenant in tenants.items():
         await gateway.durable.write(register(app_id=app_id, tenant=tenant))
-    enrolments = [Enrolment(app_id, key, CLUSTER, (app_id,)) for app_id in tenants]
-    gateway.state.pool.enrol(enrolments, time.monotonic(), time.time())
+    enrollments = [Enrollment(app_id, key, CLUSTER, (app_id,)) for app_id in tenants]
+    gateway.state.pool.enroll(enrollments, time.monotonic(), time.time())
 
     async def admitted(app_id: str, number: int) -> bool:
         answer = await gateway.open(number=number, host_id=app_id, app_id=app_id, capacity=20)
@@ -254,8 +256,8 @@ async def test_a_host_cannot_reconnect_without_end(tmp_path: Path) -> None:
 
 async def with_token(folder: Path, *, uses: int, ephemeral: bool = False) -> Gateway:
     """Return a gateway that accepts the token `join-1.secret` for all apps."""
-    gateway = Gateway(folder, "enrolment")
-    token = EnrolmentToken(
+    gateway = Gateway(folder, "enrollment")
+    token = EnrollmentToken(
         token_id="join-1",
         digest=digest_of("secret"),
         apps=("shop", "*"),
@@ -276,14 +278,14 @@ async def join(gateway: Gateway, name: str, app_id: str = "shop") -> AdmittedTun
 async def test_concurrent_joins_at_two_gateways_use_a_token_exactly(tmp_path: Path) -> None:
     """13.5: write conflicts reject nobody, and a host's second tunnel takes no second use."""
     first = await with_token(tmp_path / "a", uses=100)
-    second = Gateway(tmp_path / "b", "enrolment")
+    second = Gateway(tmp_path / "b", "enrollment")
     second.durable = first.durable
     second.tunnels.follow(first.durable.desired)
     names = [f"h{number}" for number in range(104)]
     answers = await asyncio.gather(*(join(one, name) for name in names for one in (first, second)))
     assert sum(isinstance(answer, AdmittedTunnel) for answer in answers) == 200
     assert answers.count(OpeningFault.TOKEN_OVER) == 8
-    (token,) = first.durable.desired.all_of(EnrolmentToken)
+    (token,) = first.durable.desired.all_of(EnrollmentToken)
     assert len(token.hosts) == 100
     assert first.durable.writes < 10
     await first.tunnels.stop()
@@ -334,7 +336,7 @@ async def test_an_internal_app_has_no_url(tmp_path: Path) -> None:
     """The host would print a URL that returns 404."""
     gateway = await with_token(tmp_path, uses=1)
     models = {"qwen": [{"id": "gpu", "app": "gpu", "weight": 1}]}
-    catalog = read_terms({"protocol": "llm", "catalogue": {"models": models}})
+    catalog = read_terms({"protocol": "llm", "catalog": {"models": models}})
     await gateway.durable.write(App("acme", terms=catalog))
     await gateway.durable.write(App("private", terms=AppTerms(internal=True)))
     desired = gateway.durable.desired
@@ -385,7 +387,7 @@ def test_a_token_of_another_cluster_gets_that_clusters_address(tmp_path: Path) -
     ]
     listed = [{**cluster, "state": "active"} for cluster in clusters]
     directory = parse(json.dumps({"clusters": listed}).encode(), by_hand=True)
-    gateway = Gateway(tmp_path, "enrolment")
+    gateway = Gateway(tmp_path, "enrollment")
     gateway.view = ClusterView(Mode.FRESH, CLUSTER, directory)
     assert gateway.tunnels.address_of("north") == ("https://north.test:8443", (keys[0],))
     assert gateway.tunnels.address_of("near") == ("http://127.0.0.1:8081", ())

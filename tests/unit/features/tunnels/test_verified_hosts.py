@@ -3,17 +3,17 @@
 from dataclasses import replace
 
 from smartgw.features.tunnels.joining import FRESH_SECONDS, KEPT_SECONDS, HostClaim, VerifiedHosts
-from smartgw_hosts.protocol.enrolment import Enrolment
+from smartgw_hosts.protocol.enrollment import Enrollment
 from tests.support.gateway import identity_of
 
 KEY = identity_of("pod-1").public_key
 CLAIM = HostClaim("pod-1", KEY, "token")
-ENROLMENT = Enrolment("pod-1", KEY, "eu-1", ("shop",))
+ENROLLMENT = Enrollment("pod-1", KEY, "eu-1", ("shop",))
 
 
 def confirmed() -> VerifiedHosts:
     hosts = VerifiedHosts()
-    hosts.confirm(CLAIM, ENROLMENT, 0.0)
+    hosts.confirm(CLAIM, ENROLLMENT, 0.0)
     return hosts
 
 
@@ -36,11 +36,11 @@ def test_it_is_asked_again_while_a_tunnel_stands() -> None:
     assert hosts.due(standing, FRESH_SECONDS) == [CLAIM]
     assert hosts.due(standing, FRESH_SECONDS + 1) == []
     assert hosts.due(standing, 2 * KEPT_SECONDS) == [CLAIM]
-    assert hosts.enrolment("pod-1") == ENROLMENT
+    assert hosts.enrollment("pod-1") == ENROLLMENT
     hosts.deny(replace(CLAIM, token="another"))
-    assert hosts.enrolment("pod-1") == ENROLMENT
+    assert hosts.enrollment("pod-1") == ENROLLMENT
     hosts.deny(CLAIM)
-    assert hosts.enrolment("pod-1") is None
+    assert hosts.enrollment("pod-1") is None
 
 
 def test_a_host_that_has_gone_is_forgotten() -> None:

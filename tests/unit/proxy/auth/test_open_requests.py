@@ -40,7 +40,7 @@ async def proxy(clock: Clock) -> AsyncIterator[InProcessProxy]:
     proxy.put_app("shop", callers=["keys", BUYERS])
     proxy.put_app("gpu")
     models = {"parrot": [{"id": "a", "app": "gpu"}]}
-    proxy.put_app("chat", callers=["keys"], catalogue={"models": models})
+    proxy.put_app("chat", callers=["keys"], catalog={"models": models})
     yield proxy
     await proxy.authenticator.stop()
 

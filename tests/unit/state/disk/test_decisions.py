@@ -21,14 +21,14 @@ from smartgw.state.disk.bundle import (
 )
 from smartgw.state.disk.cache import ENTRY, LastDesired, bundle_of, read
 from smartgw.state.kinds import VERSION, Record, encode, key_of
-from smartgw_hosts.protocol.enrolment import Enrolment
+from smartgw_hosts.protocol.enrollment import Enrollment
 from tests.support.gateway import identity_of, seed_file
 
 OURS = identity_of("the cluster")
 RECORDS: list[Record] = [
     register(app_id="shop", hostnames=["www.example.com"], origins=["https://a.example"]),
     register(app_id="tön", label="store", state="suspended", limit=9, labels={"a": "b c"}),
-    Enrolment("h1", OURS.public_key, "c1", ("shop", "s *"), 1_900_000_000.25),
+    Enrollment("h1", OURS.public_key, "c1", ("shop", "s *"), 1_900_000_000.25),
 ]
 VALUES = {
     **{key_of(record): encode(record) for record in RECORDS},

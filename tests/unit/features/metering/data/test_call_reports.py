@@ -32,7 +32,7 @@ from smartgw.features.metering.data.output_counter import OutputCounter
 from smartgw.features.metering.data.usage import UsageReader
 from smartgw.features.metering.usage import UsageKey, UsageReport, UsageSums, csv_line
 from smartgw.proxy.worker.channel import Report, encode
-from smartgw.routing.model_catalogue import COST_SCALE
+from smartgw.routing.model_catalog import COST_SCALE
 from smartgw.transport.exchange import Exchange
 
 PRICES = {"llama": {"input": 2, "cached": 0.5, "output": 10}, "*": {"input": 1, "output": 1}}
@@ -57,13 +57,13 @@ def report(
     terms = read_terms({"protocol": "llm", "llm": {"prices": PRICES, **llm}})
     assert terms is not None
     deployment = {"id": "gpu", "app": "llama", "llm": overrides or {}}
-    catalog = read_terms({"catalogue": {"models": {"m": [deployment]}}})
+    catalog = read_terms({"catalog": {"models": {"m": [deployment]}}})
     assert catalog is not None
-    assert catalog.catalogue is not None
+    assert catalog.catalog is not None
     chat = FORMATS[b"/v1/chat/completions"]
     call = MeteredCall(terms, chat, None)
     assert terms.llm is not None
-    call.llm = replace(terms.llm, **catalog.catalogue.models["m"][0].overrides)
+    call.llm = replace(terms.llm, **catalog.catalog.models["m"][0].overrides)
     call.model = model
     call.attempts = 1
     call.usage = UsageReader(chat, streamed=True, clock=lambda: 12.0)

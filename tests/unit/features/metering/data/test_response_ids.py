@@ -20,7 +20,7 @@ from smartgw.features.metering.data.response_ids import (
     tag_of,
 )
 from smartgw.features.metering.data.stored_responses import deployment_of
-from smartgw.routing.model_catalogue import Catalogue, Deployment
+from smartgw.routing.model_catalog import Catalog, Deployment
 from smartgw_hosts.protocol.identity import decode64, encode64
 
 HOME = Home(tag_of("c1"), tag_of("gpu"), tag_of("stable"), b"h" * 16, "qwen")
@@ -135,7 +135,7 @@ def test_a_conversation_changes_models_only_within_the_app_that_stores_it() -> N
     stable = Deployment("stable", "gpu", weight=0)
     large = Deployment("large", "gpu")
     far = Deployment("stable", "far")
-    catalog = Catalogue({"qwen": (far, large, stable), "large": (far, large), "far": (far,)})
+    catalog = Catalog({"qwen": (far, large, stable), "large": (far, large), "far": (far,)})
     assert deployment_of(catalog, "qwen", HOME) == stable
     assert deployment_of(catalog, "large", HOME) == large
     assert deployment_of(catalog, "unknown", HOME) is Reason.MODEL_NOT_FOUND

@@ -106,13 +106,13 @@ Proven = asyncio.Future[Verdict]
 Connect = Callable[[str, Proven], Coroutine[Any, Any, UpstreamConnection]]
 """Opens a connection to an IP address. The future gets the result of the verification."""
 Allowed = Callable[[Sequence[str]], Sequence[str]]
-"""Returns the IP addresses of a name that may be dialled. It raises AddressRefused if there is
+"""Returns the IP addresses of a name that may be dialed. It raises AddressRefused if there is
 none."""
 Places = frozenset[tuple[str, int]]
 """IP addresses and ports."""
 
 
-class Dialler:
+class Dialer:
     """Opens all connections to hosts, for requests and for verifications."""
 
     def __init__(
@@ -160,7 +160,7 @@ class Dialler:
         self._url_tls: dict[bool, ssl.SSLContext] = {}
 
     def avoid(self, own: Places, listed: Places) -> None:
-        """Set the addresses of gateways. They are never dialled as hosts."""
+        """Set the addresses of gateways. They are never dialed as hosts."""
         self._own = own
         self._gateways = own | listed
 
@@ -276,7 +276,7 @@ class Dialler:
     def allowed(
         self, url: UpstreamUrl, found: Iterable[str], networks: Networks | None
     ) -> Sequence[str]:
-        """Return the IP addresses of an address of rules that may be dialled, at least one.
+        """Return the IP addresses of an address of rules that may be dialed, at least one.
 
         `networks` are those granted to the tenant whose URL it is, or None for the platform's URL.
         """
@@ -556,7 +556,7 @@ def _tls_for_ca(ca: str) -> ssl.SSLContext:
 
 
 def url_owner(tenant: str) -> str:
-    """Return a tenant's owner id for `Dialler.urls`. The resolver treats an empty id as none."""
+    """Return a tenant's owner id for `Dialer.urls`. The resolver treats an empty id as none."""
     return f"tenant {tenant}"
 
 

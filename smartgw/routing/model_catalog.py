@@ -44,8 +44,8 @@ class Deployment:
 
 
 @dataclass(frozen=True, slots=True)
-class Catalogue:
-    """The models of an app that is a catalogue.
+class Catalog:
+    """The models of an app that is a catalog.
 
     Attributes:
         models: the deployments of each model, sorted by its name.
@@ -119,7 +119,7 @@ def draw_all(deployments: Sequence[Deployment], number: Callable[[], float]) -> 
 
 
 def listed(app_id: str, model: str) -> dict[str, Any]:
-    """Return a model as OpenAI's API lists it. `app_id` is the catalogue's."""
+    """Return a model as OpenAI's API lists it. `app_id` is the catalog's."""
     return {"id": model, "object": "model", "created": 0, "owned_by": app_id}
 
 

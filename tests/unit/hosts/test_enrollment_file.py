@@ -1,4 +1,4 @@
-"""enrolment_file.py: against a real file that changes, breaks and disappears."""
+"""enrollment_file.py: against a real file that changes, breaks and disappears."""
 
 import logging
 import os
@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from smartgw_hosts.protocol.enrolment import EnrolmentError
+from smartgw_hosts.protocol.enrollment import EnrollmentError
 from smartgw_hosts.protocol.identity import Identity
-from smartgw_hosts.registry.enrolment_file import EnrolmentFile
+from smartgw_hosts.registry.enrollment_file import EnrollmentFile
 
 _KEY = Identity.from_seed(b"k" * 32).public_key
 
@@ -21,8 +21,8 @@ def _list(*ids: str) -> str:
     )
 
 
-def _ids(file: EnrolmentFile) -> list[str]:
-    return [enrolment.host_id for enrolment in file.current]
+def _ids(file: EnrollmentFile) -> list[str]:
+    return [enrollment.host_id for enrollment in file.current]
 
 
 @pytest.fixture
@@ -33,14 +33,14 @@ def path(tmp_path: Path) -> Path:
 
 def test_the_list_is_in_force_from_the_start(path: Path) -> None:
     """1.4: trust comes from outside the announcement."""
-    file = EnrolmentFile(path)
+    file = EnrollmentFile(path)
     assert _ids(file) == ["h1", "h2"]
     assert not file.poll()
 
 
 def test_a_change_is_in_force_when_it_has_held_still(path: Path) -> None:
     """1.4: a list that is being written removes nobody."""
-    file = EnrolmentFile(path)
+    file = EnrollmentFile(path)
     path.write_text("")  # as an editor does before it writes
     assert not file.poll()
     path.write_text(_list("h2"))
@@ -53,7 +53,7 @@ def test_a_change_is_in_force_when_it_has_held_still(path: Path) -> None:
 
 def test_a_file_replaced_by_one_of_the_same_size_and_time(path: Path) -> None:
     """1.4: a changed file is seen however it was changed."""
-    file = EnrolmentFile(path)
+    file = EnrollmentFile(path)
     other = path.with_suffix(".new")
     other.write_text(_list("h1", "h9"))
     status = path.stat()
@@ -65,7 +65,7 @@ def test_a_file_replaced_by_one_of_the_same_size_and_time(path: Path) -> None:
 
 def test_the_same_list_written_again_is_no_change(path: Path) -> None:
     """1.4: nobody is verified again because a comment was added."""
-    file = EnrolmentFile(path)
+    file = EnrollmentFile(path)
     path.write_text("# a comment\n" + _list("h1", "h2"))
     assert [file.poll(), file.poll(), file.poll()] == [False, False, False]
 
@@ -75,7 +75,7 @@ def test_a_bad_file_leaves_the_list_in_force(
     path: Path, content: bytes, caplog: pytest.LogCaptureFixture
 ) -> None:
     """11.1: a bad file leaves the old in force and says so, once, with the file and the fault."""
-    file = EnrolmentFile(path)
+    file = EnrollmentFile(path)
     path.write_bytes(content)
     for _ in range(5):
         assert not file.poll()
@@ -97,7 +97,7 @@ def test_a_file_that_disappears_leaves_the_list_in_force(
     path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     """11.1: a lost file is a bad file; when it is back unchanged, nothing has changed."""
-    file = EnrolmentFile(path)
+    file = EnrollmentFile(path)
     path.rename(path.with_suffix(".away"))
     for _ in range(4):
         assert not file.poll()
@@ -118,6 +118,6 @@ def test_a_bad_file_at_the_start_is_refused(path: Path, content: str | None, fau
     path.unlink()
     if content is not None:
         path.write_text(content)
-    with pytest.raises(EnrolmentError) as caught:
-        EnrolmentFile(path)
+    with pytest.raises(EnrollmentError) as caught:
+        EnrollmentFile(path)
     assert str(caught.value).startswith(f"{path}: {fault}")

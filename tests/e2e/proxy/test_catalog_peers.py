@@ -47,10 +47,10 @@ def clusters(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Federation]:
         yield clusters
 
 
-def catalogue(clusters: Federation, app: str, *deployments: object, **members: Any) -> str:
-    """Return the hostname of a new catalogue with the default model `m`."""
+def catalog(clusters: Federation, app: str, *deployments: object, **members: Any) -> str:
+    """Return the hostname of a new catalog with the default model `m`."""
     models = {"models": {"m": deployments}, "default": "m"}
-    register(clusters.gateways["c1"], app, catalogue=models, **members)
+    register(clusters.gateways["c1"], app, catalog=models, **members)
     hostname = f"{app}.{BASE_DOMAIN}"
 
     def lists(gateway: Gateway) -> bool:
@@ -63,7 +63,7 @@ def catalogue(clusters: Federation, app: str, *deployments: object, **members: A
 
 def test_a_peer_serves_a_call_that_no_host_here_takes(clusters: Federation) -> None:
     """13.17: a POST too, whoever owns the app, with the deployment and the salts."""
-    hostname = catalogue(clusters, "acme", FAR)
+    hostname = catalog(clusters, "acme", FAR)
     call = {"max_tokens": 5, "prompt": "x" * 300_000, "model": "m"}
     body = json.dumps({"Cache_Salt": "mine", **call}).encode()
     for gateway in clusters.gateways.values():
@@ -76,9 +76,9 @@ def test_a_peer_serves_a_call_that_no_host_here_takes(clusters: Federation) -> N
         assert (told["deployment"], told["call"], len(told["salt"])) == ("far", call, 43)
 
 
-def test_the_peer_charges_the_budgets_of_the_catalogue(clusters: Federation) -> None:
+def test_the_peer_charges_the_budgets_of_the_catalog(clusters: Federation) -> None:
     """14.2, 14.14: wherever a call comes in, it is charged once, and gets its cap and its model."""
-    hostname = catalogue(clusters, "poor", FAR, budget={"day": 300}, llm={"output": 100})
+    hostname = catalog(clusters, "poor", FAR, budget={"day": 300}, llm={"output": 100})
     near, far = clusters.gateways.values()
     for number, gateway in enumerate((near, far, near)):
         answer = gateway.ask(hostname, CHAT, "POST", body=b"{}")
@@ -94,7 +94,7 @@ def test_the_peer_charges_the_budgets_of_the_catalogue(clusters: Federation) -> 
 
 def test_the_peer_corrects_a_cap_that_its_host_refuses(clusters: Federation) -> None:
     """14.14: the gateway that has added the cap also corrects it."""
-    hostname = catalogue(clusters, "verbose", FAR, llm={"output": 2 * MAX_OUTPUT})
+    hostname = catalog(clusters, "verbose", FAR, llm={"output": 2 * MAX_OUTPUT})
     answer = clusters.gateways["c1"].ask(hostname, CHAT, "POST", body=b"{}")
     assert json.loads(answer.body)["call"]["max_tokens"] == MAX_OUTPUT
 
@@ -102,8 +102,8 @@ def test_the_peer_corrects_a_cap_that_its_host_refuses(clusters: Federation) -> 
 def test_a_deployment_drops_out_that_no_cluster_serves(clusters: Federation) -> None:
     """13.17: its share goes to the others. Only without any the model has no capacity."""
     gone, near = {"id": "gone", "app": "nobody", "weight": 1_000}, clusters.gateways["c1"]
-    hostname = catalogue(clusters, "halved", gone, FAR)
+    hostname = catalog(clusters, "halved", gone, FAR)
     for _ in range(30):
         assert json.loads(near.ask(hostname, CHAT, "POST", body=b"{}").body)["deployment"] == "far"
-    refused = near.ask(catalogue(clusters, "empty", gone), CHAT, "POST", body=b"{}")
+    refused = near.ask(catalog(clusters, "empty", gone), CHAT, "POST", body=b"{}")
     assert (refused.status, json.loads(refused.body)["error"]["code"]) == (503, "no_capacity")

@@ -1,4 +1,4 @@
-"""Reads the enrolment file again when it changes (contract 1.4).
+"""Reads the enrollment file again when it changes (contract 1.4).
 
 A changed file takes effect after it was unchanged between two checks, so a partly written list
 removes no host. A file with an error has no effect.
@@ -10,7 +10,7 @@ import time
 from pathlib import Path
 
 from smartgw_hosts.file_watch import FileWatch
-from smartgw_hosts.protocol.enrolment import Enrolment, EnrolmentError, parse
+from smartgw_hosts.protocol.enrollment import Enrollment, EnrollmentError, parse
 
 POLL_SECONDS = 0.5
 """Two checks are needed for a change, which must apply within 2 s."""
@@ -20,13 +20,13 @@ _PLACE = re.compile(r"at line [0-9]+|entry [0-9]+")
 _log = logging.getLogger(__name__)
 
 
-class EnrolmentFile:
+class EnrollmentFile:
     """Follows a file by `poll`, which is called every `POLL_SECONDS`.
 
     `current` is the active list. `refused` says why the file is rejected and which list is active
     instead, or is empty.
 
-    Raises EnrolmentError if the first read fails. Later errors are logged once, and the previous
+    Raises EnrollmentError if the first read fails. Later errors are logged once, and the previous
     list stays in force.
     """
 
@@ -38,8 +38,8 @@ class EnrolmentFile:
         self.refused = ""
 
     @property
-    def current(self) -> tuple[Enrolment, ...]:
-        """The enrolments in force, in the order of the file."""
+    def current(self) -> tuple[Enrollment, ...]:
+        """The enrollments in force, in the order of the file."""
         return tuple(self._by_host.values())
 
     def poll(self) -> bool:
@@ -51,13 +51,13 @@ class EnrolmentFile:
             return False
         try:
             by_host = self._read()
-        except EnrolmentError as error:
+        except EnrollmentError as error:
             since = time.strftime("%H:%M", time.localtime(self._since))
             place = _PLACE.search(str(error))
             where = f" {place[0].removeprefix('at ')}" if place else ""
             self.refused = f"{self._path.name}{where} is refused, the list of {since} is in force"
             _log.error(
-                "the enrolment list of %s stays in force, for the new one is refused; "
+                "the enrollment list of %s stays in force, for the new one is refused; "
                 "correct it, which needs no restart:\n%s",
                 since,
                 error,
@@ -69,19 +69,19 @@ class EnrolmentFile:
         self._by_host = by_host
         self._since = time.time()
         count = len(by_host)
-        _log.info("%s: %d enrolment%s in force", self._path, count, "s" * (count != 1))
+        _log.info("%s: %d enrollment%s in force", self._path, count, "s" * (count != 1))
         return True
 
-    def _read(self) -> dict[str, Enrolment]:
+    def _read(self) -> dict[str, Enrollment]:
         try:
-            enrolments = parse(self._path.read_text(encoding="utf-8"))
+            enrollments = parse(self._path.read_text(encoding="utf-8"))
         except OSError as error:
-            raise EnrolmentError(
+            raise EnrollmentError(
                 f"{self._path}: cannot be read ({error.strerror}); "
-                "an enrolment list must be there, if only an empty one"
+                "an enrollment list must be there, if only an empty one"
             ) from None
         except UnicodeDecodeError:
-            raise EnrolmentError(f"{self._path}: not UTF-8; save it as UTF-8") from None
-        except EnrolmentError as error:
-            raise EnrolmentError(*(f"{self._path}: {line}" for line in error.problems)) from None
-        return {enrolment.host_id: enrolment for enrolment in enrolments}
+            raise EnrollmentError(f"{self._path}: not UTF-8; save it as UTF-8") from None
+        except EnrollmentError as error:
+            raise EnrollmentError(*(f"{self._path}: {line}" for line in error.problems)) from None
+        return {enrollment.host_id: enrollment for enrollment in enrollments}

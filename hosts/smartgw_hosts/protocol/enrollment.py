@@ -1,4 +1,4 @@
-"""Parses the enrolment list: which hosts are trusted with which apps (contract 1.4)."""
+"""Parses the enrollment list: which hosts are trusted with which apps (contract 1.4)."""
 
 import json
 import tomllib
@@ -11,14 +11,14 @@ from smartgw_hosts.protocol.identity import PublicKey
 from smartgw_hosts.protocol.ids import check_app_id, check_id
 
 MAX_LOOSE = 16
-"""Patterns of an enrolment that may have more than one `*`: each is tried with each app."""
+"""Patterns of an enrollment that may have more than one `*`: each is tried with each app."""
 
 _REQUIRED = ("id", "key", "cluster", "apps")
 _MEMBERS = (*_REQUIRED, "expires")
 
 
-class EnrolmentError(ValueError):
-    """An invalid enrolment list. `problems` has a line for each error."""
+class EnrollmentError(ValueError):
+    """An invalid enrollment list. `problems` has a line for each error."""
 
     def __init__(self, *problems: str) -> None:
         super().__init__("\n".join(problems))
@@ -26,8 +26,8 @@ class EnrolmentError(ValueError):
 
 
 @dataclass(frozen=True, slots=True)
-class Enrolment:
-    """The enrolment of one host.
+class Enrollment:
+    """The enrollment of one host.
 
     Attributes:
         apps: app ids, in which `*` matches any characters. Case matters.
@@ -56,7 +56,7 @@ class Enrolment:
 
 
 class Patterns:
-    """The compiled apps of an enrolment, to match 1,000 apps against 1,000 patterns quickly."""
+    """The compiled apps of an enrollment, to match 1,000 apps against 1,000 patterns quickly."""
 
     __slots__ = ("_ends", "_exact", "_loose", "_sizes")
 
@@ -104,66 +104,66 @@ def _patterns(apps: tuple[str, ...]) -> Patterns:
 
 
 def allows(patterns: tuple[str, ...], app: str) -> bool:
-    """Return whether an enrolment with these patterns allows `app`."""
+    """Return whether an enrollment with these patterns allows `app`."""
     return not _patterns(patterns).refused((app,))
 
 
 def check_patterns(apps: tuple[str, ...]) -> tuple[str, ...]:
-    """Return the apps of an enrolment. Raises ValueError if too many have several `*`."""
+    """Return the apps of an enrollment. Raises ValueError if too many have several `*`."""
     if sum(app.count("*") > 1 for app in apps) > MAX_LOOSE:
         raise ValueError(f"at most {MAX_LOOSE} of them may have more than one *")
     return apps
 
 
-def parse(text: str) -> tuple[Enrolment, ...]:
-    """Parse an enrolment list in TOML, with one `[[host]]` table for each entry.
+def parse(text: str) -> tuple[Enrollment, ...]:
+    """Parse an enrollment list in TOML, with one `[[host]]` table for each entry.
 
-    Raises EnrolmentError with all errors: number of the entry, member, reason and remedy. One error
-    refuses the whole list.
+    Raises EnrollmentError with all errors: number of the entry, member, reason and remedy. One
+    error refuses the whole list.
     """
     try:
         document = tomllib.loads(text)
     except (tomllib.TOMLDecodeError, RecursionError) as error:
-        raise EnrolmentError(f"not TOML: {error}") from None
+        raise EnrollmentError(f"not TOML: {error}") from None
     entries = document.pop("host", [])
     problems = [f"{name!a}: unknown; a list has only [[host]] entries" for name in document]
     if not isinstance(entries, list) or not all(isinstance(entry, dict) for entry in entries):
-        raise EnrolmentError(*problems, "host: must be written [[host]], once for each host")
-    enrolments: list[Enrolment] = []
+        raise EnrollmentError(*problems, "host: must be written [[host]], once for each host")
+    enrollments: list[Enrollment] = []
     numbers: dict[str, int] = {}
     for number, entry in enumerate(entries, 1):
         try:
-            enrolment = _read(entry)
-            first = numbers.setdefault(enrolment.host_id, number)
+            enrollment = _read(entry)
+            first = numbers.setdefault(enrollment.host_id, number)
             if first != number:
-                raise ValueError(f"id: {enrolment.host_id} has entry {first}; keep one of the two")
+                raise ValueError(f"id: {enrollment.host_id} has entry {first}; keep one of the two")
         except ValueError as error:
             problems.append(f"entry {number}: {error}")
         else:
-            enrolments.append(enrolment)
+            enrollments.append(enrollment)
     if problems:
-        raise EnrolmentError(*problems)
-    return tuple(enrolments)
+        raise EnrollmentError(*problems)
+    return tuple(enrollments)
 
 
-def enrolment_entry(host: str, key: PublicKey, cluster: str, apps: Sequence[str]) -> str:
-    """Return a `[[host]]` entry for an enrolment file."""
+def enrollment_entry(host: str, key: PublicKey, cluster: str, apps: Sequence[str]) -> str:
+    """Return a `[[host]]` entry for an enrollment file."""
     # Apart from \\u escapes, which are avoided, JSON's texts and lists are TOML's.
     values = {"id": host, "key": key.text, "cluster": cluster, "apps": list(apps)}
     lines = [f"{name} = {json.dumps(value, ensure_ascii=False)}" for name, value in values.items()]
     return "\n".join(["[[host]]", *lines, ""])
 
 
-def _read(entry: Mapping[str, object]) -> Enrolment:
+def _read(entry: Mapping[str, object]) -> Enrollment:
     """Parse one entry. Raises ValueError, whose message starts with the member."""
     for name in entry:
-        # A misspelt `expires` that was passed over would enrol a host for ever.
+        # A misspelt `expires` that was passed over would enroll a host for ever.
         if name not in _MEMBERS:
             raise ValueError(f"{name!a}: unknown; an entry has {', '.join(_MEMBERS)}")
     for name in _REQUIRED:
         if name not in entry:
             raise ValueError(f"{name}: missing; an entry needs {', '.join(_REQUIRED)}")
-    return Enrolment(
+    return Enrollment(
         host_id=check_id("id:", entry["id"]),
         key=_key(entry["key"]),
         cluster=check_id("cluster:", entry["cluster"]),

@@ -1,4 +1,4 @@
-"""Asks catalogues of the demo with OpenAI's own client: `python catalogue.py DOMAIN URL...`.
+"""Asks catalogs of the demo with OpenAI's own client: `python catalog.py DOMAIN URL...`.
 
 Each URL is a gateway, whose hosts need not have the models. Prints a line for each thing that
 worked.

@@ -1,4 +1,4 @@
-"""`smartgw enrol`: enrols and removes hosts (contract 12.4, 1.4)."""
+"""`smartgw enroll`: enrolls and removes hosts (contract 12.4, 1.4)."""
 
 import argparse
 import secrets
@@ -41,11 +41,11 @@ Changes apply within two seconds. A host that is removed loses its traffic and i
 {WHERE}
 examples:
   smartgw keygen shop-1.seed                         on the host; prints the public key
-  smartgw enrol shop-1 --key ed25519:... --app shop --app 'shop-*'
-  smartgw enrol
-  smartgw enrol shop-1 --remove
-  smartgw enrol --token --app shop          prints a command that is a whole host elsewhere
-  smartgw enrol join-4f1c9a0b2d3e --token --remove
+  smartgw enroll shop-1 --key ed25519:... --app shop --app 'shop-*'
+  smartgw enroll
+  smartgw enroll shop-1 --remove
+  smartgw enroll --token --app shop          prints a command that is a whole host elsewhere
+  smartgw enroll join-4f1c9a0b2d3e --token --remove
 """
 
 
@@ -60,13 +60,13 @@ def run(args: argparse.Namespace) -> int:
     api = connect(args, exact=args.host is not None and not args.cluster)
     if args.host is None:
         wanted = {"cluster": args.cluster} if args.cluster else None
-        found = api.list_all("/api/v3/enrolments", "enrolments", wanted)
-        tokens = api.list_all("/api/v3/enrolment-tokens", "tokens")["tokens"]
+        found = api.list_all("/api/v3/enrollments", "enrollments", wanted)
+        tokens = api.list_all("/api/v3/enrollment-tokens", "tokens")["tokens"]
         found["tokens"] = [token for token in tokens if args.cluster in (None, token["cluster"])]
-        print_result(args, found, _tables(found["enrolments"], found["tokens"]))
-        return api.report_absent("enrol")
+        print_result(args, found, _tables(found["enrollments"], found["tokens"]))
+        return api.report_absent("enroll")
     cluster = args.cluster or _own_cluster(api)
-    path = f"/api/v3/enrolments/{cluster}/{args.host}"
+    path = f"/api/v3/enrollments/{cluster}/{args.host}"
     if args.remove:
         api.delete(path, name=args.host)
         said = {"removed": args.host, "cluster": cluster}
@@ -83,10 +83,10 @@ def _token(args: argparse.Namespace) -> int:
     """Make a token and print its join string, or take a token back."""
     api = connect(args, exact=not args.cluster)
     cluster = args.cluster or _own_cluster(api)
-    path = f"/api/v3/enrolment-tokens/{cluster}/"
+    path = f"/api/v3/enrollment-tokens/{cluster}/"
     if args.remove:
         if args.host is None:
-            args.usage_error("name the token to take back: smartgw enrol ID --token --remove")
+            args.usage_error("name the token to take back: smartgw enroll ID --token --remove")
         api.delete(path + args.host)
         text = f"token {args.host} of {cluster} is taken back, with the hosts that it enrolled"
         return print_result(args, {"removed": args.host, "cluster": cluster}, [text])
@@ -115,7 +115,7 @@ def _token(args: argparse.Namespace) -> int:
         )
     if not args.url and is_local_only(url):
         complain(
-            "smartgw enrol",
+            "smartgw enroll",
             f"this join string points to {url}, so it works only on the gateway's own machine. "
             "For other machines, set listen.https and hostnames, or listen.links and "
             "tunnels.names (see docs/tunnels.md).",
@@ -159,12 +159,12 @@ def _doubt(gateway: ApiEndpoint, cluster: str, apps: Sequence[str]) -> None:
         ids = [each["id"] for each in directory["clusters"]]
         if cluster not in ids:
             meant = did_you_mean(cluster, ids)
-            complain("smartgw enrol", f"the directory has no cluster {cluster}{meant}")
+            complain("smartgw enroll", f"the directory has no cluster {cluster}{meant}")
         elif directory["affinity"]:
             for app in [app for app in apps if "*" not in app][:MAX_OWNERS_ASKED]:
                 if (owner := ApiClient(gateway).owner_of(app)) not in (None, cluster):
                     complain(
-                        "smartgw enrol",
+                        "smartgw enroll",
                         f"{owner} owns {app}, so a host of {cluster} only stands in for reads; "
                         f"writes need a host with --cluster {owner}",
                     )
@@ -176,13 +176,13 @@ def _own_cluster(api: ApiClient) -> str:
 
 
 def _tables(
-    enrolments: Sequence[Mapping[str, Any]], tokens: Sequence[Mapping[str, Any]]
+    enrollments: Sequence[Mapping[str, Any]], tokens: Sequence[Mapping[str, Any]]
 ) -> Iterator[str]:
-    if enrolments or not tokens:
-        yield from _table(enrolments)
+    if enrollments or not tokens:
+        yield from _table(enrollments)
     if not tokens:
         return
-    if enrolments:
+    if enrollments:
         yield ""
     rows = [
         (
@@ -205,7 +205,7 @@ def _tables(
         yield from listing(("JOINED HOST", "CLUSTER", "TOKEN"), joined, "")
 
 
-def _table(enrolments: Sequence[Mapping[str, Any]]) -> Iterator[str]:
+def _table(enrollments: Sequence[Mapping[str, Any]]) -> Iterator[str]:
     rows = [
         (
             each["host_id"],
@@ -214,9 +214,9 @@ def _table(enrolments: Sequence[Mapping[str, Any]]) -> Iterator[str]:
             each["key_id"],
             each["expires"] or "never",
         )
-        for each in enrolments
+        for each in enrollments
     ]
-    nothing = "no host is enrolled by the API; smartgw enrol HOST --key KEY --app APP"
+    nothing = "no host is enrolled by the API; smartgw enroll HOST --key KEY --app APP"
     return listing(("HOST", "CLUSTER", "APPS", "KEY ID", "EXPIRES"), rows, nothing)
 
 
@@ -233,7 +233,7 @@ def _public(key: str) -> str:
 
 
 COMMAND = Command(
-    help="trust hosts: list enrolments, enrol a host, or end that",
+    help="trust hosts: list enrollments, enroll a host, or end that",
     epilog=EXAMPLES,
     arguments=(
         argument("host", metavar="HOST", nargs="?", type=checked(check_host), help="the host's id"),
@@ -269,7 +269,7 @@ COMMAND = Command(
         argument(
             "--ephemeral",
             action="store_true",
-            help="the enrolment of each host of a new token ends 5 minutes after its last tunnel",
+            help="the enrollment of each host of a new token ends 5 minutes after its last tunnel",
         ),
         argument(
             "--url",
@@ -282,7 +282,7 @@ COMMAND = Command(
             metavar="TOKEN",
             nargs="?",
             const=NEW,
-            help="without a value: make a token that enrols hosts; else the token of a service",
+            help="without a value: make a token that enrolls hosts; else the token of a service",
         ),
         *(one for one in GATEWAY if one[0] != ("--token",)),
     ),

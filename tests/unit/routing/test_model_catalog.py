@@ -1,4 +1,4 @@
-"""Catalogues: models by name, and which deployment serves a call."""
+"""Catalogs: models by name, and which deployment serves a call."""
 
 from typing import Any
 
@@ -13,7 +13,7 @@ from smartgw.features.metering.data.body_reader import BadCall
 from smartgw.features.metering.data.held_body import HeldBody
 from smartgw.features.metering.data.requested_model import requested_model
 from smartgw.routing.access_policy import AppProtocol
-from smartgw.routing.model_catalogue import Deployment, Standing, candidates
+from smartgw.routing.model_catalog import Deployment, Standing, candidates
 from smartgw.state.kinds import decode, encode
 
 MODELS: dict[str, Any] = {
@@ -25,16 +25,16 @@ MODELS: dict[str, Any] = {
 }
 
 
-def test_a_record_has_the_catalogue() -> None:
-    """13.14, 14.1: a catalogue is an app with models, and speaks `llm`."""
-    terms = read_terms({"catalogue": {"models": MODELS, "default": "llama-3"}})
+def test_a_record_has_the_catalog() -> None:
+    """13.14, 14.1: a catalog is an app with models, and speaks `llm`."""
+    terms = read_terms({"catalog": {"models": MODELS, "default": "llama-3"}})
     assert terms is not None
     assert terms.protocol is AppProtocol.LLM
     app = register(app_id="acme", terms=terms)
     assert decode(app_key("acme"), encode(app)) == app
-    written = write_terms(terms)["catalogue"]
+    written = write_terms(terms)["catalog"]
     assert written == {"models": MODELS, "default": "llama-3"}
-    assert write_terms(read_terms({"catalogue": written}))["catalogue"] == written
+    assert write_terms(read_terms({"catalog": written}))["catalog"] == written
 
 
 @pytest.mark.parametrize(
@@ -52,10 +52,10 @@ def test_a_record_has_the_catalogue() -> None:
         ({"models": {}, "model": "a"}, "model: Extra inputs are not permitted"),
     ],
 )
-def test_a_catalogue_is_read_strictly(value: object, fault: str) -> None:
+def test_a_catalog_is_read_strictly(value: object, fault: str) -> None:
     """13.14: what cannot be understood is refused, with its place."""
     with pytest.raises(ValueError, match=fault):
-        read_terms({"catalogue": value})
+        read_terms({"catalog": value})
 
 
 def test_priority_comes_before_locality_and_weight() -> None:
@@ -90,8 +90,8 @@ def test_priority_comes_before_locality_and_weight() -> None:
 )
 def test_invalid_deployment_settings_are_rejected(llm: object, fault: str) -> None:
     models = {"m": [{"id": "gpu", "app": "llama", "llm": llm}]}
-    with pytest.raises(ValueError, match=f"^catalogue: {fault}"):
-        read_terms({"catalogue": {"models": models}})
+    with pytest.raises(ValueError, match=f"^catalog: {fault}"):
+        read_terms({"catalog": {"models": models}})
 
 
 FORM = b'--X\r\nContent-Disposition: form-data; name="model"\r\n\r\na\r\n--X--\r\n'

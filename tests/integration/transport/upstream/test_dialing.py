@@ -1,4 +1,4 @@
-"""For whom a peer's gateways are dialled, and which are doubted: a PeerPool over a dialler that
+"""For whom a peer's gateways are dialed, and which are doubted: a PeerPool over a dialer that
 opens nothing, or connections to whoever listens.
 """
 
@@ -16,7 +16,7 @@ from smartgw.routing.clusters.forward_tokens import Keyring
 from smartgw.routing.clusters.view import ClusterView, Mode
 from smartgw.transport import headers
 from smartgw.transport.timeouts import Deadlines
-from smartgw.transport.upstream.dialler import ConnectFailed
+from smartgw.transport.upstream.dialer import ConnectFailed
 from smartgw.transport.upstream.http1_client import UpstreamConnection
 from smartgw.transport.upstream.peer_pool import FIRST_DIALS, DialWindow, PeerLinks
 from smartgw_hosts.http.heads import Bounds
@@ -37,7 +37,7 @@ class Pools:
     def __init__(self) -> None:
         self.asked: Counter[int] = Counter()
         self.tasks: list[asyncio.Task[None]] = []
-        self.dialling = 0
+        self.dialing = 0
         self.idle = 75.0
         self.limit = 1_000
         self.loop = asyncio.get_running_loop()
@@ -46,7 +46,7 @@ class Pools:
         self.hang = False
         self.refused = asyncio.Event()
         self.hanging = asyncio.Event()
-        self.dialler = self
+        self.dialer = self
         self.failed: list[object] = []
         counters = SimpleNamespace(link_failures=Counter())
         self.handler = SimpleNamespace(
@@ -92,7 +92,7 @@ def linked(pools: Any, *ports: int, scheme: str = "http") -> tuple[PeerLinks, An
 async def test_nobody_waits_for_a_look_at_a_gateway_that_is_away(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """4.5: it is looked at in the background; who comes meanwhile has the other gateway dialled."""
+    """4.5: it is looked at in the background; who comes meanwhile has the other gateway dialed."""
     monkeypatch.setattr("smartgw.transport.upstream.peer_pool._PROBE_SECONDS", 0.01)
     pools: Any = Pools()
     links, link = linked(pools, AWAY, SOUND)

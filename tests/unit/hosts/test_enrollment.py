@@ -1,4 +1,4 @@
-"""enrolment.py: who is enrolled, for what."""
+"""enrollment.py: who is enrolled, for what."""
 
 import re
 
@@ -6,10 +6,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from smartgw_hosts.protocol.enrolment import (
+from smartgw_hosts.protocol.enrollment import (
     MAX_LOOSE,
-    Enrolment,
-    EnrolmentError,
+    Enrollment,
+    EnrollmentError,
     check_patterns,
     parse,
 )
@@ -27,11 +27,11 @@ def _entry(**members: str | None) -> str:
 
 
 def test_a_list_is_read() -> None:
-    """1.4: an enrolment gives key, cluster, the apps (patterns allowed) and an expiry."""
+    """1.4: an enrollment gives key, cluster, the apps (patterns allowed) and an expiry."""
     expiring = _entry(id='"h2"', apps="[]", expires="2027-01-01T01:00:00+01:00")
     assert parse(_entry() + expiring) == (
-        Enrolment("h1", _KEY, "eu", ("shop", "blog-*"), None),
-        Enrolment("h2", _KEY, "eu", (), 1798761600.0),
+        Enrollment("h1", _KEY, "eu", ("shop", "blog-*"), None),
+        Enrollment("h2", _KEY, "eu", (), 1798761600.0),
     )
     assert parse(_entry(key=f'"{_KEY.value.hex()}"'))[0].key == _KEY
     assert parse("") == () == parse("# nobody yet\n") == parse("host = []")
@@ -70,7 +70,7 @@ def test_a_list_is_read() -> None:
 )
 def test_a_fault_refuses_the_whole_list(text: str, problem: str) -> None:
     """11.5: what is refused says where, what was wrong and what would be right."""
-    with pytest.raises(EnrolmentError) as caught:
+    with pytest.raises(EnrollmentError) as caught:
         parse(text)
     assert len(caught.value.problems) == 1
     assert re.match(problem, caught.value.problems[0])
@@ -78,7 +78,7 @@ def test_a_fault_refuses_the_whole_list(text: str, problem: str) -> None:
 
 def test_each_entry_at_fault_is_named() -> None:
     """11.5: one run shows the faults of all entries."""
-    with pytest.raises(EnrolmentError) as caught:
+    with pytest.raises(EnrollmentError) as caught:
         parse(_entry(id='"-"') + _entry() + _entry(id='"h3"', key='"x"'))
     assert [problem[:12] for problem in caught.value.problems] == ["entry 1: id:", "entry 3: key"]
     assert str(caught.value).splitlines() == list(caught.value.problems)
@@ -113,7 +113,7 @@ def test_each_entry_at_fault_is_named() -> None:
 )
 def test_patterns(pattern: str, app: str, expected: bool) -> None:
     """1.4: an announcement for an app that its host may not serve is refused for that app."""
-    assert Enrolment("h", _KEY, "eu", (pattern,)).allows(app) is expected
+    assert Enrollment("h", _KEY, "eu", (pattern,)).allows(app) is expected
 
 
 @given(st.text("ab*", max_size=8), st.text("ab", max_size=12))
@@ -121,20 +121,20 @@ def test_patterns_mean_what_a_regular_expression_would(pattern: str, app: str) -
     """1.4: `*` stands for any characters, none too."""
     expression = ".*".join(map(re.escape, pattern.split("*")))
     expected = re.fullmatch(expression, app) is not None
-    assert Enrolment("h", _KEY, "eu", (pattern,)).allows(app) is expected
+    assert Enrollment("h", _KEY, "eu", (pattern,)).allows(app) is expected
 
 
 def test_a_pattern_of_many_stars_costs_nothing() -> None:
     """1.8: no announced app makes the judging slow."""
-    enrolment = Enrolment("h", _KEY, "eu", ("*a" * 120 + "*b",))
-    assert not enrolment.allows("a" * 256)
+    enrollment = Enrollment("h", _KEY, "eu", ("*a" * 120 + "*b",))
+    assert not enrollment.allows("a" * 256)
 
 
 def test_exact_apps() -> None:
     """1.4: apps enrolled by their id are known before any host announces them."""
-    enrolment = Enrolment("h", _KEY, "eu", ("shop", "blog-*", "*", "a?"))
-    assert enrolment.exact_apps == ("shop", "a?")
-    assert not Enrolment("h", _KEY, "eu", ()).allows("shop")
+    enrollment = Enrollment("h", _KEY, "eu", ("shop", "blog-*", "*", "a?"))
+    assert enrollment.exact_apps == ("shop", "a?")
+    assert not Enrollment("h", _KEY, "eu", ()).allows("shop")
 
 
 def test_apps_are_judged_alike_one_by_one_and_together() -> None:
@@ -155,10 +155,10 @@ def test_apps_are_judged_alike_one_by_one_and_together() -> None:
         "yx",
     )
     for some in (patterns[:1], patterns[1:3], patterns[3:5], patterns[5:6], patterns[:6], patterns):
-        enrolment = Enrolment("h", _KEY, "eu", some)
+        enrollment = Enrollment("h", _KEY, "eu", some)
         alone = tuple(app for app in apps if any(_stands_for(pattern, app) for pattern in some))
-        assert enrolment.allowed(apps) == alone
-        assert tuple(filter(enrolment.allows, apps)) == alone
+        assert enrollment.allowed(apps) == alone
+        assert tuple(filter(enrollment.allows, apps)) == alone
 
 
 def _stands_for(pattern: str, app: str) -> bool:

@@ -1,13 +1,13 @@
-"""Knows the hosts that have dialled this gateway, and decides their state (contract 13.7).
+"""Knows the hosts that have dialed this gateway, and decides their state (contract 13.7).
 
-Enrolments apply to them as to other hosts. Times are monotonic seconds.
+Enrollments apply to them as to other hosts. Times are monotonic seconds.
 """
 
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from typing import Final
 
-from smartgw_hosts.protocol.enrolment import Enrolment
+from smartgw_hosts.protocol.enrollment import Enrollment
 from smartgw_hosts.protocol.identity import PublicKey
 from smartgw_hosts.protocol.messages import UNREADY_REASONS, Message, MessageFault, MessageKind
 from smartgw_hosts.registry.grants import Grant, divide
@@ -41,7 +41,7 @@ class _Host:
     grant: Grant | None = None
 
 
-class TunnelledHosts:
+class TunneledHosts:
     """The hosts by id, with their tunnels.
 
     Args:
@@ -74,7 +74,7 @@ class TunnelledHosts:
         return [host.record for host in self._hosts.values()]
 
     def record(self, host_id: str) -> HostRecord | None:
-        """Return a host, or None if it has not dialled."""
+        """Return a host, or None if it has not dialed."""
         host = self._hosts.get(host_id)
         return None if host is None else host.record
 
@@ -221,7 +221,7 @@ class TunnelledHosts:
             self.ended(tunnel, "lost", now)
 
     def look(self, grant_of: GrantOf, now: float) -> None:
-        """Apply changed enrolments and the time that has passed. Call it every half second."""
+        """Apply changed enrollments and the time that has passed. Call it every half second."""
         for host_id, host in list(self._hosts.items()):
             if now >= host.expected_until:
                 host.expected_until = 0.0
@@ -243,7 +243,7 @@ class TunnelledHosts:
         """Set the state of a host."""
         host.grant = grant
         claims, said = host.opening.claims, host.opening.description
-        if isinstance(grant, Enrolment) and grant.key != said.key:
+        if isinstance(grant, Enrollment) and grant.key != said.key:
             grant = MessageFault.KEY_CHANGED
         state, detail = HostState.UNHEALTHY, ""
         apps, refused = divide(said.apps, grant)
@@ -272,7 +272,7 @@ class TunnelledHosts:
             http2=said.http2,
             apps=apps,
             refused_apps=refused,
-            granted=grant.apps if isinstance(grant, Enrolment) else (),
+            granted=grant.apps if isinstance(grant, Enrollment) else (),
             state=state,
             reason=reason,
             detail=detail,

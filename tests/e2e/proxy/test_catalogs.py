@@ -59,15 +59,15 @@ def gateway(hosts: dict[str, Host], tmp_path_factory: pytest.TempPathFactory) ->
         cluster.stop()
 
 
-def register(gateway: Gateway, app: str, catalogue: dict[str, Any], **members: Any) -> None:
-    """Register a catalogue."""
-    body = {"catalogue": catalogue, **members}
+def register(gateway: Gateway, app: str, catalog: dict[str, Any], **members: Any) -> None:
+    """Register a catalog."""
+    body = {"catalog": catalog, **members}
     status, answer = gateway.internal(f"/api/v3/apps/{app}", "PUT", body)
     assert status in (200, 201), answer
 
 
 def call(gateway: Gateway, body: object, *fields: str, path: str = CHAT) -> Answer:
-    """Send a call to the first catalogue."""
+    """Send a call to the first catalog."""
     data = body if isinstance(body, bytes) else json.dumps(body).encode()
     return gateway.ask(ACME, path, "POST", "Content-Type: application/json", *fields, body=data)
 
