@@ -568,7 +568,11 @@ class ClientStream(UpstreamStream):
         if self._window is not None:
             self._window.close()
         exchange = self.exchange
-        if exchange is not None and error == REFUSED_STREAM and not self._answered:
+        if (
+            exchange is not None
+            and error == REFUSED_STREAM
+            and not (self._answered or self._interim)
+        ):
             handler = self._client.handler
             handler.run(exchange, handler.not_begun)
         elif exchange is not None or self._relay is not None:

@@ -105,8 +105,6 @@ def test_a_request_is_retried_only_when_that_is_safe(
         sent = case.then.partition(":")[2]
         reported = answer.one("x-smartgw-request-sent")
         assert answer.status == 502
-        if (case.event, case.began, reported) == ("refused_stream", "1xx", "none"):
-            pytest.xfail("a write that is refused after a 1xx response is reported as not sent")
         assert reported == sent
     else:
         assert answer.status == 200
