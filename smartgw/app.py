@@ -1,7 +1,7 @@
-"""The composition root: lists the features of a gateway, and runs their lifecycle.
+"""The composition root: lists the gateway's features and manages their lifecycle.
 
-With one worker, this process carries the traffic itself. With several, it controls them (contract
-11.1).
+With one worker, this process serves traffic itself. With several, it supervises the worker
+processes (contract 11.1).
 """
 
 import logging
@@ -53,11 +53,11 @@ def load_kinds() -> None:
 
 
 class SmartGateway:
-    """One gateway. Create, `start` and `stop` it in the same event loop.
+    """A gateway instance. Create, `start` and `stop` it in the same event loop.
 
     Args:
-        activated: sockets from the service manager.
-        as_json: workers log in JSON.
+        activated: Sockets inherited from the service manager (socket activation).
+        as_json: Whether workers log in JSON.
     """
 
     def __init__(
@@ -80,14 +80,13 @@ class SmartGateway:
         return self._core
 
     async def start(self) -> None:
-        """Open the sockets and start serving. NATS may connect later.
+        """Open the sockets and start serving, without waiting for NATS to connect.
 
-        A running gateway that hands over stops after this one knows its hosts.
+        During a handover, the old gateway stops only after this gateway has discovered the hosts.
 
         Raises:
-            OSError: an address or the access log cannot be opened, or the running gateway does not
-                hand over.
-            EnrollmentError: the enrollment file is invalid.
+            OSError: An address or the access log cannot be opened, or the handover failed.
+            EnrollmentError: The enrollment file is invalid.
         """
         classes = feature_classes()
         addresses = [address for cls in classes for address in cls.addresses(self._settings)]
@@ -112,14 +111,14 @@ class SmartGateway:
                 listeners.close()
         core.handover.offer(needed=taking is None)
         if taking is not None:
-            _log.info("took over from the generation before")
+            _log.info("took over from the previous gateway process")
 
     async def _start_parts(self, *, reporting: bool) -> None:
         core = self.core
         await core.load(reporting=reporting)
         for feature in core.features:
             await feature.load()
-        # The state comes before any host, because it has enrollments and suspends apps.
+        # Restore the state before any host joins, because it holds enrollments and app suspensions.
         await core.restore_state()
         for feature in core.features:
             await feature.start()
@@ -128,10 +127,10 @@ class SmartGateway:
             feature.started()
 
     async def reload(self, wanted: Settings) -> None:
-        """Apply changed settings, and log the names of those that need a restart.
+        """Apply changed settings, and log the settings that require a restart.
 
         Raises:
-            EnrollmentError: the enrollment file is invalid, and nothing has changed.
+            EnrollmentError: The enrollment file is invalid. No settings were changed.
         """
         core = self.core
         settings, kept = merge(core.settings, wanted)
@@ -142,12 +141,12 @@ class SmartGateway:
             await feature.reload()
         await core.reload_planes()
         core.reloads.accept(kept, time.time())
-        _log.info("the configuration was read again and is in force")
+        _log.info("configuration reloaded")
         if kept:
-            _log.warning("in force only after the next start: %s", ", ".join(kept))
+            _log.warning("these settings take effect only after a restart: %s", ", ".join(kept))
 
     async def stop(self) -> None:
-        """Close everything, even after a failed start. Drain first, or requests are lost."""
+        """Shut down, even after a failed start. Drain first to avoid dropping requests."""
         core = self._core
         if core is None:
             return

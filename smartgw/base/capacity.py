@@ -1,11 +1,11 @@
-"""The capacity limits of a gateway, as errors, metrics and the status name them (contract 3.11)."""
+"""The gateway's capacity limits, as named in errors, metrics and the status (contract 3.11)."""
 
 from enum import StrEnum
 from typing import Final
 
 
 class CapacityLimit(StrEnum):
-    """A limit that can delay or reject a request. The value is its setting, if it has one."""
+    """A limit that can delay or reject a request. The value is the setting name, if there is one."""
 
     CONNECTIONS = "limits.connections"
     CONNECTIONS_PER_ADDRESS = "limits.connections_per_address"
@@ -22,12 +22,12 @@ class CapacityLimit(StrEnum):
 
     @property
     def detail(self) -> str:
-        """The `detail` of an error response that this limit has caused."""
+        """The `detail` of an error response caused by this limit."""
         return f"limit {self.value} reached: {_TEXTS[self][0]}"
 
     @property
     def fix(self) -> str:
-        """What an operator can do about it."""
+        """The suggested fix for operators."""
         return _TEXTS[self][1]
 
 
@@ -45,16 +45,16 @@ _TEXTS: Final = {
         "Add hosts, or raise upstream.connections_per_host.",
     ),
     CapacityLimit.HELD_BYTES: (
-        "too many large calls are in progress",
+        "too many large requests are in progress",
         "Raise limits.held_bytes.",
     ),
     CapacityLimit.HOST_STREAMS: (
         "the host allows no more streams on its tunnels",
-        "Add hosts, or raise the host's limit of open files (ulimit -n).",
+        "Add hosts, or raise the host's open file limit (ulimit -n).",
     ),
     CapacityLimit.LOCAL_SOCKETS: (
         "the gateway has no free local port or file descriptor",
-        "See what uses the sockets of the gateway's machine: ss -s",
+        "Check socket usage on the gateway's machine: ss -s",
     ),
     CapacityLimit.MEMORY: (
         "the gateway is low on memory",
@@ -62,19 +62,19 @@ _TEXTS: Final = {
     ),
     CapacityLimit.OPEN_FILES: (
         "the gateway cannot open more connections",
-        "Raise the gateway's limit of open files (ulimit -n, or LimitNOFILE= with systemd).",
+        "Raise the gateway's open file limit (ulimit -n, or LimitNOFILE= with systemd).",
     ),
     CapacityLimit.PASSWORD_CHECKS: (
         "too many passwords are waiting to be verified",
         "Add workers (processes.workers), or rate limit the clients that send wrong passwords.",
     ),
     CapacityLimit.REQUESTS: (
-        "this app has its full share of concurrent requests",
+        "this app has used up its share of concurrent requests",
         "Speed up the app, or raise limits.requests.",
     ),
     CapacityLimit.TENANT_CONNECTIONS: (
-        "this tenant has its full share of the gateway's connections",
-        "Raise limits.connections and the limit of open files, or add gateways.",
+        "this tenant has used up its share of the gateway's connections",
+        "Raise limits.connections and the open file limit, or add gateways.",
     ),
     CapacityLimit.TUNNEL_STREAMS: (
         "all tunnels of the app's hosts are busy with other requests",

@@ -4,8 +4,8 @@ import hashlib
 from ipaddress import IPv4Address, IPv6Address, ip_address
 from typing import Final
 
-# IPv4 in IPv6: mapped (RFC 4291 2.5.5.2), and behind the translators' prefixes (RFC 6052 2.1,
-# RFC 8215, of which the last 32 bits count, as its recommended /96 has them).
+# IPv6 prefixes that embed an IPv4 address: IPv4-mapped (RFC 4291 2.5.5.2) and NAT64 (RFC 6052 2.1,
+# RFC 8215). The address is taken from the last 32 bits, as in the recommended /96 layout.
 _HOLDING_IPV4: Final = (
     (0xFFFF, 96),
     (0x64_FF9B << 64, 96),
@@ -14,7 +14,7 @@ _HOLDING_IPV4: Final = (
 
 
 def ip_of(address: str) -> IPv4Address | IPv6Address | None:
-    """Return a client's IP address, as IPv4 if it holds one. Other texts are None."""
+    """Parse a client's IP address, unwrapping embedded IPv4. Return None if it is invalid."""
     try:
         ip = ip_address(address.partition("%")[0])
     except ValueError:
@@ -27,13 +27,13 @@ def ip_of(address: str) -> IPv4Address | IPv6Address | None:
 
 
 _PREFIX_BITS: Final = 48
-"""What one customer gets at most without asking (RFC 6177), and may use all of."""
+"""The largest IPv6 prefix that a single customer is normally assigned (RFC 6177)."""
 
 
 def caller_of(address: str) -> str:
-    """Return the key of an IP address: the IPv4 address, or the /48 of an IPv6 address.
+    """Return the rate limit key for an address: the IPv4 address, or the /48 for IPv6.
 
-    Any other text, such as the path of a Unix socket, is its own key.
+    Any other string, such as the path of a Unix socket, is returned unchanged.
     """
     if ":" not in address:
         return address
@@ -45,5 +45,5 @@ def caller_of(address: str) -> str:
 
 
 def identity_key(*parts: str) -> str:
-    """Return a word for a key that does not reveal the identity."""
+    """Hash an identity into a rate limit key that does not reveal the identity."""
     return hashlib.sha256("\0".join(parts).encode()).hexdigest()[:32]

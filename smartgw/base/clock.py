@@ -1,6 +1,6 @@
-"""The unit of time that limits and their headers share."""
+"""The time unit shared by rate limits and their headers."""
 
 from typing import Final
 
 SECOND: Final = 1_000_000
-"""Times are whole microseconds."""
+"""Times are integer microseconds."""

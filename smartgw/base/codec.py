@@ -92,18 +92,18 @@ def validate(validate_json: Callable[..., T], value: object) -> T:
 
 
 class Codec(Generic[T]):
-    """The stored form of a dataclass.
+    """Converts a dataclass to and from its stored JSON.
 
     Unknown fields are rejected, and every field is required unless it is marked `OPTIONAL`, because
-    a partly understood record would lose the rest at the next write. For a nested dataclass, use
-    its codec as an annotation: `Annotated[Signing, Codec(Signing)]`.
+    a partly understood record would lose data on the next write. For a nested dataclass, use its
+    codec as an annotation: `Annotated[Signing, Codec(Signing)]`.
 
     Args:
         record_type: The dataclass.
         first: Fields that are stored before the others, which follow in declaration order.
         exclude: Fields that the caller stores itself and passes to `load`.
         types: Replacements for the annotations of a dataclass that cannot import pydantic, because
-            workers or the light install use it.
+            workers or the minimal install use it.
     """
 
     def __init__(

@@ -1,7 +1,6 @@
-"""The gateway's errors: a fixed set of reasons, each with status and fault.
+"""Gateway errors: a fixed set of reasons, each with an HTTP status and a source.
 
-A client gets an error as JSON or HTML (contract 3.10). The page of a reason needs no code of its
-own.
+Clients receive errors as JSON or HTML (contract 3.10). All error pages use the same template.
 """
 
 import html
@@ -20,7 +19,7 @@ def counted(number: int, what: str) -> str:
 
 
 class Fault(StrEnum):
-    """Who caused an error. Metrics count errors by it."""
+    """The party that caused an error, used as a metric label."""
 
     DOWNSTREAM = "downstream"
     UPSTREAM = "upstream"
@@ -29,7 +28,7 @@ class Fault(StrEnum):
 
 
 class Reason(StrEnum):
-    """Why the gateway responded with an error. Responses, logs and metrics show it."""
+    """Why the gateway responded with an error. Appears in responses, logs and metrics."""
 
     BAD_REQUEST = "bad_request"
     BAD_HOSTNAME = "bad_hostname"
@@ -97,15 +96,15 @@ class Reason(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class ErrorAnswer:
-    """The error response of a reason.
+    """Describes the error response for a `Reason`.
 
     Attributes:
-        status: HTTP status code.
-        phrase: its reason phrase.
-        fault: who caused the error.
-        error: error type for Proxy-Status (RFC 9209 2.3), or None.
-        text: one sentence for the user.
-        close: the connection must be closed.
+        status: The HTTP status code.
+        phrase: The HTTP reason phrase.
+        source: The party that caused the error.
+        error: The error type for Proxy-Status (RFC 9209 2.3), or None.
+        text: The message shown to the user.
+        close: Whether the connection must be closed.
     """
 
     status: int
@@ -118,7 +117,8 @@ class ErrorAnswer:
 
 _D, _U, _P, _I = Fault.DOWNSTREAM, Fault.UPSTREAM, Fault.PEER, Fault.INTERNAL
 
-# A refused message leaves it open where the next one begins, so its connection ends (RFC 9112 9.6).
+# After a rejected message, the start of the next message is unknown, so the connection is closed
+# (RFC 9112 9.6).
 ANSWERS: dict[Reason, ErrorAnswer] = {
     Reason.BAD_REQUEST: ErrorAnswer(
         status=400,
@@ -133,7 +133,7 @@ ANSWERS: dict[Reason, ErrorAnswer] = {
         phrase="Bad Request",
         fault=_D,
         error="http_request_error",
-        text="The request names no valid host.",
+        text="The Host header is missing or invalid.",
         close=True,
     ),
     Reason.TARGET_TOO_LONG: ErrorAnswer(
@@ -141,7 +141,7 @@ ANSWERS: dict[Reason, ErrorAnswer] = {
         phrase="URI Too Long",
         fault=_D,
         error="http_request_error",
-        text="The address is too long.",
+        text="The request URL is too long.",
         close=True,
     ),
     Reason.HEAD_TOO_LARGE: ErrorAnswer(
@@ -149,7 +149,7 @@ ANSWERS: dict[Reason, ErrorAnswer] = {
         phrase="Request Header Fields Too Large",
         fault=_D,
         error="http_request_error",
-        text="The request's header fields are too large.",
+        text="The request headers are too large.",
         close=True,
     ),
     Reason.EXPECTATION_FAILED: ErrorAnswer(
@@ -157,7 +157,7 @@ ANSWERS: dict[Reason, ErrorAnswer] = {
         phrase="Expectation Failed",
         fault=_D,
         error="http_request_error",
-        text="The request expects something other than 100-continue.",
+        text="The Expect header is not supported with any value other than 100-continue.",
         close=True,
     ),
     Reason.VERSION_NOT_SUPPORTED: ErrorAnswer(
@@ -165,16 +165,16 @@ ANSWERS: dict[Reason, ErrorAnswer] = {
         phrase="HTTP Version Not Supported",
         fault=_D,
         error="http_request_error",
-        text="Only HTTP/1.1 and HTTP/1.0 are understood here.",
+        text="The HTTP version is not supported; use HTTP/1.1 or HTTP/1.0.",
         close=True,
     ),
-    # A CONNECT body or tunnel would follow: the connection ends with the refusal.
+    # A CONNECT body or tunnel could follow, so close the connection after rejecting the request.
     Reason.METHOD_NOT_ALLOWED: ErrorAnswer(
         status=405,
         phrase="Method Not Allowed",
         fault=_D,
         error="http_request_denied",
-        text="CONNECT and TRACE are not allowed here.",
+        text="The CONNECT and TRACE methods are not allowed.",
         close=True,
     ),
     Reason.REQUEST_TIMEOUT: ErrorAnswer(
@@ -182,16 +182,16 @@ ANSWERS: dict[Reason, ErrorAnswer] = {
         phrase="Request Timeout",
         fault=_D,
         error="http_request_error",
-        text="The request did not arrive in time.",
+        text="The gateway timed out waiting for the request.",
         close=True,
     ),
-    # Stands in the log only: whoever does not read his answer gets no other.
+    # Only appears in logs, because a client that has stopped reading cannot receive an error.
     Reason.CLIENT_STALLED: ErrorAnswer(
         status=408,
         phrase="Request Timeout",
         fault=_D,
         error="http_request_error",
-        text="The client did not take its answer in time.",
+        text="The client did not read the response in time.",
         close=True,
     ),
     Reason.HTTPS_REQUIRED: ErrorAnswer(
@@ -206,22 +206,24 @@ ANSWERS: dict[Reason, ErrorAnswer] = {
         phrase="Misdirected Request",
         fault=_D,
         error="http_request_denied",
-        text="The certificate of this connection is not for this "
-        "hostname; open another connection.",
+        text=(
+            "This connection's certificate does not cover the requested hostname; open a new "
+            "connection."
+        ),
     ),
     Reason.UNKNOWN_HOST: ErrorAnswer(
         status=404,
         phrase="Not Found",
         fault=_D,
         error="destination_not_found",
-        text="No app is served under this hostname; check its spelling.",
+        text="No app is configured for this hostname; check the spelling.",
     ),
     Reason.NO_SCOPE: ErrorAnswer(
         status=400,
         phrase="Bad Request",
         fault=_D,
         error="http_request_error",
-        text="The request does not say which app of which tenant it is for.",
+        text="The request does not specify a tenant and an app.",
     ),
     Reason.RESERVED_PATH: ErrorAnswer(
         status=404,
@@ -235,42 +237,42 @@ ANSWERS: dict[Reason, ErrorAnswer] = {
         phrase="Not Found",
         fault=_D,
         error="destination_not_found",
-        text="This app has no such page.",
+        text="No route matches this request.",
     ),
     Reason.NO_METHOD: ErrorAnswer(
         status=405,
         phrase="Method Not Allowed",
         fault=_D,
         error="http_request_denied",
-        text="This page does not take this method.",
+        text="This method is not allowed for the requested path.",
     ),
     Reason.AMBIGUOUS_PATH: ErrorAnswer(
         status=400,
         phrase="Bad Request",
         fault=_D,
         error="http_request_error",
-        text="The address can be read in more than one way; write it plainly.",
+        text="The request path is ambiguous; send a normalized path.",
     ),
     Reason.ADDRESS_REFUSED: ErrorAnswer(
         status=403,
         phrase="Forbidden",
         fault=_D,
         error="http_request_denied",
-        text="This page cannot be reached from your address.",
+        text="Access from your IP address is not allowed.",
     ),
     Reason.PASSWORD_REQUIRED: ErrorAnswer(
         status=401,
         phrase="Unauthorized",
         fault=_D,
         error="http_request_denied",
-        text="This page needs a name and a password.",
+        text="A username and password are required.",
     ),
     Reason.UNAUTHORIZED: ErrorAnswer(
         status=401,
         phrase="Unauthorized",
         fault=_D,
         error="http_request_denied",
-        text="This app needs a valid key or token.",
+        text="This app requires a valid API key or token.",
     ),
     Reason.CREDENTIAL_EXPIRED: ErrorAnswer(
         status=401,
@@ -291,28 +293,28 @@ ANSWERS: dict[Reason, ErrorAnswer] = {
         phrase="Forbidden",
         fault=_D,
         error="http_request_denied",
-        text="The key or token does not allow this.",
+        text="The key or token does not have permission for this request.",
     ),
     Reason.ISSUER_UNAVAILABLE: ErrorAnswer(
         status=503,
         phrase="Service Unavailable",
         fault=_I,
         error="proxy_internal_error",
-        text="The token cannot be verified now: its issuer's keys are missing.",
+        text="The token cannot be verified because the issuer's signing keys are unavailable.",
     ),
     Reason.ACCESS_UNKNOWN: ErrorAnswer(
         status=503,
         phrase="Service Unavailable",
         fault=_I,
         error="proxy_internal_error",
-        text="The gateway does not know any more who may call this app.",
+        text="The gateway cannot determine this app's access policy right now.",
     ),
     Reason.UNKNOWN_OPERATION: ErrorAnswer(
         status=404,
         phrase="Not Found",
         fault=_D,
         error="destination_not_found",
-        text="This app has no such operation.",
+        text="This app does not support the requested operation.",
     ),
     Reason.BAD_CALL: ErrorAnswer(
         status=400,
@@ -326,7 +328,7 @@ ANSWERS: dict[Reason, ErrorAnswer] = {
         phrase="Not Found",
         fault=_D,
         error="destination_not_found",
-        text="There is no model of this name here.",
+        text="The requested model does not exist.",
     ),
     Reason.RESPONSE_NOT_FOUND: ErrorAnswer(
         status=404,
@@ -348,7 +350,7 @@ ANSWERS: dict[Reason, ErrorAnswer] = {
         phrase="Unsupported Media Type",
         fault=_D,
         error="http_request_error",
-        text="The gateway has to read this call, so it must not be compressed.",
+        text="Compressed request bodies are not supported; send the request uncompressed.",
     ),
     Reason.OVER_BUDGET: ErrorAnswer(
         status=400,
@@ -362,49 +364,49 @@ ANSWERS: dict[Reason, ErrorAnswer] = {
         phrase="Service Unavailable",
         fault=_I,
         error="proxy_internal_error",
-        text="Nobody can say now how much of the budgets is used.",
+        text="Budget usage cannot be checked right now; try again shortly.",
     ),
     Reason.BODY_TOO_LARGE: ErrorAnswer(
         status=413,
         phrase="Content Too Large",
         fault=_D,
         error="http_request_denied",
-        text="The request's body is too large.",
+        text="The request body is too large.",
     ),
     Reason.AUTH_UNAVAILABLE: ErrorAnswer(
         status=503,
         phrase="Service Unavailable",
         fault=_U,
         error="destination_unavailable",
-        text="The service that checks logins does not answer.",
+        text="The authentication service is unavailable.",
     ),
     Reason.PLUGIN_FAILED: ErrorAnswer(
         status=503,
         phrase="Service Unavailable",
         fault=_I,
         error="proxy_internal_error",
-        text="A plugin of this site has failed.",
+        text="A plugin failed while processing this request.",
     ),
     Reason.PLUGIN_HEAD_TOO_LARGE: ErrorAnswer(
         status=503,
         phrase="Service Unavailable",
         fault=_I,
         error="proxy_configuration_error",
-        text="A plugin of this site made the headers too large.",
+        text="A plugin made the headers exceed the size limit.",
     ),
     Reason.RATE_LIMITED: ErrorAnswer(
         status=429,
         phrase="Too Many Requests",
         fault=_D,
         error="http_request_denied",
-        text="There were too many requests from this caller; wait a little and try again.",
+        text="Rate limit exceeded; wait a moment and try again.",
     ),
     Reason.LOOP_DETECTED: ErrorAnswer(
         status=508,
         phrase="Loop Detected",
         fault=_U,
         error="proxy_loop_detected",
-        text="The request has been here before: somebody behind this gateway sent it back.",
+        text="A proxy loop was detected: an upstream sent the request back to this gateway.",
     ),
     Reason.APP_SUSPENDED: ErrorAnswer(
         status=503,
@@ -425,28 +427,28 @@ ANSWERS: dict[Reason, ErrorAnswer] = {
         phrase="Service Unavailable",
         fault=_I,
         error="proxy_internal_response",
-        text="The gateway is starting and does not know its hosts yet.",
+        text="The gateway is still starting; try again in a moment.",
     ),
     Reason.NO_UPSTREAM: ErrorAnswer(
         status=503,
         phrase="Service Unavailable",
         fault=_U,
         error="destination_unavailable",
-        text="No healthy host serves this app now.",
+        text="No healthy host is available for this app.",
     ),
     Reason.UNRESOLVED_UPSTREAM: ErrorAnswer(
         status=502,
         phrase="Bad Gateway",
         fault=_U,
         error="destination_not_found",
-        text="The app that should serve this page does not exist any more.",
+        text="The upstream app for this route no longer exists.",
     ),
     Reason.OVERLOADED: ErrorAnswer(
         status=503,
         phrase="Service Unavailable",
         fault=_I,
         error="connection_limit_reached",
-        text="The gateway has no room for this request now.",
+        text="The gateway is overloaded; try again in a moment.",
     ),
     Reason.SATURATED: ErrorAnswer(
         status=503,
@@ -474,7 +476,7 @@ ANSWERS: dict[Reason, ErrorAnswer] = {
         phrase="Bad Gateway",
         fault=_U,
         error="connection_terminated",
-        text="The app's host closed the connection without an answer.",
+        text="The app's host closed the connection without sending a response.",
     ),
     Reason.UPSTREAM_MALFORMED: ErrorAnswer(
         status=502,
@@ -488,65 +490,65 @@ ANSWERS: dict[Reason, ErrorAnswer] = {
         phrase="Bad Gateway",
         fault=_U,
         error="http_upgrade_failed",
-        text="The app's upgrade answer is not valid.",
+        text="The app sent an invalid response to the protocol upgrade request.",
     ),
     Reason.CONNECT_TIMEOUT: ErrorAnswer(
         status=504,
         phrase="Gateway Timeout",
         fault=_U,
         error="connection_timeout",
-        text="The app's host did not take the connection in time.",
+        text="The connection to the app's host timed out.",
     ),
     Reason.UPSTREAM_TIMEOUT: ErrorAnswer(
         status=504,
         phrase="Gateway Timeout",
         fault=_U,
         error="http_response_timeout",
-        text="The app did not answer in time.",
+        text="The app did not respond in time.",
     ),
     Reason.UPSTREAM_SILENT: ErrorAnswer(
         status=504,
         phrase="Gateway Timeout",
         fault=_U,
         error="connection_timeout",
-        text="The app's host stopped answering.",
+        text="The app's host stopped responding.",
     ),
     Reason.PEER_UNREACHABLE: ErrorAnswer(
         status=502,
         phrase="Bad Gateway",
         fault=_P,
         error="connection_refused",
-        text="The app's home cluster cannot be reached.",
+        text="The app's owner cluster cannot be reached.",
     ),
     Reason.PEER_RESET: ErrorAnswer(
         status=502,
         phrase="Bad Gateway",
         fault=_P,
         error="connection_terminated",
-        text="The app's home cluster closed the connection without an answer.",
+        text="The app's owner cluster closed the connection without sending a response.",
     ),
     Reason.PEER_MALFORMED: ErrorAnswer(
         status=502,
         phrase="Bad Gateway",
         fault=_P,
         error="http_protocol_error",
-        text="The answer of the app's home cluster is malformed.",
+        text="The app's owner cluster sent a malformed response.",
     ),
     Reason.PEER_TIMEOUT: ErrorAnswer(
         status=504,
         phrase="Gateway Timeout",
         fault=_P,
         error="http_response_timeout",
-        text="The app's home cluster did not answer in time.",
+        text="The app's owner cluster did not respond in time.",
     ),
     Reason.PEER_SILENT: ErrorAnswer(
         status=504,
         phrase="Gateway Timeout",
         fault=_P,
         error="connection_timeout",
-        text="The app's home cluster stopped answering.",
+        text="The app's owner cluster stopped responding.",
     ),
-    # The host that refused the request did nothing with it (contract 4.8).
+    # The host that rejected the request did not process it (contract 4.8).
     Reason.OWNER_UNCLEAR: ErrorAnswer(
         status=503,
         phrase="Service Unavailable",
@@ -559,14 +561,14 @@ ANSWERS: dict[Reason, ErrorAnswer] = {
         phrase="Bad Gateway",
         fault=_P,
         error="http_request_denied",
-        text="The app's home cluster did not take the request from this gateway.",
+        text="The app's owner cluster rejected the request forwarded by this gateway.",
     ),
     Reason.INTERNAL_ERROR: ErrorAnswer(
         status=502,
         phrase="Bad Gateway",
         fault=_I,
         error="proxy_internal_error",
-        text="The gateway made an error of its own with this request.",
+        text="The gateway encountered an internal error while processing this request.",
         close=True,
     ),
 }
@@ -578,9 +580,9 @@ REFUSED_MESSAGE: dict[int, Reason] = {
     431: Reason.HEAD_TOO_LARGE,
     505: Reason.VERSION_NOT_SUPPORTED,
 }
-"""Status of `smartgw_hosts.http.heads.MessageRefused` -> reason."""
+"""Maps the status of a message that the HTTP parser rejected to the error reason."""
 
-# More than any client names, of media types and of parameters of one.
+# Limits on media types and parameters in an Accept header, well above what real clients send.
 _MAX_CHOICES, _MAX_PARAMETERS = 32, 8
 _QUALITY = re.compile(rb"(?:0(?:\.[0-9]{0,3})?|1(?:\.0{0,3})?)\Z")
 _PAGE = """<!doctype html>
@@ -597,9 +599,9 @@ code,small{{color:#9aa1aa}}}}
 
 
 def wants_html(accept: bytes | None) -> bool:
-    """Return whether a client with this Accept field prefers HTML to JSON.
+    """Return whether a client with this Accept header prefers HTML to JSON.
 
-    Browsers name text/html. API clients send nothing, */* or JSON.
+    Browsers list text/html, while API clients send */*, JSON or no header.
     """
     most, html_is_it = 0.0, False
     for choice in members((accept or b"").lower(), _MAX_CHOICES):
@@ -622,11 +624,11 @@ def _weight(parameters: Iterable[bytes]) -> float:
 def members_of_models(
     reason: Reason, answer: ErrorAnswer, pointer: str, detail: str
 ) -> dict[str, object]:
-    """Return the members of an error that clients of OpenAI's API look for (contract 13.16).
+    """Return the error fields that OpenAI API clients expect (contract 13.16).
 
-    `answer` is the response, which may have another status than usual. `pointer` is the JSON
-    pointer of the wrong member, or empty. `detail` is repeated in `message`, because these clients
-    may show nothing else in their exceptions.
+    `answer` describes the response, whose status may differ from the default for the reason.
+    `pointer` is the JSON pointer of the invalid field, or empty. `detail` is repeated in `message`,
+    because these clients may show nothing else in their exceptions.
     """
     status = answer.status
     kind = "server_error" if status >= 500 else _KINDS.get(status, "invalid_request_error")
@@ -653,9 +655,9 @@ _LLM_TEXTS = {
     Reason.UNAUTHORIZED: "The API key or token is missing or invalid.",
     Reason.UNKNOWN_OPERATION: "Unknown endpoint.",
 }
-"""How `message` begins in errors of `llm` apps, in the terms that users of model APIs know."""
+"""Error messages for `llm` apps, in the wording that users of model APIs are familiar with."""
 MAX_NAMED = 5
-"""Names that an error lists at most."""
+"""The maximum number of names listed in an error message."""
 
 
 def quoted_names(names: Sequence[str]) -> str:
@@ -674,9 +676,9 @@ def body(
 ) -> tuple[str, bytes]:
     """Return the media type and the body of an error response.
 
-    The JSON form is `{"error": {"status", "reason", "message", "detail"?, "retry_after"?,
-    "request_id"}}`, with the members of `more`. `detail` names the exact error, or is empty. After
-    `retry_after` seconds the same request may succeed.
+    The JSON body is `{"error": {"status", "reason", "message", "detail"?, "retry_after"?,
+    "request_id"}}`, plus any `extra_fields`. `detail` describes the specific error and may be
+    empty. `retry_after` is the number of seconds after which a retry may succeed.
     """
     answer = ANSWERS[reason]
     if as_html:
@@ -703,11 +705,11 @@ def body(
 
 
 def proxy_status(reason: Reason, detail: str) -> bytes:
-    """Return the value of the Proxy-Status field (RFC 9209)."""
+    """Return the value of the Proxy-Status header (RFC 9209)."""
     error = ANSWERS[reason].error
     value = b"smartgw" if error is None else b"smartgw; error=" + error.encode()
     if detail:
-        # A string of RFC 9651 3.3.3: printable ASCII with backslash and quote escaped.
+        # A structured string (RFC 9651 3.3.3): printable ASCII with backslashes and quotes escaped.
         text = "".join(c if " " <= c <= "~" else "?" for c in detail)
         value += b'; details="' + text.replace("\\", "\\\\").replace('"', '\\"').encode() + b'"'
     return value
@@ -717,10 +719,10 @@ _SHED = b'{"error": {"status": 503, "reason": "overloaded", "detail": "%b"}}\n'
 
 
 def shed(limits: list[bytes], detail: str) -> tuple[int, list[bytes], bytes]:
-    """Return the response for a connection above the limit: status, field lines and body.
+    """Return the status, header lines and body for a connection over the limit.
 
-    `limits` holds the rate limit fields (contract 6.2). `detail` names the limit, and must need no
-    escaping in JSON.
+    `limits` holds the rate limit headers (contract 6.2). `detail` names the limit and must not
+    require JSON escaping.
     """
     payload = _SHED % detail.encode()
     lines = [

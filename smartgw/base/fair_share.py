@@ -1,16 +1,18 @@
 """Fair sharing: limits how much of a resource one tenant, app or caller may hold.
 
-It uses dynamic thresholds (Choudhury and Hahne, 1998): nobody may hold more than is still free. So
-one holder gets half, two get a third each, and a part always stays free.
+Uses dynamic thresholds (Choudhury and Hahne, 1998): no holder may take more than the amount that is
+still free. A single holder can get half, two holders a third each, and some capacity always
+remains.
 """
 
 from ipaddress import ip_network
 
 _RESERVE_FILES = 28
-"""Descriptors for logs, the bus, the disk, listening sockets and libraries."""
+"""File descriptors reserved for logs, NATS, disk files, listening sockets and libraries."""
 _AUXILIARIES = 6
-"""Number of users of an `auxiliary_limit`: the internal listener, the API's Unix socket, DNS over
-TCP, questions to resolvers, lookups of hostnames, and handshakes of peers."""
+"""The number of components that each get an `auxiliary_limit`: the internal listener, the API's
+Unix socket, DNS over TCP, resolver queries, hostname lookups and peer handshakes.
+"""
 
 
 def may_have_more(limit: int, held_by_all: int, held_by_one: int) -> bool:
@@ -19,17 +21,17 @@ def may_have_more(limit: int, held_by_all: int, held_by_one: int) -> bool:
 
 
 class FairShare:
-    """Counts the units of a pool or queue by tenant, and by member (an app or a client).
+    """Tracks the usage of a pool or queue by tenant and by member (an app or a client).
 
-    A member's `usage` includes the usage of its whole tenant. With `may_have_more`, a tenant
+    A member's `usage` includes the usage of its whole tenant. With `can_acquire_share`, a tenant
     therefore holds at most half of the resource however many apps it has, and one app holds at most
-    a third, which leaves room for the other apps of its tenant.
+    a third, which leaves room for the tenant's other apps.
 
-    The empty tenant is not counted. Requests have it when there is only one tenant (see
-    `Exchange.tenant`), so that such an installation keeps its full capacity.
+    The empty tenant is not counted. Requests use it when there is only one tenant (see
+    `Exchange.tenant`), so that a single-tenant installation keeps its full capacity.
 
     Attributes:
-        total: the units that are held.
+        total: The total number of units in use.
     """
 
     __slots__ = ("_by_member", "_by_tenant", "total")
@@ -57,14 +59,14 @@ class FairShare:
         return may_have_more(limit, self.total, self.usage(tenant, member))
 
     def add(self, tenant: str, member: str, units: int = 1) -> None:
-        """Count units that a member takes."""
+        """Record units that a member has acquired."""
         self.total += units
         self._by_member[member] = self._by_member.get(member, 0) + units
         if tenant:
             self._by_tenant[tenant] = self._by_tenant.get(tenant, 0) + units
 
     def remove(self, tenant: str, member: str, units: int = 1) -> None:
-        """Count units that a member returns."""
+        """Record units that a member has released."""
         self.total -= units
         _subtract(self._by_member, member, units)
         if tenant:
@@ -80,10 +82,10 @@ def _subtract(counts: dict[str, int], key: str, units: int) -> None:
 
 
 def holder_of(address: str) -> str:
-    """Return the key by which connections from an IP address are counted.
+    """Return the key under which connections from an IP address are counted.
 
-    This is the IPv4 address, or the /64 of an IPv6 address. A customer gets at least a /64 (RFC
-    6177).
+    This is the IPv4 address, or the /64 of an IPv6 address, because a customer is assigned at least
+    a /64 (RFC 6177).
     """
     if ":" not in address:
         return address
@@ -96,19 +98,21 @@ def holder_of(address: str) -> str:
 def auxiliary_limit(files: int) -> int:
     """Return how many descriptors each listener or client outside the data path may use.
 
-    `files`: limit of open files of the process (RLIMIT_NOFILE).
+    Args:
+        files: The process's open file limit (RLIMIT_NOFILE).
     """
     return min(1_000, max(1, files // 40))
 
 
 def connection_limits(files: int, wished: int) -> tuple[int, int]:
-    """Divide the descriptors of a process between clients and hosts.
+    """Divide a process's file descriptors between client and host connections.
 
     Args:
-        files: limit of open files of the process (RLIMIT_NOFILE).
-        wished: maximum number of client connections in the settings.
-        Returns:
-        The maximum number of client connections and of host connections, at least 1 each.
+        files: The process's open file limit (RLIMIT_NOFILE).
+        configured: The configured maximum number of client connections.
+
+    Returns:
+        The maximum numbers of client connections and host connections, each at least 1.
     """
     usable = max(2, files - _RESERVE_FILES - _AUXILIARIES * auxiliary_limit(files))
     clients = min(wished, usable // 2)
@@ -116,23 +120,23 @@ def connection_limits(files: int, wished: int) -> tuple[int, int]:
 
 
 class Pressure:
-    """Detects a lack of memory. Each level starts higher than it ends, so that it does not flicker.
+    """Detects memory pressure, with hysteresis so that the levels do not flap.
 
     Attributes:
-        high: new connections are refused.
-        higher: new requests on existing connections are refused too.
-        near: more than half of the limit is in use, so memory is measured often.
+        high: New connections are rejected.
+        critical: New requests on existing connections are rejected too.
+        near_limit: More than half of the limit is in use, so memory is sampled more often.
     """
 
     __slots__ = ("_limit", "high", "higher", "near")
 
     def __init__(self, limit: int | None) -> None:
-        """`limit`: maximum memory of the process in bytes, None for no limit."""
+        """Set the process's memory limit in bytes, or None for no limit."""
         self._limit = limit
         self.high = self.higher = self.near = False
 
     def look(self, resident: int) -> bool:
-        """Process the present resident size. Return `high`."""
+        """Update the levels from the current resident set size, and return `high`."""
         if self._limit is not None:
             self.near = resident > self._limit * 0.5
             self.high = resident > self._limit * (0.80 if self.high else 0.90)

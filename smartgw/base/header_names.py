@@ -1,6 +1,6 @@
-"""The header fields that belong to the gateway (contract 3.5).
+"""The headers that the gateway manages (contract 3.5).
 
-`transport/headers.py` removes or replaces them. Rules cannot change them.
+`transport/headers.py` removes or replaces these headers, and rules cannot change them.
 """
 
 from collections.abc import Container, Sequence
@@ -8,7 +8,7 @@ from typing import Final
 
 from smartgw_hosts.http.syntax import name_as_read
 
-# RFC 9110 7.6.1: for one connection only. Upgrade and Connection are the parser's own kinds.
+# Hop-by-hop headers (RFC 9110 7.6.1). The parser handles Upgrade and Connection separately.
 HOP_BY_HOP: Final = frozenset(
     (
         b"keep-alive",
@@ -20,9 +20,9 @@ HOP_BY_HOP: Final = frozenset(
     )
 )
 RESERVED: Final = (b"x-smartgw-", b"x-failover-cluster")
-"""Beginnings of the gateway's own names, in both directions."""
+"""Header name prefixes reserved for the gateway, in both requests and responses."""
 LIMITS: Final = (b"x-ratelimit-", b"ratelimit")
-"""Beginnings of what an app may not say in the gateway's name (contract 6.2)."""
+"""Prefixes of the rate limit headers, which apps may not set (contract 6.2)."""
 
 _CONTROL = frozenset(
     (
@@ -42,11 +42,11 @@ _FORWARDING = frozenset(
 )
 _CORS = b"access-control-"
 _MAX_LINES, _MAX_REMEMBERED = 4_096, 200
-"""How many lines are remembered, and how long they may be."""
+"""The maximum number of cached header lines, and the maximum length of a cached line."""
 
 
 class _LineNames(dict[bytes, bytes]):
-    """The name of each field line, as apps read it. Clients and apps repeat most of their lines."""
+    """Caches the normalized name of each header line, because most lines recur across requests."""
 
     def __missing__(self, line: bytes) -> bytes:
         name = name_as_read(line[: line.index(b":")])
@@ -61,21 +61,21 @@ LINE_NAMES: Final = _LineNames()
 
 
 def without_names(lines: list[bytes], groups: Sequence[Container[bytes]]) -> list[bytes]:
-    """Return the lines whose name, as apps read it, is in none of the groups."""
+    """Return the header lines whose normalized name is not in any of the groups."""
     for names in groups:
         lines = [line for line in lines if LINE_NAMES[line] not in names]
     return lines
 
 
 def ours_in_requests(name: bytes) -> bool:
-    """Return whether the gateway sets or removes this request field."""
+    """Return whether the gateway sets or removes this request header."""
     name = name_as_read(name)
     ours = name in HOP_BY_HOP or name in _CONTROL or name in _FORWARDING
     return ours or name.startswith((_CORS, *RESERVED))
 
 
 def ours_in_responses(name: bytes) -> bool:
-    """Return whether the gateway sets or removes this response field."""
+    """Return whether the gateway sets or removes this response header."""
     name = name_as_read(name)
     ours = name in HOP_BY_HOP or name in _CONTROL
     return ours or name.startswith((_CORS, *RESERVED, *LIMITS))

@@ -1,12 +1,12 @@
 """Normalizes the hostname of a request (contract 3.2).
 
-Names outside ASCII must arrive as A-labels. Conversion from Unicode is only for registration.
+Non-ASCII names must arrive as A-labels. Unicode names are converted only at registration.
 """
 
 import ipaddress
 import re
 
-# RFC 952/1123 labels, and `_` because people do put it into hostnames (it is then simply unknown).
+# RFC 952/1123 labels, plus `_`, which occurs in practice and just results in an unknown host.
 _NAME = re.compile(
     rb"(?=.{1,253}\Z)[a-z0-9_](?:[a-z0-9_-]{0,61}[a-z0-9_])?"
     rb"(?:\.[a-z0-9_](?:[a-z0-9_-]{0,61}[a-z0-9_])?)*\Z"
@@ -15,10 +15,10 @@ _IPV6 = re.compile(rb"\[[0-9a-f:.]{2,45}\]\Z")
 
 
 def hostname_of(authority: bytes) -> bytes | None:
-    """Return the hostname of a Host field or authority: lower case, no port, no trailing dot.
+    """Return the lowercase hostname of a Host header or authority, without port or trailing dot.
 
-    Return None unless it is `host[:port]` with a valid host and a port from 0 to 65535 (RFC 3986
-    3.2.2, 3.2.3). The port may be empty. IPv6 addresses keep their brackets.
+    Return None unless the value is `host[:port]` with a valid host and a port from 0 to 65535 (RFC
+    3986 3.2.2, 3.2.3). The port may be empty. IPv6 addresses keep their brackets.
     """
     host = authority.lower()
     colon = host.rfind(b":")

@@ -16,11 +16,12 @@ from smartgw_hosts.protocol.ids import shown
 
 HOSTNAME_BYTES: Final = 253
 MAX_LABEL, MAX_HOSTNAME, MAX_ORIGIN = 256, 300, 400
-"""Maximum number of characters before the conversion. Unicode normalization takes seconds for some
-longer texts."""
+"""Maximum lengths in characters before conversion, because Unicode normalization can take seconds
+on long input.
+"""
 _LABEL = r"(?!-)[a-z0-9-]{1,63}+(?<!-)"
-# Two labels at least, and the last is no number: browsers take it for an IPv4 address then (WHATWG
-# URL 3.5), whatever DNS would say.
+# At least two labels, and the last must not be numeric, because browsers would parse the name as an
+# IPv4 address (WHATWG URL 3.5).
 _HOSTNAME = re.compile(rf"(?:{_LABEL}\.)+(?![0-9]+\Z|0x[0-9a-f]*\Z){_LABEL}\Z")
 _HOST_OF_ORIGIN = re.compile(rf"(?=.{{1,{HOSTNAME_BYTES}}}\Z){_LABEL}(?:\.{_LABEL})*\Z")
 _NUMBER = re.compile(r"[0-9]+\Z|0x[0-9a-f]*\Z")
@@ -32,19 +33,19 @@ _PORTS = {"http": 80, "https": 443}
 
 
 def is_label(text: str) -> bool:
-    """Return whether `text` is a valid label in lower case: letters, digits and hyphens."""
+    """Return whether `text` is a valid lowercase label of letters, digits and hyphens."""
     return _LABEL_ONLY.match(text) is not None
 
 
 def is_hostname(text: str) -> bool:
-    """Return whether `text` is already in the form of `canonical_hostname`."""
+    """Return whether `text` is already a canonical hostname."""
     if "xn--" in text:
         return _is_form(canonical_hostname, text)
     return len(text) <= HOSTNAME_BYTES and _HOSTNAME.match(text) is not None
 
 
 def are_hostnames(texts: Sequence[str]) -> bool:
-    """Return whether `is_hostname` holds for all. Many are checked as one text, which is faster."""
+    """Return whether all strings are canonical hostnames, checking them in bulk for speed."""
     if len(texts) < 2 or "xn--" in (joined := f".{'.'.join(texts)}."):
         return all(map(is_hostname, texts))
     longest = max(map(len, texts))
@@ -60,9 +61,10 @@ def are_hostnames(texts: Sequence[str]) -> bool:
 
 
 def canonical_label(text: str) -> str:
-    """Return a hostname label as an A-label in lower case.
+    """Return a hostname label as a lowercase A-label.
 
-    Raises ValueError with the error and its remedy.
+    Raises:
+        ValueError: The label is invalid. The message explains how to fix it.
     """
     _bound(text, MAX_LABEL)
     if not text.isascii():
@@ -70,7 +72,8 @@ def canonical_label(text: str) -> str:
     label = text.lower()
     if not is_label(label):
         raise ValueError(
-            f"{shown(text)}: must be 1 to 63 letters, digits and hyphens, no hyphen at either end"
+            f"{shown(text)}: must be 1 to 63 letters, digits and hyphens, and cannot start or end "
+            "with a hyphen"
         )
     if label.startswith("xn--"):
         _check_a_label(label)
@@ -78,29 +81,35 @@ def canonical_label(text: str) -> str:
 
 
 def canonical_hostname(text: str) -> str:
-    """Return a hostname of at least two labels in lower case, each as an A-label.
+    """Return a hostname of at least two labels as lowercase A-labels, without a trailing dot.
 
-    One trailing dot is removed. Raises ValueError with the error and its remedy.
+    Raises:
+        ValueError: The hostname is invalid. The message explains how to fix it.
     """
     _bound(text, MAX_HOSTNAME)
     name = text.removesuffix(".")
     if name.startswith("*."):
-        raise ValueError(f"{shown(text)}: no wildcards; register each hostname by itself")
+        raise ValueError(
+            f"{shown(text)}: wildcards are not allowed; register each hostname separately"
+        )
     labels = name.split(".")
     if len(labels) < 2:
-        raise ValueError(f"{shown(text)}: must have two labels at least: shop.example.com")
+        raise ValueError(f"{shown(text)}: must have at least two labels, as in shop.example.com")
     hostname = ".".join(map(canonical_label, labels))
     if len(hostname) > HOSTNAME_BYTES:
-        raise ValueError(f"{shown(text)}: longer than {HOSTNAME_BYTES} bytes as A-labels")
+        raise ValueError(
+            f"{shown(text)}: longer than {HOSTNAME_BYTES} bytes when encoded as A-labels"
+        )
     if not _HOSTNAME.match(hostname):
-        raise ValueError(f"{shown(text)}: ends in a number as an IP address does; give a name")
+        raise ValueError(f"{shown(text)}: ends in a number like an IP address; use a DNS name")
     return hostname
 
 
 def canonical_origin(text: str) -> str:
-    """Return an origin as browsers send it: scheme and host in lower case, no default port.
+    """Return an origin as browsers send it: lowercase scheme and host, without a default port.
 
-    Raises ValueError with the error and its remedy.
+    Raises:
+        ValueError: The origin is invalid. The message explains how to fix it.
     """
     _bound(text, MAX_ORIGIN)
     if "*" in text:
@@ -113,7 +122,7 @@ def canonical_origin(text: str) -> str:
     match = _ORIGIN.match(text)
     if match is None:
         raise ValueError(
-            f"{shown(text)}: must be scheme://host or scheme://host:port, no path: "
+            f"{shown(text)}: must be scheme://host or scheme://host:port without a path, as in "
             "https://app.example.com"
         )
     scheme, authority = match[1].lower(), match[2]
@@ -128,7 +137,7 @@ def canonical_origin(text: str) -> str:
 
 
 def is_origin(text: str) -> bool:
-    """Return whether `text` is already in the form of `canonical_origin`."""
+    """Return whether `text` is already a canonical origin."""
     return _is_form(canonical_origin, text)
 
 
@@ -154,21 +163,21 @@ def _host_of_origin(host: str, text: str) -> str:
     except ValueError as error:
         raise ValueError(f"{shown(text)}: {error}") from None
     if not _HOST_OF_ORIGIN.match(name):
-        raise ValueError(f"{shown(text)}: its host is longer than {HOSTNAME_BYTES} bytes")
+        raise ValueError(f"{shown(text)}: the host is longer than {HOSTNAME_BYTES} bytes")
     return name
 
 
 def _a_label(text: str) -> str:
-    # Case is not a part of IDNA 2008 (RFC 5891 4.2.1); everything else that it would have to map
-    # is refused, so that what was registered is what was written.
+    # IDNA 2008 does not map case (RFC 5891 4.2.1). Any other input that would need mapping is
+    # rejected, so that the registered name is exactly what the user entered.
     label = unicodedata.normalize("NFC", text.lower())
     try:
         encoded: str = idna.alabel(label).decode("ascii")
         back = idna.ulabel(encoded)
     except (idna.IDNAError, UnicodeError) as error:
-        raise ValueError(f"{shown(text)}: not a name by IDNA 2008 ({error})") from None
+        raise ValueError(f"{shown(text)}: not a valid IDNA 2008 name ({error})") from None
     if back != label or not is_label(encoded):
-        raise ValueError(f"{shown(text)}: does not come back the same from its A-label")
+        raise ValueError(f"{shown(text)}: does not round-trip through IDNA encoding")
     return encoded
 
 
@@ -181,9 +190,9 @@ def _check_a_label(label: str) -> None:
     try:
         back = idna.alabel(idna.ulabel(label)).decode("ascii")
     except (idna.IDNAError, UnicodeError) as error:
-        raise ValueError(f"{shown(label)}: not an A-label by IDNA 2008 ({error})") from None
+        raise ValueError(f"{shown(label)}: not a valid IDNA 2008 A-label ({error})") from None
     if back != label:
-        raise ValueError(f"{shown(label)}: not the A-label of its name, which is {back}")
+        raise ValueError(f"{shown(label)}: not a canonical A-label; use {back}")
 
 
 WILDCARD: Final = "*."

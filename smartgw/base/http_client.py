@@ -21,16 +21,19 @@ async def fetch(
     asked: Mapping[str, object] | None = None,
     token: str = "",
 ) -> tuple[int, bytes, str | None]:
-    """GET a document. Return the status, the body of a 200, and the Age field.
+    """Fetch a document, and return the status, the body (200 only) and the Age header.
+
+    Redirects are not followed, and proxies, cookies and credentials from the environment are
+    ignored.
 
     Args:
-        most: a longer body is cut.
-        tls: by default with the system's authorities.
-        asked: send this as JSON by POST instead.
-        token: authenticates the gateway.
+        max_bytes: Reading stops once the body exceeds this size.
+        tls: The TLS context. Defaults to the system's CA certificates.
+        json_body: If set, POST this value as JSON instead of sending a GET.
+        token: A bearer token that authenticates the gateway.
 
-    It follows no redirects, and ignores proxies, cookies and passwords of the environment. Raises
-    TimeoutError, aiohttp.ClientError, OSError, ValueError.
+    Raises:
+        TimeoutError, aiohttp.ClientError, OSError, ValueError: The request failed.
     """
     data = bytearray()
     headers = {"Accept": "application/json, */*;q=0.1", "Accept-Encoding": "identity"}
@@ -59,7 +62,7 @@ async def fetch(
 
 
 class GivenAddresses(AbstractResolver):
-    """A resolver for aiohttp that returns only the IP addresses of `resolve`."""
+    """An aiohttp resolver that delegates to the given `resolve` function."""
 
     def __init__(self, resolve: Callable[[str], Awaitable[Sequence[str]]]) -> None:
         self._resolve = resolve

@@ -1,4 +1,4 @@
-"""Builds the parts of a gateway from its settings."""
+"""Loads the gateway's signing identity from its settings."""
 
 from smartgw.base.settings.core import Settings
 from smartgw_hosts import keyfile
@@ -8,19 +8,17 @@ SEED, _FRESH_SEED = "identity.seed", "identity.new"
 
 
 def identity_of(settings: Settings) -> Identity | None:
-    """Return the cluster's identity, or None without one.
+    """Return the cluster's identity, or None if none is configured.
 
-    Raises keyfile.KeyFileError.
+    Raises:
+        keyfile.KeyFileError: The seed file cannot be loaded.
     """
     path = settings.identity.seed_file
     return None if path is None else keyfile.load(path)
 
 
 def own_identity(settings: Settings) -> Identity | None:
-    """Return the cluster's identity, or else the one that the gateway made in `state.dir`.
-
-    Return None without both.
-    """
+    """Return the cluster's identity, falling back to the one generated in `state.dir`, or None."""
     folder = settings.state.dir
     if settings.identity.seed_file is None and folder is not None and (folder / SEED).exists():
         return keyfile.load(folder / SEED)

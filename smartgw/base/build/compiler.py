@@ -1,7 +1,7 @@
-"""Compiles the modules that `native.py` lists, for `smartgw compile` and for wheels.
+"""Compiles the modules listed in `native.py`, for `smartgw compile` and for wheels.
 
-The same source and tools give the same bytes, in whichever folder they lie. CC, CPPFLAGS, CFLAGS
-and LDFLAGS apply as in make.
+Builds are reproducible: the same source and tools produce identical output in any directory. CC,
+CPPFLAGS, CFLAGS and LDFLAGS are honored as in make.
 """
 
 import json
@@ -35,19 +35,21 @@ options = [*library.extra_compile_args, *(f"-I{folder}" for folder in library.in
 with open("made.json", "w") as made:
     json.dump([options, library.sources, {stub.name: stub.sources[0] for stub in stubs}], made)
 """
-"""Writes a C file for each module, and a stub that imports it. `made.json` lists them. With -O1 the
-code is as fast as with -O2, and made in three quarters of the time. -Og costs a request 4 %."""
+"""Script that generates a C file and an import stub for each module, and lists them in `made.json`.
+-O1 produces code as fast as -O2 in 75% of the build time, while -Og slows requests by 4%.
+"""
 _OPTIONS = ("-fvisibility=hidden", "-fno-plt", "-w")
-"""With the first two, calls between modules bypass the dynamic linker's tables."""
+"""The first two flags let calls between modules bypass the dynamic linker's tables."""
 _GLUE = re.compile(
     r"^ *(?=(char CPyDef_\w+___top_level__|PyObject \*(CPyPy_|CPyDef_\w+_gen_)\w+)\(.*\{$"
     r"|(int CPyExec_\w+|\w+_([gs]et_\w+|gen_\w+|traverse|vtable_setup))\(.*\)$)",
     re.MULTILINE,
 )
-"""Functions that run at an import, for callers in Python, or in a coroutine. Not to optimise them
-saves a fifth of the time."""
+"""Matches module initializers, Python-facing wrappers and coroutine code. Leaving these functions
+unoptimized cuts the build time by 20%.
+"""
 _UNIT = 600_000
-"""Bytes of C for one run of the compiler. Its start takes time, and more bytes take memory."""
+"""Bytes of C source per compiler invocation, which trades startup overhead against memory use."""
 _IDLE_PASSES = (
     "cprop-registers",
     "dse",
@@ -72,8 +74,9 @@ _IDLE_PASSES = (
     "tree-copy-prop",
     "tree-fre",
 )
-"""These take a sixth of gcc's time, and find almost nothing in code that only calls CPython.
-`thread-jumps` is not among them: without it a request takes a hundredth more."""
+"""Optimization passes that take a sixth of gcc's time and barely improve code that only calls
+CPython. `thread-jumps` stays enabled because disabling it slows requests by 1%.
+"""
 
 _MYPY = """\
 [mypy]
@@ -83,24 +86,26 @@ ignore_missing_imports = True
 no_site_packages = True
 cache_dir = /dev/null
 """
-"""Libraries are not analyzed. That saves time, and the code is the same whatever is installed."""
+"""Third-party libraries are not analyzed, which saves time and makes the output independent of the
+installed packages.
+"""
 
 
 class CompileError(Exception):
-    """A tool is missing or has failed. The message is for the user."""
+    """A build tool is missing or failed. The message is shown to the user."""
 
 
 def missing() -> str | None:
-    """Return what the system lacks for compiling, and the remedy."""
+    """Describe the missing build prerequisite and how to install it, or return None."""
     if sys.platform != "linux":
         return "only Linux is supported"
     for variable in ("CC", "CPPFLAGS", "CFLAGS", "LDFLAGS"):
         try:
             _given(variable)
         except ValueError as error:
-            return f"{variable} cannot be read ({error}); quote it as for a shell"
+            return f"cannot parse {variable} ({error}); use shell quoting rules"
     if shutil.which(_cc()[0]) is None:
-        return "no C compiler is there; on Debian and Ubuntu: apt-get install -y gcc"
+        return "no C compiler found; on Debian and Ubuntu: apt-get install -y gcc"
     header = Path(sysconfig.get_path("include")) / "Python.h"
     if not header.exists():
         return f"{header} is missing; on Debian and Ubuntu: apt-get install -y python3-dev"
@@ -108,7 +113,7 @@ def missing() -> str | None:
 
 
 def versions() -> dict[str, str]:
-    """Return the version of each tool that shapes the compiled code."""
+    """Return the version of each tool that affects the compiled code."""
     cc = subprocess.check_output([*_cc(), "-dumpfullversion", "-dumpversion"], text=True)
     return {
         Path(_cc()[0]).name: cc.strip(),
@@ -118,7 +123,7 @@ def versions() -> dict[str, str]:
 
 
 def build(out: Path, show: Callable[[str], None] = lambda progress: None) -> None:
-    """Compile into the new folder `out`, and `show` the progress. Raises CompileError."""
+    """Compile into the new directory `out`, reporting progress to `show`. Raises CompileError."""
     if lack := missing():
         raise CompileError(lack)
     if not (find_spec("mypyc") and find_spec("setuptools")):
@@ -128,7 +133,7 @@ def build(out: Path, show: Callable[[str], None] = lambda progress: None) -> Non
         _run([sys.executable, "-c", _TRANSLATE, native.LIBRARY, *_copy_source(work)], work)
         options, sources, stubs = json.loads((work / "made.json").read_text())
         cc = [*_cc(), *_python_options(), *options, "-pipe", *_OPTIONS, *_skipped_passes()]
-        # Each unit begins with this header, which took a quarter of gcc's time.
+        # Precompile the header that every unit includes; parsing it would take 25% of gcc's time.
         header = f"build/__native_{native.LIBRARY}.h"
         internal = f"build/__native_internal_{native.LIBRARY}.h"
         _run([*cc, "-c", internal, "-o", f"{header}.gch"], work)
@@ -144,7 +149,7 @@ def build(out: Path, show: Callable[[str], None] = lambda progress: None) -> Non
 
 
 def _write_units(work: Path, sources: Iterable[str]) -> list[str]:
-    """Join C files into units of about `_UNIT` bytes. Return their names without `.c`."""
+    """Merge C files into units of about `_UNIT_BYTES`, and return their names without `.c`."""
     units = [""]
     for source in sources:
         text = _GLUE.sub('__attribute__((optimize("O0"))) ', (work / source).read_text())
@@ -158,12 +163,12 @@ def _write_units(work: Path, sources: Iterable[str]) -> list[str]:
 
 
 def _write_stubs(work: Path, stubs: dict[str, str]) -> dict[str, str]:
-    """Join the stubs of modules. Return the C file of each library that `native.py` expects."""
+    """Merge the module stubs by package. Return the C file for each stub library."""
     joined: dict[str, str] = {}
     for number, (module, source) in enumerate(stubs.items()):
         library = native.stub_file(module)
         joined[library] = f"{library}.c"
-        # Each has a function of this name, for Windows.
+        # Every stub defines this function for Windows, so rename it to avoid duplicate symbols.
         text = (work / source).read_text().replace("PyInit___init__", f"unused{number}")
         with (work / joined[library]).open("a") as file:
             file.write(text)
@@ -181,27 +186,27 @@ def _run_all(jobs: Sequence[list[str]], work: Path, show: Callable[[str], None])
 
 
 def _run(command: list[str], work: Path) -> None:
-    # mypyc writes some code in the order of sets.
+    # mypyc emits some code in set iteration order, so fix the hash seed for reproducibility.
     env = os.environ | {"PYTHONHASHSEED": "0"}
     ran = subprocess.run(command, cwd=work, env=env, capture_output=True, text=True, check=False)
     if ran.returncode:
-        raise CompileError("the compiler refused:\n" + (ran.stdout + ran.stderr)[-4000:])
+        raise CompileError("compilation failed:\n" + (ran.stdout + ran.stderr)[-4000:])
 
 
 def _python_options() -> list[str]:
-    """Return what the compiler needs for an extension of this Python."""
+    """Return the compiler flags for building an extension for this Python interpreter."""
     options = shlex.split(" ".join(sysconfig.get_config_vars("CFLAGS", "CCSHARED")))
     headers = [f"-I{sysconfig.get_path(name)}" for name in ("include", "platinclude")]
     return [*options, *_given("CPPFLAGS"), *_given("CFLAGS"), *headers]
 
 
 def _link_options(library: Path) -> list[str]:
-    # Python's own options would have the library search the folders of this machine.
+    # Python's own linker flags would embed this machine's library search paths.
     return ["-shared", *_given("LDFLAGS"), "-o", str(library.absolute())]
 
 
 def _given(variable: str) -> list[str]:
-    """Return the words of an environment variable."""
+    """Split an environment variable into arguments, using shell quoting rules."""
     return shlex.split(os.environ.get(variable, ""))
 
 
@@ -210,7 +215,7 @@ def _cc() -> list[str]:
 
 
 def _skipped_passes() -> list[str]:
-    """Return the options that skip `_IDLE_PASSES`, none if the compiler does not know them."""
+    """Return the flags that disable `_SKIPPED_PASSES`, if the compiler supports them."""
     options = [f"-fno-{name}" for name in _IDLE_PASSES]
     tried = subprocess.run(
         [*_cc(), *options, "-Werror", "-E", "-xc", os.devnull], capture_output=True, check=False
@@ -219,7 +224,7 @@ def _skipped_passes() -> list[str]:
 
 
 def _copy_source(work: Path) -> list[str]:
-    """Return the files to compile. They are copies, for mypy skips installed packages."""
+    """Copy the sources and return the files to compile, because mypy skips installed packages."""
     sources = native.sources()
     for package in {path.parents[module.count(".") - 1] for module, path in sources.items()}:
         shutil.copytree(

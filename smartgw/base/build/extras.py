@@ -1,4 +1,4 @@
-"""Tells users how to install an extra that they lack."""
+"""Builds the pip command that installs a missing extra."""
 
 import json
 import shlex
@@ -10,8 +10,9 @@ from urllib.parse import unquote, urlsplit
 def install_command(extras: str) -> str:
     """Return the command that adds `extras`, such as "gateway,embedded", to this installation.
 
-    It names the wheel or clone that was installed (PEP 610), or else a placeholder. Given the
-    project's name, pip would ask a public index, where anybody can publish under that name.
+    The command refers to the installed wheel or clone (PEP 610), or to a placeholder. It avoids the
+    project name, because pip would resolve it on a public index where anyone could publish under
+    it.
     """
     origin = json.loads(distribution("smart-gateway").read_text("direct_url.json") or "{}")
     url = urlsplit(origin.get("url", ""))

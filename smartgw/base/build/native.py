@@ -1,7 +1,7 @@
-"""Lists the modules that mypyc compiles, and loads the result.
+"""Lists the modules that mypyc compiles, and loads the compiled versions.
 
-A compiled module is used only if it matches the present source. Otherwise Python runs the source,
-which is slower. Wheels bring the compiled modules, and `smartgw compile` creates them.
+Compiled modules are used only if they match the current source. Otherwise Python falls back to the
+slower interpreted source. Wheels include them, and `smartgw compile` builds them.
 """
 
 import hashlib
@@ -114,11 +114,12 @@ MODULES = (
     "smartgw.routing.rules.table",
     "smartgw.routing.rules.weights",
 )
-"""What every request goes through, and every message of a host. A module stands here because it was
-measured to be worth it."""
+"""Modules on the hot path of requests and host messages. Add a module only if a benchmark shows
+that compiling it helps.
+"""
 
 LIBRARY = "smartgw_native"
-"""The name under which mypyc puts the code of all modules into one shared library."""
+"""The name of the shared library into which mypyc links all compiled modules."""
 CODE_FILE = f"{LIBRARY}__mypyc{EXTENSION_SUFFIXES[0]}"
 
 _ROOTS = Path(__file__).parents[3], Path(__file__).parents[3] / "hosts"
@@ -137,19 +138,19 @@ def sources() -> dict[str, Path]:
 
 
 def stub_file(module: str) -> str:
-    """Return the name of the library that imports a module from `CODE_FILE`.
+    """Return the file name of the stub library that imports a module from `CODE_FILE`.
 
-    The modules of a package share one. One for all would not do: Python calls `PyInit_pool` for any
-    module named `pool`, and several packages have one.
+    Each package has its own stub library. A single library would not work, because Python calls
+    `PyInit_pool` for any module named `pool`, and several packages have such a module.
     """
     return module.rpartition(".")[0] + EXTENSION_SUFFIXES[0]
 
 
 def place() -> Path:
-    """Return the folder of the compiled modules for the present source and Python version."""
+    """Return the directory of compiled modules for the current source and Python version."""
     digest = hashlib.sha256()
     for module, path in sources().items():
-        # The name of the file has the ABI, which all builds of one Python version share.
+        # The file name includes the ABI tag, which all builds of a Python version share.
         digest.update(f"\0{module}\0{stub_file(module)}\0".encode() + path.read_bytes())
     folder = Path(LIBRARY, digest.hexdigest()[:16])
     of_wheel = _ROOTS[0] / folder
@@ -157,9 +158,9 @@ def place() -> Path:
 
 
 def install() -> bool:
-    """Import the compiled modules from now on. Return False if none match.
+    """Install the import hook for compiled modules. Return False if no build matches.
 
-    `SMARTGW_NATIVE=off` turns them off, to find out whether they cause an error.
+    Set `SMARTGW_NATIVE=off` to disable compiled modules when debugging.
     """
     global _active
     if os.environ.get("SMARTGW_NATIVE") == "off":

@@ -1,6 +1,7 @@
 """The build record, which ties the files of an installation to their source (contract 17.33).
 
-Files are named as in a wheel, so a clone and a wheel of the same source have one digest.
+File names are relative to the wheel root, so a clone and a wheel of the same source have the same
+digest.
 """
 
 import hashlib
@@ -14,17 +15,17 @@ from typing import Final
 from smartgw.base.build import native
 
 ROOT: Final = Path(__file__).parents[3]
-"""The clone, or the folder that the packages are installed in."""
+"""The root of the clone, or the directory where the packages are installed."""
 RECORD: Final = "smartgw/installation/record.json"
 _PACKAGES: Final = ("smartgw", "hosts/smartgw_hosts", "dns/smartgw_dns", "certs/smartgw_certs")
 
 FileHashes = Mapping[str, str]
-"""The SHA-256 of each file in hex, by the file's name."""
+"""Maps each file name to its hex SHA-256 digest."""
 
 
 @dataclass(frozen=True, slots=True)
 class BuildRecord:
-    """What a build was made from. `commit` is empty if unknown, `tools` has versions by name."""
+    """The inputs and outputs of a build. `commit` may be empty; `tools` maps names to versions."""
 
     commit: str
     sources: FileHashes
@@ -33,7 +34,7 @@ class BuildRecord:
 
     @property
     def digest(self) -> str:
-        """One hash of all source files."""
+        """A combined hash of all source files."""
         return "sha256:" + hashlib.sha256(checksums(self.sources).encode()).hexdigest()
 
     def as_json(self) -> str:
@@ -41,7 +42,7 @@ class BuildRecord:
 
 
 def read(root: Path = ROOT) -> BuildRecord | None:
-    """Return the record of a build, None in a clone. Raises ValueError if it is damaged."""
+    """Return the build record, or None in a clone. Raises ValueError if it is corrupt."""
     try:
         found = json.loads((root / RECORD).read_bytes())
         tables = (dict(found[name]) for name in ("sources", "compiled", "tools"))
@@ -49,20 +50,20 @@ def read(root: Path = ROOT) -> BuildRecord | None:
     except FileNotFoundError:
         return None
     except (OSError, ValueError, KeyError, TypeError) as error:
-        raise ValueError(f"{root / RECORD} cannot be read; install the wheel again") from error
+        raise ValueError(f"{root / RECORD} cannot be read; reinstall the wheel") from error
 
 
 def of_source(root: Path = ROOT) -> BuildRecord:
-    """Return the record of the source as it is now. Raises ValueError as `read` does."""
+    """Return a record of the current source. Raises ValueError if the stored record is corrupt."""
     sources = _sources(root)
     if (built := read(root)) is None:
         return BuildRecord(_commit(root), sources)
-    # An sdist has no history, but its record knows the commit.
+    # An sdist has no Git history, but its build record contains the commit.
     return BuildRecord(built.commit if built.sources == sources else "", sources)
 
 
 def differences(record: BuildRecord, root: Path = ROOT) -> dict[str, str]:
-    """Return "changed", "missing" or "added" for each file that is not as recorded."""
+    """Return "changed", "missing" or "added" for each file that differs from the record."""
     recorded = {**record.sources, **record.compiled}
     found = _sources(root) | hash_files(root / native.LIBRARY, root)
     return {
@@ -73,7 +74,7 @@ def differences(record: BuildRecord, root: Path = ROOT) -> dict[str, str]:
 
 
 def hash_files(folder: Path, root: Path) -> dict[str, str]:
-    """Return the hashes of all files below `folder` but Python's caches, named from `root`."""
+    """Hash all files under `folder` except Python caches, keyed by path relative to `root`."""
     return {
         path.relative_to(root).as_posix(): hashlib.sha256(_content(path)).hexdigest()
         for path in folder.rglob("*")
@@ -87,7 +88,7 @@ def checksums(hashes: FileHashes) -> str:
 
 
 def _content(path: Path) -> bytes:
-    # A link to a folder counts too: Python would import it in place of a module.
+    # Hash symlinks to directories too, because Python would import them in place of a module.
     return path.read_bytes() if path.is_file() else bytes(path.readlink())
 
 
