@@ -38,7 +38,7 @@ _MAX_ELEMENTS_BYTES: Final = 4_096
 # Traefik reports `ws` or `wss` for a WebSocket handshake.
 _SCHEMES: Final = {b"http": b"http", b"https": b"https", b"ws": b"http", b"wss": b"https"}
 
-# An address with a port behind it, as some proxies write it.
+# An address followed by a port, as some proxies write it.
 _WITH_PORT: Final = re.compile(r"\[([0-9A-Fa-f:.]+)\](?::[0-9]{1,5})?|([0-9.]+):[0-9]{1,5}")
 _PAIR = rb"[!#$%&'*+.^_`|~0-9A-Za-z-]+=(?:[!#$%&'*+.^_`|~0-9A-Za-z-]+|\"(?:[^\"\\]|\\.)*\")"
 _ELEMENT = _PAIR + rb"(?:;" + _PAIR + rb")*"
@@ -50,7 +50,7 @@ Noted = dict[int, bytes]
 
 
 class ForwardedHeaders:
-    """Interprets these fields. `trusted` holds the networks of configured proxies."""
+    """Reads and writes forwarding headers. `trusted` lists the networks of trusted proxies."""
 
     def __init__(self, cluster: str, trusted: Sequence[IPv4Network | IPv6Network]) -> None:
         self._cluster = cluster.encode()
@@ -106,7 +106,7 @@ class ForwardedHeaders:
     def lines(
         self, client: str, scheme: bytes, authority: bytes, version: int = HTTP_11
     ) -> list[bytes]:
-        """Return the field lines that report a client to a host: X-Forwarded-*, Forwarded and Via.
+        """Return the header lines that identify a client to a host: X-Forwarded-*, Forwarded, Via.
 
         `version` is the HTTP version of the request.
         """
@@ -114,8 +114,9 @@ class ForwardedHeaders:
         shown = b'"[%b]"' % address if ":" in client else address
         host = authority
         if not is_token(host):
-            # What a trusted peer passes on may have come from anyone (RFC 9110 5.6.4).
-            # A pattern would take 1 us for each quote, before the hostname is judged.
+            # A value from a trusted peer may have originated anywhere, so it is escaped (RFC 9110
+            # 5.6.4). A regular expression would take 1 us per quote, before the hostname is
+            # validated.
             host = b'"%b"' % host.replace(b"\\", b"\\\\").replace(b'"', b'\\"')
         return [
             b"X-Forwarded-For: " + address,
@@ -127,7 +128,7 @@ class ForwardedHeaders:
 
 
 def _split(value: bytes) -> list[bytes]:
-    """Return the last members of a list, which the nearest proxies added."""
+    """Return the last elements of a comma-separated list, which the nearest proxies added."""
     if not value:
         return []
     return [part.strip(b" \t") for part in value.rsplit(b",", MAX_HOPS)[-MAX_HOPS:]]
@@ -136,7 +137,7 @@ def _split(value: bytes) -> list[bytes]:
 def _at(values: list[bytes], place: int) -> bytes:
     """Return the value that belongs to the client.
 
-    A proxy that replaces the field leaves only one.
+    A proxy that replaces the header leaves only one value.
     """
     if not values:
         return b""
@@ -144,9 +145,9 @@ def _at(values: list[bytes], place: int) -> bytes:
 
 
 def _elements(value: bytes) -> list[dict[bytes, bytes]]:
-    """Return the elements of a Forwarded field (RFC 7239 4), with lower-case names.
+    """Return the elements of a Forwarded header (RFC 7239 4), with lower-case names.
 
-    A malformed field has none, because a malformed part could hide or forge another.
+    A malformed header yields no elements, because a malformed part could hide or forge another.
     """
     if not value or len(value) > _MAX_ELEMENTS_BYTES or not _ELEMENTS.match(value):
         return []
@@ -159,7 +160,7 @@ def _elements(value: bytes) -> list[dict[bytes, bytes]]:
 
 
 def _address(text: str) -> IPv4Address | IPv6Address | None:
-    """Return an IP address, with an IPv4-mapped one as IPv4."""
+    """Parse an IP address, converting an IPv4-mapped address to IPv4."""
     found = _WITH_PORT.fullmatch(text)
     if found is not None:
         text = found[1] or found[2]
@@ -168,21 +169,21 @@ def _address(text: str) -> IPv4Address | IPv6Address | None:
     except ValueError:
         return None
     if isinstance(ip, IPv6Address):
-        # A zone is known only to the machine it is on, and may be any text.
+        # An IPv6 zone has meaning only on its own machine, and may contain arbitrary text.
         return None if ip.scope_id is not None else ip.ipv4_mapped or ip
     return ip
 
 
 _COMMA: Final = 0x2C
-"""A byte is found ten times faster by its number."""
+"""Searching for a byte by its integer value is ten times faster."""
 
 
 class LinkEnd:
-    """The receiving end of a peer connection, with all the state that detects replays.
+    """The receiving end of a peer connection, with the state needed to detect replays.
 
     Attributes:
         cluster: the cluster whose gateway opened the connection.
-        nonce: random value that the sender got when it connected.
+        nonce: random value that was issued to the sender when it connected.
         counter: counter of the last valid token.
     """
 
@@ -210,7 +211,8 @@ class ForwardVerifier:
         """`on_vouched` is called with the address of a connection after its first valid token."""
         self.on_vouched = on_vouched
         self.ring: Keyring | None = None
-        """Our keys with the clusters of the list in force; None: there is no directory."""
+        """The keys shared with the clusters in the current directory, or None without a directory.
+        """
         self._loop = loop
         self._counters = counters
         self._offset = time.time() - loop.time()
@@ -218,10 +220,15 @@ class ForwardVerifier:
     def open(self, request: RequestHead, asked: bytes, kept: float) -> tuple[LinkEnd, bytes] | None:
         """Accept a peer connection.
 
-        Return its state and the response body, None for any other request.
+        A sender that cannot prove a cluster's key gets the same response as for any reserved path.
 
-        A sender that cannot prove a cluster's key gets the response of any reserved path. `asked`
-        is the value of `x-smartgw-link`. `kept`: seconds before we close an idle connection.
+        Args:
+            request: the first request on the connection.
+            hello: the value of `x-smartgw-link`.
+            idle_timeout: seconds before the gateway closes an idle connection.
+
+        Returns:
+            The connection's state and the response body, or None if this is not a valid handshake.
         """
         ring = self.ring
         if ring is None or request.target != peer_hello.PATH:
@@ -239,9 +246,9 @@ class ForwardVerifier:
         return LinkEnd(answer[0], nonce), answer[1]
 
     def judge(self, link: LinkEnd | None, request: RequestHead, sent: bytes) -> ForwardToken | None:
-        """Return the valid forward token of a request, or None. Count the result.
+        """Return the valid forward token of a request, or None, and count the result.
 
-        `link` is the connection of the request, `sent` the value of `x-smartgw-forward`.
+        `peer_connection` is the request's connection, and `token` the value of `x-smartgw-forward`.
         """
         found: ForwardToken | TokenFault
         if link is None or self.ring is None:
@@ -272,19 +279,19 @@ class ForwardVerifier:
 
 
 class ClientAddress:
-    """The other end of a downstream connection, and the clients that it may speak for.
+    """The remote end of a downstream connection, and the clients that it may represent.
 
     Attributes:
-        peer: IP address of the other end, or the address that a trusted load balancer reported.
+        peer: IP address of the remote end, or the address that a trusted load balancer reported.
         scheme: b"http" or b"https".
-        cluster: the peer cluster of a peer connection, empty for a client's.
-        vouched: the connection belongs to a peer's gateway, which forwards for many clients.
-        trusted: the other end is a configured proxy, which forwards for many clients.
-        certificate: the certificate that the client was sent, None without TLS and for peers.
+        cluster: the peer cluster of a peer connection; empty for a client connection.
+        verified_peer: the remote end is a peer's gateway, which forwards for many clients.
+        trusted: the remote end is a configured proxy, which forwards for many clients.
+        certificate: the certificate sent to the client; None without TLS and for peers.
         covered: the last requested hostname that this certificate covers.
-        server_name: the name in the client's TLS handshake (SNI), in lower case. Empty without one.
-        edge: the networks that may connect to `listen.edge`, None on any other listener.
-        inside: the client is inside the platform, at `listen.trusted`, and needs no credential.
+        server_name: the SNI name from the TLS handshake, in lower case, or empty.
+        edge: the networks that may connect to `listen.edge`; None on any other listener.
+        private: the client connected to `listen.private`, and needs no credential.
         hsts: seconds for Strict-Transport-Security, or None.
     """
 
@@ -319,9 +326,11 @@ class ClientAddress:
         client: str | None = None,
         stranger: bool = False,
     ) -> None:
-        """Args:
-        client: the address that a trusted load balancer reported. None: use the socket's.
-        stranger: do not trust forwarding fields, whatever the address is.
+        """Describe a new connection.
+
+        Args:
+            client: the address that a trusted load balancer reported, or None to use the socket's.
+            untrusted: ignore forwarding headers, regardless of the address.
         """
         self._forwarded = forwarded
         self._verifier = verifier
@@ -344,9 +353,9 @@ class ClientAddress:
         self._stranger = stranger
 
     def connected(self, transport: asyncio.BaseTransport) -> bool:
-        """Read the address from the socket, unless it is known.
+        """Read the address from the socket, unless it is already known.
 
-        Return False if that fails, or if the address may not connect here.
+        Return False if that fails, or if the address may not connect to this listener.
         """
         self.peer = self.peer or address_of(transport)
         if self.edge is not None:
@@ -357,10 +366,9 @@ class ClientAddress:
         return bool(self.peer)
 
     def open_link(self, request: RequestHead, kept: float) -> bytes | None:
-        """Return the response body for a gateway that opens a peer connection, None for other
-        requests.
+        """Accept a peer handshake and return its response body, or None for any other request.
 
-        `kept`: seconds before we close an idle connection.
+        `idle_timeout` is the number of seconds before the gateway closes an idle connection.
         """
         if self.link is not None:
             return None
@@ -372,14 +380,14 @@ class ClientAddress:
         return answer
 
     def forwarding(self, request: RequestHead) -> tuple[str, list[bytes]]:
-        """Return the client's address, and the field lines that report it to the host."""
+        """Return the client's address, and the header lines that report it to the host."""
         client, scheme, host = self.peer, self.scheme, request.authority
         if self.trusted:
             client, scheme, host = self._forwarded.told(client, scheme, host, request.noted)
         return client, self._told(client, scheme, host, request.version)
 
     def _told(self, client: str, scheme: bytes, authority: bytes, version: int) -> list[bytes]:
-        """Return the field lines about a client. Often they are those of the last request."""
+        """Return the forwarding header lines, reusing those of the last request if possible."""
         same = client == self._client and scheme == self._scheme and version == self._version
         if not same or authority != self._authority:
             self._client = client
@@ -397,27 +405,27 @@ class ClientAddress:
         return self.scheme
 
     def marked_forwarding(self, request: RequestHead, mark: ForwardToken) -> list[bytes]:
-        """Return the field lines that report the client of a forwarded request to the host."""
+        """Return the header lines that report the client of a forwarded request to the host."""
         host = request.noted.get(FORWARDED_HOST, request.authority)
         return self._told(mark.client, mark.scheme, host, request.version)
 
     def mark(self, request: RequestHead, sent: bytes) -> ForwardToken | None:
         """Verify the forward token of a request. Return None if it is invalid (contract 4.5).
 
-        `sent` is the value of `x-smartgw-forward`.
+        `token` is the value of `x-smartgw-forward`.
         """
         mark = self._verifier.judge(self.link, request, sent)
         if mark is not None and not self.vouched:
-            # Only now is it sure that the link's opening was not a recorded one.
+            # Only a valid token proves that the handshake was not replayed.
             self.vouched = True
             self._verifier.on_vouched(self.peer)
         return mark
 
 
 def address_of(transport: asyncio.BaseTransport) -> str:
-    """Return the peer's IP address, with an IPv4-mapped one as IPv4.
+    """Return the remote IP address, converting an IPv4-mapped address to IPv4.
 
-    It is empty if the peer has reset the connection, because the kernel no longer knows it then.
+    The result is empty if the connection was reset, because the kernel then discards the address.
     """
     peername = transport.get_extra_info("peername")
     address = str(peername[0]) if isinstance(peername, tuple) else ""

@@ -1,10 +1,10 @@
-"""Accepts connections, and pauses when other workers have more room.
+"""Accepts connections, and pauses when other workers have more capacity.
 
 All workers accept on the same sockets. Without the pause, the kernel could fill the fastest worker
-while the others have room.
+while the others still have capacity.
 
-libuv accepts one connection for each descriptor in an event loop iteration. So while connections
-queue up, a socket is watched through several descriptors.
+libuv accepts one connection per descriptor in each event loop iteration. So while connections are
+queuing, a socket is watched through several descriptors.
 """
 
 import asyncio
@@ -19,16 +19,18 @@ _BACKLOG = 4_096
 _ASIDE_SECONDS = 0.05
 """Long enough for another worker to accept all queued connections."""
 BATCH = 8
-"""Connections of a socket to accept in one iteration. That saves 30 % of their CPU time.
+"""Connections to accept per socket and iteration, which saves 30% of their CPU time.
 
-Not always, because without a queue seven calls would fail for each connection."""
+Batching is used only while connections are queuing, because otherwise seven calls would fail for
+each connection.
+"""
 _BATCH_SECONDS = 5.0
 
 
 def nearly_full(held: int, most: int) -> bool:
     """Return whether other workers should accept new connections first.
 
-    An eighth of the room is kept for the case that no other worker can.
+    An eighth of the capacity is reserved in case no other worker can accept.
     """
     return held >= most - most // 8
 
@@ -57,7 +59,7 @@ class Acceptor:
     async def add(
         self, sockets: Iterable[socket.socket], make: Callable[[], asyncio.Protocol]
     ) -> None:
-        """Accept on these sockets too. `make` returns the protocol of each connection."""
+        """Also accept on these sockets. `protocol_factory` returns the protocol of each connection."""
         for sock in sockets:
             endpoint = _Endpoint(sock, make)
             self._endpoints.append(endpoint)
@@ -73,13 +75,13 @@ class Acceptor:
             self._returning = None
 
     def step_aside(self) -> None:
-        """Pause for a moment, so that another worker can accept."""
+        """Pause briefly, so that another worker can accept."""
         if self._returning is None and self._endpoints:
             self._shut()
             self._returning = self._loop.call_later(_ASIDE_SECONDS, self._come_back)
 
     def keep_up(self) -> None:
-        """Accept in batches for some seconds, at each socket where connections queue up."""
+        """Accept in batches for a few seconds on each socket where connections are queuing."""
         if self._returning is not None:
             return
         for endpoint in self._endpoints:
@@ -108,7 +110,7 @@ class Acceptor:
             for endpoint in self._endpoints:
                 self._servers.append(await self._accept(endpoint))
         except OSError:
-            # No descriptor is free: when connections have ended there is.
+            # No file descriptor is free. Try again after some connections have closed.
             self._returning = None
             self.step_aside()
         else:

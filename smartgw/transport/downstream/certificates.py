@@ -21,9 +21,10 @@ from smartgw_certs.choice import Certificate, CertificateIndex, choose
 
 _SECP256R1, _X25519, _X25519MLKEM768 = 23, 29, 4588
 GROUPS: Final = {_SECP256R1: "prime256v1"}
-"""The groups that clients can use, by their numbers. A group without a name is OpenSSL's default
-for clients that have it."""
-# This takes OpenSSL 3, and a later Python than the 3.11.2 of Debian 12.
+"""The key exchange groups that clients can use, by number. An empty name means that OpenSSL selects
+the group by default.
+"""
+# This requires OpenSSL 3 and a newer Python than Debian 12's 3.11.2.
 with contextlib.suppress(ssl.SSLError, ValueError):
     ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER).set_ecdh_curve("X25519")
     GROUPS[_X25519] = "X25519"
@@ -33,9 +34,9 @@ _HANDSHAKE, _CLIENT_HELLO = 22, 1
 _SERVER_NAME, _SUPPORTED_GROUPS, _KEY_SHARE = 0, 10, 51
 _RECORD_HEAD: Final = 5
 _MOST_BYTES: Final = 1 << 14
-"""Maximum size of a record (RFC 8446 5.1). OpenSSL refuses a longer one by its head."""
+"""Maximum size of a TLS record (RFC 8446 5.1). OpenSSL rejects a longer record by its header."""
 _BEFORE_SESSION: Final = _RECORD_HEAD + 4 + 2 + 32
-"""Bytes of the record head, the message head, the version and the random."""
+"""Size of the record header, the message header, the version and the random value."""
 _pair: Final = Struct(">HH").unpack_from
 
 
@@ -48,7 +49,7 @@ def restrict(context: ssl.SSLContext, group: int) -> None:
 
 
 def has_hello(data: bytes) -> bool:
-    """Return whether the first TLS record is complete. What is none counts as complete."""
+    """Return whether the first TLS record is complete. Data that is not TLS counts as complete."""
     if data[:1] != b"\x16":
         return bool(data)
     size = int.from_bytes(data[3:5])
@@ -56,9 +57,9 @@ def has_hello(data: bytes) -> bool:
 
 
 def read_hello(hello: bytes) -> tuple[int, bytes]:
-    """Return the group for a client, and the server name that it sent, or b"".
+    """Return the key exchange group for a client, and the server name that it sent, or b"".
 
-    The group is its first one with a key share, or else the first one that it supports.
+    The group is the client's first with a key share, or else the first that it supports.
     """
     shared, supported, name = _offers(hello)
     for group in shared:
@@ -68,9 +69,9 @@ def read_hello(hello: bytes) -> tuple[int, bytes]:
 
 
 def _offers(hello: bytes) -> tuple[list[int], list[int], bytes]:
-    """Return the groups of the key shares, all supported ones, and the server name.
+    """Return the groups with a key share, all supported groups, and the server name.
 
-    All are empty for a malformed message, and for one in several records.
+    All three are empty if the message is malformed or spans several records.
     """
     shared: list[int] = []
     supported: list[int] = []
@@ -105,7 +106,7 @@ def _offers(hello: bytes) -> tuple[list[int], list[int], bytes]:
 
 
 _LIBC: Final = ctypes.CDLL(None, use_errno=True)
-"""Pythons that are built for old systems too, such as conda's, lack `os.memfd_create`."""
+"""Python builds that target old systems, such as conda's, lack `os.memfd_create`."""
 _MFD_CLOEXEC: Final = 1
 _MAX_CONTEXTS: Final = 1_000
 _CIPHERS: Final = (
@@ -149,7 +150,7 @@ class ServerCertificates:
         self._first = {group: self._first_context(group) for group in GROUPS}
 
     def replace(self, gone: Iterable[Certificate], come: Iterable[Certificate]) -> None:
-        """Remove and add certificates. The cost does not depend on the number of the others."""
+        """Remove and add certificates. The cost does not depend on the total number."""
         for certificate in gone:
             self._index.remove(certificate)
             for group in GROUPS:
@@ -158,7 +159,7 @@ class ServerCertificates:
             self._index.add(certificate)
 
     def search(self, find: Callable[[str], Iterable[Certificate]]) -> None:
-        """Use the certificates that `find` returns for a hostname, too."""
+        """Also use the certificates that `find` returns for a hostname."""
         self._index.find_more = find
 
     def has_valid(self, hostname: str) -> bool:
@@ -166,15 +167,15 @@ class ServerCertificates:
         return self.valid(hostname) is not None
 
     def valid(self, hostname: str) -> Certificate | None:
-        """Return that certificate, or None."""
+        """Return the currently valid certificate for a hostname, or None."""
         now = time.time()
         found = self._index.best(hostname, now)
         return found if found is not None and found.not_before <= now <= found.not_after else None
 
     def accept(self, hello: bytes, incoming: ssl.MemoryBIO, outgoing: ssl.MemoryBIO) -> ServerTls:
-        """Return the TLS state for a new client. `hello`: the first data that it sent."""
+        """Return the TLS state for a new client, given the first bytes that it sent."""
         group, name = read_hello(hello)
-        # To know the context at once costs less than to change it during the handshake.
+        # Selecting the context up front is cheaper than switching during the handshake.
         found = self._find(name.decode(), group) if name.isascii() and name else None
         context = self._first[group] if found is None else found[1]
         tls = context.wrap_bio(incoming, outgoing, server_side=True)
@@ -187,7 +188,7 @@ class ServerCertificates:
     def _choose(self, tls: ssl.SSLObject, name: str | None, _: ssl.SSLContext) -> int | None:
         """Choose the context for a server name. See `ssl.SSLContext.sni_callback`."""
         assert isinstance(tls, ServerTls)
-        # The group of the first context stays in force.
+        # The key exchange group of the initial context still applies.
         found = self._find(name, next(iter(GROUPS)))
         if found is None:
             tls.unrecognized = True
@@ -198,7 +199,7 @@ class ServerCertificates:
         return None
 
     def _find(self, name: str | None, group: int) -> tuple[Certificate, ssl.SSLContext] | None:
-        """Return the certificate for a server name, and its context for clients with this group."""
+        """Return the certificate for a server name, and its context for a key exchange group."""
         now = time.time()
         while found := choose(self._index, name, self.base_domain, self._is_served, now):
             context = self._context_of(found, group)
@@ -208,7 +209,7 @@ class ServerCertificates:
         return None
 
     def _context_of(self, certificate: Certificate, group: int) -> ssl.SSLContext | None:
-        """Return the context of a certificate, None if that proves to be invalid."""
+        """Return the context for a certificate, or None if the certificate turns out to be invalid."""
         context = self._contexts.get((certificate, group))
         if context is None:
             whole = certificate if certificate.wake is None else certificate.wake()
@@ -223,7 +224,7 @@ class ServerCertificates:
         return context
 
     def _first_context(self, group: int) -> ssl.SSLContext:
-        """Return the context for clients that use this group, and whose server name is unknown."""
+        """Return the initial context for a key exchange group, used until the server name is known."""
         context = self._context(group)
         context.sni_callback = self._choose
         return context
@@ -234,10 +235,10 @@ class ServerCertificates:
         context.minimum_version = ssl.TLSVersion.TLSv1_2
         context.set_ciphers(_CIPHERS)
         context.set_alpn_protocols(self._protocols)
-        # All of them are good, and the client knows which it is fast at.
+        # All these ciphers are strong, and the client knows which is fastest on its hardware.
         context.options &= ~ssl.OP_CIPHER_SERVER_PREFERENCE
         context.options |= ssl.OP_NO_RENEGOTIATION
-        # With ECDSA a ticket costs more than the handshake that it saves.
+        # With ECDSA, a session ticket costs more than the handshake that it saves.
         context.num_tickets = 0
         restrict(context, group)
         return context
@@ -245,7 +246,8 @@ class ServerCertificates:
 
 def load(context: ssl.SSLContext, pem: bytes) -> None:
     """Load a PEM certificate and its key from memory into a context."""
-    # Only a file is taken; one without a name is on no disk and ends with this function.
+    # OpenSSL loads only from files. An in-memory file never touches the disk, and is freed on
+    # close.
     descriptor = _LIBC.memfd_create(b"smartgw-tls", _MFD_CLOEXEC)
     if descriptor < 0:
         code = ctypes.get_errno()

@@ -37,14 +37,14 @@ _PHRASES: Final = {
     **{status.value: b" " + status.phrase.encode() for status in HTTPStatus},
     **{answer.status: b" " + answer.phrase.encode() for answer in ANSWERS.values()},
 }
-"""Of the statuses that the gateway itself answers with."""
+"""Reason phrases for the responses that the gateway generates."""
 _HTTP2 = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0"
 """The HTTP/2 preface and the first byte of the next frame, which clients send at once."""
 _HTTP2_SECONDS = 1.0
 """Timeout for that byte. Without it, the request is refused as HTTP/1."""
-# Pipelined bytes that are held while an exchange is on; more stays in the socket.
+# Pipelined bytes to buffer during an exchange. Anything beyond that stays in the socket.
 _MAX_PIPELINED: Final = 65_536
-# A refused client is read from for at most this many linger times, however busily it sends.
+# A rejected client is drained for at most this many linger periods, even if it keeps sending.
 _LINGER_ROUNDS = 6
 
 
@@ -52,8 +52,8 @@ class Http1Downstream(TimedDownstream, asyncio.Protocol):
     """A connection from a client, a proxy or a peer's gateway.
 
     Attributes:
-        nonce: what a host that opens a tunnel on it has to sign, else None. It is kept here, where
-            no stranger's greeting can displace it.
+        nonce: the value that a host must sign to open a tunnel on this connection, or None. It is
+            stored on the connection so that an unauthenticated client cannot evict it.
     """
 
     __slots__ = (
@@ -92,7 +92,7 @@ class Http1Downstream(TimedDownstream, asyncio.Protocol):
         self._chunked_out = False
         self._choked = False
         self._closing = False
-        self._held = False  # the receiver of the body takes no more
+        self._held = False  # the receiver of the body has paused reading
         self._late = b""
         self._linger_end = 0.0
         self._processing = False
@@ -108,14 +108,14 @@ class Http1Downstream(TimedDownstream, asyncio.Protocol):
         )
         listening = self._listening
         if not self.client_address.connected(transport):
-            # Whose request it was cannot be known, and nobody waits for an answer.
+            # The client's address is unknown, and the client is no longer waiting for a response.
             self._handler.counters.connections_total += 1
             self._closing = True
             self.transport.abort()
             return
         self.deadline = listening.loop.time() + listening.deadlines.head
         if not listening.admit(self):
-            # A few bytes into an empty socket buffer: they leave though the connection ends.
+            # The response is small and the socket buffer is empty, so it is sent despite the close.
             self._closing = True
             limit = listening.refusing_limit(self.client_address)
             status, lines, body = self._handler.shed(self.client_address.peer, limit)
@@ -129,7 +129,7 @@ class Http1Downstream(TimedDownstream, asyncio.Protocol):
                 self._discard()
                 return
             if self._choked:
-                # It does not take its answers: it gets no further ones to pile up.
+                # The client is not reading its responses, so stop processing its requests.
                 self._buffer += data
                 self._pause()
                 return
@@ -140,7 +140,7 @@ class Http1Downstream(TimedDownstream, asyncio.Protocol):
                     self._buffer = data
                     return
             else:
-                # The first byte of a head: from here the head deadline runs.
+                # The request header timeout starts at the first byte.
                 self.deadline = self._listening.loop.time() + self._listening.deadlines.head
             self._heads(data)
         elif not exchange.request_done:
@@ -157,7 +157,7 @@ class Http1Downstream(TimedDownstream, asyncio.Protocol):
         exchange = self.exchange
         if exchange is not None and not exchange.over:
             if not exchange.request_done:
-                # The answer may still reach a client that has only closed its sending side.
+                # The response may still reach a client that has only closed its sending side.
                 self._handler.give_up(
                     exchange, Reason.BAD_REQUEST, "the connection ended within the body"
                 )
@@ -165,7 +165,7 @@ class Http1Downstream(TimedDownstream, asyncio.Protocol):
                 self._gone(exchange)
         elif self._buffer and not self._closing:
             self._refuse(Reason.BAD_REQUEST, "the connection ended within the head")
-        # The transport closes once what was written has left.
+        # The transport closes after it has flushed its buffer.
         return None
 
     def connection_lost(self, exc: Exception | None) -> None:
@@ -207,14 +207,14 @@ class Http1Downstream(TimedDownstream, asyncio.Protocol):
                     return
                 taken += 1
                 if taken == turns.MAX_REQUESTS and start < len(data):
-                    # Others have their turn before the rest of what somebody has pipelined.
+                    # Let other connections run before the remaining pipelined requests.
                     self._pause()
                     self._listening.loop.call_soon(self._go_on)
                 elif self.exchange is None and not self._choked:
                     continue
                 self._keep(data[start:])
                 return
-        except Exception as error:  # the caller may have been at the request before
+        except Exception as error:  # the caller may be handling the previous request
             if self.exchange is None:
                 raise
             self._handler.crashed(self.exchange, error)
@@ -222,7 +222,7 @@ class Http1Downstream(TimedDownstream, asyncio.Protocol):
             self._processing = False
 
     def _keep(self, pipelined: bytes) -> None:
-        """Keep what follows the present request. If that is much, read no more."""
+        """Buffer the bytes after the current request, and pause reading if there are too many."""
         self._buffer = pipelined
         if len(pipelined) > _MAX_PIPELINED and not self._closing:
             self._pause()
@@ -235,7 +235,7 @@ class Http1Downstream(TimedDownstream, asyncio.Protocol):
         listening = self._listening
         begin = start
         if data[start : start + 2] == b"\r\n":
-            start += 2  # RFC 9112 2.2: one empty line is forgiven
+            start += 2  # RFC 9112 2.2: one leading empty line is allowed
         end = data.find(b"\r\n\r\n", start)
         handler = self._handler
         bounds = listening.bounds if self.client_address.link is None else listening.link_bounds
@@ -296,7 +296,6 @@ class Http1Downstream(TimedDownstream, asyncio.Protocol):
 
     def _speak_http2(self, data: bytes) -> None:
         """Switch to HTTP/2, because the connection began with its preface (RFC 9113 3.3)."""
-        # Late, for most gateways meet no such client.
         from smartgw.transport.downstream.http2_server import Http2Connection
 
         successor = Http2Connection(self._listening, self.client_address)
@@ -305,7 +304,7 @@ class Http1Downstream(TimedDownstream, asyncio.Protocol):
         successor.take_over(self.transport.release(successor), data)
 
     def _first_body(self, exchange: Exchange, data: bytes, start: int) -> int:
-        """Pass on the part of the body that came with the head. Return the index after it."""
+        """Buffer the part of the body that arrived with the head. Return the index after it."""
         if self._body is not None:
             try:
                 payload, end, late = turns.feed(self._body, data, start)
@@ -334,13 +333,13 @@ class Http1Downstream(TimedDownstream, asyncio.Protocol):
         return end
 
     def _feed_later(self, late: bytes) -> None:
-        """Keep chunks for the next event loop iteration."""
+        """Defer the remaining chunks to the next event loop iteration."""
         self._late = late
         self._pause()
         self._listening.loop.call_soon(self._feed_late)
 
     def _feed_late(self) -> None:
-        """Process the chunks that were kept."""
+        """Process the deferred chunks."""
         late, self._late = self._late, b""
         exchange = self.exchange
         if not late or exchange is None or exchange.request_done or exchange.over:
@@ -395,7 +394,7 @@ class Http1Downstream(TimedDownstream, asyncio.Protocol):
         else:
             self._refuse(Reason.REQUEST_TIMEOUT, "the head did not arrive in time")
 
-    # ---- what an exchange calls ----
+    # ---- called by the exchange ----
 
     def send_interim(self, head: ResponseHead) -> bool:
         exchange = self.exchange
@@ -430,7 +429,7 @@ class Http1Downstream(TimedDownstream, asyncio.Protocol):
                 if payload:
                     payload = chunk(payload)
             else:
-                # HTTP/1.0 knows no chunks: the body ends with the connection.
+                # HTTP/1.0 has no chunked encoding, so the body ends when the connection closes.
                 request.keep_alive = False
         if not request.keep_alive:
             lines.append(b"Connection: close")
@@ -468,7 +467,7 @@ class Http1Downstream(TimedDownstream, asyncio.Protocol):
 
     def reset(self) -> None:
         if not self._chunked_out and not self._sized:
-            # Without a length only a reset tells the client that its answer is not whole.
+            # Without a length, only a reset tells the client that the response is incomplete.
             reset_on_close(self.transport)
         self._closing = True
         self.exchange = None
@@ -484,7 +483,7 @@ class Http1Downstream(TimedDownstream, asyncio.Protocol):
         early, self._buffer = self._buffer, b""
         self.exchange = None
         self._closing = True
-        # Before what came early is written, which may be more than the host takes.
+        # Resume first, because writing the early data may pause reading again.
         self._resume()
         if self._choked:
             relay.down.pause_writing()
@@ -495,13 +494,14 @@ class Http1Downstream(TimedDownstream, asyncio.Protocol):
 
     @property
     def following(self) -> bytes:
-        """What the client has sent behind its present request."""
+        """The bytes that the client has sent after its current request."""
         return self._buffer
 
     def give_away(
         self, protocol: asyncio.Protocol, upgrade: bytes, headers: bytes
     ) -> asyncio.Transport:
-        """Answer 101, and pass the transport to `protocol`. It is no client's connection then.
+        """Respond with 101 and pass the transport to `protocol`, so that it no longer counts as a
+        client.
 
         `headers` holds additional header lines, each with its line ending.
         """
@@ -538,7 +538,8 @@ class Http1Downstream(TimedDownstream, asyncio.Protocol):
         self._late = b""
         listening = self._listening
         if exchange.upgrade is not None and self._buffer:
-            # What followed a refused upgrade was meant for the app.
+            # Bytes after a rejected upgrade request are in the new protocol, and must not be
+            # parsed.
             exchange.request.keep_alive = False
         if exchange.request.keep_alive:
             self.deadline = listening.loop.time() + listening.deadlines.keepalive
@@ -549,11 +550,12 @@ class Http1Downstream(TimedDownstream, asyncio.Protocol):
         now = listening.loop.time()
         self.deadline = now + listening.deadlines.response_body
         if exchange.request_done and not unread and exchange.reason not in _UNREAD:
-            # Together with the other writes of this iteration.
+            # Close together with the other writes of this iteration.
             self._linger_end = self.deadline
             self._handler.flush_queue.make(self.transport.close)
             return
-        # The client may still be sending: closed now, a reset could overtake the answer.
+        # The client may still be sending. Closing now could cause a reset that discards the
+        # response.
         self.deadline = now + listening.deadlines.linger
         self._linger_end = now + _LINGER_ROUNDS * listening.deadlines.linger
         if self.paused:
@@ -587,7 +589,9 @@ class Http1Downstream(TimedDownstream, asyncio.Protocol):
         self.transport.abort()
 
     def cut_short(self) -> None:
-        """Close the connection after an exchange that is `lasting`, else abort it."""
+        """Close the connection after a long-lived exchange ends, or abort it for any other
+        exchange.
+        """
         if self.exchange is not None and self.exchange.lasting:
             self.exchange.request.keep_alive = False
         else:
@@ -613,10 +617,10 @@ class Http1Downstream(TimedDownstream, asyncio.Protocol):
 
 
 _UNREAD = frozenset(reason for reason, answer in ANSWERS.items() if answer.close)
-"""Reasons after which more data of the client may still arrive."""
+"""Error reasons after which the client may still be sending data."""
 
 
 def _whole(status: int, lines: list[bytes], body: bytes) -> bytes:
-    """Return a complete response that belongs to no exchange."""
+    """Return a complete response that is not part of an exchange."""
     head = b"\r\n".join([b"HTTP/1.1 %d%b" % (status, _PHRASES[status]), *lines])
     return b"%b\r\n\r\n%b" % (head, body)

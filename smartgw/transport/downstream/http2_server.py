@@ -32,21 +32,22 @@ from smartgw_hosts.http.writer import BufferedWriter
 from smartgw_hosts.tunnel.windows import GrowingWindow
 
 _STREAMS: Final = 128
-# The first flow control windows in bytes. They grow while the upstream keeps up with an upload.
+# Initial flow control windows in bytes. They grow while the upstream keeps up with an upload.
 _STREAM_WINDOW: Final = 262_144
 _CONNECTION_WINDOW: Final = 1_048_576
 _NARROW: Final = 1_024
-"""No client that wants its responses begins with smaller windows."""
+"""A client that intends to read its responses never starts with a smaller window."""
 _UNCOUNTED: Final = 524_288
-"""Unread bytes that each connection may have: those of one download."""
+"""Unread bytes that each connection may buffer without being charged, enough for one download."""
 
 
 class Http2Connection(Http2ServerSession["Http2Stream"]):
-    """A connection from a client or a proxy.
+    """An HTTP/2 connection from a client or a proxy.
 
-    `progressed`: a request or a part of a body has come since the last turn in the `TurnQueue`.
-    `finished`: the largest parts of complete responses that have not left, in bytes. The library
-    keeps a whole part until its last byte has left.
+    Attributes:
+        progressed: a request or body data has arrived since this connection was last scheduled.
+        finished: bytes in the largest chunks of complete responses that are still unsent. The
+            library retains a whole chunk until its last byte is sent.
     """
 
     __slots__ = (
@@ -112,7 +113,7 @@ class Http2Connection(Http2ServerSession["Http2Stream"]):
             self._process(data)
 
     def _process(self, data: bytes) -> None:
-        """Process some frames. The others wait until it is this connection's turn."""
+        """Process a batch of frames. The rest waits until this connection is scheduled again."""
         frames = self._frames
         size = frames.feed(data)
         if frames.error:
@@ -127,11 +128,11 @@ class Http2Connection(Http2ServerSession["Http2Stream"]):
         super().data_received(data)
 
     def credit(self) -> None:
-        """Take one more request at once, because a response is finished."""
+        """Allow one more request without delay, because a response has finished."""
         self._frames.credit()
 
     def go_on(self) -> None:
-        """Process more of the frames that wait."""
+        """Process the next batch of deferred frames."""
         late, self._late = self._late, b""
         if not self._closing:
             self._process(late)
@@ -152,7 +153,7 @@ class Http2Connection(Http2ServerSession["Http2Stream"]):
             self.listening.turns.discard(holder_of(self.client_address.peer), self)
         self._end()
 
-    # ---- frames that came ----
+    # ---- received frames ----
 
     def _begin(self, number: int, fields: tuple[tuple[bytes, bytes], ...], done: bool) -> None:
         listening, handler = self.listening, self.handler
@@ -177,13 +178,13 @@ class Http2Connection(Http2ServerSession["Http2Stream"]):
         if refused is not None:
             handler.turn_away(exchange, REFUSED_MESSAGE[refused.status], refused.reason)
             return
-        # A WebSocket holds as much as a connection does, and is no request in flight.
+        # A WebSocket uses as many resources as a connection, so it counts as a connection.
         if request.upgrade and not listening.admit(stream):
             exchange.detail = listening.refusing_limit(self.client_address).detail
             handler.turn_away(exchange, Reason.OVERLOADED, exchange.detail)
             return
         try:
-            handler.accept(exchange)  # not by `run`, which costs more than a filter
+            handler.accept(exchange)  # called directly, because `run` costs more than a filter
         except Exception as error:
             handler.crashed(exchange, error)
 
@@ -199,12 +200,13 @@ class Http2Connection(Http2ServerSession["Http2Stream"]):
             self._window = window
             self._h2.set_local_window_size(window)
 
-    # ---- what waits for the client ----
+    # ---- data buffered for the client ----
 
     def weigh(self) -> None:
-        """Count the unread responses. Abort the connection if its address has too many.
+        """Account for unread responses, and abort the connection if its address has too many.
 
-        A window cannot be taken back, so stalled uploads beyond the first window count too.
+        A flow control window cannot be revoked, so stalled uploads beyond the initial window count
+        too.
         """
         size = max(self._h2.queued_body_size(), self.finished) - _UNCOUNTED
         if self._window > _CONNECTION_WINDOW and not self._closing:
@@ -237,10 +239,10 @@ class Http2Connection(Http2ServerSession["Http2Stream"]):
         if self._unread:
             self.weigh()
 
-    # ---- how it ends ----
+    # ---- closing ----
 
     def _await_head(self, begun: bool) -> None:
-        """Set the deadline for a head that has begun, or remove it after the head."""
+        """Set the deadline for a partly received head, or clear it when the head is complete."""
         listening = self.listening
         self._head_due = listening.loop.time() + listening.deadlines.head if begun else NEVER
         self._await_more()
@@ -256,20 +258,20 @@ class Http2Connection(Http2ServerSession["Http2Stream"]):
             self._closing = True
             self.deadline = self.listening.loop.time() + self.listening.deadlines.linger
             self.transport.close()
-            # Nothing can be said to these, though the last bytes may take until that deadline.
+            # The streams can send nothing more, although flushing may take until the deadline.
             self._lose_streams()
 
     def count_flood(self) -> None:
         self.handler.counters.floods += 1
 
-    # ---- what the listener calls ----
+    # ---- called by the listener ----
 
     def close_idle(self) -> None:
-        """Close the connection in order."""
+        """Close the connection gracefully."""
         self.leave()
 
     def cut_short(self) -> None:
-        """Abort all but the streams that are `lasting`, and close the connection after these."""
+        """Abort all but the long-lived streams, and close the connection when those end."""
         streams = self._streams.values()
         short = [one for one in streams if one.exchange is None or not one.exchange.lasting]
         if len(short) == len(streams):
@@ -307,9 +309,9 @@ class Http2Connection(Http2ServerSession["Http2Stream"]):
 
 
 class Http2Stream(TimedDownstream):
-    """A stream with one exchange, or with the bytes of a WebSocket (RFC 8441).
+    """A stream that carries one exchange or one WebSocket (RFC 8441).
 
-    `said`: the response is complete, but the client has not read all of it.
+    `response_done` means that the response is complete, but the client has not read all of it.
     """
 
     __slots__ = (
@@ -345,9 +347,10 @@ class Http2Stream(TimedDownstream):
             self.await_body(exchange)
 
     def await_end(self, exchange: Exchange) -> None:
-        """Accept a request of length 0 only when its stream has ended.
+        """Accept a request with a declared length of 0 only after its stream has ended.
 
-        With a body it would be malformed, and a host must not process it before that is known.
+        A body would make the request malformed, and a host must not process it before that is
+        known.
         """
         self._bodiless = exchange
         listening = self._connection.listening
@@ -362,8 +365,9 @@ class Http2Stream(TimedDownstream):
         if exchange is not None and not exchange.over:
             handler = self._connection.handler
             if payload and not exchange.request.length:
-                # Of a WebSocket that is not open yet: the host would read another request in it.
-                detail = "a body where there can be none"
+                # The WebSocket is not open yet, so the host would parse this data as another
+                # request.
+                detail = "the request must not have a body"
                 handler.run(exchange, handler.give_up, Reason.BAD_REQUEST, detail)
             elif payload:
                 handler.run(exchange, handler.body, payload)
@@ -440,7 +444,7 @@ class Http2Stream(TimedDownstream):
         if self.exchange is not None and not self.exchange.request_done:
             self.await_body(self.exchange)
 
-    # ---- what the client gets ----
+    # ---- what the gateway sends ----
 
     def send_interim(self, head: ResponseHead) -> bool:
         fields = response_fields(head.status, head.lines)

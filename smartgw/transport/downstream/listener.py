@@ -30,11 +30,11 @@ from smartgw_hosts.tunnel.windows import Windows
 if TYPE_CHECKING:
     from smartgw.base.settings.core import Settings
 
-# Hundreds of connections come within such a time, and each may hold a whole head.
+# Hundreds of connections can arrive within one interval, and each may buffer a complete head.
 _MEMORY_INTERVAL, _MEMORY_NEAR_INTERVAL = 0.1, 0.02
-# Batches take descriptors, and cannot stop exactly at the limit.
+# Batches use extra descriptors, and cannot stop exactly at the limit.
 _ROOM_FOR_BATCHES = 32 * BATCH
-# What a cluster that left the list has under way may end within such a time.
+# Seconds for the requests of a cluster that left the directory to finish.
 _LINK_GRACE = 0.5
 _MAX_UNREAD = 1 << 30
 
@@ -48,13 +48,13 @@ class ClientConnection(Protocol):
     deadline: float
 
     def expire(self, now: float) -> None:
-        """Handle the deadline that has passed."""
+        """Handle an expired deadline."""
 
     def close_idle(self) -> None:
         """Close the connection, unless a request is in progress or has begun to arrive."""
 
     def cut_short(self) -> None:
-        """Abort all but the exchanges that are `lasting`, and close the connection after these."""
+        """Abort all but the long-lived exchanges, and close the connection when those end."""
 
     def abort(self) -> None:
         """Abort the connection and its exchanges."""
@@ -79,20 +79,21 @@ class Listener(Timing):
         self.marks = ForwardVerifier(loop, handler.counters, self.vouch)
         self.forwarded = ForwardedHeaders(settings.cluster, ())
         self.retiring = False
-        """Whether each answer says `Connection: close` (contract 11.1)."""
+        """Whether every response has `Connection: close` (contract 11.1)."""
         self.relays: set[Relay] = set()
         self.links: set[ClientConnection] = set()
         """Connections that gateways of other clusters have opened."""
         self.unread = BodyRoom(_MAX_UNREAD)
-        """The bytes of responses that wait for clients of HTTP/2, by address."""
+        """The response bytes buffered for HTTP/2 clients, by address."""
         self.windows = Windows()
         """Limits the growth of flow control windows for uploads, by address."""
         self._timer: asyncio.TimerHandle | None = None
         self._reclaiming = memory.Reclaiming()
         self.prefaces: set[asyncio.Transport | BufferedWriter] = set()
-        """Connections whose PROXY header or TLS handshake has not come to its end yet."""
+        """Connections that have not finished their PROXY header or TLS handshake."""
         self.link_prefaces: set[asyncio.Transport | BufferedWriter] = set()
-        """Those at `listen.links`. They take no places of clients."""
+        """Unfinished handshakes on the peer listener. They do not count toward the client limits.
+        """
         self._by_holder: dict[str, int] = {}
         self._open: set[ClientConnection] = set()
         self._acceptor = Acceptor(loop)
@@ -143,12 +144,12 @@ class Listener(Timing):
         self._acceptor.close()
 
     def has_place(self, held: int = 0) -> bool:
-        """Return whether another connection may be open, for somebody who has `held` already."""
+        """Return whether there is capacity for a client that already has `count` connections."""
         taken = len(self._open) + len(self.prefaces)
         return may_have_more(self._in_all, taken, held) and not self._pressure.high
 
     def refusing_limit(self, address: ClientAddress | None = None) -> CapacityLimit:
-        """Return the limit for which a connection has just been refused."""
+        """Return the limit that caused the last connection to be rejected."""
         if self._pressure.high:
             return CapacityLimit.MEMORY
         if address is not None and not address.trusted:
@@ -177,12 +178,12 @@ class Listener(Timing):
         return True
 
     def step_aside(self) -> None:
-        """Have another worker accept the next connections, if there is one."""
+        """Let another worker accept the next connections, if there are several workers."""
         if not self._alone:
             self._acceptor.step_aside()
 
     def address(self, scheme: bytes, client: str | None, stranger: bool) -> ClientAddress:
-        """Return the `ClientAddress` of a new connection, with the same arguments."""
+        """Return the `ClientAddress` for a new connection. The arguments are those of that class."""
         return ClientAddress(self.forwarded, self.marks, scheme, client, stranger)
 
     def replace(self, connection: ClientConnection, successor: ClientConnection) -> None:
@@ -230,9 +231,10 @@ class Listener(Timing):
             self.vouch(connection.client_address.peer)
 
     def vouch(self, address: str) -> None:
-        """Stop counting a connection for its address.
+        """Stop counting a connection toward its address's limit.
 
-        It has ended, or it is a verified peer connection, which serves many clients.
+        The connection has either closed or been verified as a peer connection, which serves many
+        clients.
         """
         holder = holder_of(address)
         held = self._by_holder[holder] - 1
@@ -254,7 +256,7 @@ class Listener(Timing):
             relay.go_away()
 
     def cut_short(self) -> None:
-        """Abort all but streams and calls of models."""
+        """Abort all requests except streams and model calls."""
         self._cut_prefaces()
         for connection in list(self._open):
             connection.cut_short()
@@ -277,13 +279,14 @@ class Listener(Timing):
         self.cut()
 
     def _look(self) -> None:
-        """Check the memory, and whether connections wait to be accepted."""
+        """Check memory pressure, and whether connections are waiting to be accepted."""
         pressure = self._pressure
         interval = _MEMORY_NEAR_INTERVAL if pressure.near else _MEMORY_INTERVAL
-        # First of all: whatever fails below for want of memory is looked at again.
+        # Schedule the next check first, so that it runs even if the code below runs out of memory.
         self._timer = self.loop.call_later(interval, self._look)
         has_room = self._in_all - len(self._open) >= _ROOM_FOR_BATCHES and not pressure.near
-        # Handshakes take turns, so more of them would only lengthen each iteration.
+        # Handshakes are processed a few at a time, so accepting more would only lengthen each
+        # iteration.
         if has_room and len(self.prefaces) + len(self.link_prefaces) < BATCH:
             self._acceptor.keep_up()
         before = pressure.high
@@ -293,7 +296,7 @@ class Listener(Timing):
         self.handler.shedding = pressure.higher
         if high != before:
             _log.warning(
-                "memory is short: new connections are answered 503"
+                "Memory usage is near the limit; rejecting new connections with 503"
                 if high
-                else "memory is no longer short"
+                else "Memory usage is back to normal; accepting new connections"
             )
