@@ -1,1 +1,1 @@
-"""What all commands share: argument parsing, output and the API client."""
+"""Shared building blocks for commands: argument parsing, output and the API client."""

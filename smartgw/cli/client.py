@@ -1,7 +1,8 @@
-"""Calls the API of running gateways for commands.
+"""The API client that commands use to talk to running gateways.
 
-A demo has several gateways. Facts that they share are requested from the first one that responds,
-others from all. Gateways that do not respond are reported, and the exit code is 1 (12.4).
+A demo runs several gateways. Shared state is read from the first gateway that responds, and
+per-gateway data is read from all of them. Gateways that do not respond are reported, and the
+command exits with code 1 (12.4).
 """
 
 import argparse
@@ -35,13 +36,13 @@ DEMO_FOLDER = Path(".demo")
 ENDPOINT_VARIABLE = "SMARTGW_ENDPOINT"
 TIMEOUT = 10.0
 LONG_TIMEOUT = 120.0
-"""For a body that is not JSON: a zone of 100,000 records takes ten seconds to be read."""
+"""Timeout in seconds for non-JSON bodies. A zone with 100,000 records takes 10 s to parse."""
 MAX_ANSWER = 512 << 20
 PAGE = 1000
 MAX_CONCURRENT = 8
-"""Gateways that a command queries at the same time."""
+"""The maximum number of gateways that a command queries concurrently."""
 MAX_NAMES = 20_000
-"""Names that are searched for a suggestion, which takes up to half a second."""
+"""The maximum number of names to search for a suggestion, which takes up to half a second."""
 _LISTS = {
     "unknown_app": ("/api/v3/apps", "apps", "app_id"),
     "unknown_host": ("/api/v3/hosts", "hosts", "host_id"),
@@ -49,9 +50,9 @@ _LISTS = {
     "unknown_key": ("/api/v3/keys", "keys", "id"),
     "unknown_zone": ("/api/v3/dns/zones", "zones", "zone"),
 }
-"""For the reason of a 404: the path, field and ID field of the list that has the valid names."""
+"""Maps a 404 reason to the path, list field and ID field of the endpoint with the valid names."""
 _RELAYED = re.compile(r"/api/v3/(?:status|explain|requests|hosts(?:/[^/?]+)?)(?:\?.*)?")
-"""The operations that a gateway can run on another gateway."""
+"""Matches the operations that a gateway can relay to another gateway."""
 _ADDRESS = re.compile(
     r"(?:(?P<scheme>https?)://)?(?P<host>[\w.-]+|\[[0-9a-f:.]+(?:%[\w.-]+)?\])(?::(?P<port>\d{1,5}))?/?",
     re.ASCII | re.IGNORECASE,
@@ -65,13 +66,14 @@ that its own user and root can read.
 """
 
 Body = Mapping[str, object] | bytes | None
-"""What is sent: JSON, or bytes whose Content-Type is among the fields."""
+"""A request body: JSON, or raw bytes with a Content-Type set in the request headers."""
 
 
 class Unreachable(CommandError):
-    """There was no response of a gateway. The message has a remedy.
+    """A gateway did not respond. The message says how to fix the problem.
 
-    `changed`: a change was sent, and may have been applied.
+    Attributes:
+        changed: Whether a write was sent and may have been applied.
     """
 
     def __init__(self, text: str, *, changed: bool = False) -> None:
@@ -81,11 +83,14 @@ class Unreachable(CommandError):
 
 @dataclass(frozen=True, slots=True)
 class ApiEndpoint:
-    """A gateway: `host:port` or a URL, and a token if one is known.
+    """The address and credentials of a gateway's API.
 
-    `timeout` is in seconds. Large answers have more. With `relay_to`, the gateway at `address`
-    forwards questions about hosts and requests to that `cluster/gateway`. `name` is the
-    `cluster/gateway` that answers, if it is known.
+    Attributes:
+        address: `host:port` or a URL.
+        token: The bearer token, if known.
+        timeout: The timeout in seconds. Requests with non-JSON bodies use a longer timeout.
+        relay_to: The `cluster/gateway` to which queries about hosts and requests are relayed.
+        name: The `cluster/gateway` that handles the queries, if known.
     """
 
     address: str
@@ -97,11 +102,11 @@ class ApiEndpoint:
 
 @dataclass(frozen=True, slots=True)
 class ApiAnswer:
-    """The response of a gateway.
+    """A response from a gateway's API.
 
     Attributes:
-        body: the parsed JSON, None without a body, or bytes of another requested media type.
-        fields: header fields with lower-case names.
+        body: The parsed JSON, raw bytes if another media type was requested, or None if empty.
+        headers: The response headers, with lowercase names.
     """
 
     status: int
@@ -111,20 +116,20 @@ class ApiAnswer:
 
     @property
     def error(self) -> str:
-        """The message of an error, with all faults."""
+        """The error message, including every validation error."""
         error = self.body.get("error", {}) if isinstance(self.body, dict) else {}
         if faults := error.get("faults"):
             told = ((each.get("pointer") or "the body", each.get("message")) for each in faults)
             return "; ".join(f"{where}: {why}" for where, why in told)
-        return str(error.get("message") or f"the gateway answered {self.status}")
+        return str(error.get("message") or f"the gateway returned status {self.status}")
 
     def detail(self, name: str) -> Any:
-        """Return another member of an error, or None."""
+        """Return an additional field of the error object, or None if it is missing."""
         error = self.body.get("error") if isinstance(self.body, dict) else None
         return error.get(name) if isinstance(error, dict) else None
 
 
-# ---- which gateways ----
+# ---- selecting gateways ----
 
 
 GATEWAY = (
@@ -139,12 +144,12 @@ GATEWAY = (
     ),
     JSON,
 )
-"""The options that name a gateway."""
+"""The options that select a gateway."""
 
 
 def action(text: str, *arguments: Argument, run: Handler | None = None) -> Command:
-    """Return an action of a command. The command's options are also allowed after its name."""
-    # What stands before the name of the action counts, unless it is given again.
+    """Build a subcommand that also accepts the gateway options after its name."""
+    # Options given before the subcommand still apply unless they are repeated after it.
     again = (argument(*flags, **settings, default=argparse.SUPPRESS) for flags, settings in GATEWAY)
     return Command(help=text, epilog=WHERE, arguments=(*arguments, *again), run=run)
 
@@ -152,12 +157,16 @@ def action(text: str, *arguments: Argument, run: Handler | None = None) -> Comma
 def endpoints(
     args: argparse.Namespace, role: str = "service", *, exact: bool = False
 ) -> list[ApiEndpoint]:
-    """Return the requested gateways with their tokens. For a demo, `role` selects the token.
+    """Return the gateways that the command line selects, with their tokens.
 
-    `exact`: the result depends on the gateway or its cluster, so the command must not pick one of
-    several local gateways.
+    Args:
+        args: The parsed command line.
+        role: Selects which of a demo's tokens to use.
+        exact: Whether the result depends on the gateway or its cluster, in which case the command
+            must not pick arbitrarily among several local gateways.
 
-    Raises CommandError.
+    Raises:
+        CommandError: The options are invalid or ambiguous.
     """
     folder = args.dir or DEMO_FOLDER
     demo = credentials.demo(folder, named=args.dir is not None)
@@ -165,7 +174,7 @@ def endpoints(
     if named := args.endpoint or os.environ.get(ENDPOINT_VARIABLE):
         if "@" in named:
             raise CommandError(
-                "the address of a gateway holds no name and password; give a token with "
+                "the gateway address must not contain a username or password; pass a token with "
                 "--token-file"
             )
         if token is None and named in demo.addresses:
@@ -173,21 +182,23 @@ def endpoints(
         return [ApiEndpoint(named, token)]
     if demo.addresses:
         if token not in demo.tokens.values():
-            # Not the demo's own, so nothing for an address that it names.
+            # Never send the user's own token to an address that came from demo.json.
             if option := credentials.given_by(args):
                 raise CommandError(
-                    f"{option} is for the gateway that --endpoint names; those of {folder} have a "
-                    "token of their own"
+                    f"{option} requires --endpoint; the demo gateways in {folder} use their own "
+                    "token"
                 )
             token = demo.tokens.get(role)
         return [ApiEndpoint(address, token) for address in demo.addresses]
     if args.dir is not None:
-        # Rather nothing than a change at a gateway that was not meant.
-        raise CommandError(f"{args.dir}: no demo is described there; name its folder with --dir")
+        # Fail instead of falling back, which could change the wrong gateway.
+        raise CommandError(
+            f"{args.dir}: no demo found in this directory; pass the demo's directory with --dir"
+        )
     return [ApiEndpoint(local_gateway.find(DEFAULT_ENDPOINT, exact=exact), token)]
 
 
-# ---- one request ----
+# ---- single requests ----
 
 
 def ask(
@@ -197,9 +208,10 @@ def ask(
     body: Body = None,
     fields: Mapping[str, str] | None = None,
 ) -> ApiAnswer:
-    """Send a request. If a token is needed and none is known, use the operator's.
+    """Send a request, falling back to the operator token if the gateway requires a token.
 
-    Raises Unreachable without a response of a gateway.
+    Raises:
+        Unreachable: The gateway did not respond.
     """
     if endpoint.relay_to and _RELAYED.fullmatch(path):
         path += ("&" if "?" in path else "?") + urlencode({"gateway": endpoint.relay_to})
@@ -214,9 +226,10 @@ def _ask(
     body: Body,
     fields: Mapping[str, str],
 ) -> tuple[ApiAnswer, ApiEndpoint | None]:
-    """Return the response.
+    """Send a request once.
 
-    For a 401, also return the gateway with the operator's token, if that is available.
+    Returns:
+        The response and, after a 401, an endpoint with the operator token if it is available.
     """
     sent = {"Accept": "application/json", **fields}
     data = None
@@ -252,21 +265,23 @@ def _ask(
         reason = error.strerror if isinstance(error, OSError) and error.strerror else error
         if left and not isinstance(error, ValueError):
             raise Unreachable(
-                f"{endpoint.address} did not answer ({reason}); the change may be made all the "
-                "same: look, or make it again",
+                (
+                    f"{endpoint.address} did not respond ({reason}); the change may still have "
+                    "been applied, so check the current state or retry"
+                ),
                 changed=True,
             ) from None
         raise Unreachable(
-            f"no gateway answers at {endpoint.address} ({reason}); "
-            "start one, or name its internal listener with --endpoint HOST:PORT"
+            f"cannot reach a gateway at {endpoint.address} ({reason}); start a gateway, or pass "
+            "its internal listener with --endpoint HOST:PORT"
         ) from None
     finally:
         if connection is not None:
             connection.close()
     if not isinstance(value, dict | bytes | None):
         raise Unreachable(
-            f"{endpoint.address} answered {path} with {response.status}; "
-            "name the internal listener of a gateway with --endpoint HOST:PORT"
+            f"{endpoint.address} returned an unexpected response for {path} (status "
+            f"{response.status}); pass a gateway's internal listener with --endpoint HOST:PORT"
         )
     if answer.status != 401 or endpoint.token is not None:
         return answer, None
@@ -275,10 +290,10 @@ def _ask(
 
 
 def _connect(endpoint: ApiEndpoint, timeout: float) -> tuple[http.client.HTTPConnection, Reached]:
-    """Connect without sending anything, and without a proxy."""
+    """Open a direct connection to the gateway, bypassing any HTTP proxy."""
     found = _ADDRESS.fullmatch(endpoint.address)
     if found is None or int(found["port"] or 80) not in range(1, 65_536):
-        raise ValueError("write HOST:PORT, or http:// or https:// and a host")
+        raise ValueError("expected HOST:PORT or an http:// or https:// URL")
     tls = (found["scheme"] or "").lower() == "https"
     host = found["host"].strip("[]")
     port = int(found["port"] or (443 if tls else 80))
@@ -287,8 +302,8 @@ def _connect(endpoint: ApiEndpoint, timeout: float) -> tuple[http.client.HTTPCon
         reached = Reached(sock.getsockname()[0], *sock.getpeername()[:2])
         if endpoint.token is not None and not tls and credentials.is_readable(host, reached):
             raise CommandError(
-                f"{host} leads to {reached.host}, a public address, and no token is shown there "
-                "over plain HTTP; write https://, or the address itself"
+                f"refusing to send a token over plain HTTP: {host} resolves to the public address "
+                f"{reached.host}; use https://, or pass the IP address directly"
             )
         if tls:
             sock = ssl.create_default_context().wrap_socket(sock, server_hostname=host)
@@ -302,33 +317,33 @@ def _connect(endpoint: ApiEndpoint, timeout: float) -> tuple[http.client.HTTPCon
 
 def _open(host: str, port: int, timeout: float) -> socket.socket:
     if re.fullmatch(r"(?:.*\.)?localhost\.?", host, re.IGNORECASE):
-        # RFC 6761 6.3: no DNS is asked for this machine. Nor is ::1, where another user's program
-        # may have the same port; whoever means that writes it.
+        # Never resolve localhost through DNS (RFC 6761 6.3). Don't try ::1 either, because another
+        # user's program could be listening on the same port there.
         host = "127.0.0.1"
     return socket.create_connection((host, port), timeout)
 
 
 def done(answer: ApiAnswer, expected: Sequence[int] = (200,)) -> Any:
-    """Return the body of a successful response. Raises CommandError with the gateway's message."""
+    """Return the body of a successful response, or raise CommandError with the API error."""
     if answer.status in expected:
         return answer.body
     if answer.status == 401:
         raise CommandError(
-            "the gateway wants the token of a service: name its file with --token-file, or run "
-            "this as the gateway's own user on its machine"
+            "the gateway requires a service token; pass it with --token-file, or run this "
+            "command on the gateway's machine as the user that runs the gateway"
         )
     raise CommandError(answer.error)
 
 
-# ---- several gateways ----
+# ---- multiple gateways ----
 
 
 class ApiClient:
-    """Calls the API on the first of several gateways that responds.
+    """An API client that tries several gateways in order until one responds.
 
-    Methods that return a response body raise CommandError with the gateway's message unless the
-    request succeeds. Their `name` is the ID that the user typed: if it is unknown, the error
-    suggests a similar one.
+    Methods that return a response body raise CommandError with the gateway's message if the request
+    fails. Their `name` argument is the ID that the user typed, and is used to suggest a similar ID
+    after a 404.
 
     Attributes:
         gateways: The gateways, in the order in which they are tried.
@@ -340,16 +355,16 @@ class ApiClient:
         self.responder = gateways[0]
 
     def with_timeout(self, seconds: float) -> "ApiClient":
-        """Return a client for the same gateways with another timeout."""
+        """Return a client for the same gateways with a different timeout."""
         return ApiClient(*(replace(gateway, timeout=seconds) for gateway in self.gateways))
 
     def request(
         self, method: str, path: str, body: Body = None, headers: Mapping[str, str] | None = None
     ) -> ApiAnswer:
-        """Return the response, whatever its status.
+        """Send a request and return the response, regardless of its status.
 
         Raises:
-            Unreachable: No gateway responds, or a connection ended during a write.
+            Unreachable: No gateway responded, or the connection was lost during a write.
         """
         *others, last = self.gateways
         for gateway in others:
@@ -384,7 +399,7 @@ class ApiClient:
         return self.result(self.request("DELETE", path), name=name)
 
     def create(self, path: str, body: Body) -> ApiAnswer:
-        """Write a resource unless it exists, in which case the status is 412."""
+        """Create a resource. The response status is 412 if it already exists."""
         return self.request("PUT", path, body, {"If-None-Match": "*"})
 
     def update(
@@ -426,13 +441,13 @@ class ApiClient:
     def list_all(
         self, path: str, key: str, filters: Mapping[str, str] | None = None
     ) -> dict[str, Any]:
-        """Return the items of all pages under `key`, and the age of the last page."""
+        """Fetch all pages of a list and return their items under `key`, plus `age_seconds`."""
         pages = list(self.pages(path, filters))
         items = [item for page in pages for item in page[key]]
         return {key: items, "age_seconds": pages[-1]["age_seconds"]}
 
     def names(self, reason: str) -> Iterator[str]:
-        """Yield the valid names for a request that failed with 404 and this reason."""
+        """Yield the existing names of the resource type that a 404 `reason` refers to."""
         path, key, id_field = _LISTS[reason]
         return (str(item[id_field]) for page in self.pages(path) for item in page[key])
 
@@ -460,7 +475,7 @@ class ApiClient:
         return None if owner is None else str(owner)
 
     def report_absent(self, command: str) -> int:
-        """Report the gateways that do not respond although one has. Return the exit code."""
+        """Report any gateways that fail a health check, and return the exit code."""
         if len(self.gateways) == 1:
             return 0
         return name_silent(
@@ -469,7 +484,7 @@ class ApiClient:
 
 
 def connect(args: argparse.Namespace, role: str = "service", *, exact: bool = False) -> ApiClient:
-    """Return a client for the gateways that a command line names. See `endpoints`."""
+    """Return a client for the gateways that the command line selects. See `endpoints`."""
     return ApiClient(*endpoints(args, role, exact=exact))
 
 
@@ -479,7 +494,7 @@ def segment(text: str) -> str:
 
 
 def suggestion(typed: str, names: Iterable[str]) -> str:
-    """Return the end of an error about `typed`, or "" if the names cannot be fetched."""
+    """Return a "did you mean" suffix for `typed`, or "" if the names cannot be fetched."""
     try:
         return did_you_mean(typed, islice(names, MAX_NAMES))
     except CommandError:
@@ -487,18 +502,19 @@ def suggestion(typed: str, names: Iterable[str]) -> str:
 
 
 def print_list(args: argparse.Namespace, found: Mapping[str, Any], lines: Iterable[str]) -> int:
-    """Print a result of `list_all`, after a warning if it may be outdated. Return 0."""
+    """Print the result of `list_all`, with a warning if it may be stale, and return 0."""
     age = found["age_seconds"]
-    warning = [f"the bus is away; this is as of {age:.0f} s ago"] if age >= 1 else []
+    warning = [f"NATS is unavailable; this data is from {age:.0f} s ago"] if age >= 1 else []
     return print_result(args, found, [*warning, *lines])
 
 
 def ask_each(
     gateways: Sequence[ApiEndpoint], question: Callable[[ApiEndpoint], Mapping[str, Any]]
 ) -> list[dict[str, Any]]:
-    """Ask all gateways at the same time.
+    """Query all gateways concurrently.
 
-    Each result has its `endpoint`, and the facts or an `error`.
+    Returns:
+        One dict per gateway, with its `endpoint` and either the query result or an `error`.
     """
     futures = [Future[Mapping[str, Any]]() for _ in gateways]
     slots = threading.Semaphore(MAX_CONCURRENT)
@@ -513,7 +529,7 @@ def ask_each(
             future.set_exception(error)
 
     for future, gateway in zip(futures, gateways, strict=True):
-        # Whoever presses Ctrl-C does not wait for them.
+        # Use daemon threads so that Ctrl-C exits without waiting for pending queries.
         threading.Thread(target=wait_for, args=(future, gateway), daemon=True).start()
     return [
         {"endpoint": gateway.relay_to or gateway.address, **future.result()}
@@ -522,14 +538,14 @@ def ask_each(
 
 
 def name_silent(command: str, found: Sequence[Mapping[str, Any]]) -> int:
-    """Report the gateways that did not respond. Return the exit code."""
+    """Report the gateways that did not respond, and return the exit code."""
     failed = [gateway for gateway in found if "error" in gateway]
-    # What all refuse with the same words is about the question.
+    # If every gateway returned the same error, the request is at fault, so report it once.
     if len(failed) == len(found) and len({gateway["error"] for gateway in failed}) == 1:
         complain(f"smartgw {command}", failed[0]["error"])
         return 1
     for gateway in failed:
-        # What is wrong is enough: nobody has named a gateway, so nobody has to name another.
+        # Drop the hint about --endpoint, because the user did not select these gateways.
         address, error = gateway["endpoint"], gateway["error"].partition("; ")[0]
         complain(f"smartgw {command}", error if address in error else f"{address}: {error}")
     return 1 if failed else 0

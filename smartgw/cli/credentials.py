@@ -1,10 +1,10 @@
 """Decides which token a command sends to which gateway (12.4, 10.1).
 
-| the token of | is shown to |
+| Token source | Sent to |
 |---|---|
-| an option or a variable | the gateway that an option or a variable names, else the local one |
-| a demo | the gateways that its own demo.json names |
-| the operator of the machine | a gateway on it that has proved to have this token |
+| An option or variable | The explicitly selected gateway, or else the local gateway |
+| A demo | The gateways listed in its demo.json |
+| The operator token file | A local gateway that has proved that it knows the token |
 """
 
 import argparse
@@ -43,7 +43,7 @@ class DemoCredentials:
 
 @dataclass(frozen=True, slots=True)
 class Reached:
-    """Both ends of a connection to a gateway."""
+    """The local and remote addresses of a connection to a gateway."""
 
     own_host: str
     host: str
@@ -60,9 +60,10 @@ class Reached:
 
 
 def demo(folder: Path, *, named: bool) -> DemoCredentials:
-    """Read the demo.json of a folder. The result is empty if there is none, or if it is invalid.
+    """Read demo.json from a directory, returning empty credentials if it is missing or invalid.
 
-    `named`: the user named the folder. Otherwise a file of another user is ignored.
+    A file owned by another user is ignored unless `explicit` says that the user chose the
+    directory.
     """
     try:
         data = read_own(folder / "demo.json", MAX_DEMO, foreign=named)
@@ -79,32 +80,38 @@ def demo(folder: Path, *, named: bool) -> DemoCredentials:
 
 
 def own_users() -> set[int]:
-    """Return the ids of the current user. Whoever became root by sudo is still the same person."""
+    """Return the current user's IDs, including the original user ID under sudo."""
     return {os.geteuid(), int(os.environ.get("SUDO_UID") or os.geteuid())}
 
 
 def read_own(path: Path, most: int, *, foreign: bool = False) -> bytes:
-    """Read a regular file. Raises OSError.
+    """Read up to `max_bytes` from a regular file.
 
-    Unless `foreign` is true, this includes a file that another user could have written.
+    Raises:
+        OSError: The file is unreadable, or another user could have written it and
+            `allow_other_owner` is false.
     """
     with open(os.open(path, os.O_RDONLY | os.O_CLOEXEC | os.O_NONBLOCK), "rb") as file:
         found = os.fstat(file.fileno())
         own = found.st_uid in own_users() and not found.st_mode & 0o022
         if not stat.S_ISREG(found.st_mode) or not (foreign or own):
-            raise PermissionError(EPERM, "another user wrote it, or could have", str(path))
+            raise PermissionError(EPERM, "the file is owned or writable by another user", str(path))
         return file.read(most)
 
 
 def given_by(args: argparse.Namespace) -> str | None:
-    """Return the option that contains a token, or None."""
+    """Return the name of the option that supplied a token, or None."""
     if args.token is not None:
         return "--token"
     return None if args.token_file is None else "--token-file"
 
 
 def named(args: argparse.Namespace) -> str | None:
-    """Return the token from an option or a variable, or None. Raises CommandError."""
+    """Return the token from the command line or the environment, or None.
+
+    Raises:
+        CommandError: The token is malformed, or its file cannot be read.
+    """
     if args.token is not None:
         return _checked("--token", str(args.token))
     path = args.token_file
@@ -118,22 +125,24 @@ def named(args: argparse.Namespace) -> str | None:
         with open(path, encoding="ascii") as file:
             return _checked(str(path), file.read(MAX_TOKEN + 1).strip())
     except (OSError, UnicodeError) as error:
-        reason = error.strerror if isinstance(error, OSError) else "is no text"
-        raise CommandError(f"{path}: the token cannot be read: {reason}") from None
+        reason = error.strerror if isinstance(error, OSError) else "not an ASCII text file"
+        raise CommandError(f"{path}: cannot read the token: {reason}") from None
 
 
 def _checked(where: str, token: str) -> str:
-    """Return a token if it has a valid form. The error does not show any part of it."""
+    """Validate the token's format and return it. Errors never include the token."""
     if len(token) > MAX_TOKEN or not _TOKEN.fullmatch(token):
-        raise CommandError(f"{where}: holds no token; put one there, as `smartgw token` prints it")
+        raise CommandError(
+            f"{where}: does not contain a valid token; create one with `smartgw token`"
+        )
     return token
 
 
 def is_readable(host: str, reached: Reached) -> bool:
-    """Return whether others could read a token on a plain HTTP connection, because `host` is
-    public.
+    """Return whether a token sent over plain HTTP would cross the public internet.
 
-    An IP address that the user wrote is accepted, a name that leads to a public address is not.
+    Only hostnames that resolve to a public address count. A literal IP address is treated as a
+    deliberate choice.
     """
     try:
         ip_address(host)
@@ -143,14 +152,16 @@ def is_readable(host: str, reached: Reached) -> bool:
 
 
 def of_operator(challenge: str, nonce: str, reached: Reached) -> str | None:
-    """Return the operator's token for a gateway that has proven to know it, or None.
+    """Return the operator token if the gateway has proved that it knows the token.
 
-    `challenge` is the WWW-Authenticate field of its 401, which names the file. `nonce` is what was
-    sent.
+    Args:
+        challenge: The WWW-Authenticate header of the 401 response, which names the token file.
+        nonce: The nonce that was sent with the request.
+        addresses: The addresses of the connection.
     """
     found = _CHALLENGE.search(challenge)
     path = Path(unquote(found[1])) if found else Path()
-    # Anybody may answer 401, and have us open what they like.
+    # Any server can return a 401, so don't let it make us open an arbitrary file.
     if found is None or path.name != FILE_NAME or not reached.here:
         return None
     try:

@@ -1,5 +1,5 @@
-"""The error that ends a command."""
+"""The exception that makes a command fail."""
 
 
 class CommandError(Exception):
-    """A command failed. The message is one line for the user, the exit code is 1."""
+    """A command failed. Its one-line message is printed, and the exit code is 1."""

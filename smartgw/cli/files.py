@@ -1,4 +1,4 @@
-"""Reads the files that a command line names. Errors are raised as CommandError."""
+"""Reads files given on the command line, reporting failures as CommandError."""
 
 import sys
 import tomllib
@@ -10,7 +10,7 @@ from smartgw_hosts.protocol.strict_json import parse_object
 
 
 def read_source(name: str) -> tuple[dict[str, Any], str]:
-    """Return the object in a file and its text. The format is JSON, or TOML for *.toml."""
+    """Return a file's parsed content and raw text. *.toml files are TOML, all others JSON."""
     try:
         text = sys.stdin.read() if name == "-" else Path(name).read_text()
         return tomllib.loads(text) if name.endswith(".toml") else parse_object(text.encode()), text

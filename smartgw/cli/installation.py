@@ -1,4 +1,4 @@
-"""Reaches the gateways of all clusters through any one of them, and formats their overview."""
+"""Queries the gateways of all clusters through a single gateway and formats the overview."""
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
@@ -17,22 +17,22 @@ Overview = Mapping[str, Any]
 
 
 def read(endpoint: ApiEndpoint) -> Overview:
-    """Return the overview of a gateway. Raises CommandError."""
+    """Fetch the installation overview from a gateway. Raises CommandError on failure."""
     answer = ask(endpoint, "GET", PATH)
     if answer.status != 404:
         overview: Overview = done(answer)
         return overview
-    # A gateway of an older version cannot query the others.
+    # Older gateways cannot query other gateways.
     return {"answered_by": "", "connected": False, "clusters": [], "gateways": []}
 
 
 def name_of(gateway: Mapping[str, Any]) -> str:
-    """Return `cluster/gateway` for a gateway of an overview."""
+    """Return the `cluster/gateway` name of an overview entry."""
     return f"{gateway['cluster']}/{gateway['gateway']}"
 
 
 def merge(overviews: Sequence[Overview]) -> Overview:
-    """Combine the overviews of several gateways, keeping the latest news of each gateway."""
+    """Merge several overviews, keeping the most recent report for each gateway."""
     gateways: dict[str, Mapping[str, Any]] = {}
     rows = (gateway for overview in overviews for gateway in overview["gateways"])
     for gateway in sorted(rows, key=lambda one: (not one["figures"], one["last_seen_seconds"])):
@@ -48,11 +48,11 @@ def merge(overviews: Sequence[Overview]) -> Overview:
 def others(
     answered: Sequence[tuple[ApiEndpoint, Overview]], *, every_gateway: bool = False
 ) -> tuple[list[ApiEndpoint], list[str]]:
-    """Find the gateways to query in addition to those that have `answered` directly.
+    """Find the gateways to query by relay, in addition to those that responded directly.
 
     Returns:
-        One responding gateway of each other cluster, or with `every_gateway` all of them, and
-        the clusters of which no gateway responds.
+        One responsive gateway per remaining cluster (or all of them, with `every_gateway`), and the
+        clusters in which no gateway responds.
     """
     direct = {overview["answered_by"] for _, overview in answered}
     covered = {name.partition("/")[0] for name in direct}
@@ -77,9 +77,9 @@ def others(
 def everywhere(
     endpoints: Sequence[ApiEndpoint], *, every_gateway: bool = False
 ) -> tuple[list[ApiEndpoint], list[str]]:
-    """Return `endpoints` followed by their `others`, and the clusters that cannot be queried."""
+    """Return `endpoints` plus the relayed endpoints, and the clusters that cannot be queried."""
     if len(endpoints) > 1 and not every_gateway:
-        # The gateways of a demo, which has one in each cluster.
+        # Several endpoints mean a demo, which already has one endpoint per cluster.
         return list(endpoints), []
     found = ask_each(endpoints, read)
     answered = [pair for pair in zip(endpoints, found, strict=True) if "error" not in pair[1]]
@@ -104,7 +104,7 @@ def warn_of_missing(command: str, clusters: Sequence[str]) -> None:
 def clusters_rows(
     overview: Overview, problems: Iterable[Mapping[str, Any]]
 ) -> Iterator[tuple[str, ...]]:
-    """Yield the cells of each cluster, in the order of CLUSTER_HEADS."""
+    """Yield a table row for each cluster, in the order of CLUSTER_COLUMNS."""
     states = {one["id"]: one["state"] for one in overview["clusters"]}
     for problem in problems:
         if problem["id"] == "cluster_unreachable" and problem["resolved_at"] is None:
@@ -125,14 +125,15 @@ def _by_cluster(overview: Overview) -> dict[str, tuple[list[Mapping[str, Any]], 
     found = {}
     for cluster, gateways in members.items():
         running = sum(one["state"] != "stopped" for one in gateways)
-        # A stopped gateway has usually been replaced. It counts while that costs the redundancy.
+        # A stopped gateway has usually been replaced, so count it only if the cluster would
+        # otherwise lack redundancy.
         found[cluster] = gateways, max(running, min(2, len(gateways)), listed.get(cluster, 0))
     return found
 
 
 def _count(gateways: Sequence[Mapping[str, Any]], total: int, *, connected: bool) -> str:
     if connected and total and not gateways:
-        # They may be down, or use another NATS. `cluster_unreachable` tells these apart.
+        # The gateways may be down or use a different NATS. `cluster_unreachable` shows which.
         return "no reports"
     ready = sum(one["state"] == "ready" for one in gateways)
     unknown = 0 if connected else total - sum(one["state"] != "unknown" for one in gateways)
@@ -156,7 +157,7 @@ def _figures(gateways: Sequence[Mapping[str, Any]]) -> tuple[str, str, str, str]
 
 
 def warnings(overview: Overview) -> Iterator[str]:
-    """Yield a sentence for each cluster with gateways that are down or that lost its redundancy."""
+    """Yield a warning for each cluster that has gateways down or has lost its redundancy."""
     if not overview["connected"]:
         return
     for cluster, (gateways, total) in _by_cluster(overview).items():
@@ -172,7 +173,7 @@ def warnings(overview: Overview) -> Iterator[str]:
 
 
 def gateways_table(overview: Overview) -> Iterable[str]:
-    """Return a line for each gateway, those that are not ready first."""
+    """Return a table of gateways, starting with those that are not ready."""
     gateways = sorted(overview["gateways"], key=lambda one: one["state"] == "ready")
     rows = [
         (

@@ -25,10 +25,11 @@ _LOOPBACK = {"0.0.0.0": "127.0.0.1", "[::]": "[::1]"}
 def find(default: str, *, exact: bool = False) -> str:
     """Return the address of the local gateway, or `default` if none is found.
 
-    Any one of several gateways of the same installation will do, unless `exact` is true.
+    If several gateways of the same installation are running, any of them is used unless `exact` is
+    true.
 
     Raises:
-        CommandError: the choice is ambiguous, or `$SMARTGW_CONFIG` cannot be read.
+        CommandError: The choice is ambiguous, or `$SMARTGW_CONFIG` cannot be read.
     """
     if address := os.environ.get(LISTEN_VARIABLE):
         return _connectable(address)
@@ -55,7 +56,7 @@ def find(default: str, *, exact: bool = False) -> str:
 
 
 def _running() -> dict[str, str]:
-    """Return the installation of each running gateway of the current user, by its address."""
+    """Map the address of each of the current user's running gateways to its installation."""
     found = {}
     for folder in scratch.folders_in_use(credentials.own_users()):
         try:
@@ -69,7 +70,10 @@ def _running() -> dict[str, str]:
 
 
 def _is_local(address: str) -> bool:
-    """Return False for an address of another network namespace with the same temporary folder."""
+    """Return whether the address belongs to this network namespace.
+
+    Gateways in other namespaces may share the same temporary directory.
+    """
     host = address.rpartition(":")[0].strip("[]")
     try:
         with socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET) as sock:
@@ -80,7 +84,7 @@ def _is_local(address: str) -> bool:
 
 
 def _of_system(default: str) -> set[str]:
-    """Return the address in the system's configuration file, unless any user could change it."""
+    """Return the address from the system configuration file, unless it is world-writable."""
     try:
         if any(
             path.stat().st_mode & stat.S_IWOTH for path in (SYSTEM_CONFIG, SYSTEM_CONFIG.parent)
@@ -92,7 +96,7 @@ def _of_system(default: str) -> set[str]:
 
 
 def _configured(path: Path, default: str) -> str:
-    """Return `listen.internal` of a configuration file. Raises OSError, ValueError."""
+    """Read `listen.internal` from a configuration file. Raises OSError or ValueError."""
     settings = tomllib.loads(credentials.read_own(path, _MAX_FILE, foreign=True).decode())
     listen = settings.get("listen")
     address = listen.get("internal") if isinstance(listen, dict) else None
@@ -100,6 +104,6 @@ def _configured(path: Path, default: str) -> str:
 
 
 def _connectable(address: str) -> str:
-    """Return a listening address with loopback in place of a wildcard."""
+    """Replace a wildcard host in a listen address with the loopback address."""
     host, colon, port = address.rpartition(":")
     return _LOOPBACK.get(host, host) + colon + port

@@ -1,6 +1,6 @@
-"""How a listener proves to a command that it knows the operator's token.
+"""Lets a listener prove to a command that it knows the operator token.
 
-Commands of a plain install import this, so it needs no library of the gateway.
+Commands import this module in a minimal install, so it must not import gateway dependencies.
 """
 
 import hashlib
@@ -20,7 +20,7 @@ def proof(token: str, nonce: str, host: str, port: int) -> str | None:
         return None
     address = ip_address(host.partition("%")[0])
     if isinstance(address, IPv6Address) and address.ipv4_mapped is not None:
-        # A listener for both families sees its IPv4 clients so.
+        # A dual-stack listener sees IPv4 clients as IPv4-mapped addresses.
         address = address.ipv4_mapped
     proven = f"smartgw operator\n{nonce}\n{address}\n{port}"
     return hmac.new(token.encode(), proven.encode(), hashlib.sha256).hexdigest()

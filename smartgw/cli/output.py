@@ -11,42 +11,42 @@ from itertools import zip_longest
 from typing import Any, TextIO
 
 WIDTH = 80
-"""Columns of the output to a pipe or file."""
+"""The line width when writing to a pipe or file."""
 MIN_WIDTH = 20
 MAX_ROWS = 200
 _BETWEEN = "  "
 _KEPT = 12
-"""Columns that the others leave to the last one of a table, if it needs so many."""
+"""The maximum width reserved for the last column of a table."""
 _SHORT = 4
 _INDENT = "    "
 _TIMESTAMP = re.compile(r"\d{4}-\d\d-\d\d \d\d:\d\d(:\d\d)?( UTC)?")
 _GLUE = "\0"
-"""Stands in for a space that is not a line break. `clean` removes it from all input."""
+"""A placeholder for a non-breaking space. `sanitize` removes it from all input."""
 
 
 def width(file: TextIO | None = None) -> int:
-    """Return the number of columns for a line of a file, by default stdout."""
+    """Return the line width for a stream, which defaults to stdout."""
     try:
         columns = os.get_terminal_size((file or sys.stdout).fileno()).columns
     except (OSError, ValueError):
         return WIDTH
-    # A terminal would break longer lines in the middle of a word. One without a size reports 0.
+    # The terminal would break longer lines mid-word. A terminal with no size reports 0 columns.
     return max(MIN_WIDTH, columns) if columns else WIDTH
 
 
 def clean(text: str) -> str:
-    """Return `text` without control characters, because hosts choose some of it."""
+    """Replace control characters, because some of the text comes from untrusted hosts."""
     return "".join(char if char.isprintable() else "?" for char in text)
 
 
 def show(lines: Iterable[str]) -> None:
-    """Print lines, and wrap long ones."""
+    """Print lines, wrapping them to the terminal width."""
     for line in lines:
         print("\n".join(folded(clean(line), width())))
 
 
 def redraw(lines: Iterable[str], below: int) -> None:
-    """Replace what the terminal shows by as many lines as fit above `below` others."""
+    """Clear the terminal and print as many lines as fit, leaving `reserved_lines` free."""
     most = os.get_terminal_size(sys.stdout.fileno()).lines - below - 1
     found = [part for line in lines for part in folded(clean(line), width())]
     if len(found) > most:
@@ -57,12 +57,13 @@ def redraw(lines: Iterable[str], below: int) -> None:
 def print_result(
     args: argparse.Namespace, value: object, text: str | Iterable[str], *, failed: object = False
 ) -> int:
-    """Print the result of a command, and return its exit code.
+    """Print the result of a command and return its exit code.
 
     Args:
-        args: The command line.
-        value: What `--json` prints.
-        text: What is printed otherwise. Lines are escaped and wrapped, a string is printed as is.
+        args: The parsed command line.
+        value: The result to print with `--json`.
+        text: The result to print otherwise. Lines are escaped and wrapped, but a single string is
+            printed as is.
         failed: If true, the exit code is 1.
     """
     if args.json:
@@ -75,12 +76,12 @@ def print_result(
 
 
 def complain(program: str, text: str) -> None:
-    """Print an error on stderr."""
+    """Print an error message to stderr."""
     report(f"{program}: {text}".splitlines(), sys.stderr)
 
 
 def report(lines: Iterable[str], file: TextIO) -> None:
-    """Print errors. Lines are wrapped at a terminal, between clauses if possible."""
+    """Print diagnostics. On a terminal, lines are wrapped, preferably between clauses."""
     for line in map(clean, lines):
         if file.isatty():
             columns = min(WIDTH, width(file))
@@ -91,16 +92,16 @@ def report(lines: Iterable[str], file: TextIO) -> None:
 
 
 def folded(line: str, columns: int) -> list[str]:
-    """Wrap a line to this number of columns, with indented continuation lines.
+    """Wrap a line to `columns`, indenting the continuation lines.
 
-    Timestamps and long words stay whole, because they may be values to copy.
+    Timestamps and long words are never split, so that they can be copied.
     """
     if len(line) <= columns:
         return [line]
     text = line.lstrip()
     margin = len(line) - len(text)
     longest = _longest_word([text])
-    # Indentation gives way to a word that would otherwise run over the edge.
+    # Reduce the indentation if a long word would otherwise overflow the line.
     room = max(0, columns - longest) if longest <= columns else columns
     lines = textwrap.wrap(
         _glued(text),
@@ -114,14 +115,14 @@ def folded(line: str, columns: int) -> list[str]:
 
 
 def beside(head: str, text: str, columns: int | None = None) -> list[str]:
-    """Return the lines of a text to the right of its heading."""
+    """Return `text` wrapped and aligned to the right of a label."""
     columns = width() if columns is None else columns
     first, *rest = _wrap(clean(text), max(1, columns - len(head)))
     return [(head + first).rstrip(), *(" " * len(head) + line for line in rest)]
 
 
 def _wrap(text: str, columns: int) -> list[str]:
-    """Wrap a text into at least one line, without splitting a word or a timestamp."""
+    """Wrap text without splitting words or timestamps. Always returns at least one line."""
     lines = textwrap.wrap(_glued(text), columns, break_on_hyphens=False, break_long_words=False)
     return [line.replace(_GLUE, " ") for line in lines] or [""]
 
@@ -131,7 +132,7 @@ def _glued(text: str) -> str:
 
 
 def packed(head: str, parts: Iterable[str], between: str, columns: int) -> Iterator[str]:
-    """Yield lines of whole parts, the first after `head`, the others indented."""
+    """Join `parts` into lines without splitting any part. The first line starts with `label`."""
     indent = " " * (len(head) or 2)
     line = head
     for number, part in enumerate(parts):
@@ -146,9 +147,9 @@ def packed(head: str, parts: Iterable[str], between: str, columns: int) -> Itera
 def table(rows: Sequence[Sequence[str]], columns: int | None = None) -> Iterator[str]:
     """Yield the lines of a table.
 
-    Cells are wrapped between words, so a name or date is never split. Columns that do not fit side
-    by side continue on an indented line. The last column has sentences and commands, which are
-    wrapped to `columns`, by default the whole width.
+    Cells wrap between words, so names and dates are never split. Columns that do not fit side by
+    side continue on an indented line. The last column holds free text, which is wrapped to
+    `columns` (by default, the full width).
     """
     columns = width() if columns is None else columns
     cells = [[clean(str(cell)) for cell in row] for row in rows]
@@ -199,7 +200,7 @@ def _lines(cells: Sequence[str], widths: Sequence[int], indent: str) -> list[str
 def listing(
     heads: Sequence[str], rows: Sequence[Sequence[str]], nothing: str, most: int = MAX_ROWS
 ) -> Iterator[str]:
-    """Yield the lines of a table with at most `most` rows, or `nothing` if there are none."""
+    """Yield a table with up to `max_rows` rows, or `empty_message` if there are no rows."""
     if not rows:
         yield nothing
         return
@@ -231,12 +232,12 @@ def _longest_word(column: Sequence[str]) -> int:
 
 
 def _words(cell: str) -> list[str]:
-    """Return what should stay in one piece: words, and a short cell such as "13 m" as a whole."""
+    """Split a cell into unbreakable words. A short cell such as "13 m" stays in one piece."""
     return _glued(cell).split() if len(cell) > _SHORT else [cell]
 
 
 def plural(count: int, words: str) -> str:
-    """Return a number with a noun. `words` is the plural, which loses its s for 1."""
+    """Format a count with a plural noun, dropping the final "s" if the count is 1."""
     return f"{count} {words.removesuffix('s') if count == 1 else words}"
 
 

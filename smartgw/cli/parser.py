@@ -1,7 +1,7 @@
-"""Parses arguments and prints help, for all commands (12.4).
+"""Argument parsing and help output for all commands (12.4).
 
-The help fits 80 columns and lists a command's own options first. Errors suggest the nearest known
-word.
+Help fits in 80 columns and lists command-specific options first. Errors suggest the closest valid
+name.
 """
 
 import argparse
@@ -22,7 +22,7 @@ from smartgw_hosts.protocol.addresses import Address, AddressRefused, parse_addr
 from smartgw_hosts.protocol.ids import check_id
 
 COMMON = ("--endpoint", "--token-file", "--token", "--dir", "--json", "--version", "--help")
-"""Options that several commands have alike; their help stands last."""
+"""Options shared by several commands. They are listed last in the help."""
 
 T = TypeVar("T")
 
@@ -58,9 +58,9 @@ class Command(NamedTuple):
 
 
 def argument(*flags: str, **settings: Any) -> Argument:
-    """Return an argument of a command, as for `add_argument`.
+    """Describe a command-line argument, using the same parameters as `add_argument`.
 
-    Of the arguments with the same `one_of`, only one may be given.
+    Arguments with the same `one_of` value are mutually exclusive.
     """
     return flags, settings
 
@@ -69,7 +69,7 @@ JSON = argument("--json", action="store_true", help="JSON instead of text")
 
 
 def checked(check: Callable[[str], T]) -> Callable[[str], T]:
-    """Return a type for argparse that keeps the message of a ValueError."""
+    """Wrap a parsing function as an argparse type that preserves ValueError messages."""
 
     def read(text: str) -> T:
         try:
@@ -81,7 +81,7 @@ def checked(check: Callable[[str], T]) -> Callable[[str], T]:
 
 
 def address(text: str) -> Address:
-    """Return an address from the command line. Raises ValueError."""
+    """Parse an address given on the command line. Raises ValueError if it is invalid."""
     try:
         return parse_address(text)
     except AddressRefused as error:
@@ -95,23 +95,23 @@ def address(text: str) -> Address:
 
 
 def app_address(text: str) -> Address:
-    """Return the address of an app. Raises ValueError."""
+    """Parse the address of a local app. Raises ValueError unless it is an http:// URL."""
     found = address(text)
     if found.scheme != "http":
-        raise ValueError(f"{text[:80]!a}: the app is spoken to over http, on this machine")
+        raise ValueError(f"{text[:80]!a}: the app address must be an http:// URL on this machine")
     return found
 
 
 def key_id(text: str) -> str:
-    """Return the id in the text of an API key, so that no request has its secret.
+    """Extract the ID from a full API key, so that the secret is never sent in a request.
 
-    Other words stay as they are.
+    Any other text is returned unchanged.
     """
     return text.split("_")[1] if text.startswith("sgw_") else text
 
 
 def between(low: int, high: int) -> Callable[[str], int]:
-    """Return a type for argparse: a number within these limits."""
+    """Return an argparse type that accepts an integer from `low` to `high`, inclusive."""
 
     def number(text: str) -> int:
         if not (text.isascii() and text.isdigit() and low <= int(text) <= high):
@@ -122,7 +122,7 @@ def between(low: int, high: int) -> Callable[[str], int]:
 
 
 class Parser(argparse.ArgumentParser):
-    """The parser of the command line, and of each command and action."""
+    """The argument parser for the main program and for each command and subcommand."""
 
     def __init__(self, *args: Any, **settings: Any) -> None:
         settings = {"formatter_class": _Formatter, **settings, "add_help": False}
@@ -149,7 +149,7 @@ class Parser(argparse.ArgumentParser):
         return super().format_help()
 
     def parse_known_args(self, args: Any = None, namespace: Any = None) -> Any:
-        """Refuse unknown arguments here, where a suggestion is possible."""
+        """Reject unknown arguments in the subparser, which can suggest a similar option."""
         found, unknown = super().parse_known_args(args, namespace)
         if unknown:
             options = [flag for action in self._actions for flag in action.option_strings]
@@ -163,10 +163,10 @@ class Parser(argparse.ArgumentParser):
             return
         choices = [str(choice) for choice in action.choices]
         if isinstance(action.metavar, str) and not action.option_strings:
-            # A command, or an action of one.
-            what = f"there is no {action.metavar.lower()} {value}"
+            # The value is a command or subcommand name.
+            what = f"unknown {action.metavar.lower()} {value}"
         else:
-            what = f"{value} is none of {', '.join(choices)}"
+            what = f"{value} is not one of {', '.join(choices)}"
         raise argparse.ArgumentError(
             action if action.option_strings else None, what + did_you_mean(str(value), choices)
         )
@@ -178,13 +178,13 @@ class Parser(argparse.ArgumentParser):
 
 
 def _place(action: argparse.Action) -> int:
-    """Return the sort key of an option: a command's own options come first."""
+    """Return a sort key that puts command-specific options before common options."""
     flag = action.option_strings[-1] if action.option_strings else ""
     return COMMON.index(flag) + 1 if flag in COMMON else 0
 
 
 class _Formatter(argparse.RawDescriptionHelpFormatter):
-    """Wraps prose, and keeps indented lines that fit."""
+    """A help formatter that wraps prose and preserves indented lines that fit."""
 
     def __init__(self, prog: str) -> None:
         super().__init__(prog, width=min(WIDTH, shutil.get_terminal_size().columns))
@@ -203,7 +203,7 @@ def _filled(lines: Sequence[str], width: int) -> Iterator[str]:
 
 
 def _example(line: str, width: int) -> Iterator[str]:
-    """Wrap an indented line. A command can still be copied."""
+    """Wrap an indented help line, using backslashes so that commands can still be pasted."""
     start = _START.match(line)
     assert start is not None
     indent = " " * start.end()
@@ -211,7 +211,7 @@ def _example(line: str, width: int) -> Iterator[str]:
         yield from textwrap.wrap(line, width, subsequent_indent=indent, break_on_hyphens=False)
         return
     command, *what = re.split(r"\s{3,}(?=\S)", line[start.end() :], maxsplit=1)
-    # An option stays with its value.
+    # Keep each option on the same line as its value.
     joined = re.sub(r"(--[\w-]+) (?=[^-])", "\\1\xa0", command)
     *parts, last = textwrap.wrap(
         start[0] + joined, width - 2, subsequent_indent=f"{indent}  ", break_on_hyphens=False

@@ -1,4 +1,4 @@
-"""Logging, signals and process settings of `serve` and `host`."""
+"""Logging, signal handling and process limits for `serve` and `host`."""
 
 import asyncio
 import json
@@ -30,10 +30,10 @@ class _JsonLines(logging.Formatter):
 
 
 class _Lines(logging.Formatter):
-    """Formats log records for people. Every line starts with time and level.
+    """Formats log records as text, prefixing every line with the time and level.
 
-    The attribute `copy` of a record, the end of its message, has no such prefix, so that it can be
-    copied.
+    A record's optional `copy` attribute holds the end of its message, which is printed without the
+    prefix so that it can be copied.
     """
 
     def formatMessage(self, record: logging.LogRecord) -> str:
@@ -49,7 +49,7 @@ class _Lines(logging.Formatter):
 
 
 class _WrappedLines(_Lines):
-    """Formats log records for a terminal: without the date, and within its width."""
+    """Formats log records for a terminal, omitting the date and wrapping long lines."""
 
     default_time_format, default_msec_format = "%H:%M:%S", None
 
@@ -58,7 +58,7 @@ class _WrappedLines(_Lines):
 
 
 def log_to_stderr(level: str, *, as_json: bool) -> None:
-    """Log to stderr from this level, as lines or as JSON."""
+    """Send log records at or above `level` to stderr, as text or JSON."""
     lines = _WrappedLines if sys.stderr.isatty() else _Lines
     handler = logging.StreamHandler(sys.stderr)
     handler.setFormatter(
@@ -68,15 +68,15 @@ def log_to_stderr(level: str, *, as_json: bool) -> None:
 
 
 def quiet_loop(logger: logging.Logger) -> None:
-    """Log exceptions of event loop callbacks at most once in half a minute for each kind.
+    """Log each type of event loop callback exception at most once every 30 seconds.
 
-    A client or a lack of memory can cause thousands in a second.
+    A single client or a memory shortage can cause thousands of exceptions per second.
     """
     say = RateLimitedLogger(30.0, logger)
 
     def told(loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
         error = context.get("exception")
-        # Where memory is short, even the message may be missing.
+        # When memory is low, even the message may be missing.
         text = str(context.get("message", "a callback failed"))
         say(logging.ERROR, f"loop {type(error).__name__}", text, error=error)
 
@@ -84,7 +84,7 @@ def quiet_loop(logger: logging.Logger) -> None:
 
 
 def open_many_files() -> None:
-    """Raise the limit of open files to its maximum, because each connection needs some."""
+    """Raise the open file limit to the hard limit, because every connection needs descriptors."""
     _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
 
@@ -97,7 +97,7 @@ def cancel_on_signal() -> None:
 
 
 def on_end(end: Callable[[int], object]) -> None:
-    """Call `end` on the first SIGTERM or SIGINT. The next one ends the process at once."""
+    """Call `callback` on the first SIGTERM or SIGINT. A second signal exits immediately."""
     loop = asyncio.get_running_loop()
     signals = (signal.SIGTERM, signal.SIGINT)
 

@@ -1,4 +1,4 @@
-"""Shows the progress of a long command in one terminal line."""
+"""Shows the progress of a long-running command on a single terminal line."""
 
 import sys
 import threading
@@ -9,19 +9,19 @@ DELAY = 1.0
 
 
 def show(text: str) -> None:
-    """Replace the line by `text`. Do nothing if stderr is no terminal."""
+    """Replace the progress line with `text`. Does nothing unless stderr is a terminal."""
     if sys.stderr.isatty():
         print(f"\r\x1b[K{text}", end="", file=sys.stderr, flush=True)
 
 
 def clear() -> None:
-    """Remove the line."""
+    """Clear the progress line."""
     show("")
 
 
 @contextmanager
 def waiting(text: str) -> Iterator[None]:
-    """Show `text` if the block takes long."""
+    """Show `text` if the block runs for longer than DELAY seconds."""
     shown = threading.Event()
 
     def tell() -> None:

@@ -1,10 +1,10 @@
-"""Suggests the nearest name for a mistyped one (12.4)."""
+"""Suggests the closest match for a mistyped name (12.4)."""
 
 import difflib
 from collections.abc import Iterable
 
 _SYNONYMS = {"remove": "delete", "rm": "delete", "delete": "remove"}
-"""Words whose most similar name would mislead: `remove` is not `resume`."""
+"""Overrides for words whose closest match would mislead, such as `resume` for `remove`."""
 
 
 def nearest(text: str, names: Iterable[str]) -> str | None:
@@ -13,12 +13,13 @@ def nearest(text: str, names: Iterable[str]) -> str | None:
     if (same := _SYNONYMS.get(text)) in folded:
         return same
     found = difflib.get_close_matches(text.casefold(), folded, cutoff=0.65)
-    # Swapped letters are the likeliest slip: `esat` is as similar to `west` as to `east`.
+    # Prefer transposed letters, the most likely typo. difflib rates `esat` as equally close to
+    # `west` and `east`.
     found.sort(key=lambda name: sorted(name) != sorted(text.casefold()))
     return folded[found[0]] if found else None
 
 
 def did_you_mean(text: str, names: Iterable[str]) -> str:
-    """Return the end of an error about `text`: "; did you mean shop?", or ""."""
+    """Return an error suffix such as "; did you mean shop?", or "" if no name is similar."""
     found = nearest(text, names)
     return "" if found is None else f"; did you mean {found}?"

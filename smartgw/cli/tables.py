@@ -1,4 +1,4 @@
-"""Formats the problems and hosts that the API reports, for several commands."""
+"""Formats the problem lists and host tables that several commands print."""
 
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
@@ -12,7 +12,7 @@ MAX_PROBLEMS = 10
 
 
 def present_problems(told: Iterable[Sequence[Mapping[str, Any]]]) -> list[Mapping[str, Any]]:
-    """Return the problems that several gateways list, each once, the most urgent first."""
+    """Merge several gateways' unresolved problems, without duplicates and most urgent first."""
     present = (one for problems in told for one in problems if one["resolved_at"] is None)
     return sorted((same[0] for same in same_problems(present, _identity)), key=_urgency)
 
@@ -28,7 +28,7 @@ def _urgency(problem: Mapping[str, Any]) -> tuple[tuple[int, int, bool], str]:
 
 
 def problems_list(told: Iterable[Sequence[Mapping[str, Any]]]) -> Iterable[str]:
-    """Yield the lines about the problems that several gateways list."""
+    """Yield the output lines for the problems that the gateways report."""
     ordered = present_problems(told)
     if not ordered:
         yield "Nothing is wrong."
@@ -38,7 +38,7 @@ def problems_list(told: Iterable[Sequence[Mapping[str, Any]]]) -> Iterable[str]:
     for problem in ordered[:MAX_PROBLEMS]:
         message = problem["message"]
         if counts[problem["id"]] > 1 and problem["subject"]["kind"] == "gateway":
-            # Most messages do not name their gateway, and would look like duplicates.
+            # Most messages do not name their gateway and would otherwise appear to be duplicates.
             message = f"{problem['subject']['name']}: {message}"
         yield from beside(f"{problem['severity']:<9} ", clean(message), columns)
         since = f"Since {problem['since'][11:16]} UTC, for {duration(problem['seconds'])}."
@@ -52,7 +52,7 @@ def problems_list(told: Iterable[Sequence[Mapping[str, Any]]]) -> Iterable[str]:
 
 
 def _next(text: str, columns: int) -> Sequence[str]:
-    """Return the next step. A command that does not fit behind its text stands alone, to copy."""
+    """Format the next step, moving a long command to its own line so that it can be copied."""
     before, colon, command = text.rpartition(": ")
     if not colon or len(text) <= columns - 16:
         return (f"Next: {text}",)
@@ -60,15 +60,15 @@ def _next(text: str, columns: int) -> Sequence[str]:
 
 
 def hosts_table(hosts: Sequence[Mapping[str, Any]], total: int) -> Iterable[str]:
-    """Yield the lines about the hosts, the first of `total`."""
+    """Yield the host table. `hosts` may be only the first part of `total` hosts."""
     if not hosts:
-        yield "no host has announced itself"
+        yield "no hosts have announced themselves"
         return
-    # What needs a look comes first.
+    # List the hosts that need attention first.
     ordered = sorted(hosts, key=lambda host: (host["state"] == "healthy", host["host_id"]))
     rows = [("HOST", "STATE", "FOR", "ADDRESS", "APPS", "REASON")]
     for host in ordered[:MAX_ROWS]:
-        # Nobody dials a host with tunnels: its address is that of a gateway.
+        # A tunnel host is never dialed, and its address is really a gateway's address.
         address = "-" if host.get("tunnels") else host["address"].removeprefix("http://")
         if host.get("pending_address"):
             address += f" -> {host['pending_address']}"

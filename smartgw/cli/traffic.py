@@ -1,4 +1,4 @@
-"""Shows the last minute of an app by host, and its last failed requests (17.10, 17.12)."""
+"""Shows an app's last minute of traffic by host, and its recent failures (17.10, 17.12)."""
 
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
@@ -13,7 +13,7 @@ MAX_REQUESTS: Final = 5
 
 
 def traffic_of(gateways: Sequence[ApiEndpoint], app_id: str) -> list[dict[str, Any]]:
-    """Return what each gateway knows of the traffic of an app, or the error."""
+    """Return each gateway's traffic statistics for an app, or the error from that gateway."""
 
     def asked(gateway: ApiEndpoint) -> dict[str, Any]:
         traffic = ApiClient(gateway).get(f"/api/v3/traffic/{segment(app_id)}")
@@ -23,7 +23,7 @@ def traffic_of(gateways: Sequence[ApiEndpoint], app_id: str) -> list[dict[str, A
 
 
 def wrong_requests(gateway: ApiEndpoint, **of: str) -> list[dict[str, Any]]:
-    """Return the last requests of an `app` or a `host` that went wrong, the newest first."""
+    """Return the most recent failed requests for an `app` or `host`, newest first."""
     query = urlencode({**of, "limit": MAX_REQUESTS})
     answer = ask(gateway, "GET", f"/api/v3/requests?{query}")
     if answer.status == 403:
@@ -32,7 +32,7 @@ def wrong_requests(gateway: ApiEndpoint, **of: str) -> list[dict[str, Any]]:
 
 
 def described(found: Sequence[Mapping[str, Any]]) -> Iterator[str]:
-    """Yield the lines about the traffic of all gateways that have answered."""
+    """Yield the traffic report for all gateways that responded."""
     told = [gateway for gateway in found if "error" not in gateway]
     errors: Counter[str] = Counter()
     for gateway in told:
@@ -59,8 +59,8 @@ def described(found: Sequence[Mapping[str, Any]]) -> Iterator[str]:
 
 
 def wrong_table(requests: Sequence[Mapping[str, Any]]) -> Iterator[str]:
-    """Yield the lines about requests that went wrong, after an empty one."""
-    # A forwarded request is known to two gateways: the one beside the host names that.
+    """Yield a blank line and a table of failed requests, or nothing if there are none."""
+    # Two gateways report a forwarded request. Prefer the report that identifies the host.
     both = sorted(requests, key=lambda request: request["host_id"] is not None)
     wrong = sorted(
         {request["request_id"]: request for request in both}.values(),

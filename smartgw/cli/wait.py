@@ -1,4 +1,4 @@
-"""The option `--wait` of commands that write: which gateways have taken a change (16.4)."""
+"""The `--wait` option of write commands, which shows where a change was applied (16.4)."""
 
 import argparse
 from collections.abc import Iterable, Iterator, Mapping
@@ -9,12 +9,12 @@ from smartgw.cli.output import beside, plural, print_result
 from smartgw.cli.parser import argument
 
 _USUAL: Final = 15
-"""Seconds. Gateways of older versions report only every ten."""
+"""The default wait in seconds. Older gateways report only every 10 seconds."""
 
 
 def _seconds(text: str) -> int:
     if not (text.isascii() and text.isdigit() and 1 <= int(text) <= 60):
-        raise argparse.ArgumentTypeError(f"{text!r} is not 1 to 60")
+        raise argparse.ArgumentTypeError(f"{text!r} is not a number from 1 to 60")
     return int(text)
 
 
@@ -25,13 +25,13 @@ WAIT = (
 
 
 def patient(args: argparse.Namespace) -> tuple[ApiClient, str]:
-    """Return a client with enough time for a write, and the query to add to its path."""
+    """Return a client whose timeout covers the wait, and the query string for the write."""
     seconds = args.timeout or (_USUAL if args.wait else 0)
     return connect(args).with_timeout(TIMEOUT + seconds), f"?wait={seconds}" if seconds else ""
 
 
 def conclude(args: argparse.Namespace, written: Mapping[str, Any], lines: Iterable[str]) -> int:
-    """Print the result of a write and the gateways' answers, if any. Return the exit code."""
+    """Print the result of a write and any acknowledgments, and return the exit code."""
     return print_result(
         args,
         written,
@@ -45,10 +45,10 @@ def _answers(written: Mapping[str, Any]) -> Iterator[str]:
         return
     acked, refused, silent = written["acked"], written["refused"], written["silent"]
     everyone = plural(len(acked) + len(refused) + len(silent), "gateways")
-    yield f"in force at {len(acked)} of {everyone}"
+    yield f"Applied on {len(acked)}/{everyone}."
     for one in refused:
         yield from beside("  refused  ", f"{one['gateway']}: {one['reason']}: {one['detail']}")
     if silent:
         yield from beside("  silent   ", ", ".join(silent))
     if refused or silent:
-        yield "The change stays stored. See: smartgw gateways"
+        yield "The change is still stored. For details, run: smartgw gateways"

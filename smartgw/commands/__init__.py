@@ -1,1 +1,1 @@
-"""The command table, and the commands that run a whole process."""
+"""The command table and the top-level commands, including those that run servers."""

@@ -1,4 +1,4 @@
-"""`smartgw bundle`: exports the state as a signed file; checks and compares such files (16.5)."""
+"""`smartgw bundle`: exports, verifies and compares signed state bundles (16.5)."""
 
 import argparse
 import json
@@ -44,18 +44,18 @@ examples:
 
 def _make(args: argparse.Namespace) -> int:
     data = _fetch(args, args.gateway)
-    head = _parsed(data, "the gateway's answer").head
+    head = _parsed(data, "the gateway's response").head
     if args.file.exists() and not args.file.is_file():
-        raise CommandError(f"{args.file}: is no file; name a new one")
+        raise CommandError(f"{args.file}: not a regular file; choose a different path")
     try:
-        # Beside it first, so that a full disk leaves the export before.
+        # Write to a temporary file first, so that a full disk cannot destroy the previous export.
         with tempfile.TemporaryDirectory(dir=args.file.parent) as folder:
             fresh = Path(folder, "bundle")
             fresh.touch(0o600)
             fresh.write_bytes(data)
             fresh.replace(args.file)
     except OSError as error:
-        raise CommandError(f"{args.file}: cannot be written ({error.strerror})") from None
+        raise CommandError(f"{args.file}: cannot write the file ({error.strerror})") from None
     return print_result(args, head.members(), [f"{args.file}: {len(data):,} bytes", *_facts(head)])
 
 
@@ -74,7 +74,9 @@ def _check(args: argparse.Namespace) -> int:
                 taken.desired, app_id, lambda name: (args.plugins / name).is_file()
             )
             if file is not None:
-                raise SnapshotRefused(FileFault.MISSING_PLUGIN, f"no {file} in {args.plugins}")
+                raise SnapshotRefused(
+                    FileFault.MISSING_PLUGIN, f"plugin {file} not found in {args.plugins}"
+                )
     except SnapshotRefused as refused:
         found = {"verdict": "nack", "reason": refused.fault, "detail": refused.detail}
         return print_result(args, found, [f"{args.file}: refused, {refused}"], failed=True)
@@ -97,7 +99,7 @@ def _diff(args: argparse.Namespace) -> int:
     else:
         scope = old.head.scope
         data = _fetch(args, None if scope.tenants == ALL_TENANTS else scope.gateway)
-        new = _parsed(data, "the gateway's answer")
+        new = _parsed(data, "the gateway's response")
     keys = sorted({key for key, _ in old.values.items() ^ new.values.items()})
     changed = [*_changed(keys, old, new)]
     lines = [line for one in changed for line in _lines(one)]
@@ -112,14 +114,14 @@ def _changed(keys: list[str], old: Bundle, new: Bundle) -> Iterator[dict[str, An
     from smartgw.state.kinds import kind_of, subject_of
 
     for key in keys:
-        # Their head changes with them, and shows the whole document.
+        # Skip rule parts, because their head record changes too and shows the full document.
         if kind_of(key) != RULE_PARTS:
             before, after = _content(old, key), _content(new, key)
             yield {"key": key, "record": subject_of(key), "before": before, "after": after}
 
 
 def _content(bundle: Bundle, key: str) -> object:
-    """Return the JSON value of a record, or the document of some rules. None without the record."""
+    """Return a record's JSON value (the full document for rules), or None if it is missing."""
     from smartgw.features.apps.records import RulesHead, RulesPart, rules_part_key
     from smartgw.state.kinds import decode
 
@@ -154,7 +156,7 @@ def _read(path: Path) -> bytes:
         with path.open("rb") as file:
             return file.read(BUNDLE.most + 1)
     except OSError as error:
-        raise CommandError(f"{path}: cannot be read ({error.strerror})") from None
+        raise CommandError(f"{path}: cannot read the file ({error.strerror})") from None
 
 
 def _parsed(data: bytes, origin: object) -> Bundle:

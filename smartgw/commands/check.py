@@ -1,7 +1,7 @@
-"""`smartgw check`: reports all errors of a configuration (11.5, 12.4).
+"""`smartgw check`: reports every error in a configuration (11.5, 12.4).
 
-It also checks the enrollment file and the list of clusters, and tries the plugins in Python. It
-makes no connections.
+The command also validates the enrollment file and the cluster list, and test-runs the Python
+plugins. It opens no network connections.
 """
 
 import argparse
@@ -64,7 +64,7 @@ def run(args: argparse.Namespace) -> int:
 
 
 def _enrolled(settings: "Settings") -> "tuple[int, tuple[ConfigProblem, ...]]":
-    """Return the number of enrolled hosts of this cluster, and the errors of the list."""
+    """Return the number of hosts enrolled in this cluster, and any enrollment file errors."""
     from smartgw.base.settings.load import ConfigProblem
     from smartgw_hosts.protocol.enrollment import EnrollmentError
     from smartgw_hosts.registry.enrollment_file import EnrollmentFile
@@ -75,16 +75,16 @@ def _enrolled(settings: "Settings") -> "tuple[int, tuple[ConfigProblem, ...]]":
     try:
         enrollments = EnrollmentFile(file).current
     except EnrollmentError as error:
-        remedy = "repair it; `smartgw keygen` prints entries that are right"
+        remedy = "fix the file; `smartgw keygen` prints valid entries"
         faults = [fault.removeprefix(f"{file}: ") for fault in error.problems]
         return 0, tuple(ConfigProblem(str(file), "", None, fault, remedy) for fault in faults)
     return sum(enrollment.cluster == settings.cluster for enrollment in enrollments), ()
 
 
 def _listed(settings: "Settings") -> "tuple[list[str], tuple[ConfigProblem, ...]]":
-    """Return the lines about the clusters, and the errors of their file.
+    """Return summary lines for the cluster list, and any errors in its file.
 
-    A missing file is no error, because a gateway starts without it (11.2).
+    A missing file is not an error, because a gateway can start without it (11.2).
     """
     from smartgw.base.settings.load import ConfigProblem
     from smartgw.base.telemetry.problem import Subject, SubjectKind, described
@@ -102,7 +102,9 @@ def _listed(settings: "Settings") -> "tuple[list[str], tuple[ConfigProblem, ...]
         with peers.file.open("rb") as file:
             found = parse(file.read(MAX_BYTES + 1), by_hand=True)
     except OSError as error:
-        return [f"  clusters   {peers.file}: {error.strerror}; served alone until it is there"], ()
+        return [
+            f"  clusters   {peers.file}: {error.strerror}; running standalone until the file exists"
+        ], ()
     except ListRefused as error:
         return [], (ConfigProblem(str(peers.file), "", None, str(error), "see docs/clusters.md"),)
     view = ClusterView(Mode.FRESH if found.voters else Mode.UNKNOWN, settings.cluster, found)
@@ -115,9 +117,9 @@ def _listed(settings: "Settings") -> "tuple[list[str], tuple[ConfigProblem, ...]
 
 
 def _tried(settings: "Settings") -> "tuple[list[str], tuple[ConfigProblem, ...]]":
-    """Run each plugin in Python with one request. Return lines about them, and their errors.
+    """Run each Python plugin on a sample request, and return summary lines and errors.
 
-    What it says of a request without its settings is no error.
+    The plugin runs without its settings, so failing the sample request is not an error.
     """
     from smartgw.base.settings.load import ConfigProblem
 
@@ -144,14 +146,16 @@ def _tried(settings: "Settings") -> "tuple[list[str], tuple[ConfigProblem, ...]]
         ran = subprocess.run(
             command(file, settings.plugins), input=call, capture_output=True, timeout=60
         )
-        *_, last = ("it says nothing", *ran.stderr.decode(errors="replace").split("\n")[:-1])
+        *_, last = ("no output", *ran.stderr.decode(errors="replace").split("\n")[:-1])
         hooks, *results = [json.loads(line) for line in ran.stdout.splitlines()] or [[]]
         if not hooks:
             remedy = "define before_request, response or error"
             faults.append(ConfigProblem(str(file), "", None, last, remedy))
         else:
             told = (
-                f"; tried without settings: {last}" if not results or "failed" in results[0] else ""
+                f"; test run without settings: {last}"
+                if not results or "failed" in results[0]
+                else ""
             )
             lines.append(f"  plugin     {file.name}: {', '.join(hooks)}{told}")
     return lines, tuple(faults)

@@ -36,14 +36,14 @@ def run(args: argparse.Namespace) -> int:
         _make(folder)
         made = True
     there = folder.is_dir()
-    missing = "not compiled, or not from this source; run: smartgw compile"
+    missing = "not compiled, or the build is out of date; run: smartgw compile"
     text = f"the data path is {f'compiled: {folder}' if there else missing}"
     facts = {"compiled": there, "folder": str(folder), "made": made}
     return print_result(args, facts, text, failed=not there)
 
 
 def _make(folder: Path) -> None:
-    """Compile into a temporary folder, and rename it after success."""
+    """Compile into a temporary directory and move it into place on success."""
     with ScratchFolder() as work:
         made = work.path / "out"
         try:
@@ -56,15 +56,15 @@ def _make(folder: Path) -> None:
             folder.parent.mkdir(parents=True, exist_ok=True)
             with ScratchFolder(folder.parent) as beside:
                 whole = shutil.copytree(made, beside.path / folder.name)
-                # What was made from other source is of no use to whoever starts from now on, and
-                # whoever runs it holds it open.
+                # Remove builds of other source versions. New processes cannot use them, and running
+                # processes already have the files open.
                 for old in folder.parent.iterdir():
                     if not old.name.startswith(PREFIX):
                         shutil.rmtree(old, ignore_errors=True)
                 whole.rename(folder)
         except OSError as error:
             if folder.is_dir():
-                return  # another run was faster
+                return  # a concurrent run finished first
             raise CommandError(f"{folder}: {error.strerror or error}") from None
 
 

@@ -1,4 +1,4 @@
-"""`smartgw completion`: prints the script with which a shell completes by Tab (contract 17.23)."""
+"""`smartgw completion`: prints a shell tab completion script (contract 17.23)."""
 
 import argparse
 import re
@@ -32,9 +32,9 @@ examples:
 {WHERE}"""
 SHELLS = ("bash", "zsh", "fish")
 SECONDS = 2.0
-"""Nobody waits longer after Tab."""
+"""The query timeout in seconds, kept short because the user is waiting after pressing Tab."""
 _PLAIN: Final = re.compile(r"\w[\w.-]*")
-"""Hosts choose the ids of apps, and a shell would run what some of them hold."""
+"""Matches shell-safe IDs. Hosts choose app IDs, and a shell could execute a malicious one."""
 _KINDS: Final = {"APP": "apps", "HOST": "hosts", "URL|ID": "ids"}
 
 
@@ -47,7 +47,7 @@ def run(args: argparse.Namespace) -> int:
 
 
 def script(shell: str) -> str:
-    """Return the script for a shell. Commands whose extras are missing have no options in it."""
+    """Return the completion script. Commands whose extras are not installed get no options."""
     import shtab
 
     parser = make_parser([name for name in COMMANDS if is_installed(name)])
@@ -60,7 +60,7 @@ def script(shell: str) -> str:
 
 
 def _arguments(parser: argparse.ArgumentParser) -> Iterator[argparse.Action]:
-    """Yield all arguments of a parser, and of the commands and actions below it."""
+    """Yield all arguments of a parser and, recursively, of its subcommands."""
     for action in parser._actions:
         if isinstance(action, argparse._SubParsersAction):
             for each in action.choices.values():
@@ -70,7 +70,7 @@ def _arguments(parser: argparse.ArgumentParser) -> Iterator[argparse.Action]:
 
 
 def _asking(kind: str) -> dict[Any, Any]:
-    """Return how each shell gets ids, in the form of shtab."""
+    """Return the shtab completer that fetches IDs of this kind in each shell."""
     ids, name = f"smartgw completion {kind} 2>/dev/null", f"_smartgw_{kind}"
     return {
         "bash": name,
@@ -84,7 +84,7 @@ def _asking(kind: str) -> dict[Any, Any]:
 
 
 def _ids(gateways: list[ApiEndpoint], kind: str) -> list[str]:
-    """Return the ids that a shell leaves as they are. A silent gateway adds none."""
+    """Return the shell-safe IDs of this kind, skipping gateways that do not respond."""
 
     def asked(gateway: ApiEndpoint) -> dict[str, Any]:
         apps = (app_id for app_id, _ in ApiClient(gateway).app_hostnames())

@@ -29,16 +29,17 @@ MAX_SLOW_MS = 600_000
 MAX_MESSAGE = 16 << 20
 MAX_CALL = 32 << 20
 WORD_SECONDS = 0.02
-# Longer than a gateway keeps a connection idle, so that the gateway is the one to close it.
+# Longer than a gateway's idle timeout, so that the gateway closes idle connections first.
 KEEPALIVE = 90.0
-# At least what a gateway lets through, so that the app never refuses what the gateway took.
+# At least the gateway's limit, so that the app accepts every request that the gateway does.
 MAX_HEAD = 64 << 10
 
 
 class Counter:
-    """A count that all hosts of a cluster share, without a lock that a suspended host could hold.
+    """A lock-free counter shared by a cluster's hosts, so a suspended host cannot block it.
 
-    It is the length of a file: appending is atomic, and the position after it is the count.
+    The count is the length of a file. Appending is atomic, and the resulting offset is the new
+    count.
     """
 
     def __init__(self, folder: Path, cluster: str) -> None:
@@ -79,7 +80,7 @@ class DemoApp:
         self._counter = counter
 
     def application(self, agent: HostAgent | None) -> web.Application:
-        # The SDK does not import aiohttp, so it cannot name aiohttp's type of a middleware.
+        # The SDK does not import aiohttp, so it cannot use aiohttp's middleware type.
         answer_challenges: Any = () if agent is None else (aiohttp_middleware(agent),)
         application = web.Application(middlewares=answer_challenges, client_max_size=MAX_CALL)
         router = application.router
@@ -106,7 +107,7 @@ class DemoApp:
             ("App", app_id),
             ("Cluster", self._cluster),
             ("Host", self._host_id),
-            ("Your address", request.headers.get("X-Forwarded-For", "not told")),
+            ("Your address", request.headers.get("unknown", "not told")),
         )
         return web.Response(
             text=page(app_id, facts, self._counter.read(app_id)),
@@ -147,7 +148,7 @@ class DemoApp:
         )
         await response.prepare(request)
         number = 0
-        # A client that goes away ends the stream, which is not an error.
+        # A client disconnect ends the stream and is not an error.
         with contextlib.suppress(ConnectionError):
             while True:
                 number += 1
@@ -177,7 +178,7 @@ class DemoApp:
     async def status(self, request: web.Request) -> web.Response:
         code = int(request.match_info["code"])
         if not 200 <= code <= 599:
-            return _json({"error": "a final status is 200 to 599"}, 400)
+            return _json({"error": "the status code must be from 200 to 599"}, 400)
         if code in (204, 205, 304):
             return web.Response(status=code)
         return _json({"status": code}, code)
@@ -185,7 +186,7 @@ class DemoApp:
     async def bytes(self, request: web.Request) -> web.StreamResponse:
         left = int(request.match_info["size"])
         if left > MAX_BYTES:
-            return _json({"error": f"at most {MAX_BYTES} bytes"}, 400)
+            return _json({"error": f"the size must be at most {MAX_BYTES} bytes"}, 400)
         response = web.StreamResponse(headers={"Content-Type": "application/octet-stream"})
         response.content_length = left
         await response.prepare(request)
@@ -220,7 +221,7 @@ class DemoApp:
         with contextlib.suppress(ConnectionError):
             for part in made.parts:
                 await response.write(part)
-                # Each word is an event of its own, as those of a model are.
+                # Pause so that each word arrives as a separate event, as with a real model.
                 await asyncio.sleep(WORD_SECONDS if len(made.parts) > 1 else 0)
         return response
 
@@ -235,9 +236,9 @@ def _json(value: object, status: int = 200) -> web.Response:
 
 
 def _agent(args: argparse.Namespace, address: str, port: int) -> AbstractAsyncContextManager[Any]:
-    """Return what makes the app at this address a host."""
+    """Return the agent that registers the app at this address as a host."""
     if args.tunnel:
-        # Late, for only one host of the demo dials its gateway.
+        # Imported lazily, because only one demo host uses a tunnel.
         from smartgw_hosts.tunnel.agent import TunnelAgent
 
         return TunnelAgent(
@@ -263,12 +264,12 @@ def _agent(args: argparse.Namespace, address: str, port: int) -> AbstractAsyncCo
 
 @contextlib.asynccontextmanager
 async def host(args: argparse.Namespace) -> AsyncIterator[None]:
-    """Serve on a loopback port and make that a host, until the block ends."""
+    """Serve the app on a loopback port and register it as a host until the block exits."""
     listening = socket.create_server((args.address, args.port))
     address, port = listening.getsockname()[:2]
     apps = tuple(args.app)
     agent = _agent(args, address, port)
-    # aiohttp's other parser refuses a target in raw UTF-8, which a gateway lets through.
+    # aiohttp's C parser rejects request targets with raw UTF-8, which a gateway allows.
     web_protocol.HttpRequestParser = http_parser.HttpRequestParserPy  # type: ignore[attr-defined]
     counter = Counter(args.state, args.cluster)
     demo = DemoApp(args.cluster, args.host_id, args.version, apps, counter)
@@ -278,7 +279,7 @@ async def host(args: argparse.Namespace) -> AsyncIterator[None]:
         handler_cancellation=True,
         shutdown_timeout=0.2,
         keepalive_timeout=KEEPALIVE,
-        auto_decompress=False,  # /echo tells the bytes as they came
+        auto_decompress=False,  # /echo reports the bytes as received
         max_line_size=MAX_HEAD,
         max_field_size=MAX_HEAD,
         max_headers=1000,

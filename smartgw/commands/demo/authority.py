@@ -1,6 +1,6 @@
-"""The demo's private certificate authority, so that its apps work over HTTPS (contract 9.1, 12.2).
+"""The demo's private CA, which lets its apps work over HTTPS (contract 9.1, 12.2).
 
-It is kept for later demos, so that a browser has to trust it only once.
+The CA is reused by later demos, so that a browser only has to trust it once.
 """
 
 import contextlib
@@ -36,19 +36,19 @@ fi
 
 
 def root_certificate(folder: Path) -> Path:
-    """Return the file with the demo's root certificate."""
+    """Return the path of the demo's root certificate."""
     return folder / "ca.pem"
 
 
 def write_certificates(folder: Path) -> None:
-    """Create a certificate for all apps, and the authority if there is no valid one."""
-    # Late, for only this needs them.
+    """Issue a wildcard certificate for the apps, creating the CA if no valid CA exists."""
+    # Imported lazily, because only this function needs them.
     from smartgw_certs.local import new_authority, read_authority
 
     now = time.time()
     root, key = root_certificate(folder), folder / "ca.key"
     authority = None
-    with contextlib.suppress(OSError, ValueError):  # none yet, or it was tampered with
+    with contextlib.suppress(OSError, ValueError):  # missing or corrupted
         found = read_authority(root.read_bytes(), key.read_bytes())
         authority = found if found.serves(now) else None
     if authority is None:

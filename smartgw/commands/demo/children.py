@@ -1,7 +1,7 @@
-"""Runs the demo's child processes, and ends them with the demo.
+"""Runs the demo's child processes and makes sure that they exit with the demo.
 
-If the demo is killed, the kernel kills its children (Linux). A guard process also kills their
-process groups, because the children may have started others.
+If the demo is killed, the Linux kernel kills its children. A guard process also kills their process
+groups, because the children may have started processes of their own.
 """
 
 import contextlib
@@ -19,13 +19,13 @@ TAIL_BYTES = 16 << 10
 
 
 class Died(Exception):
-    """A child ended before it was ready. The message has the end of its log."""
+    """A child exited or timed out during startup. The message includes the tail of its log."""
 
 
 class ProcessGuard:
-    """A forked process that kills the registered process groups when its parent has ended.
+    """A forked process that kills the registered process groups when its parent exits.
 
-    Create it before any thread, and `close` it after all children have ended.
+    Create it before starting any threads, and `close` it after all children have exited.
     """
 
     def __init__(self) -> None:
@@ -50,7 +50,7 @@ class ProcessGuard:
         os.waitpid(self._pid, 0)
 
     def _tell(self, line: bytes) -> None:
-        # Without a guard (someone killed it) the demo goes on; the kernel still ends children.
+        # If the guard was killed, the demo keeps running. The kernel still kills direct children.
         with contextlib.suppress(BrokenPipeError):
             os.write(self._pipe, line)
 
@@ -59,7 +59,7 @@ def _guard(pipe: int) -> None:
     os.setsid()
     for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
         signal.signal(number, signal.SIG_IGN)
-    # It must not keep open what whoever reads the demo's output waits for the end of.
+    # Release the standard streams, so that a reader of the demo's output sees EOF.
     nothing = os.open(os.devnull, os.O_RDWR)
     for fd in (0, 1, 2):
         os.dup2(nothing, fd)
@@ -78,7 +78,7 @@ def _guard(pipe: int) -> None:
 
 
 class Child:
-    """A child in its own process group, so that Ctrl-C in the terminal does not reach it."""
+    """A child process in its own process group, so that Ctrl-C does not reach it."""
 
     def __init__(
         self,
@@ -90,7 +90,7 @@ class Child:
         *,
         imported: bool = False,
     ) -> None:
-        """`imported`: see `forks.start`."""
+        """Start the process. See `forks.start` for `imported`."""
         self.name = name
         self.log = log
         self._command = command
@@ -102,13 +102,13 @@ class Child:
         self._code: int | None = None
 
     def ended(self) -> bool:
-        """Return whether the child has ended. Then kill the rest of its process group."""
+        """Return whether the child has exited, and if so, kill the rest of its process group."""
         if self._code is not None:
             return True
         options = os.WEXITED | os.WNOHANG | os.WNOWAIT
         if os.waitid(os.P_PID, self.pid, options) is None:
             return False
-        # Before it is reaped, so that its number cannot be somebody else's already.
+        # Kill the group before reaping the child, while its PID cannot be reused.
         with contextlib.suppress(ProcessLookupError, PermissionError):
             os.killpg(self.pid, signal.SIGKILL)
         self._code = os.waitstatus_to_exitcode(os.waitpid(self.pid, 0)[1])
@@ -116,25 +116,25 @@ class Child:
         return True
 
     def again(self) -> "Child":
-        """Start the same child again with the same log."""
+        """Start a new process with the same command and log file."""
         return Child(self.name, self._command, self.log, self._guard, self._env)
 
     def killed(self) -> bool:
-        """Return whether the child has ended by SIGKILL."""
+        """Return whether the child was killed by SIGKILL."""
         return self._code == -signal.SIGKILL
 
     def ending(self) -> str:
-        """Return how the child ended."""
+        """Describe how the child exited."""
         code = self._code or 0
-        how = f"was ended by {signal.Signals(-code).name}" if code < 0 else f"ended with {code}"
+        how = f"was killed by {signal.Signals(-code).name}" if code < 0 else f"ended with {code}"
         return f"{self.name} {how}"
 
     def report(self) -> str:
-        """Return how the child ended, with the end of its log."""
+        """Describe how the child exited, followed by the tail of its log."""
         lines = tail(self.log)
         if not lines:
             return f"{self.ending()}; its log is empty ({self.log})"
-        return f"{self.ending()}; the end of {self.log}:\n{lines}"
+        return f"{self.ending()}; last lines of {self.log}:\n{lines}"
 
     def signal(self, number: signal.Signals) -> None:
         if not self.ended():
@@ -153,7 +153,7 @@ def tail(path: Path) -> str:
 def wait_for(
     ready: Callable[[], bool], children: Sequence[Child], seconds: float, what: str
 ) -> None:
-    """Wait until `ready` returns true. Raises Died if a child ends or the time is over."""
+    """Wait until `ready` returns true. Raises ChildFailed on a timeout or if a child exits."""
     deadline = time.monotonic() + seconds
     while not ready():
         for child in children:
@@ -168,8 +168,8 @@ def wait_for(
 
 
 def end(children: Sequence[Child], impatient: Callable[[], bool], grace: float = GRACE) -> None:
-    """Send SIGTERM to all children, then SIGKILL after `grace` seconds, or at once if
-    `impatient`.
+    """Send SIGTERM to all children, then SIGKILL after `grace` seconds or once `force()`
+    is true.
     """
     for child in children:
         child.signal(signal.SIGTERM)

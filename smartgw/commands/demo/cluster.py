@@ -1,4 +1,4 @@
-"""One cluster of the demo: its ports, files and commands."""
+"""The ports, files and commands of one demo cluster."""
 
 import json
 import os
@@ -26,12 +26,12 @@ from smartgw_hosts.protocol.identity import PublicKey
 BASE_DOMAIN = "smart-app.localhost"
 APPS = ("shop", "blog")
 LAPTOP, LAPTOP_APP = "laptop", "wiki"
-"""The host that dials its gateway, and its app. The first cluster owns that."""
+"""The tunnel host and its app, which the first cluster owns."""
 CHAT = "chat"
 """The app with the demo's model. The tour calls it directly, so it is explicitly public."""
 CHAT_RECORD: Mapping[str, object] = {"protocol": "llm", "callers": ["keys"], "exposure": "public"}
 CATALOG: Final = "models"
-"""The app that lists the demo's models by name, for everybody."""
+"""The public catalog app that lists the demo's models by name."""
 CATALOG_RECORD: Mapping[str, object] = {
     "catalog": {"models": {name: [{"id": name, "app": CHAT}] for name in (MODEL, MIRROR)}}
 }
@@ -42,9 +42,9 @@ BLOG_RULES: Mapping[str, object] = {
     ],
     "upstreams": {"shop": {"app": "shop"}},
 }
-"""The rules of the app `blog`. `/shop` on its hostname goes to the other app."""
+"""The rules of the `blog` app, which route `/shop` on its hostname to the `shop` app."""
 ORIGINS = ("http://localhost:3000", "http://localhost:5173")
-"""Whose pages may read the demo's apps: those of common development servers."""
+"""The CORS origins allowed for the demo's apps: common local development servers."""
 _SITE = {"certificate": "pem", "key": "key"}
 CLUSTER_IDS = ("east", "north", "west", "south", "c5", "c6", "c7")
 HTTP_PORT = 8080
@@ -54,21 +54,21 @@ NATS_PORT = 4222
 DNS_PORT = 5300
 VALKEY_PORT = 6379
 TOKEN_TTL = 30 * 86_400.0
-"""Seconds; as long as a demo may be left running."""
+"""The token lifetime in seconds, long enough for a demo that is left running."""
 HEARTBEAT = 1.0
-"""Seconds; also how soon after its start the gateway is ready, so that nobody waits for it."""
+"""The heartbeat interval in seconds. It is short because it also determines startup time."""
 
 
 class Ports:
-    """Chooses free ports, each once."""
+    """Allocates free ports, never returning the same port twice."""
 
     def __init__(self) -> None:
         self._chosen: set[int] = set()
 
     def choose(self, wanted: int = 0, *, datagrams: bool = False) -> int:
-        """Return `wanted` if it is free, otherwise another port.
+        """Return `preferred` if it is free, or else any free port.
 
-        `datagrams`: it must be free for UDP too.
+        With `datagrams`, the port must also be free for UDP.
         """
         port = wanted
         while (
@@ -85,13 +85,13 @@ class Ports:
 
 
 def _is_free(port: int) -> bool:
-    """Return whether a port is free at all addresses, including IPv6, which browsers try first."""
+    """Return whether a port is free on all addresses, including IPv6, which browsers try first."""
     families = [(socket.AF_INET, "0.0.0.0")]
     if has_ipv6():
         families.append((socket.AF_INET6, "::"))
     for family, address in families:
         with socket.socket(family) as probe:
-            # So that connections of an earlier demo in TIME_WAIT do not count, only listeners.
+            # Ignore an earlier demo's connections in TIME_WAIT. Only listeners count.
             probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
             try:
                 probe.bind((address, port))
@@ -130,7 +130,7 @@ class MovedPort:
 
 @dataclass(frozen=True, slots=True)
 class ClusterLayout:
-    """The parts of one cluster. `folder` is the demo's. `http` to `dns` are addresses."""
+    """The layout of one cluster. `folder` is the demo directory; `http` to `dns` are addresses."""
 
     cluster_id: str
     folder: Path
@@ -153,7 +153,7 @@ class ClusterLayout:
 
     @property
     def directory(self) -> Path:
-        """The file with the list of clusters, which all clusters share."""
+        """The cluster list file, which all clusters share."""
         return self.folder / "clusters.json"
 
     @property
@@ -163,7 +163,7 @@ class ClusterLayout:
 
     @property
     def vault(self) -> Path:
-        """The key for secrets, which all clusters share."""
+        """The encryption key file, which all clusters share."""
         return self.folder / "vault.seed"
 
     def seed(self, host_id: str) -> Path:
@@ -191,7 +191,7 @@ class ClusterLayout:
             "",
             "--appendonly",
             "no",
-            # Rather none than forget whom it has counted.
+            # Fail writes instead of evicting rate limit counters.
             "--maxmemory",
             "256mb",
             "--maxmemory-policy",
@@ -217,7 +217,7 @@ class ClusterLayout:
             str(self.folder),
             "--heartbeat",
             str(HEARTBEAT),
-            # Every other host runs the next version.
+            # Alternate hosts between versions 1.0 and 2.0.
             "--version",
             f"{1 + self.host_ids.index(host_id) % 2}.0",
             *(word for url in self._bus(clusters) for word in ("--bus", url)),
@@ -246,14 +246,15 @@ class ClusterLayout:
         ]
 
     def write_files(self, clusters: Sequence["ClusterLayout"]) -> None:
-        """Write new keys, the enrollments of the demo's hosts, and both configurations, with mode
-        0600.
+        """Write new host keys, enrollments, and the NATS and gateway configs, with mode 0600.
 
-        Hosts that the user has enrolled stay enrolled. An invalid enrollment file is set aside.
+        Hosts enrolled by the user stay enrolled. An invalid enrollment file is renamed to
+        *.refused.
         """
         enrollment: list[str] = []
-        # What was decided in the last demo is in force before the bus has elected its leaders. The
-        # file of it is signed by the cluster's key. The hosts of that demo are gone.
+        # Keep the cached shared state, and the cluster key that signed it, so that the previous
+        # demo's configuration applies before NATS has elected its leaders. Delete the rest, because
+        # the previous demo's hosts no longer exist.
         for path in (self.file("cluster.seed"), self.vault):
             if not path.exists():
                 fresh_key(path)
@@ -290,15 +291,17 @@ class ClusterLayout:
         return kept
 
     def _bus(self, clusters: Sequence["ClusterLayout"]) -> list[str]:
-        """Return all bus servers, this cluster's first, because clients prefer the first."""
+        """Return all NATS URLs, starting with this cluster's because clients prefer the first."""
         return [f"nats://{cluster.nats}" for cluster in self._first(clusters)]
 
     def _state(self, clusters: Sequence["ClusterLayout"]) -> Path:
-        """Return the folder for the last known state: one for each bucket, as in `_nats_conf`."""
+        """Return the state cache directory, which depends on the cluster count as
+        in `_nats_conf`.
+        """
         return self.file(f"state-{len(clusters)}")
 
     def _first(self, clusters: Sequence["ClusterLayout"]) -> list["ClusterLayout"]:
-        """Return all clusters, this one first."""
+        """Return all clusters, starting with this cluster."""
         return [self, *(cluster for cluster in clusters if cluster is not self)]
 
     def _nats_conf(self, clusters: Sequence["ClusterLayout"]) -> str:
@@ -310,10 +313,11 @@ class ClusterLayout:
                 if cluster is not self
             )
             listen = f'listen: "127.0.0.1:{self.route_port}"'
-            # Clients know all servers already, and prefer their own.
+            # Don't advertise routes: clients already know every server and prefer their own.
             options = f"routes: [{routes}], pool_size: 1, no_advertise: true"
             lines.append(f"cluster {{ name: smartgw-demo, {listen}, {options} }}")
-        # A folder for each number of servers: what three keep together, one cannot go on with.
+        # Use a separate directory per server count, because a single server cannot resume from the
+        # data of a three-server cluster.
         kept = self.file(f"jetstream-{len(clusters)}")
         bounds = "max_memory_store: 64MB, max_file_store: 1GB"
         lines.append(f"jetstream {{ store_dir: {json.dumps(str(kept))}, {bounds} }}")
@@ -324,19 +328,21 @@ class ClusterLayout:
             "cluster": self.cluster_id,
             "gateway": f"{self.cluster_id}-gateway",
             "base_domains": [BASE_DOMAIN],
-            # Those of others too: apps are common to all, and none may take the label of one.
+            # Include the other clusters' API hostnames, because apps are shared and must not use
+            # any of these labels.
             "hostnames": [cluster.api_hostname for cluster in self._first(clusters)],
             "host_networks": ["127.0.0.0/8"],
         }
         sections: dict[str, dict[str, object]] = {
             "listen": {"http": [self.http], "https": [self.https], "internal": self.internal},
-            # Node cannot resolve names below .localhost, and its clients cannot set Host.
+            # Node cannot resolve subdomains of .localhost, and its clients cannot set the Host
+            # header.
             "proxy": {"default_catalog": CATALOG},
-            # Both can be tried.
+            # Let users try both HTTP and HTTPS.
             "certs": {"redirect": False},
             "bus": {"servers": self._bus(clusters)},
-            # A table is complete after one heartbeat, and a lease as long as by default: hosts
-            # that the user adds send theirs every 5 s.
+            # A short heartbeat fills the host table quickly. The lease keeps its default length,
+            # because hosts added by the user send a heartbeat only every 5 s.
             "discovery": {"heartbeat": HEARTBEAT, "missed": round(15.0 / HEARTBEAT)},
             "trust": {"mode": "enrollment", "file": str(self.file("enrollment.toml"))},
             "store": {"servers": [f"valkey://{self.valkey}"]},
@@ -346,7 +352,7 @@ class ClusterLayout:
             "state": {
                 "dir": str(self._state(clusters)),
                 "bucket": "smartgw",
-                # Two servers would have to agree both, so that neither might fail.
+                # Two replicas would need both servers for a quorum, so neither could fail.
                 "replicas": 3 if len(clusters) > 2 else 1,
             },
             "dns": {"listen": [self.dns]},
@@ -355,7 +361,7 @@ class ClusterLayout:
                 "access": str(self.file("access.log")),
                 "audit": str(self.file("audit.log")),
             },
-            # Nobody balances load here, and whoever presses Ctrl-C does not want to wait.
+            # There is no load balancer to notify, and Ctrl-C should exit promptly.
             "processes": {"unready_wait": 0, "drain": 1.0, "drain_streams": 0},
         }
         issuer = {
@@ -372,7 +378,7 @@ class ClusterLayout:
 
 
 def nats_binary() -> str:
-    """Return the bus server of this installation, or the system's. Raises FileNotFoundError."""
+    """Return the path of the bundled or system nats-server. Raises FileNotFoundError."""
     scripts = sysconfig.get_path("scripts")
     path = os.pathsep.join((scripts, os.environ.get("PATH", os.defpath)))
     binary = shutil.which("nats-server", path=path)
@@ -382,7 +388,7 @@ def nats_binary() -> str:
 
 
 def plan(count: int, hosts: int, port: int, folder: Path) -> list[ClusterLayout]:
-    """Return the clusters of a demo, with ports that are free now."""
+    """Lay out the demo's clusters, using ports that are currently free."""
     ports = Ports()
     clusters = []
     first = {
@@ -396,7 +402,7 @@ def plan(count: int, hosts: int, port: int, folder: Path) -> list[ClusterLayout]
     for index, cluster_id in enumerate(CLUSTER_IDS[:count]):
         wanted = {name: number + index if number else 0 for name, number in first.items()}
         if not port:
-            # Else a second demo could take the usual port of a part that is stopped for a moment.
+            # Otherwise a second demo could take the default port of a briefly stopped component.
             wanted = dict.fromkeys(wanted, 0)
         used = {name: ports.choose(wanted[name], datagrams=name == "dns") for name in wanted}
         taken = (MovedPort(wanted[name], used[name]) for name in wanted)
@@ -419,9 +425,9 @@ def issuer_keys(folder: Path) -> Path:
 
 
 def write_directory(clusters: Sequence[ClusterLayout]) -> None:
-    """Write the list of clusters for all gateways.
+    """Write the cluster list that all gateways read.
 
-    They connect without TLS, because all is on loopback.
+    The gateways connect without TLS, because all traffic stays on loopback.
     """
     listed = [
         {
@@ -437,21 +443,21 @@ def write_directory(clusters: Sequence[ClusterLayout]) -> None:
 
 
 def fresh_key(path: Path) -> PublicKey:
-    """Create a key file, and replace an earlier one. Return the public key."""
+    """Generate a key file, replacing any existing file, and return the public key."""
     path.unlink(missing_ok=True)
     return keyfile.generate(path).public_key
 
 
 def toml(values: Mapping[str, object]) -> str:
-    """Return settings as lines of TOML."""
-    # A JSON string, or list of them, is a TOML one as long as nothing is escaped as surrogates.
+    """Format settings as TOML lines."""
+    # A JSON string or list of strings is valid TOML as long as it has no surrogate escapes.
     return "".join(
         f"{key} = {json.dumps(value, ensure_ascii=False)}\n" for key, value in values.items()
     )
 
 
 def write_issuer(folder: Path) -> dict[str, str]:
-    """Write a new key and its public key set. Return tokens for demo.json."""
+    """Generate the issuer key and its JWKS file, and return the tokens for demo.json."""
     seed = folder / "issuer.seed"
     fresh_key(seed)
     identity = keyfile.load(seed)

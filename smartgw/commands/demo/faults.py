@@ -1,6 +1,6 @@
-"""`smartgw demo --fault ID`: causes one of ten faults in a running demo (contract 17.6).
+"""`smartgw demo --fault ID`: injects one of ten faults into a running demo (contract 17.6).
 
-Each fault is a real one: processes are killed or slowed, ports taken, records and files changed.
+The faults are real: they kill or stall processes, occupy ports, and modify records and files.
 """
 
 import contextlib
@@ -29,30 +29,29 @@ _DAY: Final = 86_400
 
 @dataclass(frozen=True, slots=True)
 class BrokenDemo:
-    """A running demo. `facts` is the content of its demo.json."""
+    """A running demo to inject faults into. `info` is the content of its demo.json."""
 
     folder: Path
     facts: Mapping[str, Any]
 
     @property
     def first(self) -> Mapping[str, Any]:
-        """The first cluster."""
+        """The demo's first cluster."""
         return self.clusters[0]
 
     @property
     def clusters(self) -> list[Mapping[str, Any]]:
-        """All clusters."""
         return list(self.facts["clusters"])
 
     @property
     def app(self) -> Mapping[str, Any]:
-        """The app that suffers."""
+        """The app that the faults affect."""
         found: Mapping[str, Any] = self.facts["apps"][0]
         return found
 
     @property
     def owner(self) -> Mapping[str, Any]:
-        """The cluster that owns it."""
+        """The cluster that owns the affected app."""
         return next(one for one in self.clusters if one["id"] == self.app["owner"])
 
     def call(
@@ -62,14 +61,16 @@ class BrokenDemo:
         body: Mapping[str, object] | None = None,
         at: Mapping[str, Any] | None = None,
     ) -> Any:
-        """Call the API of a cluster's gateway, by default the first. Raises CommandError."""
+        """Call the API of a cluster's gateway (the first cluster by default).
+        Raises CommandError.
+        """
         internal = (at or self.first)["internal"]
         endpoint = ApiEndpoint(internal, self.facts["tokens"]["service"])
         return done(ask(endpoint, method, path, body), (200, 201, 204))
 
     @contextmanager
     def without(self, *pids: int) -> Iterator[None]:
-        """Kill these processes, and have the demo start them again at the end."""
+        """Kill these processes, and have the demo restart them when the block exits."""
         for pid in pids:
             os.kill(pid, signal.SIGKILL)
         try:
@@ -78,13 +79,13 @@ class BrokenDemo:
             self.revive(pids)
 
     def revive(self, pids: tuple[int, ...]) -> None:
-        """Have the demo start again what has ended, and wait until it has."""
+        """Signal the demo to restart its exited processes, and wait until it has done so."""
         os.kill(self.facts["pid"], signal.SIGUSR1)
         deadline = time.monotonic() + REVIVED_SECONDS
-        # demo.json names other processes then.
+        # After the restart, demo.json lists new PIDs.
         while any(f" {pid}" in _text(self.folder) for pid in pids):
             if time.monotonic() > deadline:
-                raise CommandError("the demo does not start again what was ended")
+                raise CommandError("timed out waiting for the demo to restart the killed processes")
             time.sleep(0.05)
 
 
@@ -92,7 +93,7 @@ def _text(folder: Path) -> str:
     try:
         return (folder / "demo.json").read_text()
     except FileNotFoundError:
-        return ""  # the demo has ended, and with it the fault
+        return ""  # the demo has exited, so there is nothing to restart
 
 
 # ---- the faults ----
@@ -104,7 +105,7 @@ def _bus_down(demo: BrokenDemo) -> AbstractContextManager[None]:
 
 
 def _limiter_down(demo: BrokenDemo) -> AbstractContextManager[None]:
-    """Kill the Valkey of one cluster."""
+    """Kill one cluster's Valkey server."""
     return demo.without(demo.first["pids"]["valkey"])
 
 
@@ -116,11 +117,11 @@ def _cluster_unreachable(demo: BrokenDemo) -> AbstractContextManager[None]:
 
 @contextmanager
 def _host_unproven(demo: BrokenDemo) -> Iterator[None]:
-    """Kill a host, and have another program take its port."""
+    """Kill a host and let another program take over its port."""
     host, pid = list(demo.owner["pids"]["hosts"].items())[-1]
     address = str(demo.call("GET", f"/api/v3/hosts/{host}", at=demo.owner)["address"])
     port = int(address.rpartition(":")[2])
-    # A killed host is noticed by its clients.
+    # The gateway only notices the killed host while clients are sending requests.
     with _requests(demo, "127.0.0.78", 5.0, demo.owner), demo.without(pid):
         server = _listen(port)
         threading.Thread(target=server.serve_forever, daemon=True).start()
@@ -132,19 +133,19 @@ def _host_unproven(demo: BrokenDemo) -> Iterator[None]:
 
 
 class _OtherProgram(BaseHTTPRequestHandler):
-    """Knows no POST, so it answers every challenge with 501."""
+    """A server without POST support, which responds to every challenge with 501."""
 
     def log_message(self, format: str, *args: object) -> None:
-        """Print nothing."""
+        """Suppress request logging."""
 
 
 def _listen(port: int) -> ThreadingHTTPServer:
-    """Return a server at a port that was in use until now."""
+    """Start a server on a port that has just been released."""
     deadline = time.monotonic() + 5
     while True:
         try:
             return ThreadingHTTPServer(("127.0.0.1", port), _OtherProgram)
-        except OSError:  # the killed process still has it
+        except OSError:  # the killed process still holds the port
             if time.monotonic() > deadline:
                 raise
             time.sleep(0.01)
@@ -163,11 +164,11 @@ def _clients_limited(demo: BrokenDemo) -> Iterator[None]:
 
 @contextmanager
 def _app_slow(demo: BrokenDemo) -> Iterator[None]:
-    """Let a host run for a moment only, again and again, while clients use the app."""
+    """Repeatedly pause a host while clients send requests to the app."""
     pid = list(demo.owner["pids"]["hosts"].values())[-1]
 
     def slow_down(stop: threading.Event) -> None:
-        # First the gateway has to know how fast the app usually is.
+        # Let the gateway learn the app's normal latency first.
         stop.wait(12)
         while not stop.is_set():
             os.kill(pid, signal.SIGSTOP)
@@ -189,7 +190,7 @@ def _requests(
     cluster: Mapping[str, Any] | None = None,
     refused: threading.Event | None = None,
 ) -> AbstractContextManager[None]:
-    """Send so many requests a second to the app from an address. Set `refused` after a 429."""
+    """Send `rate` requests per second to the app from `client`. Set `refused` after a 429."""
     address = (cluster or demo.first)["http"]
 
     def send(stop: threading.Event) -> None:
@@ -210,7 +211,7 @@ def _requests(
 
 @contextmanager
 def _meanwhile(run: Callable[[threading.Event], None]) -> Iterator[None]:
-    """Run a function in a thread, and set its event at the end."""
+    """Run a function in a thread, and set its stop event when the block exits."""
     stop = threading.Event()
     thread = threading.Thread(target=run, args=(stop,))
     thread.start()
@@ -223,7 +224,7 @@ def _meanwhile(run: Callable[[threading.Event], None]) -> Iterator[None]:
 
 @contextmanager
 def _changed(path: Path, text: str, after: Callable[[], None] = lambda: None) -> Iterator[None]:
-    """Change a file, and restore it at the end. Call `after` each time."""
+    """Temporarily replace a file's content, calling `after` after the change and the restore."""
     before = path.read_text()
     write_private(path, text)
     after()
@@ -236,7 +237,7 @@ def _changed(path: Path, text: str, after: Callable[[], None] = lambda: None) ->
 
 @contextmanager
 def _certificate_expiring(demo: BrokenDemo) -> Iterator[None]:
-    """Replace the certificate by one that ends in 9 days."""
+    """Replace the certificate with one that expires in 9 days."""
     from smartgw_certs.local import SITE_TERM, read_authority
 
     authority = read_authority(
@@ -253,7 +254,7 @@ def _certificate_expiring(demo: BrokenDemo) -> Iterator[None]:
 
 @contextmanager
 def _domain_unproven(demo: BrokenDemo) -> Iterator[None]:
-    """Claim a domain, and set its TXT record at the wrong name."""
+    """Claim a domain, but publish its TXT record under the wrong name."""
     domain = "www.example.test"
     claim = f"/api/v3/apps/{demo.app['app_id']}/domains/{domain}"
     records = demo.call("PUT", claim, {})["expected"]
@@ -270,7 +271,7 @@ def _domain_unproven(demo: BrokenDemo) -> Iterator[None]:
 
 @contextmanager
 def _config_rejected(demo: BrokenDemo) -> Iterator[None]:
-    """Write a mistake into the configuration of a gateway, and have it read that."""
+    """Write an invalid value to a gateway's configuration and trigger a reload."""
     file = demo.folder / f"{demo.first['id']}-gateway.toml"
     text = file.read_text().replace('"127.0.0.0/8"', '"127.0.0.0/88"')
     (pid,) = demo.first["pids"]["gateway"]
@@ -280,7 +281,7 @@ def _config_rejected(demo: BrokenDemo) -> Iterator[None]:
 
 @contextmanager
 def _hostname_shadowed(demo: BrokenDemo) -> Iterator[None]:
-    """Set a TXT record at an app's hostname, beside the wildcard."""
+    """Add a TXT record at an app's hostname, which shadows the wildcard record."""
     record = f"/api/v3/dns/zones/{BASE_DOMAIN}/rrsets/{demo.app['hostname']}./TXT"
     demo.call("PUT", record, {"ttl": 60, "rdata": ['"hello"']})
     try:
@@ -301,23 +302,30 @@ FAULTS: Final[Mapping[str, Callable[[BrokenDemo], AbstractContextManager[None]]]
     "config_rejected": _config_rejected,
     "hostname_shadowed": _hostname_shadowed,
 }
-"""By the id of the problem that `smartgw status` then shows."""
+"""The fault injectors, keyed by the problem ID that `smartgw status` then reports."""
 
 
 def cause(fault: str, folder: Path, where: str) -> int:
-    """Cause a fault until Ctrl-C or SIGTERM, then repair it. `where` is the option for the folder.
+    """Inject a fault until Ctrl-C or SIGTERM, then undo it.
 
-    Raises CommandError if no demo runs in the folder.
+    `dir_option` is the `--dir` option to show in suggested commands.
+
+    Raises:
+        CommandError: No demo is running in the directory.
     """
     try:
         facts = json.loads((folder / "demo.json").read_bytes())
     except FileNotFoundError:
-        raise CommandError(f"no demo runs in {folder}; start one: smartgw demo") from None
+        raise CommandError(
+            f"no demo is running in {folder}; start one with: smartgw demo"
+        ) from None
     stopped = threading.Event()
     for number in (signal.SIGINT, signal.SIGTERM):
         signal.signal(number, lambda *_: stopped.set())
     with FAULTS[fault](BrokenDemo(folder, facts)):
-        print(f"{fault} is there. Look: smartgw status{where}. Ctrl-C repairs it.", flush=True)
+        print(
+            f"Injected {fault}. Check: smartgw status{where}. Press Ctrl-C to undo it.", flush=True
+        )
         stopped.wait()
     print("repaired", flush=True)
     return 0

@@ -1,6 +1,6 @@
-"""Starts programs in their own sessions, which end with this process.
+"""Starts child programs in their own sessions, so that they exit when this process does.
 
-Python programs can be forks of this process. They start faster and share its memory.
+Python programs can run as forks of this process, which start faster and share its memory.
 """
 
 import contextlib
@@ -24,16 +24,19 @@ def start(
     errors: int | None = None,
     imported: bool = False,
 ) -> int:
-    """Start a program with `output` as its standard output. Return its pid.
+    """Start a program and return its PID.
 
     Args:
-        errors: its standard error, by default `output`.
-        imported: the command is `python -Pm MODULE ...`. This process has imported most of its
-            modules, and has no threads.
+        command: The program and its arguments.
+        env: The program's environment.
+        output: The file descriptor for stdout.
+        errors: The file descriptor for stderr. Defaults to `output`.
+        imported: Run the command, which must be `python -Pm MODULE ...`, in a fork without exec.
+            This process must have no threads, and should have imported most of the modules.
     """
     parent = os.getpid()
     if imported:
-        gc.freeze()  # A collection in the fork would copy the memory that it shares.
+        gc.freeze()  # Garbage collection in the fork would copy the shared pages.
     pid = os.fork()
     if pid == 0:
         _run(command, env, (output, output if errors is None else errors), parent, imported)
@@ -64,7 +67,7 @@ def _run(
 
 
 def _forget_parent(output: int, errors: int) -> None:
-    """Reset signal handlers and descriptors to those of a new program."""
+    """Reset signal handlers and file descriptors as if a new program had started."""
     for number in signal.valid_signals():
         if callable(signal.getsignal(number)):
             signal.signal(number, signal.SIG_DFL)
@@ -75,13 +78,13 @@ def _forget_parent(output: int, errors: int) -> None:
 
 
 def _run_module(command: Sequence[str], env: Mapping[str, str]) -> int:
-    """Do the same as `python -m`. Return the exit code."""
+    """Run a module like `python -m` does, and return the exit code."""
     signal.signal(signal.SIGINT, signal.default_int_handler)
-    variables = dict(env)  # it may be that of this process, which is cleared
+    variables = dict(env)  # `env` may be os.environ, which is cleared next
     os.environ.clear()
     os.environ.update(variables)
     sys.argv = list(command[2:])
-    # This process may have imported the module that runs, and `runpy` warns of that.
+    # `runpy` warns if the module to run has already been imported.
     is_package = hasattr(sys.modules.get(command[2]), "__path__")
     sys.modules.pop(f"{command[2]}.__main__" if is_package else command[2], None)
     try:

@@ -1,6 +1,6 @@
-"""Prints what to try in the demo (contract 12.1).
+"""Builds the demo's welcome screen, which suggests things to try (contract 12.1).
 
-It fits a terminal of 80 columns and 24 lines. demo.json has everything else.
+The screen fits an 80x24 terminal. All other details are in demo.json.
 """
 
 from collections.abc import Iterable, Iterator, Mapping
@@ -12,12 +12,14 @@ Lines = list[tuple[str, str]]
 
 
 def introduction(facts: Facts, folder: Path, pid: int, command: str, where: str) -> Iterator[str]:
-    """Yield the lines.
+    """Yield the lines of the welcome screen.
 
     Args:
-        pid: process id of the demo.
-        command: how to call `smartgw` here.
-        where: the option for the demo's folder after a space, or empty.
+        info: The content of demo.json.
+        folder: The demo directory.
+        pid: The demo's process ID.
+        command: The command that runs `smartgw` in this environment.
+        dir_option: The `--dir` option with a leading space, or "".
     """
     first, *others = facts["clusters"]
     ports = ", ".join(f"{cluster['id']} at {_port(cluster)}" for cluster in others)
@@ -35,7 +37,7 @@ def introduction(facts: Facts, folder: Path, pid: int, command: str, where: str)
         yield ""
         yield from _failover(facts, pid)
     yield ""
-    yield f"Ctrl-C ends it all. Logs and keys are in {folder}"
+    yield f"Press Ctrl-C to stop. Logs and keys are in {folder}"
 
 
 def _first_steps(facts: Facts, command: str, where: str) -> Lines:
@@ -60,8 +62,8 @@ def _failover(facts: Facts, pid: int) -> Iterator[str]:
     pids = owner["pids"]
     hosts = " ".join(map(str, pids["hosts"].values()))
     yield (
-        f"To break: {owner['id']} owns {app['app_id']}. "
-        f"Stop a part of {owner['id']}, then ask {other['id']}"
+        f"Failover: {owner['id']} owns {app['app_id']}. Stop part of {owner['id']}, then query "
+        f"{other['id']}"
     )
     yield from _table(
         [
