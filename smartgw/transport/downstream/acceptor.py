@@ -59,7 +59,9 @@ class Acceptor:
     async def add(
         self, sockets: Iterable[socket.socket], make: Callable[[], asyncio.Protocol]
     ) -> None:
-        """Also accept on these sockets. `protocol_factory` returns the protocol of each connection."""
+        """Also accept on these sockets. `protocol_factory` returns the protocol of
+        each connection.
+        """
         for sock in sockets:
             endpoint = _Endpoint(sock, make)
             self._endpoints.append(endpoint)

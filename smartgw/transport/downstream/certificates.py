@@ -209,7 +209,9 @@ class ServerCertificates:
         return None
 
     def _context_of(self, certificate: Certificate, group: int) -> ssl.SSLContext | None:
-        """Return the context for a certificate, or None if the certificate turns out to be invalid."""
+        """Return the context for a certificate, or None if the certificate turns out to
+        be invalid.
+        """
         context = self._contexts.get((certificate, group))
         if context is None:
             whole = certificate if certificate.wake is None else certificate.wake()
@@ -224,7 +226,9 @@ class ServerCertificates:
         return context
 
     def _first_context(self, group: int) -> ssl.SSLContext:
-        """Return the initial context for a key exchange group, used until the server name is known."""
+        """Return the initial context for a key exchange group, used until the server name
+        is known.
+        """
         context = self._context(group)
         context.sni_callback = self._choose
         return context

@@ -183,7 +183,9 @@ class Listener(Timing):
             self._acceptor.step_aside()
 
     def address(self, scheme: bytes, client: str | None, stranger: bool) -> ClientAddress:
-        """Return the `ClientAddress` for a new connection. The arguments are those of that class."""
+        """Return the `ClientAddress` for a new connection. The arguments are those of
+        that class.
+        """
         return ClientAddress(self.forwarded, self.marks, scheme, client, stranger)
 
     def replace(self, connection: ClientConnection, successor: ClientConnection) -> None:
