@@ -1,7 +1,7 @@
-"""An account with a certificate authority, and its orders by ACME (RFC 8555).
+"""An ACME account and its certificate orders (RFC 8555).
 
 Every call blocks, so run it in a thread. Concurrent calls use separate connections, so a slow
-validation delays no other order.
+validation does not delay other orders.
 """
 
 import contextlib
@@ -39,7 +39,7 @@ from smartgw_certs.schedule import (
 )
 
 LONGEST: Final = timedelta(minutes=10)
-"""After which an order is given up."""
+"""How long an order may take before it is abandoned."""
 _NETWORK_SECONDS: Final = 30
 _ASK_AGAIN: Final = 6 * HOUR
 _SHOWN: Final = 300
@@ -48,11 +48,11 @@ _FAULTS = (errors.Error, JoseError, OSError, ValueError, KeyError)
 
 @dataclass(frozen=True, slots=True)
 class ChallengeProof:
-    """What the authority must find.
+    """The response that the CA expects to find when it validates a challenge.
 
     Attributes:
-        domain: without `*.`.
-        answer: the body at `/.well-known/acme-challenge/<token>`, or the value of a TXT record.
+        domain: The domain, without a leading `*.`.
+        answer: The body at `/.well-known/acme-challenge/<token>`, or the TXT record value.
     """
 
     domain: str
@@ -63,11 +63,11 @@ class ChallengeProof:
 
 @dataclass(frozen=True, slots=True)
 class AuthorityFacts:
-    """The authority's properties.
+    """Information about the CA and our account with it.
 
     Attributes:
-        signs_as: its names in CAA records, possibly none.
-        account: the URL of the account.
+        caa_identities: The names that identify the CA in CAA records. May be empty.
+        account: The account URL.
     """
 
     signs_as: tuple[str, ...]
@@ -76,10 +76,7 @@ class AuthorityFacts:
 
 @dataclass(frozen=True, slots=True)
 class ExternalAccount:
-    """An account at the authority's website, which the ACME account is bound to.
-
-    The key is in base64url.
-    """
+    """External account binding (EAB) credentials. The key is base64url-encoded."""
 
     key_id: str
     hmac_key: str = field(repr=False)
@@ -87,12 +84,12 @@ class ExternalAccount:
 
 @dataclass(frozen=True, slots=True)
 class OrderWanted:
-    """An order.
+    """The parameters of a certificate order.
 
     Attributes:
-        ways: possible proofs, best first. The first that the authority offers is used.
-        profile: the certificate profile, if the authority offers it.
-        replaces: id of the certificate that this order renews.
+        challenge_types: In order of preference. The first type that the CA offers is used.
+        profile: The certificate profile to request, if the CA offers it.
+        replaces: The ID of the certificate that this order renews.
     """
 
     names: Sequence[str]
@@ -102,7 +99,7 @@ class OrderWanted:
 
 
 class OrderFailed(Exception):
-    """There is no certificate. The message has the authority's reason."""
+    """An ACME request failed. The message includes the reason that the CA gave."""
 
     def __init__(self, detail: str, consequence: Consequence) -> None:
         super().__init__(detail)
@@ -111,7 +108,7 @@ class OrderFailed(Exception):
 
 @dataclass(slots=True)
 class _Answer:
-    """The last response of the authority."""
+    """The status, Retry-After value and error type of the CA's last response."""
 
     status: int = 0
     retry_after: int = 0
@@ -119,12 +116,13 @@ class _Answer:
 
 
 class Account:
-    """An account. `key` is in PEM.
+    """An account with one CA.
 
     Args:
-        directory: URL of the authority's directory.
-        ca_file: root certificate for its HTTPS, None for the system's authorities.
-        contact: email address that a new account is created with. See also `update_contact`.
+        directory: The ACME directory URL.
+        key: The account key in PEM format.
+        ca_file: The root certificate for the CA's HTTPS API, or None for the system roots.
+        contact: The email address for a new account. See also `update_contact`.
     """
 
     def __init__(
@@ -142,7 +140,7 @@ class Account:
         self._registering = threading.Lock()
 
     def ask(self) -> AuthorityFacts:
-        """Return the authority's properties. They are requested once. Raises OrderFailed."""
+        """Register the account on first use and return its details. Raises OrderFailed."""
         # Concurrent first requests could create two accounts for one key.
         with self._registering:
             if self.facts is None:
@@ -170,11 +168,13 @@ class Account:
     def order(
         self, wanted: OrderWanted, prove: Callable[[Sequence[ChallengeProof]], None]
     ) -> tuple[bytes, bytes]:
-        """Return a certificate and its new key, both in PEM.
+        """Order a certificate and return it with its new private key, both in PEM format.
 
-        `prove` returns when the given proofs are visible everywhere. Its exceptions pass through.
+        `prove` must publish the challenge responses and block until they are visible everywhere.
+        Its exceptions propagate to the caller.
 
-        Raises OrderFailed.
+        Raises:
+            OrderFailed: The CA is unavailable or rejected the order.
         """
         self.ask()
         with self._connection() as connection:
@@ -186,10 +186,13 @@ class Account:
             return connection.order(replace(wanted, replaces=""), prove)
 
     def renewal_window(self, id: str) -> tuple[Period | None, int]:
-        """Return the suggested time of renewal (RFC 9773) or None, and the seconds until the next
-        request.
+        """Fetch the CA's suggested renewal window for a certificate (RFC 9773).
 
-        Raises OrderFailed.
+        Returns:
+            The window (None if the CA does not support this) and the seconds until the next poll.
+
+        Raises:
+            OrderFailed: The request failed.
         """
         self.ask()
         with self._connection() as connection:
@@ -197,7 +200,7 @@ class Account:
 
     @contextlib.contextmanager
     def _connection(self) -> Iterator["_Connection"]:
-        """Lend a connection that no other thread is using."""
+        """Borrow a connection that no other thread is using."""
         try:
             connection = self._idle.pop()
         except IndexError:
@@ -205,7 +208,7 @@ class Account:
         try:
             yield connection
         finally:
-            # The authority may have replaced the account after an error.
+            # The connection may have registered again after an error.
             self.facts = connection.facts or self.facts
             self._idle.append(connection)
 
@@ -301,7 +304,7 @@ class _Connection:
         try:
             for challenge, proof in asked:
                 if proof.way is Way.DNS_PERSIST:
-                    # An empty object: the record alone proves the domain.
+                    # Send an empty object, because the DNS record alone validates the domain.
                     response = challenges.DNS01Response(key_authorization="")
                 else:
                     response = challenge.response(self._key)
@@ -314,9 +317,9 @@ class _Connection:
         return order.fullchain_pem.encode(), key
 
     def _open(self) -> client.ClientV2:
-        """Return the ACME client after it has registered the account."""
+        """Return the ACME client, registering the account first if necessary."""
         if self._client is None:
-            # Who asks for an account shows its key, not the account (RFC 8555 7.3).
+            # A newAccount request carries the public key, not the account URL (RFC 8555 7.3).
             self._network.account = None
             directory = client.ClientV2.get_directory(self._directory, self._network)
             authority = client.ClientV2(directory, self._network)
@@ -348,19 +351,19 @@ class _Connection:
     def _challenges(
         self, order: messages.OrderResource, ways: Sequence[Way]
     ) -> list[tuple[messages.ChallengeBody, ChallengeProof]]:
-        """Return the required proofs, without names that were proven recently."""
+        """Return the challenges to answer, skipping names that are already authorized."""
         found = []
         for authorization in order.authorizations:
             if authorization.body.status == messages.STATUS_VALID:
                 continue
             domain = authorization.body.identifier.value
-            # `acme` does not know each of them by a class of its own.
+            # Index by type name, because `acme` has no class for some challenge types.
             offered = {
                 one.chall.to_partial_json()["type"]: one for one in authorization.body.challenges
             }
             way = next((way for way in ways if way in offered), None)
             if way is None:
-                raise errors.ClientError(f"{domain}: the authority does not offer {ways[0]}")
+                raise errors.ClientError(f"{domain}: the CA does not offer the {ways[0]} challenge")
             challenge = offered[way]
             chall, token, answer = challenge.chall, "", ""
             if isinstance(chall, challenges.KeyAuthorizationChallenge):
@@ -375,12 +378,12 @@ class _Connection:
         after = response.headers.get("Retry-After", "")
         self._last = _Answer(response.status_code, int(after) if after.isdecimal() else 0)
         if response.status_code >= 400:
-            # Something before the authority may have answered, in a form of its own.
+            # A proxy in front of the CA may have sent an error in a different format.
             with contextlib.suppress(ValueError, AttributeError):
                 self._last.kind = str(response.json().get("type", "")).rpartition(":")[2]
 
     def _failure(self, step: Step, error: Exception, *, replaces: bool = False) -> OrderFailed:
-        """Convert an error of `acme`, which does not include the status and Retry-After."""
+        """Convert an `acme` exception, adding the status and Retry-After that it lacks."""
         last, detail = self._last, str(error)
         if isinstance(error, errors.ValidationError):
             found = (one for one in error.failed_authzrs for one in one.body.challenges)
@@ -390,13 +393,13 @@ class _Connection:
         elif isinstance(error, errors.IssuanceError):
             last, detail = _Answer(200, kind=error.error.code or ""), str(error.error.detail)
         elif isinstance(error, errors.TimeoutError):
-            last, detail = _Answer(200), f"the authority did not finish within {LONGEST}"
+            last, detail = _Answer(200), f"the CA did not complete the order within {LONGEST}"
         elif isinstance(error, messages.Error):
             detail = f"{error.code}: {error.detail}"
         elif isinstance(error, OSError):
-            last, detail = _Answer(), f"the authority cannot be reached ({type(error).__name__})"
+            last, detail = _Answer(), f"the CA cannot be reached ({type(error).__name__})"
         if last.status >= 400:
-            # What it knows of us may be out of date.
+            # The cached directory or account may be stale, so register again next time.
             self._client = None
         detail = detail[:_SHOWN].encode("ascii", "backslashreplace").decode()
         follows = consequence(step, last.status, last.kind, last.retry_after, replaces=replaces)
@@ -404,9 +407,7 @@ class _Connection:
 
 
 class _Network(client.ClientNetwork):
-    """Adds two features to `acme`: it repeats a request more than once after a refused nonce, and
-    names the certificate that an order `replaces` (RFC 9773 5).
-    """
+    """Extends the `acme` transport with more badNonce retries and `replaces` (RFC 9773 5)."""
 
     replaces = ""
 
@@ -424,7 +425,7 @@ class _Network(client.ClientNetwork):
 
 @dataclass(frozen=True, slots=True)
 class _Replacing:
-    """An order in the form for `acme`."""
+    """An order payload with a `replaces` field, in a form that `acme` can serialize."""
 
     members: dict[str, Any]
 
@@ -433,12 +434,12 @@ class _Replacing:
 
 
 def new_account_key() -> bytes:
-    """Return a new key for an account in PEM."""
+    """Generate an account key in PEM format."""
     return pem_of(ec.generate_private_key(ec.SECP256R1()))
 
 
 def _request(names: Sequence[str]) -> tuple[bytes, bytes]:
-    """Return a new key and its certificate signing request, both in PEM."""
+    """Generate a private key and a certificate signing request, both in PEM format."""
     key = ec.generate_private_key(ec.SECP256R1())
     wanted = x509.SubjectAlternativeName([x509.DNSName(name) for name in names])
     builder = x509.CertificateSigningRequestBuilder().subject_name(x509.Name([]))

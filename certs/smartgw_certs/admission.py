@@ -1,7 +1,7 @@
 """Decides whether a gateway may start or continue a certificate order (contract 9.2, 9.3).
 
-Each step of an order is a write at the revision of the previous step. So a gateway that was
-suspended can no longer write after another has taken over.
+Each step of an order is a compare-and-swap write against the previous step's revision, so a gateway
+that was suspended cannot write after another gateway has taken over.
 """
 
 from collections.abc import Collection, Iterable
@@ -12,15 +12,15 @@ from typing import Final
 from smartgw_certs.choice import Certificate
 
 EVERY: Final = 20.0
-"""Seconds within which a holder writes again."""
+"""How often the lease holder renews its lease, in seconds."""
 LOST_AFTER: Final = 60.0
-"""Seconds without a write after which another may take over."""
+"""Seconds without a write after which another gateway may take over the order."""
 
 
 def is_held(written: float | None, now: float) -> bool:
-    """Return whether a gateway holds an order.
+    """Return whether a gateway holds the lease on an order.
 
-    `written` is its last write, None without an order.
+    `written` is the time of the holder's last write, or None if no order is in progress.
     """
     return written is not None and now - written < LOST_AFTER
 
@@ -29,7 +29,7 @@ WILDCARD: Final = "*."
 
 
 class Way(StrEnum):
-    """A kind of proof, best first."""
+    """The ACME challenge types, in order of preference."""
 
     DNS_PERSIST = "dns-persist-01"
     DNS = "dns-01"
@@ -37,7 +37,7 @@ class Way(StrEnum):
 
 
 class Obstacle(StrEnum):
-    """Why there is no order. The first matching reason applies."""
+    """The reasons for not placing an order. The first matching reason is reported."""
 
     OFF = "off"
     NOT_SERVED = "not_served"
@@ -52,10 +52,13 @@ class Obstacle(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Used:
-    """The used part of the authority's rate limits.
+    """Usage counted against the CA's rate limits.
 
-    These are new orders in 3 hours, and certificates in 7 days for the registered domain and for
-    this exact name. `of_tenant` is the part of `orders` that the domain's tenant has placed.
+    Attributes:
+        orders: New orders in the last 3 hours.
+        per_domain: Certificates issued for the registered domain in the last 7 days.
+        per_name: Certificates issued for this exact name in the last 7 days.
+        per_tenant: How many of `orders` were placed by the domain's tenant.
     """
 
     orders: int = 0
@@ -65,7 +68,7 @@ class Used:
 
 
 LIMITS: Final = Used(300, 50, 5)
-"""Those of Let's Encrypt. The last fifth is left for people."""
+"""The Let's Encrypt rate limits. The last 20% is reserved for manual orders."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -73,10 +76,10 @@ class Wanted:
     """A domain that may need a certificate.
 
     Attributes:
-        served: the gateway serves it.
-        next_at: the result of `schedule.next_attempt`, Unix seconds.
-        written: last write of the gateway with an order in progress, or None.
-        renews: the order is a renewal in the suggested window, which has no rate limit.
+        served: Whether the gateway serves the domain.
+        next_at: The result of `schedule.next_attempt`, in Unix seconds.
+        written: The time of the lease holder's last write, or None if no order is in progress.
+        renews: Whether this is a renewal within the suggested window, which is not rate limited.
     """
 
     domain: str
@@ -97,12 +100,12 @@ def admit(
     caa: Collection[str],
     used: Used,
 ) -> Way | Obstacle:
-    """Return the proof for the domain, or why there is no order.
+    """Return the challenge type to use for the domain, or the reason not to order.
 
     Args:
-        others: certificates that others renew.
-        open_ways: proofs that would succeed, according to our own checks.
-        caa: proofs that the CAA records allow.
+        others: Certificates that are renewed separately and may already cover the domain.
+        usable_types: The challenge types that passed the preflight checks.
+        caa: The challenge types that the CAA records allow.
     """
     if reason := unwanted(wanted, now, on=on, others=others):
         return reason
@@ -118,7 +121,7 @@ def admit(
 def unwanted(
     wanted: Wanted, now: float, *, on: bool, others: Iterable[Certificate]
 ) -> Obstacle | None:
-    """Return why there is no order, whatever the proof, or None."""
+    """Return a reason not to order that applies to all challenge types, or None."""
     if not on:
         return Obstacle.OFF
     if not wanted.served:
@@ -133,7 +136,7 @@ def unwanted(
 
 
 def may_prove(way: Way, domain: str) -> bool:
-    """Return whether a proof is valid for a domain. A web server cannot prove a wildcard."""
+    """Return whether a challenge type can validate a domain. HTTP cannot validate wildcards."""
     return way is not Way.HTTP or not domain.startswith(WILDCARD)
 
 
@@ -146,7 +149,7 @@ def _covers(other: Certificate, domain: str, now: float) -> bool:
 
 
 def _exhausted(used: Used) -> bool:
-    # A tenant may use as many orders as are still left, so some always remain for the others.
+    # Counting the tenant's orders twice reserves part of the limit for other tenants.
     if 5 * (used.orders + used.of_tenant) >= 4 * LIMITS.orders:
         return True
     return any(

@@ -1,6 +1,6 @@
-"""Checks whether a domain's CAA records allow an authority to sign (RFC 8659, 8657; contract 9.2).
+"""Checks whether a domain's CAA records allow a CA to issue (RFC 8659, 8657; contract 9.2).
 
-The check comes before the order, because an authority counts refused orders.
+The check runs before ordering, because failed orders count against the CA's rate limits.
 """
 
 from collections.abc import Collection, Mapping, Sequence
@@ -14,7 +14,7 @@ _KNOWN: Final = frozenset(("issue", "issuewild", "iodef", "contactemail", "conta
 
 
 class CaaVerdict(StrEnum):
-    """The result. If it is unclear, the authority would refuse too."""
+    """The result of a CAA check. UNCLEAR means that the lookup failed, so the CA would refuse."""
 
     ALLOWED = "allowed"
     FORBIDDEN = "forbidden"
@@ -32,7 +32,7 @@ class Caa:
 
 @dataclass(frozen=True, slots=True)
 class CaaQuestion:
-    """The signer to check: the authority's names, the account's URL and the kind of proof."""
+    """The issuer to check: the CA's CAA identities, the account URL and the challenge type."""
 
     authorities: Collection[str]
     account: str
@@ -40,9 +40,9 @@ class CaaQuestion:
 
 
 class CaaLook:
-    """One check.
+    """The state of a CAA lookup as it climbs the DNS tree.
 
-    Ask the DNS for the CAA records of `name` and pass them to `take`, until it returns a verdict.
+    Query the CAA records of `name` and pass them to `feed`, until that returns a verdict.
     """
 
     def __init__(self, domain: str, asking: CaaQuestion) -> None:
@@ -53,7 +53,12 @@ class CaaLook:
         self.name = self._above
 
     def take(self, records: Sequence[Caa] | None, alias: str | None = None) -> CaaVerdict | None:
-        """Process the records at `name`. None: the query failed. `alias`: the name is a CNAME."""
+        """Process the CAA records of `name`. Return a verdict, or None to continue.
+
+        Args:
+            records: The records, or None if the query failed.
+            alias: The CNAME target, if the name is an alias.
+        """
         if records is None:
             return CaaVerdict.UNCLEAR
         if records:
@@ -62,7 +67,7 @@ class CaaLook:
             self._aliases += 1
             self.name = alias
             return CaaVerdict.UNCLEAR if self._aliases > MAX_ALIASES else None
-        # From the name that was asked for, not from the one that its alias leads to.
+        # Climb from the original name, not from its CNAME target.
         self._above = self._above.partition(".")[2]
         self._aliases = 0
         self.name = self._above
@@ -70,7 +75,7 @@ class CaaLook:
 
 
 def judge(records: Sequence[Caa], asking: CaaQuestion, *, wildcard: bool) -> CaaVerdict:
-    """Return the verdict for the records at the closest name that has any."""
+    """Evaluate the CAA record set of the closest name that has one."""
     tags = [record.tag.lower() for record in records]
     for record, tag in zip(records, tags, strict=True):
         if record.flags & _CRITICAL and tag not in _KNOWN:
@@ -93,16 +98,14 @@ def _allows(value: str, asking: CaaQuestion) -> bool:
 
 @dataclass(frozen=True, slots=True)
 class NamedAuthority:
-    """An authority in a record, with its parameters in lower case."""
+    """An issuer named in a DNS record, with its parameters keyed by lowercase name."""
 
     name: str
     parameters: Mapping[str, str]
 
 
 def read_authority(value: str) -> NamedAuthority | None:
-    """Parse `authority.example; name=value ...` (RFC 8659 4.2), or return None if it is
-    malformed.
-    """
+    """Parse `ca.example; name=value ...` (RFC 8659 4.2). Return None if it is malformed."""
     authority, *parameters = (part.strip() for part in value.split(";"))
     found: dict[str, str] = {}
     for parameter in filter(None, parameters):
@@ -114,9 +117,7 @@ def read_authority(value: str) -> NamedAuthority | None:
 
 
 def persists(text: str, asking: CaaQuestion, now: float, *, wildcard: bool) -> bool:
-    """Return whether a TXT record is a persistent proof of a domain
-    (draft-ietf-acme-dns-persist).
-    """
+    """Return whether a TXT record authorizes this account (draft-ietf-acme-dns-persist)."""
     named = read_authority(text)
     if named is None or named.name not in asking.authorities:
         return False

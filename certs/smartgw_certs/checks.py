@@ -1,4 +1,4 @@
-"""Reads a certificate with its key, and checks both before use (contract 9.7).
+"""Parses and validates a certificate and its private key (contract 9.7).
 
 The chain may be in any order and may include the root, which is not sent to clients.
 """
@@ -22,7 +22,7 @@ from smartgw_certs.choice import Certificate
 _SMALLEST_RSA = 2_048
 _CURVES = ("secp256r1", "secp384r1")
 _MAX_CHAIN = 10
-"""Certificates of a file that are looked at; authorities send two or three."""
+"""The maximum number of certificates read from a file. CAs send two or three."""
 _UNREADABLE = (
     ValueError,
     UnsupportedAlgorithm,
@@ -30,11 +30,11 @@ _UNREADABLE = (
     x509.DuplicateExtension,
     x509.UnsupportedGeneralNameType,
 )
-"""What `cryptography` raises, often not before a part of a certificate is looked at."""
+"""Errors that `cryptography` raises, often lazily when a certificate field is accessed."""
 
 
 class CertificateFault(StrEnum):
-    """Why a certificate is refused."""
+    """The reason why a certificate is rejected."""
 
     UNREADABLE = "unreadable"
     KEY_MISMATCH = "key_mismatch"
@@ -47,19 +47,19 @@ class CertificateFault(StrEnum):
 
 
 REMEDIES = {
-    CertificateFault.UNREADABLE: "write the paths of a certificate and of its key, both in PEM",
-    CertificateFault.KEY_MISMATCH: "name the key that this certificate was made for",
-    CertificateFault.EXPIRED: "have it renewed",
-    CertificateFault.NOT_YET_VALID: "look at the clock of this machine, or wait",
-    CertificateFault.NAMES_MISSING: "have one made that has the hostnames as subjectAltName",
+    CertificateFault.UNREADABLE: "provide a certificate and its private key, both in PEM format",
+    CertificateFault.KEY_MISMATCH: "provide the private key that matches this certificate",
+    CertificateFault.EXPIRED: "renew the certificate",
+    CertificateFault.NOT_YET_VALID: "check the system clock, or wait until it becomes valid",
+    CertificateFault.NAMES_MISSING: "use a certificate that lists the hostnames in subjectAltName",
     CertificateFault.BROKEN_CHAIN: "use the intermediate certificates from your CA, and no others",
-    CertificateFault.NOT_FOR_SERVERS: "have one made for servers (extendedKeyUsage serverAuth)",
-    CertificateFault.WEAK_KEY: "have one made with a key on P-256",
+    CertificateFault.NOT_FOR_SERVERS: "use a server certificate (extendedKeyUsage serverAuth)",
+    CertificateFault.WEAK_KEY: "use a certificate with a stronger key, such as ECDSA P-256",
 }
 
 
 class CertificateRefused(Exception):
-    """An invalid certificate. The message has the reason, and never a key."""
+    """The certificate is invalid. The message gives the reason and never includes the key."""
 
     def __init__(self, fault: CertificateFault, detail: str) -> None:
         super().__init__(detail)
@@ -76,17 +76,17 @@ def read(
     out_of_date: bool = False,
     reject_unrelated: bool = False,
 ) -> Certificate:
-    """Return the certificate in two PEM texts, which may be equal.
+    """Parse and validate a PEM chain and private key, which may come from the same file.
 
     Args:
-        now: Unix seconds.
-        names: hostnames that it must cover.
-        out_of_date: also accept a certificate that is not valid now, if there is no better one.
-        reject_unrelated: reject certificates that are not part of the chain instead of leaving
+        now: The current time in Unix seconds.
+        names: The hostnames that the certificate must cover.
+        ignore_validity: Accept a certificate that has expired or is not yet valid.
+        reject_unrelated: Reject certificates that are not part of the chain instead of leaving
             them out. They usually mean that the wrong intermediate was pasted.
 
     Raises:
-        CertificateRefused: the certificate is invalid.
+        CertificateRefused: The certificate is invalid.
     """
     try:
         found = _read(chain, key, now, names, by_operator=by_operator, out_of_date=out_of_date)
@@ -94,13 +94,13 @@ def read(
             _check_related(x509.load_pem_x509_certificate(found.chain), chain)
         return found
     except _UNREADABLE:
-        _refuse(CertificateFault.UNREADABLE, "there is no certificate in PEM that can be read")
+        _refuse(CertificateFault.UNREADABLE, "no valid PEM certificate was found")
 
 
 def peek(chain: bytes) -> Certificate | None:
-    """Return names and times of the first certificate in a PEM text, None if it has no hostname.
+    """Return the first certificate's hostnames and validity period, or None if it has none.
 
-    Nothing is checked, which takes a fifth of the time of `read`.
+    This skips validation, which makes it about five times as fast as a full load.
     """
     try:
         first = x509.load_pem_x509_certificate(chain)
@@ -124,10 +124,14 @@ def _read(
     leaf = _of_key(found, _public_key(key))
     begin, end = leaf.not_valid_before_utc.timestamp(), leaf.not_valid_after_utc.timestamp()
     if not out_of_date and now > end:
-        _refuse(CertificateFault.EXPIRED, f"it ended on {leaf.not_valid_after_utc:%Y-%m-%d}")
+        _refuse(
+            CertificateFault.EXPIRED,
+            f"the certificate expired on {leaf.not_valid_after_utc:%Y-%m-%d}",
+        )
     if not out_of_date and now < begin:
         _refuse(
-            CertificateFault.NOT_YET_VALID, f"it begins on {leaf.not_valid_before_utc:%Y-%m-%d}"
+            CertificateFault.NOT_YET_VALID,
+            f"the certificate is not valid until {leaf.not_valid_before_utc:%Y-%m-%d}",
         )
     certificate = Certificate(
         names=_names(leaf),
@@ -143,10 +147,13 @@ def _read(
     if missing or not certificate.names:
         _refuse(
             CertificateFault.NAMES_MISSING,
-            f"it is not for {missing[0] if missing else 'any hostname'}",
+            f"the certificate does not cover {missing[0] if missing else 'any hostname'}",
         )
     if not _for_servers(leaf):
-        _refuse(CertificateFault.NOT_FOR_SERVERS, "it is for clients, or for another use")
+        _refuse(
+            CertificateFault.NOT_FOR_SERVERS,
+            "the certificate is not valid for server authentication",
+        )
     _check_strength(leaf.public_key())
     return certificate
 
@@ -157,19 +164,19 @@ def _refuse(fault: CertificateFault, detail: str) -> NoReturn:
 
 def _public_key(pem: bytes) -> bytes:
     try:
-        # The library's own check of an RSA key looks for primes, for up to a second.
+        # The library's RSA validation runs primality tests, which can take up to a second.
         key = serialization.load_pem_private_key(pem, None, unsafe_skip_rsa_key_validation=True)
     except TypeError:
-        _refuse(CertificateFault.UNREADABLE, "its key is locked by a passphrase")
+        _refuse(CertificateFault.UNREADABLE, "the private key is protected by a passphrase")
     except (ValueError, UnsupportedAlgorithm):
-        _refuse(CertificateFault.UNREADABLE, "there is no private key in PEM")
+        _refuse(CertificateFault.UNREADABLE, "no valid PEM private key was found")
     if isinstance(key, RSAPrivateKey) and not _is_whole(key):
-        _refuse(CertificateFault.UNREADABLE, "its RSA key is damaged")
+        _refuse(CertificateFault.UNREADABLE, "the RSA private key is corrupt")
     return _encoded(key.public_key())
 
 
 def _is_whole(key: RSAPrivateKey) -> bool:
-    """Return whether the numbers of an RSA key belong together (RFC 8017 3.2)."""
+    """Return whether the components of an RSA key are consistent (RFC 8017 3.2)."""
     own = key.private_numbers()
     p, q = own.p, own.q
     return (
@@ -193,11 +200,11 @@ def _of_key(found: Sequence[x509.Certificate], key: bytes) -> x509.Certificate:
                 return certificate
         except (ValueError, UnsupportedAlgorithm):
             continue
-    _refuse(CertificateFault.KEY_MISMATCH, "the key is another certificate's")
+    _refuse(CertificateFault.KEY_MISMATCH, "the private key does not match the certificate")
 
 
 def _in_order(leaf: x509.Certificate, found: Sequence[x509.Certificate]) -> list[x509.Certificate]:
-    """Return the chain, the server's certificate first, as far as the file has it."""
+    """Return the chain in issuing order, starting at the leaf and omitting the root."""
     chain = [leaf]
     others = [one for one in found if one != leaf]
     while chain[-1].issuer != chain[-1].subject:
@@ -216,7 +223,7 @@ def _in_order(leaf: x509.Certificate, found: Sequence[x509.Certificate]) -> list
 
 
 def _check_related(leaf: x509.Certificate, pem: bytes) -> None:
-    """Reject a certificate that no path from the leaf leads to. Cross-signed CAs are related."""
+    """Reject certificates that are not on a path from the leaf. Cross-signed CAs are allowed."""
     found = x509.load_pem_x509_certificates(pem)
     if len(found) > _MAX_CHAIN:
         _refuse(
@@ -268,16 +275,18 @@ def _for_servers(leaf: x509.Certificate) -> bool:
 
 
 def _check_strength(key: PublicKeyTypes) -> None:
-    """Refuse short keys and those that browsers refuse."""
+    """Reject short keys and key types that browsers do not accept."""
     if isinstance(key, RSAPublicKey):
         if key.key_size < _SMALLEST_RSA:
             _refuse(
-                CertificateFault.WEAK_KEY, f"its RSA key has {key.key_size} bits, fewer than 2048"
+                CertificateFault.WEAK_KEY,
+                f"the RSA key has {key.key_size} bits, but at least 2048 are required",
             )
     elif isinstance(key, EllipticCurvePublicKey):
         if key.curve.name not in _CURVES:
             _refuse(
-                CertificateFault.WEAK_KEY, f"its key is on {key.curve.name}, not on P-256 or P-384"
+                CertificateFault.WEAK_KEY,
+                f"the key uses the curve {key.curve.name}, but only P-256 and P-384 are supported",
             )
     elif not isinstance(key, Ed25519PublicKey):
-        _refuse(CertificateFault.WEAK_KEY, "its key is neither ECDSA, Ed25519 nor RSA")
+        _refuse(CertificateFault.WEAK_KEY, "the key type must be ECDSA, Ed25519 or RSA")

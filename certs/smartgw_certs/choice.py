@@ -7,16 +7,16 @@ from ipaddress import ip_address
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Certificate:
-    """A certificate with its chain and key.
+    """A certificate with its chain and private key.
 
     Attributes:
-        names: in lower case. `*.` stands for one label.
-        not_before, not_after: Unix seconds.
-        chain: PEM, the server's certificate first, without the root.
-        key: PEM.
-        by_operator: an operator supplied it, so it has priority over ordered ones.
-        wake: returns the whole certificate, or None if it is invalid. Until then, chain and key
-            are unknown.
+        names: Lowercase hostnames. A leading `*.` matches exactly one label.
+        not_before, not_after: The validity period in Unix seconds.
+        chain: The PEM chain, leaf first and without the root.
+        key: The PEM private key.
+        by_operator: Whether an operator supplied it, which gives it priority over ACME.
+        load: Set when the chain and key have not been loaded yet. Returns the fully loaded
+            certificate, or None if it is invalid.
     """
 
     names: frozenset[str]
@@ -28,12 +28,12 @@ class Certificate:
     wake: "Callable[[], Certificate | None] | None" = field(default=None, repr=False)
 
     def covers(self, hostname: str) -> bool:
-        """Return whether it is valid for a lower-case hostname."""
+        """Return whether the certificate is valid for a lowercase hostname."""
         return hostname in self.names or "*." + hostname.partition(".")[2] in self.names
 
 
 class CertificateIndex:
-    """The certificates by name. `find_more` returns others that cover a hostname."""
+    """Certificates indexed by hostname. `find_more` supplies additional candidates."""
 
     def __init__(self, certificates: Iterable[Certificate] = ()) -> None:
         self._by_name: dict[str, tuple[Certificate, ...]] = {}
@@ -42,22 +42,21 @@ class CertificateIndex:
             self.add(certificate)
 
     def add(self, certificate: Certificate) -> None:
-        """Add a certificate."""
         for name in certificate.names:
             self._by_name[name] = (*self._by_name.get(name, ()), certificate)
 
     def remove(self, certificate: Certificate) -> None:
-        """Remove a certificate, if it is there."""
+        """Remove a certificate if it is in the index."""
         for name in certificate.names:
             left = tuple(one for one in self._by_name.pop(name, ()) if one is not certificate)
             if left:
                 self._by_name[name] = left
 
     def best(self, hostname: str, now: float) -> Certificate | None:
-        """Return the best certificate for a lower-case hostname, or None.
+        """Return the best certificate for a lowercase hostname, or None.
 
-        An expired one is better than none: the client gets a warning, but the connection is
-        encrypted.
+        An expired certificate is used as a last resort: the client gets a warning, but the
+        connection is still encrypted.
         """
         found = [*self._by_name.get(hostname, ()), *self.find_more(hostname)]
         found += self._by_name.get("*." + hostname.partition(".")[2], ())
@@ -77,9 +76,9 @@ def choose(
     is_served: Callable[[str], bool],
     now: float,
 ) -> Certificate | None:
-    """Return the certificate for a requested name. None: send the alert `unrecognized_name`.
+    """Return the certificate for an SNI name, or None to send an `unrecognized_name` alert.
 
-    Without a name, or for an IP address, this is the certificate of the first base domain.
+    If the name is missing or is an IP address, the first base domain's certificate is used.
     """
     if not asked or _is_address(asked):
         return index.best(base_domain, now)
@@ -89,7 +88,7 @@ def choose(
 
 def _is_address(text: str) -> bool:
     if ":" not in text and not text[-1].isdigit():
-        return False  # found out at a tenth of the cost
+        return False  # fast path, about ten times cheaper than parsing
     try:
         ip_address(text)
     except ValueError:

@@ -1,4 +1,4 @@
-"""The unique id of a certificate for renewal information (RFC 9773 4.1)."""
+"""Computes the certificate ID used by ACME Renewal Information (RFC 9773 4.1)."""
 
 from base64 import urlsafe_b64encode
 
@@ -6,9 +6,9 @@ from cryptography import x509
 
 
 def identifier(chain: bytes) -> str:
-    """Return the id of the first certificate in a PEM chain.
+    """Return the ID of the first certificate in a PEM chain.
 
-    The first part is empty if the certificate does not name its issuer's key.
+    The first part of the ID is empty if the certificate has no authority key identifier.
     """
     certificate = x509.load_pem_x509_certificate(chain)
     try:
@@ -17,6 +17,6 @@ def identifier(chain: bytes) -> str:
     except x509.ExtensionNotFound:
         signer = b""
     number = certificate.serial_number
-    # As in DER, which has a bit for the sign.
+    # Leave room for the sign bit, as DER does.
     serial = number.to_bytes(number.bit_length() // 8 + 1, "big")
     return ".".join(urlsafe_b64encode(part).rstrip(b"=").decode() for part in (signer, serial))

@@ -1,6 +1,6 @@
-"""A private certificate authority for hostnames that no public one signs (contract 9.1).
+"""A private CA for hostnames that public CAs do not issue certificates for (contract 9.1).
 
-Its root certificate is restricted to one domain (RFC 5280 4.2.1.10).
+A name constraint restricts its root certificate to one domain (RFC 5280 4.2.1.10).
 """
 
 from collections.abc import Sequence
@@ -24,18 +24,18 @@ _SKEW: Final = timedelta(hours=1)
 
 @dataclass(frozen=True, slots=True)
 class LocalAuthority:
-    """The authority: root certificate and key, both in PEM."""
+    """A private CA's root certificate and key, both in PEM format."""
 
     root: bytes
     key: bytes = field(repr=False)
 
     def serves(self, now: float) -> bool:
-        """Return whether the root is valid for long enough to sign with it."""
+        """Return whether the root has enough lifetime left to sign new certificates."""
         late = datetime.fromtimestamp(now, UTC) + _RENEW_BEFORE
         return late < x509.load_pem_x509_certificate(self.root).not_valid_after_utc
 
     def sign(self, names: Sequence[str], now: float) -> tuple[bytes, bytes]:
-        """Return a certificate for these hostnames and its new key, both in PEM."""
+        """Issue a certificate for these hostnames. Return it and its new key in PEM format."""
         root = x509.load_pem_x509_certificate(self.root)
         signer = serialization.load_pem_private_key(self.key, None)
         assert isinstance(signer, ec.EllipticCurvePrivateKey)
@@ -45,7 +45,7 @@ class LocalAuthority:
             _builder(key, subject=x509.Name([]), issuer=root.subject, now=now, term=SITE_TERM)
             .add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
             .add_extension(
-                # Critical, for there is no subject beside it.
+                # The extension must be critical because the subject is empty.
                 x509.SubjectAlternativeName([x509.DNSName(name) for name in names]),
                 critical=True,
             )
@@ -60,21 +60,23 @@ class LocalAuthority:
 
 
 def read_authority(root: bytes, key: bytes) -> LocalAuthority:
-    """Return the authority of two PEM texts, and nothing else that stands in them: clients will
-    trust its root. Raises ValueError where that was not made with the key.
+    """Load a private CA from PEM. Only the first certificate is used, because clients trust it.
+
+    Raises:
+        ValueError: The root certificate was not created with this key.
     """
     certificate = x509.load_pem_x509_certificate(root)
     if serialization.load_pem_private_key(key, None).public_key() != certificate.public_key():
-        raise ValueError("the root is another key's")
+        raise ValueError("the root certificate does not match the private key")
     try:
         certificate.verify_directly_issued_by(certificate)
     except InvalidSignature:
-        raise ValueError("the root was altered") from None
+        raise ValueError("the root certificate has an invalid signature") from None
     return LocalAuthority(certificate.public_bytes(serialization.Encoding.PEM), key)
 
 
 def new_authority(name: str, domain: str, now: float) -> LocalAuthority:
-    """Create an authority for a domain and all names below it."""
+    """Create a private CA for a domain and its subdomains."""
     key = ec.generate_private_key(ec.SECP256R1())
     subject = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, name)])
     usage = dict.fromkeys(
@@ -107,7 +109,7 @@ def _builder(
     now: float,
     term: timedelta,
 ) -> x509.CertificateBuilder:
-    # A clock that is a little behind must not refuse what is new.
+    # Backdate the certificate so that clients with a slow clock accept it.
     begin = datetime.fromtimestamp(now, UTC) - _SKEW
     return (
         x509.CertificateBuilder()
@@ -121,7 +123,7 @@ def _builder(
 
 
 def pem_of(key: PrivateKeyTypes) -> bytes:
-    """Return a private key in PEM."""
+    """Serialize a private key as unencrypted PKCS #8 PEM."""
     return key.private_bytes(
         serialization.Encoding.PEM,
         serialization.PrivateFormat.PKCS8,

@@ -1,15 +1,15 @@
-"""An order in progress, in the form for the data path."""
+"""The data plane's view of a certificate order in progress."""
 
 from dataclasses import dataclass, field
 
 
 @dataclass(frozen=True, slots=True)
 class PendingOrder:
-    """The order for a certificate.
+    """A certificate order in progress.
 
     Attributes:
-        names: its hostnames.
-        answers: responses below `/.well-known/acme-challenge/`, by token.
+        names: The hostnames being ordered.
+        answers: The responses to serve under `/.well-known/acme-challenge/`, by token.
     """
 
     names: tuple[str, ...]

@@ -1,6 +1,6 @@
-"""Decides when to order, renew or retry a certificate, and at which CA (contract 9.3, 9.6).
+"""Decides when to order, renew or retry a certificate, and from which CA (contract 9.3, 9.6).
 
-The time depends only on the certificate, so all gateways compute the same one.
+The renewal time depends only on the certificate, so all gateways compute the same time.
 """
 
 from collections.abc import Sequence
@@ -12,24 +12,24 @@ from typing import Final
 MINUTE: Final = 60
 DAY: Final = 86_400
 WAITS: Final = (MINUTE, 10 * MINUTE, 100 * MINUTE, DAY)
-"""Seconds after the first, second, third and every further failure in a row."""
+"""Backoff in seconds after the first, second, third and any later consecutive failure."""
 SHORTEST_WAIT: Final = 15 * MINUTE
-"""To which the waits shrink while a certificate ends."""
+"""The lower bound on the backoff, which shrinks as a certificate nears expiry."""
 LONGEST_WAIT: Final = 7 * DAY
-"""For which an authority may put a name off."""
+"""The longest Retry-After from a CA that is honored."""
 FIRST_LOOK: Final = 5
-"""Seconds after the first failed check of our own; what it missed may only have been late."""
+"""Seconds until the first preflight retry. Short, because DNS may still be propagating."""
 TRIES: Final = 3
-"""Failures in a row after which the next authority has its turn."""
+"""The number of consecutive failures after which the next CA is tried."""
 MOST_FAILURES: Final = 4
-"""Of one name in an hour; authorities refuse the sixth."""
+"""The failures allowed per name and hour. CAs block a name after five."""
 HOUR: Final = 3_600
 SHORT_LIVED: Final = 10 * DAY
 
 
 @dataclass(frozen=True, slots=True)
 class Period:
-    """A period in Unix seconds."""
+    """A time interval in Unix seconds."""
 
     start: int
     end: int
@@ -37,7 +37,7 @@ class Period:
 
 @dataclass(frozen=True, slots=True)
 class Issued:
-    """The facts about a certificate that its renewal depends on. `id` is that of RFC 9773 4.1."""
+    """The ID (RFC 9773 4.1) and validity period that determine when a certificate is renewed."""
 
     id: str
     life: Period
@@ -45,7 +45,7 @@ class Issued:
 
 @dataclass(frozen=True, slots=True)
 class Failures:
-    """Consecutive failures. `retry_after` is the authority's delay in seconds."""
+    """Consecutive order failures. `retry_after` is the delay the CA requested, in seconds."""
 
     count: int = 0
     last: int = 0
@@ -53,11 +53,11 @@ class Failures:
 
 
 def next_attempt(issued: Issued | None, window: Period | None, failures: Failures, now: int) -> int:
-    """Return the time of the next order, at least `now`.
+    """Return the time of the next order, which is never earlier than `now`.
 
     Args:
-        issued: the present certificate, or None.
-        window: the suggested time of renewal (RFC 9773), or None.
+        issued: The current certificate, or None.
+        window: The CA's suggested renewal window (RFC 9773), or None.
     """
     due = now if issued is None else renewal(issued, window)
     if failures.count:
@@ -70,14 +70,14 @@ def next_attempt(issued: Issued | None, window: Period | None, failures: Failure
 
 
 def within_limits(failed: Sequence[int]) -> int:
-    """Return the time from which a name may fail again, given the times of its last failures."""
+    """Return the earliest retry time that stays within the CA's limit on failed orders."""
     return failed[-MOST_FAILURES] + HOUR if len(failed) >= MOST_FAILURES else 0
 
 
 def after_issues(issues: Sequence[int], life: Period) -> int:
-    """Return from when on a certificate may be replaced, by when the last ones were signed.
+    """Return the earliest time to replace a certificate, given the recent issuance times.
 
-    An authority that wants each new one renewed at once would sign without end.
+    This prevents an endless loop when a CA asks for every new certificate to be renewed at once.
     """
     if not issues:
         return 0
@@ -85,16 +85,16 @@ def after_issues(issues: Sequence[int], life: Period) -> int:
 
 
 def next_look(looks: int, last: int) -> int:
-    """Return the time of the next check of a name, after this number of failed checks."""
+    """Return the time of the next preflight check, backing off exponentially after failures."""
     return last + min(4 * HOUR, FIRST_LOOK << min(looks - 1, 20)) if looks else 0
 
 
 def renewal(issued: Issued, window: Period | None) -> int:
-    """Return the time of renewal, which may be in the past."""
+    """Return the renewal time, which may be in the past."""
     life = issued.life
     length = life.end - life.start
     if window is None or window.end <= window.start:
-        # Less time to mend things is left of a short life.
+        # Renew short-lived certificates earlier, to leave time for fixing problems.
         if length < SHORT_LIVED:
             window = Period(life.start + length * 2 // 5, life.start + length // 2)
         else:
@@ -105,16 +105,16 @@ def renewal(issued: Issued, window: Period | None) -> int:
 
 
 def turn(failures: int, authorities: int) -> int:
-    """Return the index of the authority for the next attempt."""
+    """Return the index of the CA to use for the next attempt."""
     return failures // TRIES % authorities
 
 
 MOST_AGAIN: Final = 10
-"""Requests that are sent once more at once, for nonces that were not taken."""
+"""The maximum number of immediate retries after a badNonce error."""
 
 
 class Step(StrEnum):
-    """The request that failed."""
+    """The step of an ACME order that failed."""
 
     ACCOUNT = "account"
     ORDER = "order"
@@ -123,7 +123,7 @@ class Step(StrEnum):
 
 
 class Then(StrEnum):
-    """What happens next."""
+    """What to do after an ACME error."""
 
     AGAIN = "again"
     WITHOUT_REPLACES = "again without replaces"
@@ -134,14 +134,14 @@ class Then(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Consequence:
-    """The consequence. `wait` is the minimum delay for this name in seconds."""
+    """How to handle an ACME error. `wait` is the minimum delay for this name in seconds."""
 
     then: Then
     wait: int = 0
 
     @property
     def failed(self) -> bool:
-        """Whether it counts as a failure of the name."""
+        """Whether the error counts toward the name's consecutive failures."""
         return self.then is Then.LATER
 
 
@@ -149,19 +149,21 @@ _FOR_THE_OPERATOR: Final = frozenset(
     ("userActionRequired", "accountDoesNotExist", "externalAccountRequired")
 )
 _OF_REPLACES: Final = frozenset(("alreadyReplaced", "conflict", "malformed", "unauthorized"))
-"""No error type is for an old certificate that is unknown, or that another account ordered."""
+"""ACME has no error type for a `replaces` certificate that is unknown or belongs to another
+account, so CAs use any of these.
+"""
 
 
 def consequence(
     step: str, status: int, kind: str, retry_after: int = 0, *, replaces: bool = False
 ) -> Consequence:
-    """Return the consequence of a response.
+    """Decide how to handle an error response from a CA.
 
     Args:
-        status: HTTP status, 0 without a response.
-        kind: type of the error without `urn:ietf:params:acme:error:`, or empty.
-        retry_after: seconds from Retry-After, 0 without it.
-        replaces: the order named the certificate that it replaces.
+        status: The HTTP status, or 0 if there was no response.
+        error_type: The error type without the `urn:ietf:params:acme:error:` prefix, if any.
+        retry_after: The Retry-After header in seconds, or 0 if it is absent.
+        replaces: Whether the order had a `replaces` field.
     """
     if status == 0 or status >= 500:
         return Consequence(Then.ALL_WAIT)

@@ -1,4 +1,4 @@
-"""The API's operations on certificates: list, order and upload (contract 9)."""
+"""API endpoints for listing, renewing and uploading certificates (contract 9)."""
 
 import base64
 from collections.abc import Callable
@@ -27,63 +27,80 @@ if TYPE_CHECKING:
 
 
 _MOST_CHARACTERS, _MOST_OF_KEY = 24_000, 4_096
-"""Of a chain; and of a key, enough for RSA with 4,096 bits."""
+"""Size limits for the PEM chain and key. The key limit fits a 4,096-bit RSA key."""
 
 
 class CertificateResource(Model):
-    """One certificate."""
+    """A managed TLS certificate."""
 
-    name: str = Field(examples=["smart-app.example"], description="Its first hostname.")
+    name: str = Field(
+        examples=["smart-app.example"], description="The certificate's first hostname."
+    )
     names: list[str] = Field(examples=[["smart-app.example", "*.smart-app.example"]])
-    app_id: str | None = Field(description="Whose domain it is for; null: the gateways' own.")
+    app_id: str | None = Field(
+        description="The app that owns the domain, or null for the gateway's own hostnames."
+    )
     state: str = Field(
         examples=["valid"],
-        description="`valid`; `failing`: valid, and the last attempt at a new one came to nothing; "
-        "`ordering`; `missing`.",
+        description=(
+            "`valid`, `failing` (still valid, but the last renewal attempt failed), `ordering` "
+            "or `missing`."
+        ),
     )
     by_operator: bool = Field(
-        examples=[False], description="Somebody brought it, the gateways did not order it."
+        examples=[False],
+        description=(
+            "Whether the certificate was uploaded manually instead of being ordered through ACME."
+        ),
     )
-    not_after: Time | None = Field(description="When it ends.")
-    next_at: Time | None = Field(description="When the next one is ordered.")
-    gateway: str | None = Field(description="Which gateway orders it now.")
-    failures: int = Field(examples=[0], description="Attempts in a row that came to nothing.")
-    reason: str | None = Field(description="Why there is none, or no new one.")
-    since: Time | None = Field(description="Since when that is so.")
-    hint: str | None = Field(description="What to do about it.")
+    not_after: Time | None = Field(description="When the certificate expires.")
+    next_at: Time | None = Field(description="When the next certificate will be ordered.")
+    gateway: str | None = Field(
+        description="The gateway that is currently running the order, if any."
+    )
+    failures: int = Field(examples=[0], description="The number of consecutive failed orders.")
+    reason: str | None = Field(description="Why the certificate could not be issued or renewed.")
+    since: Time | None = Field(description="When the failures began.")
+    hint: str | None = Field(description="How to fix the problem.")
 
 
 class CertificateWrite(Model):
-    """A certificate of your own, with its key. Both are encrypted before they are stored."""
+    """A certificate and private key to upload. The key is encrypted before it is stored."""
 
     certificate: str = Field(
         max_length=_MOST_CHARACTERS,
-        description="PEM, with the certificates of those that signed it, in any order.",
+        description="The certificate and its intermediates in PEM format, in any order.",
     )
-    key: str = Field(max_length=_MOST_OF_KEY, repr=False, description="PEM, without a passphrase.")
+    key: str = Field(
+        max_length=_MOST_OF_KEY,
+        repr=False,
+        description="The private key in PEM format, without a passphrase.",
+    )
 
 
 class RootOf(Model):
-    """Which root of your own authority is requested."""
+    """Selects which private root certificate to return."""
 
     root_of: str | None = Field(
         None,
         max_length=253,
-        description="With a hostname, `roots` has only the root that signs for it.",
+        description="If set, `roots` contains only the root certificate for this hostname.",
         examples=["shop.localhost"],
     )
 
 
 class CertificateList(Model):
-    """All certificates of the gateways."""
+    """All certificates that the gateways manage."""
 
     certificates: list[CertificateResource]
     accounts: dict[str, str] = Field(
-        description="URL of the account with each authority that this gateway has asked since its "
-        "start, for CAA records."
+        description=(
+            "The ACME account URL for each CA that this gateway has contacted since it started, "
+            "for use in CAA records."
+        )
     )
     roots: dict[str, str] = Field(
-        description="Root certificates of your own authority, by domain, in PEM."
+        description="The root certificates of the private CA in PEM format, keyed by domain."
     )
     second_key_secrets: int | None = Field(
         description="Secrets that only `vault.second_key_file` opens: at 0 you can remove it. "
@@ -94,7 +111,7 @@ class CertificateList(Model):
 class CertificateControl(Endpoints, tag="certificates"):
     """Lists, renews and replaces certificates.
 
-    `certificates` returns the object that orders certificates.
+    `certificates` returns the certificate service, or None if no CA is configured.
     """
 
     def __init__(
@@ -106,7 +123,7 @@ class CertificateControl(Endpoints, tag="certificates"):
     def _orders(self) -> "OrderedCertificates":
         orders = self._certificates()
         if orders is None:
-            message = "no authority is named; write certs.authorities into the configuration"
+            message = "no CA is configured; set certs.authorities in the configuration"
             raise ApiError(404, "no_authority", message)
         return orders
 
@@ -114,12 +131,12 @@ class CertificateControl(Endpoints, tag="certificates"):
         "GET",
         "/api/v3/certificates",
         ResponseSpec(200, "The certificates.", CertificateList),
-        ResponseSpec(404, "No authority is named in the settings.", Error),
+        ResponseSpec(404, "No CA is configured.", Error),
     )
     async def list_certificates(self, call: Call, query: RootOf) -> Reply:
-        """Certificates that the gateways share.
+        """List managed certificates.
 
-        Those of `certs.files` are not among them.
+        Certificates loaded from `certs.files` are not included.
         """
         orders = self._orders()
         signed = query.root_of and parameter(canonical_hostname, query.root_of, "root_of")
@@ -140,46 +157,49 @@ class CertificateControl(Endpoints, tag="certificates"):
     @endpoint(
         "POST",
         "/api/v3/certificates/{hostname}/renew",
-        ResponseSpec(204, "It will be ordered."),
-        ResponseSpec(404, "There is none of this name.", Error),
-        ResponseSpec(409, "It is being ordered.", Error),
-        ResponseSpec(503, "The state is not there.", Error),
+        ResponseSpec(204, "The renewal was scheduled."),
+        ResponseSpec(404, "No certificate has this name.", Error),
+        ResponseSpec(409, "An order is already in progress.", Error),
+        ResponseSpec(503, "The state store is unavailable.", Error),
         stateless=True,
     )
     async def renew_certificate(self, call: Call) -> Reply:
-        """Order a new certificate now.
+        """Renew a certificate now.
 
-        With a new private key. The old one serves until the new one is there.
+        The new certificate gets a new private key. The current certificate is served until the new
+        one has been issued.
         """
         name = call.path["hostname"].lower()
         try:
             known = await self._orders().runner.renew(name)
         except Conflict:
-            message = f"the certificate of {name} is being ordered; look again in a minute"
+            message = f"a certificate for {name} is already being ordered; check again in a minute"
             raise ApiError(409, "being_ordered", message) from None
         except StateUnavailable as error:
             raise not_stored(error) from None
         if not known:
-            raise ApiError(404, "unknown_certificate", f"no certificate is ordered for {name}")
+            raise ApiError(
+                404, "unknown_certificate", f"there is no managed certificate for {name}"
+            )
         await self._note(call, "certificate.renew", name)
         return Reply(None, 204)
 
     @endpoint(
         "PUT",
         "/api/v3/certificates/{hostname}",
-        ResponseSpec(204, "It is in force."),
-        ResponseSpec(400, "It has a fault, which `fault` names.", Error),
-        ResponseSpec(409, "Another one was stored at the same moment.", Error),
-        ResponseSpec(503, "The state is not there.", Error),
+        ResponseSpec(204, "The certificate was stored."),
+        ResponseSpec(400, "The certificate is invalid. The response gives the reason.", Error),
+        ResponseSpec(409, "Another certificate was stored concurrently.", Error),
+        ResponseSpec(503, "The state store is unavailable.", Error),
         stateless=True,
     )
     async def replace_certificate(self, call: Call, body: CertificateWrite) -> Reply:
-        """Bring a certificate of your own.
+        """Upload a certificate.
 
-        All gateways serve it within seconds, also for a hostname whose traffic comes later. They
-        order one themselves when a sixth of its life is left.
+        All gateways serve it within seconds, and you can upload it before the hostname receives
+        traffic. The gateways order a replacement when one sixth of its lifetime is left.
         """
-        # Late, for reading certificates takes memory that most gateways need not spend.
+        # Imported lazily, because the X.509 libraries use memory that most gateways do not need.
         from smartgw_certs.checks import REMEDIES, CertificateRefused
 
         name = parameter(canonical_hostname, call.path["hostname"], "hostname")
@@ -192,7 +212,7 @@ class CertificateControl(Endpoints, tag="certificates"):
             more = {"fault": refused.fault.value}
             raise ApiError(400, "bad_certificate", message, more=more) from None
         except Conflict:
-            message = f"another certificate of {name} was stored at the same moment: send it again"
+            message = f"another certificate for {name} was stored concurrently; retry the request"
             raise ApiError(409, "conflict", message) from None
         except StateUnavailable as error:
             raise not_stored(error) from None

@@ -1,6 +1,6 @@
 """A separate JetStream bucket for records that change often and need no history (9.4).
 
-Each gateway holds all of it in a file. A write names the revision that it replaces.
+Each gateway keeps a full copy in a local file. Writes use compare-and-swap on the revision.
 """
 
 import asyncio
@@ -26,9 +26,9 @@ from smartgw_hosts.bus.client import Bus, BusAway
 from smartgw_hosts.tasks import end
 
 PATIENCE: Final = 5.0
-"""Seconds for the answer to a write."""
+"""Seconds to wait for a write to be acknowledged."""
 TELL_SECONDS: Final = 5.0
-"""After the start: a gateway serves by the file, and is ready sooner."""
+"""Seconds after startup until cached records are announced. Deferring this speeds up startup."""
 TIDY_SECONDS: Final = 3.0
 _LOOKS: Final = 20
 
@@ -36,11 +36,13 @@ _log = logging.getLogger(__name__)
 
 
 class RecordBucket:
-    """The bucket. Create it before `bus.start()`. `on_change(keys)` is called on the event loop.
+    """The certificate bucket. Create it before the NATS client starts.
+
+    `on_change(keys)` is called on the event loop.
 
     Attributes:
-        records: what is known of it, from before the start too.
-        unkept: why the file does not have the last changes, or "".
+        records: The local copy, including records cached by an earlier run.
+        persist_error: Why the latest changes could not be saved to the file, or "".
     """
 
     def __init__(
@@ -80,7 +82,7 @@ class RecordBucket:
         )
 
     def start(self) -> None:
-        """Start to follow the bucket in the background."""
+        """Start watching the bucket in the background."""
         self._hurry()
         self._follower.start()
         self._tasks = [
@@ -89,7 +91,7 @@ class RecordBucket:
         ]
 
     async def stop(self) -> None:
-        """Stop following the bucket. The bus continues. Further calls do nothing."""
+        """Stop watching the bucket, leaving the NATS connection open. Safe to call twice."""
         await self._follower.stop()
         if self._tasks:
             await end(*self._tasks)
@@ -97,42 +99,45 @@ class RecordBucket:
             await self._write_down()
 
     def on_bus(self, connected: bool) -> None:
-        """Process a change of the bus connection."""
+        """Handle the NATS connection going up or down."""
         if not connected:
             self._requests.lost()
             self._follower.disconnected()
 
     @property
     def fault(self) -> str:
-        """Why the bucket is not followed, empty while it is."""
+        """The reason why the bucket is not being watched, or "" if it is."""
         return self._follower.fault
 
     @property
     def loaded(self) -> bool:
-        """Whether all of it was read since the start, and told by `on_change`."""
+        """Whether the whole bucket has been read since startup and passed to `on_change`."""
         return self._caught_up and self._told
 
     def faults(self) -> Iterator[PartFault]:
-        """Yield a fault if the bucket has to be restored."""
+        """Yield a finding if the bucket has to be restored."""
         if self._follower.needs_restore:
             effect = "Existing certificates are still served, but none can be ordered or renewed."
             yield bucket_lost(self._name, self.fault, effect)
 
     def revision(self, key: str) -> int:
-        """Return what `write` expects of a record as it is known."""
+        """Return a record's last known revision, or 0 if the record does not exist."""
         entry = self.records.get(key)
         return 0 if entry is None else entry.revision
 
     async def write(self, key: str, value: bytes | None, expect: int) -> int:
-        """Replace a record at revision `expect`, 0 for a new one. Return the new revision.
+        """Write a record, or delete it if `value` is None. Return the new revision.
 
-        None deletes the record.
+        Args:
+            expect: The record's current revision, or 0 for a new record.
 
-        Raises Conflict if it has another revision, and StateUnavailable if it may not be stored.
+        Raises:
+            Conflict: The record has a different revision.
+            StateUnavailable: The write may not have been stored.
         """
         bucket = self._follower.bucket
         if self.fault or bucket is None:
-            raise StateUnavailable(self.fault or "not followed")
+            raise StateUnavailable(self.fault or "the certificate bucket is not being watched yet")
         headers = jetstream.put_headers(of_key=expect)
         if value is None:
             headers = jetstream.delete_headers(bucket, of_key=expect)
@@ -146,14 +151,14 @@ class RecordBucket:
             last = refused.last or 0
             if refused.code in jetstream.WRONG_SEQUENCE:
                 if expect == self.revision(key) == 0 < last <= self._revision:
-                    # The last write that we know of deleted it.
+                    # The conflict is with a delete marker that we have already seen.
                     return await self.write(key, value, last)
                 raise Conflict(last) from None
             # A malformed response does not say whether the write was stored.
             raise StateUnavailable(str(refused), sent=not refused.code) from None
 
     async def _stored(self, key: str, value: bytes | None, expect: int, why: str) -> int:
-        """Return the revision of a write whose response was lost, once the bucket shows it."""
+        """Wait for a write whose acknowledgment was lost to appear, and return its revision."""
         for _ in range(_LOOKS):
             found = self.records.get(key)
             if found is not None and found.revision > expect and found.value == value:
@@ -162,12 +167,12 @@ class RecordBucket:
         raise StateUnavailable(why, sent=True)
 
     def _hurry(self) -> None:
-        """Tell of orders in progress, which an authority may ask about, before all others."""
+        """Announce orders in progress first, because a CA may be about to validate them."""
         for key in self.records.urgent():
             self._on_change((key,))
 
     async def _tell(self) -> None:
-        """Tell of the records that are known from before the start."""
+        """Announce the records that were cached by an earlier run."""
         if self._revision:
             await asyncio.sleep(TELL_SECONDS)
             try:
@@ -200,26 +205,26 @@ class RecordBucket:
                 return
 
     async def _write_down(self) -> None:
-        """Wait until the disk has all that was taken."""
+        """Flush all received changes to disk."""
         try:
             self.records.reached(self._identity, self._revision)
             await asyncio.to_thread(self.records.tidy)
             self.unkept = ""
         except sqlite3.Error as error:
-            self.unkept = f"cannot be kept in {self.records.path} ({error})"
+            self.unkept = f"cannot be saved to {self.records.path} ({error})"
 
     def _unwritten(self, error: sqlite3.Error) -> Lost:
-        """Return the error after a failed write.
+        """Handle a failed file write and return the exception to raise.
 
-        What follows may be kept. Then this one would be missing, so all is read again.
+        Later writes may succeed and leave a gap in the file, so the whole bucket is read again.
         """
         self._identity = ""
-        self.unkept = f"cannot be kept in {self.records.path} ({error})"
+        self.unkept = f"cannot be saved to {self.records.path} ({error})"
         if is_damage(error):
             self._caught_up = False
             with contextlib.suppress(sqlite3.Error):
                 self.records.renew()
-        return Lost(f"it {self.unkept}")
+        return Lost(f"the bucket {self.unkept}")
 
     # ---- follow.BucketSink ----
 
@@ -238,7 +243,7 @@ class RecordBucket:
                 self.records.begin()
             except sqlite3.Error as error:
                 raise self._unwritten(error) from None
-            # Revisions of another bucket may be lower.
+            # A recreated bucket may have lower revisions.
             self._revision = sweep.floor
         self._sweep = sweep
         self._before = before
@@ -306,7 +311,7 @@ class RecordBucket:
         self._on_change([*sweep.seen, *gone] if sweep.replace else gone)
 
     def _keep_or_drop(self, key: str) -> bool:
-        """Process a record that the bucket lacks. Return whether this gateway keeps it."""
+        """Handle a record that is missing from the bucket. Return whether it is retained."""
         own = self.records.get(key)
         if own is not None and must_survive(own, time.time()):
             self.records.put(replace(own, revision=0))

@@ -1,7 +1,7 @@
-"""The records of the bucket in a file, which outlives a restart (contract 11.2, 9.9).
+"""A local SQLite copy of the certificate bucket that survives restarts (contract 11.2, 9.9).
 
-All processes of a gateway read it, so a certificate that nobody asks for takes no memory. SQLite
-keeps it whole when a process is killed. Private keys stay encrypted.
+All of a gateway's processes read this file, so unused certificates take no memory. SQLite keeps the
+file consistent if a process is killed. Private keys stay encrypted.
 """
 
 import contextlib
@@ -30,12 +30,12 @@ _log = logging.getLogger(__name__)
 
 
 def is_damage(error: sqlite3.Error) -> bool:
-    """Return whether the file has to be renewed. Other errors may pass."""
+    """Return whether an error means that the file is corrupt. Other errors may be transient."""
     return type(error) is sqlite3.DatabaseError
 
 
 class RecordReader(RecordFile):
-    """Reads whole entries. All methods raise sqlite3.Error."""
+    """Reads records with their metadata. All methods can raise sqlite3.Error."""
 
     def get(self, key: str) -> KeyValueEntry | None:
         """Return a record, or None if there is none."""
@@ -50,19 +50,21 @@ class RecordReader(RecordFile):
 
 
 class KeptRecords(RecordReader):
-    """Writes the file, too. `put` takes effect at once, or at `end` if all are replaced.
+    """Read-write access to the file. Outside a transaction, `put` takes effect immediately.
 
-    A record in a damaged part is missing until `check` has found the damage.
+    A record in a corrupt part of the file appears to be missing until `check` finds the damage.
     """
 
     def __init__(self, path: Path) -> None:
-        """Raises OSError if the file cannot be used. A damaged one is made anew."""
+        """Open the file, recreating it if it is corrupt. Raises OSError if it is unusable."""
         try:
             self._open(path)
         except sqlite3.OperationalError as error:
             raise OSError(0, str(error), str(path)) from None
         except sqlite3.DatabaseError as error:
-            _log.error("certificates: %s is made anew from the bucket: %s", path, error)
+            _log.error(
+                "certificates: %s is corrupt and will be rebuilt from the bucket: %s", path, error
+            )
             for suffix in ("", "-wal", "-shm"):
                 path.with_name(path.name + suffix).unlink(missing_ok=True)
             self._open(path)
@@ -70,12 +72,12 @@ class KeptRecords(RecordReader):
     def _open(self, path: Path) -> None:
         os.close(os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600))
         self._write = connect(path)
-        # Only `tidy` waits for the disk, in a thread.
+        # Only `checkpoint` syncs to disk, and it runs in a thread.
         for pragma in ("journal_mode = WAL", "wal_autocheckpoint = 0", "synchronous = OFF"):
             self._write.execute(f"PRAGMA {pragma}")
         self._write.executescript(_SCHEMA)
         super().__init__(path)
-        # What a start needs, whatever is damaged.
+        # Run the queries that startup needs, so that corruption affecting them is detected now.
         self.urgent()
         len(self)
 
@@ -98,21 +100,21 @@ class KeptRecords(RecordReader):
 
     @property
     def known(self) -> tuple[str, int]:
-        """The identity of the bucket, and a revision up to which the file has all writes."""
+        """The bucket's identity, and the revision up to which the file is complete."""
         identity, revision = self._read.execute("SELECT identity, revision FROM bucket").fetchone()
         return identity, revision
 
     def reached(self, identity: str, revision: int) -> None:
-        """Set `known`."""
+        """Store the bucket's identity and the revision up to which the file is complete."""
         self._write.execute("UPDATE bucket SET identity = ?, revision = ?", (identity, revision))
 
     def urgent(self) -> list[str]:
-        """Return the keys of all records but those of certificates without an order."""
+        """Return all keys except those of certificates with no order in progress."""
         question = """SELECT key FROM records WHERE instr(value, '"holder":""') = 0"""
         return [key for (key,) in self._read.execute(question)]
 
     def latest(self, key: str) -> int:
-        """Return the revision of a record as last written, 0 without one."""
+        """Return a record's revision, including uncommitted writes, or 0 if it does not exist."""
         question = "SELECT revision FROM records WHERE key = ?"
         row = self._write.execute(question, (key,)).fetchone()
         return 0 if row is None else int(row[0])
@@ -126,16 +128,16 @@ class KeptRecords(RecordReader):
         self._write.execute("INSERT OR REPLACE INTO records VALUES (?, ?, ?, ?)", row)
 
     def begin(self) -> None:
-        """Begin to replace all records. Until `end`, readers see the old ones."""
+        """Begin a transaction that replaces all records. Readers see the old ones until `end`."""
         self._write.execute("BEGIN IMMEDIATE")
 
     def end(self, *, keep: bool) -> None:
-        """End it. With `keep` False, nothing has changed."""
+        """Commit the transaction, or roll it back if `keep` is false."""
         if self._write.in_transaction:
             self._write.execute("COMMIT" if keep else "ROLLBACK")
 
     def renew(self) -> None:
-        """Empty a damaged file. Other processes go on with it."""
+        """Reset a corrupt file in place, so that other processes can keep it open."""
         self.end(keep=False)
         with contextlib.closing(sqlite3.connect(":memory:")) as empty:
             empty.executescript(_SCHEMA)
@@ -144,21 +146,21 @@ class KeptRecords(RecordReader):
     # ---- in a thread ----
 
     def check(self) -> None:
-        """Raise sqlite3.DatabaseError if the file is damaged. This reads all of it."""
+        """Scan the whole file, and raise sqlite3.DatabaseError if it is corrupt."""
         (found,) = self._column("PRAGMA quick_check(1)")
         if found != "ok":
             raise sqlite3.DatabaseError(found.splitlines()[-1])
 
     def others(self, seen: Collection[str] = ()) -> list[str]:
-        """Return the keys of all records but these."""
+        """Return all keys that are not in `seen`."""
         return [key for key in self._column("SELECT key FROM records") if key not in seen]
 
     def unstored(self) -> list[str]:
-        """Return the keys of the records that the bucket lacks, which have the revision 0."""
+        """Return the keys of records that are missing from the bucket, marked by revision 0."""
         return self._column("SELECT key FROM records WHERE revision = 0")
 
     def with_text(self, text: str) -> list[str]:
-        """Return the keys of all records whose value has this text."""
+        """Return the keys of all records whose value contains this text."""
         return self._column("SELECT key FROM records WHERE instr(value, ?)", text.encode())
 
     def _column(self, query: str, *parameters: bytes) -> list[str]:
@@ -167,7 +169,7 @@ class KeptRecords(RecordReader):
             return [value for (value,) in database.execute(query, parameters)]
 
     def tidy(self) -> None:
-        """Move the last writes from the log into the file, and wait for the disk."""
+        """Checkpoint the write-ahead log into the database file and sync it to disk."""
         with contextlib.closing(connect(self.path)) as database:
             database.execute("PRAGMA busy_timeout = 0")
             for mode in ("PASSIVE", "TRUNCATE"):

@@ -1,4 +1,4 @@
-"""`smartgw certs`: shows the certificates that gateways order, and the obstacles."""
+"""`smartgw certs`: lists, renews and replaces managed certificates."""
 
 import argparse
 from collections.abc import Iterator, Mapping, Sequence
@@ -37,23 +37,28 @@ def run(args: argparse.Namespace) -> int:
         path = f"{_PATH}/{segment(args.name)}"
         if args.action == "renew":
             api.post(f"{path}/renew")
-            text = f"a new certificate is ordered; smartgw certs show {args.name}"
+            text = f"Renewal requested. To check its progress, run: smartgw certs show {args.name}"
         else:
             files = {"certificate": _text(args.certificate), "key": _text(args.key)}
             api.put(path, files)
-            text = f"all gateways serve this certificate for {args.name}"
+            text = (
+                f"Uploaded the certificate for {args.name}. All gateways will serve it within "
+                "seconds."
+            )
         return print_result(args, {"name": args.name, "action": args.action}, [text])
     path = root_path(args.name) if args.action == "root" and args.name else _PATH
     found = api.get(path)
     if args.action == "show":
         found = _one(found["certificates"], args.name)
     elif args.action == "root" and args.name and not found["roots"]:
-        raise CommandError(f"no root of your own signs for {args.name}; see: smartgw certs")
+        raise CommandError(
+            f"no private root certificate exists for {args.name}; see: smartgw certs"
+        )
     return print_result(args, found, _lines(args.action, found))
 
 
 def root_path(name: str) -> str:
-    """Return where the API has the private root that signs for a hostname."""
+    """Return the API path that fetches the private root certificate for a hostname."""
     return f"{_PATH}?root_of={segment(name)}"
 
 
@@ -61,7 +66,7 @@ def _text(path: Path) -> str:
     try:
         return path.read_text(encoding="ascii")
     except (OSError, ValueError) as error:
-        raise CommandError(f"{path}: cannot be read ({error})") from None
+        raise CommandError(f"cannot read {path}: {error}") from None
 
 
 def _lines(action: str, found: Mapping[str, Any]) -> Iterator[str]:
@@ -69,7 +74,7 @@ def _lines(action: str, found: Mapping[str, Any]) -> Iterator[str]:
         case "root":
             if not found["roots"]:
                 remedy = 'write authorities = ["local"] under [certs], or name a HOSTNAME'
-                raise CommandError(f"the base domains have none; {remedy}")
+                raise CommandError(f"the base domains have no private root certificate; {remedy}")
             yield from "".join(found["roots"].values()).splitlines()
         case "account":
             yield from map("  ".join, sorted(found["accounts"].items()))
@@ -87,7 +92,7 @@ def _one(certificates: Sequence[Mapping[str, Any]], name: str) -> Mapping[str, A
         if name.lower() in (one["name"], *one["names"]):
             return one
     there = [str(one["name"]) for one in certificates]
-    raise CommandError(f"no certificate is ordered for {name}{did_you_mean(name, there)}")
+    raise CommandError(f"there is no managed certificate for {name}{did_you_mean(name, there)}")
 
 
 def _row(one: Mapping[str, Any]) -> list[str]:

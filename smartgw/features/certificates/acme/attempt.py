@@ -40,9 +40,10 @@ _MOST_ADDRESSES: Final = 8
 
 
 class OwnLook:
-    """Runs the checks.
+    """Runs the preflight checks for an order.
 
-    `judge` refuses addresses that must not be dialed. `port` is that of the authorities.
+    `check_address` rejects addresses that must not be dialed. `port` returns the port that CAs use
+    for HTTP validation.
     """
 
     def __init__(self, authority: Authority, judge: Judge, port: Callable[[], int]) -> None:
@@ -51,9 +52,9 @@ class OwnLook:
         self._port = port
 
     async def over_http(self, name: str, token: str, answer: str) -> str:
-        """Return what is wrong at one of the addresses of a hostname, or "" if all have the answer.
+        """Fetch the challenge from each address of a hostname. Return an error, or "" on success.
 
-        An address that must not be dialed is reported only if there is no other error.
+        A blocked address is reported only if there is no other error.
         """
         addresses = await self._authority.addresses(name)
         if not addresses:
@@ -71,7 +72,7 @@ class OwnLook:
         return min(faults, key=lambda one: one.startswith(ProofFault.ADDRESS_REFUSED), default="")
 
     async def caa(self, domain: str, question: CaaQuestion) -> CaaVerdict:
-        """Return whether the CAA records of a domain allow an authority to sign."""
+        """Check whether a domain's CAA records allow a CA to issue certificates."""
         look, verdict = CaaLook(domain, question), None
         while verdict is None:
             said = await self._authority.resolve(look.name, "CAA")
@@ -80,7 +81,7 @@ class OwnLook:
         return verdict
 
     async def persistent(self, domain: str) -> list[str]:
-        """Return the persistent proofs of a domain."""
+        """Return the domain's dns-persist-01 TXT records."""
         said = await self._authority.resolve(f"{PERSIST_LABEL}.{proven_at(domain)}", "TXT")
         return [text.decode("utf-8", "replace") for text in said.texts]
 
@@ -115,11 +116,13 @@ class Orderer:
     async def order(
         self, order: HeldOrder, site: Site, authority: str, used: Used
     ) -> Consequence | None:
-        """Run an order and store its progress. Return the consequence of a refusal, or None.
+        """Run an order and store its progress. Return how to retry if it failed, or None.
 
-        Raises Conflict if another gateway has taken over, and StateUnavailable.
+        Raises:
+            Conflict: Another gateway has taken over the order.
+            StateUnavailable: The order's progress cannot be stored.
         """
-        _log.info("certificates: ordering that of %s from %s", site.names[0], authority)
+        _log.info("certificates: ordering a certificate for %s from %s", site.names[0], authority)
         keeping = asyncio.create_task(order.keep(), name="certificate lease")
         doing = asyncio.create_task(self._sign(order, site, authority, used), name="certificate")
         follows = None
@@ -139,14 +142,17 @@ class Orderer:
             for task in (keeping, doing):
                 task.cancel()
             if order.shown_at is not None:
-                # The next order replaces what stays there; the certificate must not be lost for it.
+                # A failed cleanup must not lose the certificate. The next order overwrites the
+                # record.
                 with contextlib.suppress(NotOrdered, StateUnavailable):
                     await self._proofs.put(order.shown_at, ())
         await order.write(after)
         if after.reason:
-            _log.warning("certificates: none for %s: %s", site.names[0], after.reason)
+            _log.warning(
+                "certificates: cannot obtain a certificate for %s: %s", site.names[0], after.reason
+            )
         else:
-            _log.info("certificates: that of %s is in force", site.names[0])
+            _log.info("certificates: the new certificate for %s is active", site.names[0])
         return follows
 
     async def _sign(
@@ -172,7 +178,8 @@ class Orderer:
             asyncio.run_coroutine_threadsafe(shown, loop).result()
 
         # A tenant's orders run one at a time, because two of its names can share a DNS challenge
-        # record. Its servers decide how long validation takes, so nobody else waits for them.
+        # record. The tenant's servers control how long validation takes, so other tenants must not
+        # wait in the same queue.
         queue = "gateway" if site.app_id is None else f"tenant {before.tenant}"
         async with self._ordering.setdefault(queue, asyncio.Lock()):
             return await in_thread(lambda: account.order(wanted, prove))
@@ -188,7 +195,7 @@ class Orderer:
         *,
         public: bool,
     ) -> list[Way]:
-        """Return the possible proofs for a site, best first. Raises NotOrdered."""
+        """Return the usable challenge types, best first. Raises PreflightFailed."""
         name, record = site.names[0], order.record
         open_ways, fault = set[Way](), ""
         caa = {site.way: await self._caa(site, facts, site.way)}
@@ -200,7 +207,7 @@ class Orderer:
             if not fault:
                 order.record = replace(order.record, unseen=False)
             elif record.unseen or (
-                # An authority within a company may get there.
+                # An internal CA may be able to reach a private address.
                 fault.startswith(ProofFault.ADDRESS_REFUSED) and not public
             ):
                 fault = ""
@@ -223,7 +230,7 @@ class Orderer:
         return [found, *(way for way in open_ways if way is not found and not caa[way])]
 
     async def _persists(self, site: Site, facts: AuthorityFacts) -> bool:
-        """Return whether all names of a site have a persistent proof."""
+        """Return whether every name of a site has a valid dns-persist-01 record."""
         question = CaaQuestion(facts.signs_as, facts.account, Way.DNS_PERSIST)
         for name in site.names:
             texts = await self.looks.persistent(name)
@@ -233,28 +240,32 @@ class Orderer:
         return True
 
     async def _caa(self, site: Site, facts: AuthorityFacts, way: Way) -> str:
-        """Return why the CAA records forbid an order, or ""."""
+        """Return the reason why the CAA records prevent an order, or "" if they allow it."""
         if not facts.signs_as:
             return ""
         question = CaaQuestion(facts.signs_as, facts.account, way)
         for name in site.names:
             verdict = await self.looks.caa(name, question)
             if verdict is CaaVerdict.UNCLEAR:
-                return f"{ProofFault.NO_ANSWER}: the DNS of {name} does not answer for CAA records"
+                return (
+                    f"{ProofFault.NO_ANSWER}: the name servers of {name} do not answer CAA queries"
+                )
             if verdict is CaaVerdict.FORBIDDEN:
-                wanted = f"{facts.signs_as[0]} for the account {facts.account} by {way.value}"
-                return f"{Obstacle.CAA}: the records of {name} do not allow {wanted}"
+                wanted = (
+                    f"{facts.signs_as[0]} with account {facts.account} and challenge {way.value}"
+                )
+                return f"{Obstacle.CAA}: the CAA records of {name} do not allow {wanted}"
         return ""
 
     async def _unreachable(self, order: HeldOrder, name: str) -> str:
-        """Return why an authority would not find the answer at a hostname, or ""."""
+        """Return the reason why an HTTP challenge would fail for a hostname, or "" if none."""
         token = secrets.token_urlsafe(32)
         answer = f"{token}.{secrets.token_urlsafe(32)}"
         await order.write(replace(order.record, answers=((token, answer),)))
         await self._witnesses.agree(order.revision)
         if fault := await self.looks.over_http(name, token, answer):
             return fault
-        # Other clusters look now: earlier, the answer would not be at every gateway yet.
+        # Ask other clusters to check only now that every gateway serves the response.
         await order.write(replace(order.record, looking=True))
         clusters = self._settings().section(DomainsConfig).clusters or 2
         return await self._witnesses.fault_elsewhere(token, clusters - 1)
@@ -264,7 +275,7 @@ class Orderer:
     async def _prove(
         self, order: HeldOrder, proofs: Sequence[ChallengeProof], place: str | None
     ) -> None:
-        """Wait until every worker of every gateway serves the answer to the challenge."""
+        """Publish the challenge responses and wait until they are visible everywhere."""
         if not proofs:
             return
         if place is None:
@@ -277,12 +288,12 @@ class Orderer:
             await self._proofs.put(place, values)
             await self._proofs.shown(place, values)
 
-    # ---- what came of it ----
+    # ---- after the order ----
 
     def _issued(
         self, record: CertificateRecord, authority: str, chain: bytes, key: bytes
     ) -> CertificateRecord:
-        """Return the record with a new certificate. Raises CertificateRefused."""
+        """Return the record for a newly issued certificate. Raises CertificateRefused."""
         now = self._wall()
         found = read(chain, key, now, record.names)
         issues = [at for at in record.issues if at > now - 7 * DAY]

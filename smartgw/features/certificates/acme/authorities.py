@@ -1,7 +1,7 @@
-"""The certificate authorities: public ones by ACME, and a private one for other names (9.1, 9.5).
+"""Manages ACME accounts and the private CA for non-public names (contract 9.1, 9.5).
 
-All gateways share one account key. A lost key is not replaced automatically, because the CAA
-records of tenants may name the account.
+All gateways share one account key. A lost key is not replaced automatically, because tenants' CAA
+records may refer to the account.
 """
 
 import asyncio
@@ -24,7 +24,7 @@ from smartgw_certs.local import LocalAuthority, new_authority, read_authority
 LOCAL: Final = "local"
 KNOWN: Final = {"letsencrypt": "https://acme-v02.api.letsencrypt.org/directory"}
 _UNSIGNED: Final = SPECIAL_USE | {"test", "example"}
-"""Below these no public authority signs (RFC 6761)."""
+"""Top-level domains that public CAs do not issue certificates for (RFC 6761)."""
 
 
 _AGAIN: Final = 20.0
@@ -35,7 +35,7 @@ _log = logging.getLogger(__name__)
 
 
 class Authorities:
-    """The authorities in `certs.authorities`."""
+    """The configured CAs and this gateway's accounts with them."""
 
     def __init__(
         self,
@@ -53,17 +53,17 @@ class Authorities:
         self._account_key = b""
 
     def names(self, name: str) -> tuple[str, ...]:
-        """Return the authorities that may sign for a hostname, in order of preference."""
+        """Return the CAs that may issue for a hostname, in order of preference."""
         named, top = self._settings().section(CertsConfig).authorities, name.rpartition(".")[2]
         public = all(authority in KNOWN or authority == LOCAL for authority in named)
-        # An authority within a company may sign any name that leads to more than one machine.
+        # An internal ACME CA may issue for any name except localhost.
         return (LOCAL,) if top == "localhost" or (public and top in _UNSIGNED) else named
 
     async def account(self, authority: str) -> Account:
-        """Return the account with an authority. Raises StateUnavailable, Locked."""
+        """Return the account with a CA. Raises StateUnavailable or Locked."""
         key = await self._secret(ACCOUNT, lambda: (new_account_key(), {}))
         if key[0] != self._account_key:
-            # A restore can bring back an earlier account.
+            # Restoring a backup can bring back an earlier account key.
             self._account_key = key[0]
             self._accounts.clear()
         account = self._accounts.get(authority)
@@ -86,8 +86,9 @@ class Authorities:
         return account
 
     async def register(self) -> None:
-        """Create the accounts with all authorities, because CAA records may have to name them
-        before an order, and bring their contact addresses up to date.
+        """Register an account with every CA and update its contact address.
+
+        This happens ahead of the first order, because CAA records may need the account URL.
         """
         authorities = self._settings().section(CertsConfig).authorities
         await asyncio.gather(*(self._register(name) for name in authorities if name != LOCAL))
@@ -99,7 +100,9 @@ class Authorities:
                 await in_thread(account.ask)
                 break
             except (OrderFailed, StateUnavailable, Locked) as error:
-                _log.info("certificates: no account with %s yet: %s", authority, error)
+                _log.info(
+                    "certificates: cannot register an account with %s yet: %s", authority, error
+                )
                 await asyncio.sleep(_AGAIN)
         while account.contact is not None:
             try:
@@ -111,10 +114,7 @@ class Authorities:
                 await asyncio.sleep(_CONTACT_RETRY)
 
     async def own(self, name: str) -> LocalAuthority:
-        """Return the private authority that may sign for a hostname.
-
-        Raises StateUnavailable, Locked.
-        """
+        """Return the private CA for a hostname. Raises StateUnavailable or Locked."""
         domain = self._domain_of(name)
 
         def make() -> tuple[bytes, dict[str, str]]:
@@ -124,14 +124,14 @@ class Authorities:
         return _checked(domain, *await self._secret(root_key(domain), make))
 
     def urls(self) -> dict[str, str]:
-        """Return the URL of the account with each authority that was used since the start."""
+        """Return the account URL for each CA that has been used since startup."""
         known = ((name, account.facts) for name, account in self._accounts.items())
         return {name: facts.account for name, facts in known if facts is not None}
 
     def roots(self, name: str | None) -> dict[str, str]:
-        """Return private root certificates in PEM, by their domain.
+        """Return the private root certificates in PEM format, keyed by domain.
 
-        With a hostname, return only the root that signs for it. Else those of the base domains.
+        The result contains the root for `name`, or the base domains' roots if `name` is None.
         """
         found = {}
         for domain in self._settings().base_domains if name is None else [self._domain_of(name)]:
@@ -149,30 +149,30 @@ class Authorities:
     async def _secret(
         self, record: str, make: Callable[[], tuple[bytes, dict[str, str]]]
     ) -> tuple[bytes, dict[str, str]]:
-        """Return the secret and the other members of a record. The first gateway creates it."""
+        """Return a record's secret and its other fields, creating the record if necessary."""
         async with self._making:
             if self._bucket.records.get(record) is None:
                 secret, members = make()
                 sealed = self._vault.seal(record, secret)
-                with contextlib.suppress(Conflict):  # another gateway was first
+                with contextlib.suppress(Conflict):  # another gateway won the race
                     await self._bucket.write(record, encode({**members, "key": sealed}), 0)
                     return secret, members
-            while (entry := self._bucket.records.get(record)) is None:  # noqa: ASYNC110 - of others
+            while (entry := self._bucket.records.get(record)) is None:  # noqa: ASYNC110 - written by another gateway
                 await asyncio.sleep(_SOON)
         return self._open(record, entry.value or b"{}")
 
     def _open(self, record: str, value: bytes) -> tuple[bytes, dict[str, str]]:
-        """Raises Locked."""
+        """Decode a record and decrypt its secret. Raises Locked."""
         try:
             members = decode(value)
         except ValueError as error:
-            raise Locked(f"altered: {error}") from None
+            raise Locked(f"the record was altered: {error}") from None
         return self._vault.open(record, str(members.pop("key", ""))), members
 
 
 def _checked(domain: str, key: bytes, members: dict[str, str]) -> LocalAuthority:
-    """Return the private authority. Raises Locked if its root was replaced without its key."""
+    """Return the private CA. Raises Locked if its root does not match its key."""
     try:
         return read_authority(str(members.get("root")).encode(), key)
     except ValueError as error:
-        raise Locked(f"the authority for {domain} was altered: {error}") from None
+        raise Locked(f"the private CA for {domain} was altered: {error}") from None

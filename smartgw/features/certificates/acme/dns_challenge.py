@@ -1,5 +1,6 @@
-"""Publishes TXT records for ACME challenges, in the gateway's zones or by updates of others (9.1,
-9.2).
+"""Publishes TXT records for ACME DNS challenges (contract 9.1, 9.2).
+
+Records go into the gateway's own zones, or to external name servers through dynamic updates.
 """
 
 import asyncio
@@ -21,7 +22,7 @@ from smartgw_dns.zones.zone import RRset
 LABEL: Final = "_acme-challenge"
 TXT: Final = 16
 SPREAD: Final = 2.0
-"""Seconds within which all gateways know what one has written (7.5)."""
+"""Seconds within which a zone change reaches every gateway (7.5)."""
 _TTL: Final = 30
 _LOOKS: Final = 60
 _ATTEMPTS: Final = 10
@@ -29,12 +30,12 @@ _MAX_ALIASES: Final = 8
 
 
 class DnsProofs:
-    """Publishes the records.
+    """Publishes DNS challenge records and waits for them to propagate.
 
     Args:
-        nameserver: returns the gateway's DNS server.
-        updated: returns the zones on other servers.
-        authority: follows aliases into these zones.
+        nameserver: Returns the gateway's DNS server.
+        external_zones: Returns the zones on other servers that accept dynamic updates.
+        resolver: Follows CNAME records that lead into these zones.
     """
 
     def __init__(
@@ -48,8 +49,8 @@ class DnsProofs:
         self._authority = authority
 
     async def place(self, domain: str) -> str | None:
-        """Return the name where an authority looks for a domain's record, or None if it cannot be
-        changed.
+        """Return the name of a domain's challenge record, or None if it is not in a
+        writable zone.
         """
         name = f"{LABEL}.{domain}"
         for _ in range(_MAX_ALIASES):
@@ -61,10 +62,11 @@ class DnsProofs:
         return name if ours else None
 
     async def put(self, name: str, values: Sequence[str]) -> None:
-        """Replace the values of a name. An empty list removes the record.
+        """Replace the TXT values of a name. An empty list removes the record.
 
-        Raises StateUnavailable if they may not be stored, and NotOrdered if another server refuses
-        them.
+        Raises:
+            StateUnavailable: The change may not have been stored.
+            PreflightFailed: An external name server rejected the update.
         """
         if (zone := self._others_zone(name)) is not None:
             try:
@@ -79,7 +81,7 @@ class DnsProofs:
             served, origin = self._nameserver(), self._origin(name)
             before = None if origin is None else served.zones.version(origin)
             if origin is None or before is None or served.store is None:
-                raise StateUnavailable(f"no zone of ours has {name}")
+                raise StateUnavailable(f"no hosted zone contains {name}")
             after = edit(before.zone, [change])
             try:
                 await served.store.put(before, after, {owner.lower(), origin})
@@ -87,10 +89,12 @@ class DnsProofs:
                 await served.store.durable.look()
             else:
                 return
-        raise StateUnavailable(f"others change the zone of {name} all the time")
+        raise StateUnavailable(
+            f"cannot update the zone of {name} because of repeated concurrent changes"
+        )
 
     async def shown(self, name: str, values: Collection[str]) -> None:
-        """Wait until all name servers return these values. Raises NotOrdered if some do not."""
+        """Wait until all name servers return these values. Raises PreflightFailed on timeout."""
         ours = self._others_zone(name) is None
         if ours:
             await asyncio.sleep(SPREAD)
@@ -108,9 +112,7 @@ class DnsProofs:
         raise NotOrdered(f"{ProofFault.NOT_EVERYWHERE}: {', '.join(late) or 'no name server'}")
 
     def _others_zone(self, name: str) -> UpdatedZone | None:
-        """Return the zone on another server that has a name, unless one of the gateway's zones has
-        it.
-        """
+        """Return the external zone that contains a name, unless a hosted zone contains it."""
         if self._origin(name) is not None:
             return None
         found = (zone for zone in self._updated() if zone.has(name))

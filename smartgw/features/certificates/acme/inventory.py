@@ -14,7 +14,7 @@ from smartgw.state.desired import Desired
 from smartgw_certs.admission import LOST_AFTER, Obstacle
 
 PLATFORM: Final = ""
-"""Stands in for a tenant, for the gateway's own names and for apps without a tenant."""
+"""The pseudo-tenant for the gateway's own hostnames and for apps without a tenant."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,4 +1,4 @@
-"""An order that this gateway holds. It renews the order's record to keep it (9.3)."""
+"""The lease that a gateway holds on an order, renewed by rewriting its record (contract 9.3)."""
 
 import asyncio
 import contextlib
@@ -16,12 +16,12 @@ from smartgw_certs.admission import EVERY, LOST_AFTER
 T = TypeVar("T")
 
 PATIENCE: Final = LOST_AFTER / 2
-"""Seconds for which a write is tried: the last one was up to 20 s earlier, and lasts for 60 s."""
+"""Seconds to retry a write. The lease lasts 60 s and was last renewed up to 20 s ago."""
 _AGAIN: Final = 0.5
 
 
 def in_thread(work: Callable[[], T]) -> "asyncio.Future[T]":
-    """Call `work` in a daemon thread, so that the process can end meanwhile."""
+    """Run `work` in a daemon thread, so that it does not block process exit."""
     loop = asyncio.get_running_loop()
     done: asyncio.Future[T] = loop.create_future()
 
@@ -47,17 +47,17 @@ def in_thread(work: Callable[[], T]) -> "asyncio.Future[T]":
 
 
 class NotOrdered(Exception):
-    """An order would fail, according to the gateway's own checks. The message says why."""
+    """The order would fail, according to the gateway's preflight checks."""
 
 
 class HeldOrder:
-    """The order.
+    """This gateway's lease on a certificate order.
+
+    Writes raise Conflict if another gateway has taken over, and StateUnavailable if NATS is down.
 
     Attributes:
-        record: the last stored version, at `revision`.
-        shown_at: name of the TXT record.
-
-    Every write raises Conflict if another gateway has taken over, and StateUnavailable.
+        record: The last stored record, which has the revision `revision`.
+        txt_name: The name of the published DNS challenge record, if any.
     """
 
     def __init__(self, bucket: RecordBucket, record: CertificateRecord, revision: int) -> None:
@@ -68,14 +68,15 @@ class HeldOrder:
         self._one = asyncio.Lock()
 
     async def write(self, record: CertificateRecord | None = None) -> None:
-        """Write the next step, or the present one again.
+        """Store the order's next step, or rewrite the current record to renew the lease.
 
-        While the state is away, it tries again: given up, the order would be held for a minute.
+        The write is retried while NATS is unavailable, because an abandoned lease would block the
+        order for a minute.
         """
         until = time.monotonic() + PATIENCE
         while True:
             try:
-                # Whoever ends this writes next, and has to know the revision that it has made.
+                # Shield the write: after a cancellation, the next write needs its revision.
                 writing = asyncio.ensure_future(self._write(record))
                 writing.add_done_callback(lambda done: done.cancelled() or done.exception())
                 return await asyncio.shield(writing)
@@ -90,19 +91,19 @@ class HeldOrder:
             key, value = certificate_key(record.names[0]), record.encode()
             there = self._bucket.records.get(key)
             if there is not None and there.revision > self.revision and there.value == value:
-                self.revision = there.revision  # a write whose answer was lost
+                self.revision = there.revision  # the write succeeded, but its ack was lost
             else:
                 self.revision = await self._bucket.write(key, value, self.revision)
             self.record = record
 
     async def keep(self, every: float = EVERY) -> None:
-        """Store the record again every `every` seconds, to keep the order."""
+        """Renew the lease every `interval` seconds until canceled."""
         while True:
             await asyncio.sleep(every)
             await self.write()
 
     async def release(self) -> None:
-        """Give up an unfinished order, so that another gateway can take it at once."""
+        """Release an unfinished order, so that another gateway can take it over immediately."""
         with contextlib.suppress(Conflict, StateUnavailable):
             free = replace(self.record, holder="", answers=(), looking=False)
             await asyncio.shield(self._write(free))

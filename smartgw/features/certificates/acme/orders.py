@@ -1,8 +1,7 @@
 """Decides whether a certificate can be ordered and from which CA, and runs the order (9.2, 9.3).
 
-Recent orders are counted from the stored records, to stay within each CA's rate limits.
-
-The record of a certificate names the gateway that orders it. All gateways serve the result.
+Recent orders are counted from the stored records, to stay within each CA's rate limits. A
+certificate's record names the gateway that is ordering it, and all gateways serve the result.
 """
 
 import asyncio
@@ -37,20 +36,20 @@ _ORDER_TERM: Final = 3 * HOUR
 
 
 class RecentOrders:
-    """The names with an order in the last 7 days."""
+    """Tracks the orders of the last 7 days, to stay within the CA's rate limits."""
 
     def __init__(self) -> None:
         self._times: dict[str, tuple[Sequence[int], Sequence[int], str]] = {}
 
     def note(self, record: CertificateRecord, now: float) -> None:
-        """Record the present state of a certificate."""
+        """Track a certificate's recent issuances and failures."""
         if max((*record.issues, *record.lately), default=0) > now - _DOMAIN_TERM:
             self._times[record.names[0]] = record.issues, record.lately, record.tenant
 
     def used(self, name: str, now: float, tenant: str = "") -> Used:
-        """Return the counts that apply to a name of a tenant, or of the platform if that is empty.
+        """Return the rate limit usage for a name. An empty `tenant` means the platform.
 
-        The first call loads the list of public suffixes.
+        The first call loads the public suffix list.
         """
         domain = registered(proven_at(name))
         orders = of_domain = of_name = of_tenant = 0
@@ -143,7 +142,8 @@ class OrderRunner:
         if (paused := self.pause_of(tenant).until - now) > 0:
             return min(paused, RECHECK_SECONDS)
         stored = inventory.get(name)
-        # Read later, it could be that of another gateway's order, which ours would replace.
+        # Read the revision together with the record. A later read could return the revision of
+        # another gateway's order, which we would then overwrite.
         revision = inventory.bucket.revision(certificate_key(name))
         wanted = Wanted(
             name,
@@ -197,10 +197,10 @@ class OrderRunner:
         return 0.0
 
     async def renew(self, name: str) -> bool:
-        """Order a certificate now. Return False if none has this name.
+        """Request a new certificate now. Return False if no certificate has this name.
 
-        If the gateway's own checks prevented the order, they are skipped, because some routers
-        block connections from inside to the public address.
+        If the preflight checks blocked the last order, they are skipped, because some routers block
+        connections from inside the network to its public address.
 
         Raises:
             Conflict: An order is in progress.

@@ -1,8 +1,7 @@
-"""Knows when all gateways give an authority the same answer, and what other clusters see (9.2,
-9.3).
+"""Tracks challenge propagation across gateways, and cross-cluster checks (contract 9.2, 9.3).
 
-Each gateway writes to the bucket which revision all its processes serve. The gateway with an order
-waits for the others.
+Each gateway reports in the bucket which revision all of its processes serve. The gateway that runs
+an order waits for these reports before it asks the CA to validate.
 """
 
 import asyncio
@@ -21,29 +20,29 @@ from smartgw_hosts.tasks import end
 
 GATEWAYS: Final = "gateways"
 PATIENCE: Final = 10.0
-"""Seconds for a gateway that does not answer; the next orders do not wait for it."""
+"""Seconds to wait for a gateway. Later orders skip a gateway that did not respond."""
 PRESENT: Final = 6 * 3_600.0
-"""Seconds between two writes of a gateway without orders; after two it is gone."""
+"""Seconds between an idle gateway's reports. After two missed reports it is considered gone."""
 MOST_LOOKS: Final = 100
-"""Looks under way at once, and results that are kept."""
+"""The maximum number of concurrent checks, and of stored check results."""
 _FORGOTTEN: Final = 7 * 86_400.0
-"""Seconds after its last write until a gateway's record is deleted."""
+"""Seconds after its last write until a gateway's report is deleted."""
 _STEP: Final = 0.02
 
 _log = logging.getLogger(__name__)
 
 Look = Callable[[str, str, str], Awaitable[str]]
-"""Looks at a hostname for a token's answer; returns what is wrong, empty if it is there."""
+"""Fetches a challenge, given a hostname, token and expected body. Returns an error or ""."""
 
 
 @dataclass(frozen=True, slots=True)
 class Witness:
-    """The report of one gateway.
+    """The status that one gateway publishes in the bucket.
 
     Attributes:
-        shows: revision of the bucket that all its processes serve.
-        seen: the result of a check for another cluster, by token; empty if there was no error.
-        seals: id of the key with which it encrypts secrets.
+        shows: The bucket revision that all of the gateway's processes serve.
+        seen: The results of checks run for other clusters, by token. Empty means success.
+        seals: The ID of the key that the gateway encrypts secrets with.
     """
 
     cluster: str
@@ -54,10 +53,10 @@ class Witness:
 
 
 class Witnesses:
-    """The reports of all gateways.
+    """Publishes this gateway's report and tracks the reports of the other gateways.
 
-    `shown` returns a check of whether all processes of this gateway have the changes made before
-    that call.
+    `sync_barrier` returns a function that says whether all processes of this gateway have applied
+    the changes made before the barrier was created.
     """
 
     def __init__(
@@ -80,15 +79,15 @@ class Witnesses:
         self._task: asyncio.Task[None] | None = None
 
     def start(self) -> None:
-        """Start to report for this gateway."""
+        """Start publishing this gateway's report."""
         self._task = asyncio.create_task(self._run(), name="certificate witness")
 
     async def stop(self) -> None:
-        """Stop reporting."""
+        """Stop publishing and cancel running checks."""
         await end(*self._looks, self._task)
 
     def changed(self, key: str) -> None:
-        """Process the report of another gateway."""
+        """Process a changed gateway report."""
         entry = self._bucket.records.get(key)
         self._others.pop(key, None)
         self._silent.discard(key)
@@ -99,18 +98,18 @@ class Witnesses:
             try:
                 self._others[key] = entry.time, Witness(**decode(entry.value))
             except (ValueError, TypeError) as error:
-                _log.error("certificates: what a gateway says of itself is ignored: %s", error)
+                _log.error("certificates: ignoring an invalid gateway report: %s", error)
         self._heard.set()
 
     def confirm(self, revision: int) -> None:
-        """Report soon that this gateway serves a revision, because another one waits for it."""
-        # A bucket that was made anew counts from 1 again.
+        """Schedule a report that this gateway serves a revision that another gateway waits for."""
+        # Revisions restart at 1 in a recreated bucket.
         shows = min(self._own.shows, self._bucket.known[1])
         self._own = replace(self._own, shows=max(shows, revision))
         self._wake.set()
 
     def look(self, holder: str, name: str, token: str, answer: str) -> None:
-        """Check for a gateway of another cluster whether a hostname leads here."""
+        """Run an HTTP preflight check on behalf of a gateway in another cluster."""
         asking = self._others.get(_key(holder))
         if asking is None or asking[1].cluster == self._own.cluster:
             return
@@ -127,21 +126,21 @@ class Witnesses:
             task.add_done_callback(self._looks.discard)
 
     def share(self, key: str) -> float:
-        """Return a number in [0, 1) that depends on the key and the gateway."""
+        """Return a stable hash of the key and this gateway's name, in the range [0, 1)."""
         return _share(self._own.gateway, key)
 
     def is_ours(self, key: str) -> bool:
-        """Return whether this gateway does a task that only one should do."""
+        """Return whether rendezvous hashing assigns the task with this key to this gateway."""
         there = [_share(one.gateway, key) for _, one in self._there()]
         return self.share(key) >= max(there, default=0.0)
 
     def seal_otherwise(self) -> bool:
-        """Return whether a gateway encrypts secrets with another key than this one."""
+        """Return whether any other gateway encrypts secrets with a different key."""
         return any(one.seals != self._own.seals for _, one in self._there())
 
     async def agree(self, revision: int) -> None:
         """Wait until all gateways serve this revision of the bucket."""
-        while self._bucket.known[1] < revision:  # noqa: ASYNC110 - another task reads it
+        while self._bucket.known[1] < revision:  # noqa: ASYNC110 - updated by another task
             await asyncio.sleep(_STEP)
         await self._all_show()
 
@@ -152,17 +151,17 @@ class Witnesses:
         self._silent.update(late())
 
     async def fault_elsewhere(self, token: str, clusters: int) -> str:
-        """Return an error that other clusters see at a hostname, or "".
+        """Return an error from the other clusters' preflight checks, or "" if they passed.
 
-        It is "" if `clusters` of them, or all that exist, see no error.
+        The checks pass when `clusters` other clusters succeed, or all of them if there are fewer.
         """
         there = {one.cluster for _, one in self._there()} - {self._own.cluster}
         enough = min(clusters, len(there))
 
         def found() -> dict[str, str]:
-            seen = dict.fromkeys(there, "it did not look in time")
+            seen = dict.fromkeys(there, "the check timed out")
             for _, one in self._there():
-                # One gateway of a cluster that gets there is enough.
+                # A cluster passes if any one of its gateways succeeds.
                 if token in one.seen and seen.get(one.cluster):
                     seen[one.cluster] = one.seen[token]
             return seen
@@ -184,9 +183,9 @@ class Witnesses:
                 yield key, one
 
     async def _all_show(self) -> None:
-        """Wait until all processes of this gateway know what it knows of the bucket."""
+        """Wait until all processes of this gateway have applied the known bucket changes."""
         shown = self._shown()
-        while not shown():  # noqa: ASYNC110 - other processes have no event to wait for
+        while not shown():  # noqa: ASYNC110 - no cross-process event to wait on
             await asyncio.sleep(_STEP)
 
     async def _until(self, done: Callable[[], bool], seconds: float) -> None:
@@ -212,7 +211,7 @@ class Witnesses:
                 for key in [key for key, (at, _) in self._others.items() if at < gone]:
                     await self._bucket.write(key, None, self._bucket.revision(key))
             except (Conflict, StateUnavailable):
-                # Our last write has not come back yet, or the bus is away.
+                # Our last write has not been delivered back to us yet, or NATS is unavailable.
                 await asyncio.sleep(10 * _STEP)
                 self._wake.set()
 

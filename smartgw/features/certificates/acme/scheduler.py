@@ -51,13 +51,14 @@ from smartgw_hosts.tasks import end, wait_at_most
 
 _SLICE: Final = 0.004
 _SLICE_PAUSE: Final = 0.016
-"""Seconds of work, and seconds for others."""
+"""Seconds to yield to other tasks between two slices of work."""
 
 
 class Backlog:
-    """Create it in its loop, and `stop` it.
+    """A deduplicating work queue that runs in short time slices on the event loop.
 
-    It begins after `delay` seconds. `on_done` is called when nothing is left.
+    Processing begins after `delay` seconds, and `on_done` is called whenever the queue empties.
+    Create it on its event loop and call `stop` when done.
     """
 
     def __init__(self, on_done: Callable[[], None], delay: float) -> None:
@@ -68,17 +69,17 @@ class Backlog:
         self._next: asyncio.Handle | None = None
 
     def __bool__(self) -> bool:
-        """Return whether something is left."""
+        """Return whether any work is pending."""
         return bool(self._due)
 
     def add(self, handle: Callable[[str], None], keys: Iterable[str]) -> None:
-        """Call `handle` soon for each of these. Until then, a repetition counts once."""
+        """Queue a call to `handle` for each key, unless that call is already queued."""
         self._due.update(dict.fromkeys((handle, key) for key in keys))
         if self._due and self._next is None:
             self._next = self._loop.call_at(self._begin, self._go_on)
 
     def stop(self) -> None:
-        """Forget what is left."""
+        """Discard the pending work."""
         self._due.clear()
 
     def _go_on(self) -> None:
@@ -95,13 +96,13 @@ class Backlog:
 
 EVERY: Final = 6 * HOUR
 _PAUSE: Final = 0.05
-"""Seconds between two questions: 100,000 certificates take less than two hours."""
+"""Seconds between two requests, so that 100,000 certificates take under two hours."""
 
 _log = logging.getLogger(__name__)
 
 
 class RenewalWindows:
-    """Create it in its loop, pass each new certificate, and `stop` it."""
+    """Polls the CAs for each certificate's suggested renewal window (RFC 9773)."""
 
     def __init__(
         self,
@@ -120,15 +121,15 @@ class RenewalWindows:
         self._task: asyncio.Task[None] | None = None
 
     def start(self) -> None:
-        """Start to ask."""
+        """Start polling."""
         self._task = asyncio.create_task(self._run(), name="renewal windows")
 
     async def stop(self) -> None:
-        """Stop asking."""
+        """Stop polling."""
         await end(self._task)
 
     def follow(self, record: CertificateRecord, *, fresh: bool) -> None:
-        """Ask about a certificate: at once if it is `fresh`, otherwise within 6 hours."""
+        """Start polling for a certificate: immediately if it is `fresh`, or else within 6 hours."""
         name = record.names[0]
         if record.authority not in ("", LOCAL) and self._followed.get(name) != record.id:
             self._followed[name] = record.id
@@ -159,7 +160,7 @@ class RenewalWindows:
                 continue
 
     async def _ask(self, name: str, id: str) -> float | None:
-        """Return the seconds until the next question, or None if the certificate was replaced."""
+        """Update a renewal window. Return the seconds to the next poll, or None to stop polling."""
         key = certificate_key(name)
         entry = self._bucket.records.get(key)
         if entry is None or entry.value is None:
@@ -167,7 +168,7 @@ class RenewalWindows:
         try:
             record = CertificateRecord.decode(key, entry.value)
         except ValueError:
-            return None  # another one is ordered in its place
+            return None  # a new order will replace the invalid record
         if record.id != id:
             return None
         if not self._witnesses.is_ours(key) or record.not_after < self._wall():
@@ -175,28 +176,29 @@ class RenewalWindows:
         try:
             account = await self._authorities.account(record.authority)
             window, again = await in_thread(lambda: account.renewal_window(id))
-            # A time before 1970 would make the record unreadable, and its certificate with it.
+            # A negative timestamp would make the whole record, including the certificate, invalid.
             span = (0, 0) if window is None else (max(0, window.start), max(0, window.end))
             if span != record.window and not record.holder:
                 await self._bucket.write(key, replace(record, window=span).encode(), entry.revision)
         except (OrderFailed, Conflict, StateUnavailable, Locked) as error:
-            _log.info("certificates: no renewal window for %s: %s", name, error)
+            _log.info("certificates: cannot update the renewal window for %s: %s", name, error)
             return HOUR
         return again
 
 
 MAX_ATTEMPTS: Final = 16
-"""Concurrent attempts for apps, of which one tenant gets half at most. The gateway's own names
-need no slot."""
+"""The maximum number of concurrent attempts for apps. One tenant gets at most half, and the
+gateway's own hostnames do not count.
+"""
 RETENTION_SECONDS: Final = 30 * 86_400.0
-"""Seconds after its expiry until a certificate that is no longer needed is deleted."""
+"""Seconds after expiry until a certificate that is no longer needed is deleted."""
 _MAX_STALE: Final = 1_000
 """Outdated entries that the queue may hold before it is rebuilt."""
 _BATCH: Final = 50
 
 
 class OrderScheduler:
-    """Follows the settings, the shared state and the bucket. Create it in its event loop.
+    """Schedules orders from the settings, shared state and bucket. Create it on its event loop.
 
     Args:
         serve: Passes pending orders to all processes, by record key.
@@ -234,13 +236,13 @@ class OrderScheduler:
         self._registered_contact: str | None = None
 
     def start(self) -> None:
-        """Start to order certificates."""
+        """Start ordering certificates."""
         self._serve({})
         self.configure()
         self._task = asyncio.create_task(self._run(), name="certificates")
 
     async def stop(self) -> None:
-        """Stop. Another gateway takes over the orders in progress."""
+        """Stop ordering. Another gateway takes over the orders in progress."""
         self._backlog.stop()
         await end(*self._attempts.values(), self._task, self._registering)
 
@@ -276,7 +278,7 @@ class OrderScheduler:
             self._plan(name)
 
     def changed(self, keys: Collection[str]) -> None:
-        """Apply changed records of the bucket: a single one at once, many in the background."""
+        """Apply changed bucket records: a single one immediately, several in the background."""
         if len(keys) == 1:
             self._record_changed(*keys, fresh=True)
         else:
@@ -296,7 +298,7 @@ class OrderScheduler:
         try:
             stored = self._inventory.read(key)
         except ValueError as error:
-            _log.error("certificates: the record of %s is ignored: %s", name, error)
+            _log.error("certificates: ignoring the invalid record for %s: %s", name, error)
             if isinstance(error, NewerVersion):
                 self._inventory.newer.add(key)
         self._plan(name, stored=stored)
@@ -413,13 +415,13 @@ class OrderScheduler:
         try:
             if (site := self._inventory.site(name)) is not None:
                 delay = await self._runner.run(site)
-            # The backlog may hold the name's domain.
+            # Do not delete while the backlog may still contain the name's domain.
             elif self._inventory.get(name).exists and not self._backlog:
                 await self._inventory.write(name, None)
         except (Conflict, StateUnavailable) as error:
-            _log.info("certificates: the order for %s is given up: %s", name, error)
-        except Exception:  # one name must not end the orders of all others
-            _log.exception("certificates: an order failed")
+            _log.info("certificates: abandoned the order for %s: %s", name, error)
+        except Exception:  # one name's failure must not stop the other orders
+            _log.exception("certificates: an order failed with an unexpected error")
             delay = RECHECK_SECONDS
         finally:
             del self._attempts[name]

@@ -1,6 +1,7 @@
-"""Finds the gateways' own certificates when a client asks for one (contract 9.8, 9.9).
+"""Loads managed certificates on demand during TLS handshakes (contract 9.8, 9.9).
 
-They lie encrypted in the file of records. The few in use are kept in memory.
+Certificates are stored in the record file with encrypted keys. Only recently used ones are cached
+in memory.
 """
 
 import logging
@@ -21,13 +22,16 @@ from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
 
 _MAX_AWAKE: Final = 1_000
 _MEMORY: Final = 0.5
-"""Seconds for which an answer holds: a site's requests come in crowds, its certificates do not."""
+"""Seconds to cache a lookup. Handshakes arrive in bursts, while certificates rarely change."""
 
 _log = logging.getLogger(__name__)
 
 
 class SleepingCertificates:
-    """The certificates in the file at `path`. `locked` says which key could not be decrypted."""
+    """An LRU cache of the certificates in the file at `path`.
+
+    `decrypt_error` describes the last private key that could not be decrypted.
+    """
 
     def __init__(self, path: Path, vault: Vault) -> None:
         self.path = path
@@ -40,7 +44,7 @@ class SleepingCertificates:
         self._log = RateLimitedLogger(30.0, _log)
 
     def find(self, hostname: str) -> Sequence[Certificate]:
-        """Return the certificates that cover a hostname in lower case."""
+        """Return the certificates that cover a lowercase hostname."""
         now = time.monotonic()
         if now > self._until or len(self._found) >= _MAX_AWAKE:
             self._found = {}
@@ -58,7 +62,7 @@ class SleepingCertificates:
             revisions = self._records.revisions([*map(certificate_key, names)])
             there = [self._wake(key, revision) for key, revision in revisions.items()]
         except sqlite3.Error as error:
-            self._log(logging.ERROR, "read", f"certificates: {self.path} cannot be read: {error}")
+            self._log(logging.ERROR, "read", f"certificates: cannot read {self.path}: {error}")
             return []
         return [one for one in there if one is not None]
 
@@ -75,7 +79,7 @@ class SleepingCertificates:
             self._awake.popitem(last=False)
         certificate, before = self._read(key), known and known[1]
         if certificate is not None and before and before.chain == certificate.chain:
-            # A step of the order for the next one was written; the present one stays in use.
+            # Only the state of the renewal order changed, so keep the loaded certificate.
             certificate = before
         self._awake[key] = revision, certificate
         return certificate
@@ -95,10 +99,12 @@ class SleepingCertificates:
                 out_of_date=True,
             )
         except Locked as error:
-            self.locked = f"the key of {record.names[0]} cannot be opened: {error}"
+            self.locked = f"the private key of {record.names[0]} cannot be decrypted: {error}"
             _log.error("certificates: %s", self.locked)
         except CertificateRefused as refused:
-            _log.error("certificates: that of %s is not served: %s", record.names[0], refused)
+            _log.error(
+                "certificates: not serving the certificate for %s: %s", record.names[0], refused
+            )
         except ValueError:
-            pass  # another one is ordered in its place
+            pass  # a new order will replace the invalid record
         return None

@@ -1,4 +1,4 @@
-"""Serves HTTPS in a data plane that has `listen.https` (contract 9.4)."""
+"""Adds HTTPS to the data plane when `listen.https` is set (contract 9.4)."""
 
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
@@ -14,13 +14,13 @@ RECORDS_FILE: Final = Topic[Path]("certificate file", Stage.FIRST, in_control_pr
 ORDERS: Final["KeyedTopic[PendingOrder]"] = KeyedTopic(
     "certificate orders", Stage.FIRST, acknowledged=True, in_control_process=True
 )
-"""The orders whose ACME challenges are answered, by the key of their record."""
+"""The orders whose ACME challenges must be answered, by record key."""
 
 
 def install(plane: LocalDataPlane) -> None:
     """Add the HTTPS server and its filters."""
     if plane.settings.listen.https:
-        # Imported late, because the libraries take 7 MiB.
+        # Imported lazily, because the libraries use 7 MiB of memory.
         from smartgw.features.certificates.data.store import Https
 
         https = Https(plane)

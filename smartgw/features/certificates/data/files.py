@@ -1,7 +1,7 @@
-"""Follows the files of the operator's certificates (contract 9.7).
+"""Watches the operator's certificate files for changes (contract 9.7).
 
-A changed certificate takes effect if it is valid and was unchanged between two checks. Until then,
-the previous one stays in use.
+A new certificate takes effect once it is valid and has not changed between two polls. Until then,
+the previous certificate stays in use.
 """
 
 import logging
@@ -24,25 +24,25 @@ from smartgw_hosts.file_watch import FileWatch
 
 POLL_SECONDS: Final = 1.0
 _WOKEN: Final = 500
-"""Certificates that a poll reads whole, after a start with thousands."""
+"""The maximum number of certificates loaded per poll, for gateways that have thousands."""
 _PAUSE: Final = 0.001
-"""Seconds between them, in which the event loop goes on."""
+"""Seconds to sleep between two loads, which lets the event loop run."""
 EXPIRING: Final = 14 * 86_400
-"""Seconds before its end from which on a certificate is a problem."""
+"""Seconds before expiry at which a certificate is reported as a problem."""
 
 _log = logging.getLogger(__name__)
 
 CERTIFICATE_EXPIRING = ProblemType(
     id="certificate_expiring",
     severity=Severity.WARNING,
-    message="The certificate of {name} {ends}{why}.",
+    message="The certificate for {name} {ends}{why}.",
     effect="{effect}",
     next="{next}",
 )
 
 
 def ends_in(left: float) -> str:
-    """Return when a certificate ends, as the end of a sentence. `left` is in seconds."""
+    """Return a phrase such as "expires in 3 days" for the remaining lifetime in seconds."""
     if left <= 0:
         return "has expired"
     days = int(left // 86_400)
@@ -50,20 +50,24 @@ def ends_in(left: float) -> str:
 
 
 def read_files(certificate: Path, key: Path, *, out_of_date: bool = False) -> Certificate:
-    """Read a certificate and its key. `out_of_date` is as in `smartgw_certs.checks.read`.
+    """Load a certificate and its key from files.
+
+    Args:
+        ignore_validity: Accept a certificate that has expired or is not yet valid.
 
     Raises:
-        CertificateRefused, OSError.
+        CertificateRefused: The certificate is invalid.
+        OSError: A file cannot be read.
     """
     pem, key_pem = certificate.read_bytes(), key.read_bytes()
     return read(pem, key_pem, time.time(), by_operator=True, out_of_date=out_of_date)
 
 
 class _Followed:
-    """One certificate and its key. `current` is None until both are valid.
+    """A watched certificate and key file. `current` is None until both are valid.
 
-    At the start only its names are read: the rest follows when a client asks for one of them, and
-    with the first polls.
+    At startup only the hostnames are read. The rest is loaded on the first handshake or by an early
+    poll, whichever comes first.
     """
 
     def __init__(self, certificate: Path, key: Path) -> None:
@@ -78,25 +82,25 @@ class _Followed:
 
     @property
     def asleep(self) -> bool:
-        """Whether only the names are known."""
+        """Whether only the hostnames have been read so far."""
         return self.current is not None and self.current.wake is not None
 
     def wake(self) -> Certificate | None:
-        """Read the whole certificate, unless that has been done."""
+        """Load the full certificate if it has not been loaded yet."""
         with self._reading:
             if self.asleep:
                 self._read()
             return self.current
 
     def poll(self) -> bool:
-        """Check the files once. Return whether another certificate is in use now."""
+        """Check the files for changes. Return whether a new certificate was loaded."""
         if not self._watch.settled():
             return False
         with self._reading:
             return self._read()
 
     def faults(self) -> Iterator[PartFault]:
-        """Yield a fault if the certificate ends soon, or a new one is refused."""
+        """Yield a finding if the certificate expires soon or its replacement was rejected."""
         current, file = self.current, self._certificate
         left = 0.0 if current is None else current.not_after - time.time()
         if left >= EXPIRING and not self.refused:
@@ -106,8 +110,8 @@ class _Followed:
             "name": name,
             "ends": "cannot be replaced" if self.refused and left > 0 else ends_in(left),
             "why": f"; {self.refused}" if self.refused else "",
-            "effect": "Nothing fails yet." if left > 0 else "Browsers refuse to connect.",
-            "next": f"Put a new certificate into {file}. The gateway reads it by itself.",
+            "effect": "Nothing fails yet." if left > 0 else "Clients are not affected yet.",
+            "next": f"Write a new certificate to {file}. The gateway reloads it automatically.",
         }
         severity = Severity.CRITICAL if left <= 0 else None
         subject = Subject("certificate", name)
@@ -123,27 +127,36 @@ class _Followed:
     def _read(self) -> bool:
         name, first = self._certificate, self.current is None or self.asleep
         try:
-            # One that has ended is better than none, not better than the one before.
+            # An expired certificate is better than none, but must not replace a loaded one.
             self.current = read_files(name, self._key, out_of_date=first)
         except (CertificateRefused, OSError) as error:
             if isinstance(error, CertificateRefused):
                 fault, remedy = str(error), REMEDIES[error.fault]
             else:
-                fault, remedy = f"cannot be read: {error.strerror}", "make it readable again"
-            serves = "no certificate serves" if first else "the one before serves on"
-            self.refused = f"{name.name} is refused, {serves}"
-            _log.error("%s is refused, so %s: %s; %s", name, serves, fault, remedy)
+                fault, remedy = (
+                    "check that the file exists and is readable",
+                    "make it readable again",
+                )
+            serves = (
+                "no certificate serves"
+                if first
+                else "no certificate is served"
+                if first
+                else "the previous certificate stays in use"
+            )
+            self.refused = f"{name.name} was rejected, so {serves}"
+            _log.error("%s was rejected, so %s: %s; %s", name, serves, fault, remedy)
             if first:
                 self.current = None
             return False
         self.refused = ""
         if not first:
-            _log.info("%s: another certificate is in force", name)
+            _log.info("%s: loaded a new certificate", name)
         return True
 
 
 class FollowedCertificates:
-    """The certificates of these files. Creating it and `poll` block while they read."""
+    """A set of watched certificate files. The constructor and `poll` do blocking I/O."""
 
     def __init__(self, files: Iterable[tuple[Path, Path]]) -> None:
         self._all = [_Followed(*pair) for pair in files]
@@ -155,7 +168,7 @@ class FollowedCertificates:
         return [each.current for each in self._all if each.current is not None]
 
     def poll(self) -> bool:
-        """Check the files once. Return whether another certificate is in use now."""
+        """Check the files for changes. Return whether any certificate was loaded."""
         changed = any([each.poll() for each in self._all])
         woken, self._asleep = self._asleep[:_WOKEN], self._asleep[_WOKEN:]
         for each in woken:
@@ -164,6 +177,6 @@ class FollowedCertificates:
         return changed or bool(woken)
 
     def faults(self) -> Iterator[PartFault]:
-        """Yield what is wrong now."""
+        """Yield the findings for all watched certificates."""
         for each in self._all:
             yield from each.faults()

@@ -1,7 +1,7 @@
 """The stored certificates, orders and accounts (contract 9.3, 9.4).
 
-A certificate and the order for its successor share one record. So a gateway that has lost the order
-cannot store a certificate.
+A certificate and its renewal order share one record, so a gateway that has lost the lease on the
+order cannot store a certificate.
 """
 
 import json
@@ -31,7 +31,7 @@ ACCOUNT: Final = "account"
 MAX_BYTES: Final = 60_000
 _MAX_VALUES: Final = 1_000
 _MAX_KEY: Final = 5_000
-"""Characters of a sealed key, enough for RSA with 4,096 bits."""
+"""The maximum length of an encrypted key in characters, enough for 4,096-bit RSA."""
 
 _Count = Annotated[int, Field(ge=0, lt=1 << 40)]
 
@@ -42,7 +42,7 @@ def certificate_key(name: str) -> str:
 
 
 def name_of(key: str) -> str:
-    """Return the first hostname of the certificate that a key is of, empty for a key of none."""
+    """Return the hostname encoded in a record key, or "" if the key is malformed."""
     try:
         return bytes.fromhex(key.rpartition(".")[2]).decode()
     except ValueError:
@@ -50,38 +50,38 @@ def name_of(key: str) -> str:
 
 
 def root_key(domain: str) -> str:
-    """Return the key of the private authority for a domain."""
+    """Return the record key of a domain's private CA."""
     return f"roots.{domain.encode().hex()}"
 
 
 class NewerVersion(ValueError):
-    """A record that is left as it is: a later version of the gateway wrote it."""
+    """The record was written by a newer gateway version and must not be overwritten."""
 
 
 @dataclass(frozen=True, slots=True)
 class CertificateRecord:
-    """A certificate, and the state of the order for the next one. Times are Unix seconds.
+    """A certificate and the state of its next order. Times are in Unix seconds.
 
     Attributes:
-        names: its hostnames.
-        chain: the chain in PEM, empty before the first order.
-        key: the encrypted private key.
-        id: the certificate's id for renewal information (RFC 9773).
-        authority: who signed it, as in `certs.authorities`; empty for an operator's certificate.
-        window: the suggested time of renewal, zeros if there is none.
-        holder: the gateway with an order in progress, or empty.
-        answers: the responses for HTTP challenges by token.
-        looking: all gateways serve the answers, and other clusters check them now.
-        failures, failed_at, retry_after: failed orders since the last success.
-        lately: times of the last failed orders, including those before a success.
-        looks, looked_at: failed own checks since the last success.
-        reason, since: why there is no newer certificate, and since when.
-        by_operator: an operator uploaded it. It is replaced when 1/6 of its lifetime is left.
-        issues: times of the certificates for it in the last 7 days.
-        wanted: someone requested a new one.
-        unseen: order it although the gateway's own check fails.
-        tenant: whose share the last order used, empty for the platform's. It is stored so that
-            deleting a domain does not give its orders back.
+        names: The certificate's hostnames.
+        chain: The PEM chain, or empty before the first order.
+        key: The encrypted private key.
+        id: The certificate's ID for renewal information (RFC 9773).
+        authority: The configured CA that issued it, or empty for an uploaded certificate.
+        window: The suggested renewal window, or zeros if there is none.
+        holder: The gateway that holds the lease on the order in progress, or empty.
+        answers: The HTTP challenge responses by token.
+        looking: Whether other clusters should now run their preflight checks.
+        failures, failed_at, retry_after: The failed orders since the last success.
+        lately: The times of recent failed orders, including those before a success.
+        looks, looked_at: The failed preflight checks since the last success.
+        reason, since: Why the last attempt failed, and when the failures began.
+        by_operator: Whether it was uploaded. It is replaced when 1/6 of its lifetime is left.
+        issues: The issuance times in the last 7 days.
+        wanted: Whether a renewal was requested manually.
+        unseen: Whether to order even if the HTTP preflight check fails.
+        tenant: The tenant charged for the last order, or empty for the platform. It is stored so
+            that deleting a domain does not reset the tenant's usage.
     """
 
     names: Annotated[tuple[str, ...], Field(min_length=1)]
@@ -111,7 +111,7 @@ class CertificateRecord:
 
     @property
     def issued(self) -> Issued | None:
-        """The facts about the certificate for the schedule, None without one."""
+        """The input for scheduling a renewal, or None if a certificate is needed right away."""
         if not self.chain or self.wanted:
             return None
         return Issued(self.id, Period(self.not_before, self.not_after))
@@ -121,13 +121,11 @@ class CertificateRecord:
         return Period(*self.window) if any(self.window) else None
 
     def renews(self, now: float) -> bool:
-        """Return whether an order now is a renewal in the suggested window, which has no rate
-        limit.
-        """
+        """Return whether `now` is in the suggested renewal window, where no rate limit applies."""
         return self.issued is not None and self.window[0] <= now <= self.window[1]
 
     def next_at(self, now: int) -> int:
-        """Return the time of the next attempt, at least `now`."""
+        """Return the time of the next attempt, which is never earlier than `now`."""
         failures = Failures(self.failures, self.failed_at, self.retry_after)
         last = self.not_after - (self.not_after - self.not_before) // 6
         return max(
@@ -141,11 +139,11 @@ class CertificateRecord:
         )
 
     def unordered(self, reason: str, now: int) -> Self:
-        """Return the record after a failed own check."""
+        """Return the updated record after a failed preflight check."""
         return replace(self._ended(reason, now), looks=self.looks + 1, looked_at=now)
 
     def failed(self, reason: str, follows: Consequence, now: int) -> Self:
-        """Return the record after a failed order."""
+        """Return the updated record after a failed order."""
         ended = self._ended(reason, now)
         if not follows.failed:
             return ended
@@ -164,15 +162,15 @@ class CertificateRecord:
         return replace(self, holder="", answers=(), looking=False, reason=reason, since=since)
 
     def encode(self) -> bytes:
-        """Return the stored form."""
+        """Serialize the record for storage."""
         return encode(_CODEC.dump(self))
 
     @classmethod
     def decode(cls, key: str, value: bytes) -> "CertificateRecord":
-        """Parse the result of `encode` that is stored under `key`. Raises ValueError."""
+        """Parse the record stored under `key`. Raises ValueError if it is invalid."""
         record = _CODEC.load(_DEFAULTS | decode(value))
         if key != certificate_key(record.names[0]):
-            raise ValueError("names: must be those of the certificate that the key names")
+            raise ValueError("names: the first name does not match the record key")
         return record
 
 
@@ -186,18 +184,18 @@ _DEFAULTS: Final = {
 
 
 def encode(members: Mapping[str, Any]) -> bytes:
-    """Return the stored form of a record's members."""
+    """Serialize a record's fields as versioned JSON."""
     return json.dumps({"v": VERSION, **members}, separators=(",", ":")).encode()
 
 
 def decode(value: bytes) -> dict[str, Any]:
-    """Return the members of a record; raises ValueError."""
+    """Parse a stored record into its fields. Raises ValueError if it is invalid."""
     if len(value) > MAX_BYTES:
-        raise ValueError(f"larger than {MAX_BYTES} bytes")
+        raise ValueError(f"the record is larger than {MAX_BYTES} bytes")
     members = parse_object(value, _MAX_VALUES)
     version = members.pop("v", None)
     if type(version) is int and version > VERSION:
-        raise NewerVersion("a later version of the gateway wrote it")
+        raise NewerVersion("the record was written by a later version of the gateway")
     if version != VERSION:
-        raise ValueError("v: must be the version of the form")
+        raise ValueError(f"v: the format version must be {VERSION}")
     return members
