@@ -13,20 +13,18 @@ from smartgw.base.telemetry.traffic_counts import OTHER as OTHER
 
 MAX_APPS: Final = 1000
 MAX_PAIRS: Final = 1000
-"""Pairs of an app and a key. Like `MAX_APPS` and `MAX_UPSTREAMS`, this is for one tenant."""
+"""Maximum number of (app, API key) pairs. Like `MAX_APPS` and `MAX_UPSTREAMS`, it is per tenant."""
 MAX_UPSTREAMS: Final = 10_000
-"""Combinations of an app, a route and an upstream."""
+"""Maximum number of (app, route, upstream) combinations."""
 _GUARANTEED: Final = 16
-"""Label values of each kind that a tenant gets, however many the other tenants have."""
+"""Number of label values of each kind reserved for a tenant, regardless of other tenants' usage."""
 CallLabels = tuple[str, str, int]
 """App id, caller and status."""
 
 
 @dataclass(slots=True)
 class AppTotals:
-    """The requests for one app, the errors of the gateway by reason, and the requests by route and
-    upstream.
-    """
+    """An app's request counts: in total, by gateway error reason, and by route and upstream."""
 
     requests: HostCounts = field(default_factory=HostCounts)
     errors: Counter[str] = field(default_factory=Counter)
@@ -35,14 +33,14 @@ class AppTotals:
 
 
 class AppCounts:
-    """The counts of each tenant's first registered apps. They begin when they are first read.
+    """Per-app request counters, capped per tenant. Counting starts at the first read.
 
     Attributes:
-        models: the metrics of model calls, which count from the start.
+        models: Model call metrics, which are collected from startup.
     """
 
     def __init__(self, tenant_of: Callable[[str], str] = lambda _: "") -> None:
-        """`tenant_of` returns the tenant of an app."""
+        """Create empty counters. `tenant_of` maps an app ID to its tenant."""
         self._tenant_of = tenant_of
         self._app_quota = TableQuota(MAX_APPS, _GUARANTEED)
         self._pair_quota = TableQuota(MAX_PAIRS, _GUARANTEED)
@@ -50,7 +48,7 @@ class AppCounts:
         self.models = ModelCounts(tenant_of)
         self._wanted = False
         self._apps = {OTHER: AppTotals()}
-        # With the tenant whose quota each one counts against.
+        # Maps each pair to the tenant whose quota it counts against.
         self._pairs: dict[tuple[str, str], str] = {}
         self._calls: Counter[CallLabels] = Counter()
         self._units: Counter[CallLabels] = Counter()
@@ -61,11 +59,11 @@ class AppCounts:
         return dict(self._apps)
 
     def read_calls(self) -> tuple[Mapping[CallLabels, int], Mapping[CallLabels, int]]:
-        """Return the requests and the units of callers."""
+        """Return the request counts and unit totals by app, caller and status."""
         return dict(self._calls), dict(self._units)
 
     def add(self, counts: TrafficCounts, is_registered: Callable[[str], bool]) -> None:
-        """Add the counts of a period."""
+        """Add the counts from one reporting interval."""
         self.models.add(counts.models, is_registered)
         if not self._wanted:
             return
@@ -91,7 +89,7 @@ class AppCounts:
             totals[app_id].errors[reason] += count
         for (app_id, route, upstream), count in counts.upstreams.items():
             if app_id in self._apps:
-                # Those of other apps could be any number.
+                # Skip untracked apps, because their label values are unbounded.
                 self._count_upstream(self._apps[app_id], (route, upstream), count)
         for (app_id, caller, status, _, _), numbers in counts.calls.items():
             labels = (*self._pair(app_id, caller, is_registered), status)
@@ -108,13 +106,13 @@ class AppCounts:
     def _pair(
         self, app_id: str, caller: str, is_registered: Callable[[str], bool]
     ) -> tuple[str, str]:
-        """Return the labels of an app and a caller. Only keys have one of their own."""
+        """Return the app and caller labels. Only API keys are labeled individually."""
         if not is_registered(app_id):
             return OTHER, OTHER
         if caller in (ANONYMOUS, UNKNOWN):
             return app_id, caller
         pair = app_id, caller
-        # The text of a token or a session has its issuer, and a space.
+        # Token and session callers contain a space, which separates out the issuer.
         if " " in caller:
             return app_id, OTHER
         if pair not in self._pairs:

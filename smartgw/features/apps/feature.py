@@ -24,11 +24,11 @@ from smartgw.state.desired import Desired, StateDifference
 class AppsFeature(Feature):
     """Apps and their routing rules."""
 
-    api_tags = (Tag("apps", "What the platform has decided about apps."),)
+    api_tags = (Tag("apps", "Registered apps and their settings."),)
     path_parameters = (
         PathParameter(
             "app_id",
-            "The app's id, percent-encoded: 1 to 256 bytes of UTF-8.",
+            "The percent-encoded app ID: 1 to 256 bytes of UTF-8.",
             example="shop",
             max_length=256,
         ),
@@ -42,11 +42,11 @@ class AppsFeature(Feature):
         context.apps = self.lookup = RegisteredApps(context)
         self._monitor = AppMonitor(context, self.lookup)
         self.deletion_checks: list[Callable[[str], Awaitable[None]]] = []
-        """Each is called with the id of an app, and raises ApiError if it must not be deleted."""
+        """Callbacks that receive an app ID and raise ApiError if the app must not be deleted."""
         self.deletion_hooks: list[Callable[[str], Awaitable[None]]] = []
-        """Each removes what belongs to an app, after all checks have allowed its deletion."""
+        """Callbacks that clean up an app's resources after all deletion checks have passed."""
         self.explain_hostname: Callable[[str], list[dict[str, str]]] = lambda hostname: []
-        """Returns further steps for the explanation of a hostname that no app serves."""
+        """Returns additional `explain` steps for a hostname that no app serves."""
         context.feature(HostsFeature).is_app_closed = self._is_closed
 
     def routes(self) -> Iterable[Bound]:
@@ -59,7 +59,7 @@ class AppsFeature(Feature):
         yield from AppMetricsApi(self._monitor.counts).bounds
 
     def apply(self, state: Desired, changed: StateDifference) -> None:
-        # An empty change counts too: the data plane serves no app before the first call.
+        # Register even an empty change, because the data plane serves no app until the first call.
         if changed_apps(changed) or not changed_zones(changed):
             self.context.data_plane.register(
                 partial(routing_update, state),
@@ -70,7 +70,8 @@ class AppsFeature(Feature):
         self._monitor.follow(state, changed)
 
     async def check(self, now: float) -> Sequence[PartFault]:
-        # Apps that are not public close if the state is too old to know who may call them (14.21).
+        # Protected apps fail closed when the shared state is too stale to authorize callers
+        # (14.21).
         context = self.context
         age = None if context.shared is None else context.shared.source.age
         stale = age is not None and age > context.settings.access.stale

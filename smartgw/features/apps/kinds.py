@@ -107,7 +107,7 @@ def _below_wildcards_of(desired: Desired, app_ids: Set[str]) -> Iterator[str]:
 
 
 def _is_listed(app: App) -> bool:
-    """List catalogs, and the apps of tenants with hostnames that a wildcard can take over."""
+    """Return whether to index an app: a catalog, or a tenant app that has hostnames."""
     is_catalog = app.terms is not None and app.terms.catalog is not None
     return is_catalog or (bool(app.hostnames) and app.belongs_to != DEFAULT_TENANT)
 
@@ -133,7 +133,7 @@ def _index_rules(draft: Draft, key: str, _old: Entry | None, _new: Entry | None)
 
 
 def _index_part(draft: Draft, _key: str, old: Entry | None, new: Entry | None) -> None:
-    # Usually the head is yet to be written, or is already gone.
+    # Usually the head has not been written yet, or has already been deleted.
     if isinstance(part := record_of(new) or record_of(old), RulesPart):
         head = record_of(draft.stored(rules_key(part.app_id)))
         if isinstance(head, RulesHead) and part.name in head.parts:
@@ -172,7 +172,8 @@ KINDS: Final = (
         claimant=app_of_claim,
         check_names=_check_reserved,
         implied=keep_internal,
-        # Rules written at the same time as a deletion would stay for the next app with this ID.
+        # Otherwise, rules written concurrently with a deletion would be inherited by the next app
+        # with this ID.
         frees_quota=lambda _: False,
         history="kept",
         baseline=True,

@@ -35,9 +35,9 @@ _CLOSE: Final = "smartgw apps set {} --exposure internal"
 
 
 def find_bypasses(desired: Desired) -> list[PartFault]:
-    """Return a fault for each app through which callers can avoid a catalog.
+    """Return a finding for each app that lets callers bypass a catalog.
 
-    Call it in a thread: it reads all rules if any deployed app is public.
+    Run this in a thread, because it reads all rules if any deployed app is public.
     """
     return list(islice(_faults(desired), MAX_PROBLEMS))
 
@@ -68,7 +68,7 @@ def _faults(desired: Desired) -> Iterator[PartFault]:
 
 
 def _open_catalogs(deployed: str, catalogs: Sequence[App]) -> Iterator[PartFault]:
-    """Yield the catalogs that offer a deployment to anyone while others require a credential."""
+    """Yield a finding for each open catalog that shares a deployment with a protected one."""
     closed = [one for one in catalogs if not (one.terms or OPEN).anyone]
     for catalog in catalogs if closed else ():
         if _lack(catalog):
@@ -77,7 +77,7 @@ def _open_catalogs(deployed: str, catalogs: Sequence[App]) -> Iterator[PartFault
 
 
 def _lack(app: App) -> str | None:
-    """Return the protection that an app lacks, or None if it is protected or is not served."""
+    """Describe the protection that an app lacks, or return None if it is protected or inactive."""
     terms = app.terms or OPEN
     if terms.internal or app.state is not AppState.ACTIVE:
         return None
@@ -153,7 +153,7 @@ class AppMonitor:
         context.monitor.on_traffic.append(self._count)
 
     def follow(self, desired: Desired, difference: StateDifference) -> None:
-        """Watch the apps of newly applied changes for errors."""
+        """Start watching the apps affected by newly applied changes for errors."""
         before = self._applied
         self._applied = desired
         now = time.monotonic()
@@ -162,7 +162,7 @@ class AppMonitor:
             # Without a revision, the change is unknown and cannot be rolled back.
             for key in keys if revision else ():
                 stored = desired.stored(key)
-                # A gateway that starts reads all records as if they had just been written.
+                # At startup, every record appears to be newly written, so skip old ones.
                 if stored is not None and stored.time < oldest:
                     continue
                 change = app_change(key, before, desired, revision + desired.lift)
@@ -170,7 +170,7 @@ class AppMonitor:
                     self._regressions.changed(change, now)
 
     async def check(self, now: float) -> list[PartFault]:
-        """Return the current faults."""
+        """Return the current findings."""
         monitor = self._context.monitor
         authors = cache(self._context.changes.authors)
         return [
@@ -186,7 +186,7 @@ class AppMonitor:
         self.counts.add(traffic, self._is_known)
 
     def _is_known(self, app_id: str) -> bool:
-        """Return whether an app is registered, or apps need no registration."""
+        """Return whether an app is registered. Always true if there is no shared state."""
         return self._context.desired is None or self._apps.get(app_id) is not None
 
     def _is_suspended(self, app_id: str) -> bool:
@@ -198,7 +198,7 @@ class AppMonitor:
         return default if app is None or app.limit is None else app.limit
 
     async def _search_bypasses(self) -> list[PartFault]:
-        """Return the ways around catalogs, which are searched again only after a change."""
+        """Return the catalog bypasses, cached until the shared state changes."""
         desired = self._context.desired
         if desired is None or not desired.index(DEPLOYED):
             return []

@@ -1,4 +1,4 @@
-"""Problems of app configuration."""
+"""Problem types for app configuration."""
 
 from smartgw.base.telemetry.problem import ProblemType, Severity
 
@@ -12,8 +12,10 @@ CATALOG_BYPASSED = ProblemType(
 CHANGE_FAILING = ProblemType(
     id="change_failing",
     severity=Severity.CRITICAL,
-    message="Requests to {app} began to fail with the change of generation {generation}{author}: "
-    "{failed:,} of {requests:,} in the last minute.",
+    message=(
+        "Requests to {app} started failing after the change in generation {generation}{author}: "
+        "{failed:,} of {requests:,} in the last minute."
+    ),
     effect="Clients get {status} {reason} from the gateway.",
     next="{later}To undo the change: smartgw rollback {generation}",
 )

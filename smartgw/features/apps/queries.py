@@ -38,11 +38,11 @@ class TenantPolicy(NamedTuple):
 
 
 ROUTING: Final = "routing"
-"""The group of a `StateDifference` with the IDs for which `routing_update` may have changed."""
+"""The `StateDiff` group that holds the IDs whose `routing_update` may have changed."""
 DEPLOYED: Final = Index[int]()
-"""For each app that serves a deployment, the number of catalogs that name it."""
+"""For each app that serves a deployment, the number of catalogs that reference it."""
 TENANT_POLICIES: Final = Index[TenantPolicy]()
-"""The policy of each tenant that does not have the default. The tenants feature maintains it."""
+"""Non-default tenant policies by tenant, maintained by the tenants feature."""
 _DEFAULT_POLICY: Final = TenantPolicy()
 _NO_APPS: Final[frozenset[str]] = frozenset()
 
@@ -89,12 +89,12 @@ def is_tenant_suspended(desired: Desired, tenant: str) -> bool:
 
 
 def apps_named(desired: Desired, key: str) -> frozenset[str]:
-    """Return the apps that a record needs: its own, upstreams, and deployments of a catalog."""
+    """Return the apps that a record references as its owner, upstreams or deployments."""
     return frozenset(filter(None, map(app_of_key, desired.references(key))))
 
 
 def deployments_of(record: Record | None) -> frozenset[str]:
-    """Return the other apps that a catalog sends calls to. It is empty for any other record."""
+    """Return the apps that a catalog sends calls to, or an empty set for other records."""
     if not isinstance(record, App) or record.terms is None or record.terms.catalog is None:
         return _NO_APPS
     models = record.terms.catalog.models.values()
@@ -102,7 +102,7 @@ def deployments_of(record: Record | None) -> frozenset[str]:
 
 
 def stored_deployments(key: str, entry: Entry | None) -> frozenset[str]:
-    """Return `deployments_of` a stored record. An unreadable catalog still closes its apps."""
+    """Return the apps that a stored catalog deploys, even if the record is unreadable."""
     if isinstance(entry, Skipped) and (app_id := app_of_key(key)) is not None:
         return deployments_in(entry.value) - {app_id}
     return deployments_of(record_of(entry))
@@ -112,12 +112,12 @@ def stored_deployments(key: str, entry: Entry | None) -> frozenset[str]:
 
 
 def app_of_claim(key: str) -> str:
-    """Return the app of a record that claims names. It is the last part of the key, in hex."""
+    """Return the app ID from a claim's key, whose last segment is the hex-encoded ID."""
     return bytes.fromhex(key.rpartition(".")[2]).decode()
 
 
 def name_holder(desired: Desired, name: str) -> str | None:
-    """Return the app that has a label, a hostname or a custom domain, or None."""
+    """Return the app that owns a label, hostname or custom domain, or None."""
     keys = desired.claimants(name)
     return app_of_claim(keys[0]) if keys else None
 
@@ -131,9 +131,9 @@ def serving_app(desired: Desired, hostname: str) -> str | None:
 
 
 def app_names(desired: Desired, app: App) -> tuple[str | None, tuple[str, ...]]:
-    """Return the label and the hostnames that belong to an app.
+    """Return the label and hostnames that an app actually owns.
 
-    Names that others hold, or that another tenant's wildcard covers, are omitted.
+    Names that belong to another app, or that another tenant's wildcard covers, are omitted.
     """
     label, holder = app.served_label, (app_key(app.app_id),)
     if label is not None and desired.claimants(label)[:1] != holder:
@@ -143,14 +143,14 @@ def app_names(desired: Desired, app: App) -> tuple[str | None, tuple[str, ...]]:
 
 
 def apps_below(desired: Desired, is_changed: Callable[[str], bool]) -> Iterator[str]:
-    """Yield the apps with a hostname that may yield to a wildcard which `is_changed` selects."""
+    """Yield the apps that have a hostname under a wildcard for which `is_changed` is true."""
     for app in desired.listed_records(APPS, App):
         if any(map(is_changed, map(wildcard_of, app.hostnames))):
             yield app.app_id
 
 
 def _yields(desired: Desired, app: App, hostname: str) -> bool:
-    """Return whether a tenant's unproven hostname yields to another's proven wildcard."""
+    """Return whether another tenant's verified wildcard overrides an unverified hostname."""
     if app.belongs_to == DEFAULT_TENANT:
         return False
     holder = name_holder(desired, wildcard_of(hostname))
@@ -161,9 +161,10 @@ def _yields(desired: Desired, app: App, hostname: str) -> bool:
 
 
 def get_rules(desired: Desired, app_id: str) -> bytes | None:
-    """Return the rules of an app as JSON, or None without any.
+    """Return an app's rules as JSON, or None if it has no rules.
 
-    They are empty if this version cannot read them. Requests may not pass then.
+    Returns empty bytes if this version cannot read the rules, in which case requests must be
+    rejected.
     """
     found = desired.records.get(rules_key(app_id))
     if found is None:
@@ -177,7 +178,7 @@ def get_rules(desired: Desired, app_id: str) -> bytes | None:
 
 
 def secret_keys_of(desired: Desired, app_id: str) -> dict[str, str]:
-    """Return the keys of the secrets that the rules of an app name, by their names."""
+    """Return the keys of the secrets that an app's rules reference, by secret name."""
     names = secrets_in(get_rules(desired, app_id))
     tenant = app_tenant(desired, app_id) if names else None
     if tenant is None and app_id != PLATFORM:
@@ -186,13 +187,13 @@ def secret_keys_of(desired: Desired, app_id: str) -> dict[str, str]:
 
 
 def app_secrets(desired: Desired, app_id: str) -> tuple[Secret, ...]:
-    """Return the existing secrets that the rules of an app name."""
+    """Return the existing secrets that an app's rules reference."""
     keys = secret_keys_of(desired, app_id).values()
     return tuple(filter(None, (desired.get(key, Secret) for key in keys)))
 
 
 def apps_using(desired: Desired, secret_keys: Set[str]) -> Iterator[str]:
-    """Yield the apps whose rules name one of some secrets."""
+    """Yield the apps whose rules reference any of the given secrets."""
     for app_id in map(ruled_app, desired.listed(RULES)):
         if app_id is not None and not secret_keys.isdisjoint(
             secret_keys_of(desired, app_id).values()
@@ -203,7 +204,7 @@ def apps_using(desired: Desired, secret_keys: Set[str]) -> Iterator[str]:
 def locked_secrets(
     desired: Desired, can_decrypt: Callable[[str], bool]
 ) -> Iterator[tuple[str, str]]:
-    """Yield the key of each secret that cannot be decrypted, with that of rules which name it."""
+    """Yield (secret key, rules key) for each referenced secret that cannot be decrypted."""
     secrets = desired.listed_records(SECRETS, Secret)
     locked = {secret.key for secret in secrets if not can_decrypt(secret.sealed)}
     for app_id in sorted(apps_using(desired, locked), key=rules_key) if locked else ():
@@ -212,7 +213,7 @@ def locked_secrets(
 
 
 def missing_plugin(desired: Desired, app_id: str, has_file: HasFile) -> str | None:
-    """Return a plugin in Python that the rules of an app name and this gateway lacks, or None."""
+    """Return a Python plugin file that an app's rules need but this gateway lacks, or None."""
     document = get_rules(desired, app_id)
     if not document or b'"python"' not in document:
         return None
@@ -221,7 +222,7 @@ def missing_plugin(desired: Desired, app_id: str, has_file: HasFile) -> str | No
         lists = (owner.get("plugins") or () for owner in (rules, *(rules.get("routes") or ())))
         files = [entry["python"]["file"] for some in lists for entry in some if "python" in entry]
     except (AttributeError, KeyError, RecursionError, TypeError, ValueError):
-        return None  # such rules let no request pass
+        return None  # malformed rules reject all requests anyway
     return next((str(file) for file in files if not has_file(str(file))), None)
 
 

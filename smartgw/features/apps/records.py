@@ -1,9 +1,10 @@
-"""The records of registered apps, their rules and their facts (contract 3.3, 15.1, 16.3).
+"""Records for registered apps and their rules (contract 3.3, 15.1, 16.3).
 
-Small rules are one record, the head. Large rules have parts, which the head lists. Parts are never
-overwritten, so one write of the head applies a change.
+A small rules document fits in a single head record. A larger one is split into parts that the head
+lists. Parts are immutable, so writing the head applies the change atomically.
 
-Facts are in force at once: no earlier refusal and no rollout holds them back.
+"Facts" are settings that take effect immediately, such as an app's state and allowed callers.
+Neither a rejected earlier change nor a rollout delays them.
 """
 
 import json
@@ -48,16 +49,17 @@ from smartgw_hosts.protocol.strict_json import parse_object
 
 APPS: Final = "apps"
 WITH_TERMS: Final = 2
-"""That of an app with terms. Gateways that know only the first version must not serve it."""
+"""Record version of an app with an access policy. Version 1 gateways must not serve such an app."""
 MAX_HOSTNAMES: Final = 1_000
 MAX_ORIGINS: Final = 100
 _LABEL_KEY = re.compile(r"[A-Za-z0-9](?:[A-Za-z0-9._/-]{0,61}[A-Za-z0-9])?\Z")
 LABEL_DESCRIPTION: Final = (
-    "The label below every base domain. null: the app's id, where that is a DNS label."
+    "The app's subdomain under each base domain. If null, the app ID is used, provided it is a "
+    "valid DNS label."
 )
 STICKY_DESCRIPTION: Final = (
-    "By what callers keep their host while it is healthy: a cookie of the gateway's, one of the "
-    "app's own, a header or the caller's address. null: any host gets any request."
+    "How callers stick to a healthy host: by a gateway cookie, an app cookie, a header or the "
+    "client address. If null, sticky sessions are disabled."
 )
 
 
@@ -77,7 +79,7 @@ def _is_ascending(values: tuple[str, ...]) -> bool:
 
 
 class StickyCookie(Model):
-    """Callers keep the host that set this cookie of the app."""
+    """Sticky sessions based on an app cookie: callers stay on the host that set the cookie."""
 
     cookie: str = Field(examples=["sid"])
 
@@ -95,10 +97,18 @@ StickyName = Annotated[
 AppStateName = Literal["active", "suspended", "retired"]
 _LabelKey = Annotated[
     str,
-    _require(_LABEL_KEY.match, "a label's key must be 1 to 63 letters, digits and . _ / - within"),
+    _require(
+        _LABEL_KEY.match,
+        (
+            "a label key must be 1 to 63 letters, digits or . _ / -, starting and ending with a "
+            "letter or digit"
+        ),
+    ),
 ]
 _LabelValue = Annotated[
-    str, Field(max_length=256), _require(str.isprintable, "a label's value must be printable")
+    str,
+    Field(max_length=256),
+    _require(str.isprintable, "a label value must contain only printable characters"),
 ]
 Labels = Annotated[dict[_LabelKey, _LabelValue], Field(max_length=64)]
 _Seconds = Annotated[int, Field(ge=1, le=3600)]
@@ -110,15 +120,19 @@ class Deadlines:
 
     head: Annotated[
         _Seconds | None,
-        Writable(examples=[300], description="Until an answer begins, all attempts together."),
+        Writable(
+            examples=[300],
+            description="Time to wait for the response headers, across all attempts.",
+        ),
     ] = None
     gap: Annotated[
-        _Seconds | None, Writable(examples=[60], description="Between two parts of an answer.")
+        _Seconds | None,
+        Writable(examples=[60], description="Maximum idle time while reading the response."),
     ] = None
 
 
 class AppDeadlines(request_model(Deadlines)):  # type: ignore[misc]
-    """The time limits of an app in seconds. null: the gateway's default."""
+    """The app's timeouts in seconds. Null selects the gateway default."""
 
 
 _NO_DEADLINES: Final = Deadlines()
@@ -128,17 +142,16 @@ _NO_DEADLINES: Final = Deadlines()
 class App:
     """A registered app.
 
-    Requests may spell names in any form, and `register` normalizes them. Stored names must already
-    be canonical, which is much faster to check.
+    API requests may use any spelling of a name, and `register` normalizes it. Stored names must
+    already be canonical, which is much faster to validate.
 
     Attributes:
-        terms: Who may call the app and what that costs, or None if anyone may, without a budget.
-            Its JSON fields are declared in `terms.py`.
+        access: The access policy, or None if the app is open to everyone and has no budget.
     """
 
     app_id: AppId
     label: Annotated[
-        Annotated[str, _require(is_label, "must be a DNS label in lower case")] | None,
+        Annotated[str, _require(is_label, "must be a lowercase DNS label")] | None,
         Writable(
             Annotated[str, Field(max_length=MAX_LABEL), AfterValidator(canonical_label)] | None,
             examples=["shop"],
@@ -150,7 +163,7 @@ class App:
         Field(max_length=MAX_HOSTNAMES),
         _require(
             lambda names: are_hostnames(names) and _is_ascending(names),
-            "must be A-labels in lower case, sorted",
+            "must be a sorted list of lowercase ASCII hostnames",
         ),
         Writable(
             list[
@@ -159,7 +172,7 @@ class App:
             default=[],
             max_length=MAX_HOSTNAMES,
             examples=[["www.shop.example"]],
-            description="Exact hostnames besides, in Unicode or as A-labels.",
+            description="Additional exact hostnames, in Unicode or Punycode.",
         ),
     ] = ()
     state: Annotated[
@@ -167,8 +180,10 @@ class App:
         stored_as(AppStateName, load=AppState, dump=str),
         Writable(
             AppStateName,
-            description="A suspended or retired app is answered 503 `app_suspended` or "
-            "`app_retired`.",
+            description=(
+                "Requests to a suspended or retired app receive 503 `app_suspended` or "
+                "`app_retired`."
+            ),
         ),
     ] = AppState.ACTIVE
     origins: Annotated[
@@ -176,24 +191,26 @@ class App:
         Field(max_length=MAX_ORIGINS),
         _require(
             lambda origins: all(map(is_origin, origins)) and _is_ascending(origins),
-            "must be serialized origins, sorted",
+            "must be a sorted list of serialized origins",
         ),
         Writable(
             list[Annotated[str, Field(max_length=MAX_ORIGIN), AfterValidator(canonical_origin)]],
             default=[],
             max_length=MAX_ORIGINS,
             examples=[["https://app.example"]],
-            description="Origins whose pages may read the app's answers (CORS).",
+            description="Origins allowed to read the app's responses (CORS).",
         ),
     ] = ()
     own_cors: Annotated[
-        bool, Writable(description="The app answers preflights and sets its CORS fields itself.")
+        bool, Writable(description="Whether the app handles CORS preflights and headers itself.")
     ] = False
     limit: Annotated[
         Annotated[int, Field(ge=1, le=1_000_000)] | None,
         Writable(
             examples=[600],
-            description="Requests of one caller in 60 s. null: the gateway's own limit.",
+            description=(
+                "Maximum requests per caller in 60 seconds. If null, the gateway default applies."
+            ),
         ),
     ] = None
     labels: Annotated[
@@ -203,7 +220,7 @@ class App:
             Labels,
             default={},
             examples=[{"tier": "gold"}],
-            description="Keys and values of your own; they decide nothing.",
+            description="Arbitrary key-value metadata. The gateway does not interpret it.",
         ),
     ] = ()
     deadlines: Annotated[
@@ -224,7 +241,9 @@ class App:
         bool,
         OPTIONAL,
         Writable(
-            description="The app is served over plain HTTP, too: nobody is redirected to HTTPS."
+            description=(
+                "Whether to also serve the app over plain HTTP instead of redirecting to HTTPS."
+            )
         ),
     ] = False
     tenant: Annotated[
@@ -232,33 +251,35 @@ class App:
         OPTIONAL,
         Writable(
             examples=["acme"],
-            description="Whose app it is. Domains can be moved between apps of one tenant.",
+            description=(
+                "The tenant that owns the app. Domains can move between apps of the same tenant."
+            ),
         ),
     ] = None
     terms: AppTerms | None = None
 
     @property
     def belongs_to(self) -> str:
-        """Its tenant, which is `default` if it names none (contract 16.16)."""
+        """The app's tenant, or `default` if none is set (contract 16.16)."""
         return self.tenant or DEFAULT_TENANT
 
     @property
     def follows_catalogs(self) -> bool:
-        """Whether deploying the app closes it. A catalog has keys and budgets of its own."""
+        """Whether the app becomes internal when a catalog deploys it. Catalogs are exempt."""
         return self.terms is None or not (self.terms.public or self.terms.catalog)
 
     def as_internal(self) -> "App":
-        """Return the same app with the exposure `internal`."""
+        """Return a copy of the app with its exposure set to `internal`."""
         return replace(self, terms=replace(self.terms or OPEN, internal=True, public=False))
 
     @property
     def served_label(self) -> str | None:
-        """The label that it claims, its own or the default, or None."""
+        """The app's explicit or default label, or None if it has neither."""
         return self.label if self.label is not None else default_label(self.app_id)
 
     @property
     def claims(self) -> tuple[str, ...]:
-        """The unique names of the app: its label, which has no dot, and its hostnames."""
+        """The names that the app reserves: its label (which has no dot) and its hostnames."""
         label = self.served_label
         return self.hostnames if label is None else (label, *self.hostnames)
 
@@ -302,7 +323,7 @@ def register(
     sticky: object = None,
     **other_fields: Any,
 ) -> App:
-    """Return an app in canonical form for the validated JSON values of a request."""
+    """Build an app in canonical form from the validated fields of an API request."""
     return App(
         app_id,
         label=None if label is None else canonical_label(label),
@@ -317,15 +338,15 @@ def register(
 
 
 def app_key(app_id: str) -> str:
-    """Return the key of an app: its id in hex, because NATS subjects allow few characters.
+    """Return an app's record key. The ID is hex-encoded to be valid in a NATS subject.
 
-    Keys sort like the bytes of the ids.
+    Keys sort in the byte order of the IDs.
     """
     return f"{APPS}.{app_id.encode().hex()}"
 
 
 def app_of_key(key: str) -> str | None:
-    """Return the app of a key from `app_key`, or None for any other key."""
+    """Return the app ID for a key built by `app_key`, or None for any other key."""
     kind, _, name = key.partition(".")
     try:
         return check_app_id(bytes.fromhex(name).decode()) if kind == APPS else None
@@ -334,9 +355,7 @@ def app_of_key(key: str) -> str | None:
 
 
 def names_in(app_id: str, value: bytes) -> tuple[str | None, tuple[str, ...]]:
-    """Return the label and the hostnames in a record that `decode` refuses, as far as they are
-    there.
-    """
+    """Extract the label and hostnames, where possible, from a record that `decode` rejects."""
     try:
         members = parse_object(value[:MAX_BYTES], MAX_VALUES)
     except ValueError:
@@ -350,7 +369,7 @@ def names_in(app_id: str, value: bytes) -> tuple[str | None, tuple[str, ...]]:
 
 
 def deployments_in(value: bytes) -> frozenset[str]:
-    """Return the deployed apps that can be recognized in a catalog that `decode` rejects."""
+    """Extract the deployed apps, where possible, from a catalog that `decode` rejects."""
     try:
         record: Any = parse_object(value[:MAX_BYTES], MAX_VALUES)
         models = record["catalog"]["models"].values()
@@ -379,21 +398,21 @@ def write_app(app: App) -> dict[str, Any]:
 RULES: Final = "rules"
 RULE_PARTS: Final = "ruleparts"
 PLATFORM: Final = ""
-"""In place of an app id: the plugins for all apps (contract 15.13)."""
+"""Pseudo app ID for the plugins that apply to all apps (contract 15.13)."""
 MAX_PARTS: Final = 7
-"""Enough for 256 KiB, with the head."""
+"""Together with the head record, enough parts for 256 KiB of rules."""
 PLATFORM_KEY: Final = "platform"
-"""No id in hex is written so."""
+"""Not valid hex, so it cannot collide with an encoded app ID."""
 _AppOrPlatform = AppId | Literal[""]
 
 
 @dataclass(frozen=True, slots=True)
 class RulesHead:
-    """The rules of an app, as canonical JSON.
+    """The head record of an app's rules, which are stored as canonical JSON.
 
     Attributes:
-        content: the first octets, mostly all.
-        parts: the names of the parts with the rest, in order.
+        content: The start of the document, which is usually all of it.
+        parts: The names of the parts that hold the remainder, in order.
     """
 
     app_id: _AppOrPlatform
@@ -403,7 +422,7 @@ class RulesHead:
 
 @dataclass(frozen=True, slots=True)
 class RulesPart:
-    """A part of the rules of an app."""
+    """One chunk of a rules document that is too large for a single record."""
 
     app_id: _AppOrPlatform
     name: Annotated[PartName, Alias("part")]
@@ -411,22 +430,22 @@ class RulesPart:
 
 
 def rules_key(app_id: str) -> str:
-    """Return the key of the rules of an app."""
+    """Return the record key of an app's rules."""
     return f"{RULES}.{_coded(app_id)}"
 
 
 def rules_part_key(app_id: str, name: str) -> str:
-    """Return the key of a part."""
+    """Return the record key of one part of an app's rules."""
     return f"{RULE_PARTS}.{_coded(app_id)}.{name}"
 
 
 def app_key_of_rules(key: str) -> str:
-    """Return the key of the app that rules or their part belong to. No app has the platform's."""
+    """Return the app key for a rules key or part key. The platform's key matches no app."""
     return f"{APPS}.{key.partition('.')[2].partition('.')[0]}"
 
 
 def ruled_app(key: str) -> str | None:
-    """Return the app of rules by their key, or None for another record."""
+    """Return the app ID for a rules key, or None for any other key."""
     kind, _, rest = key.partition(".")
     if kind != RULES:
         return None
@@ -437,7 +456,7 @@ def ruled_app(key: str) -> str | None:
 
 
 def cut(document: bytes) -> list[bytes]:
-    """Split rules into pieces that fit into a record each."""
+    """Split a rules document into chunks that each fit in one record."""
     return [document[at : at + MOST_CONTENT] for at in range(0, len(document), MOST_CONTENT)]
 
 
@@ -450,7 +469,7 @@ def _coded(app_id: str) -> str:
 
 
 def upstream_apps(document: bytes | None) -> dict[str, str]:
-    """Return the other apps that rules name, by the name of their upstream."""
+    """Return the apps that a rules document uses as upstreams, keyed by upstream name."""
     if not document or b'"app"' not in document:
         return {}
     try:
@@ -464,14 +483,15 @@ _CALLERS: Final = ("anyone", "keys", "sessions", "issuers")
 
 
 def is_fact(key: str) -> bool:
-    """Return whether all of a record is a fact. Of an app, only a part is."""
+    """Return whether the entire record takes effect immediately. App records do so only in part."""
     return kind_at(key).staging is None
 
 
 def with_facts(old: Record | None, new: Record | None) -> Record | None:
-    """Return the record `old` with the facts of `new`: an app's state, and who may call it.
+    """Return `old` with the immediate settings of `new`: state, callers and exposure.
 
-    An app without a record is active and open. It gets one only if the facts say otherwise.
+    An app without a record is active and open, so a record is created only if `new` differs from
+    that default.
     """
     if not isinstance(new, App):
         return old
@@ -491,9 +511,10 @@ def with_facts(old: Record | None, new: Record | None) -> Record | None:
 
 
 def with_narrower_facts(old: Record | None, new: Record | None) -> Record | None:
-    """Return the record `old` with only those facts of `new` that let fewer requests in.
+    """Return `old` with only those immediate settings of `new` that restrict access.
 
-    This is for a change that is held back. It may open an app only because it also adds a guard.
+    This is used for a change that is held back, which may open the app only because it also adds
+    another safeguard.
     """
     if not isinstance(old, App) or not isinstance(new, App):
         return with_facts(old, new)
@@ -514,7 +535,7 @@ def with_narrower_facts(old: Record | None, new: Record | None) -> Record | None
 
 
 def with_later_facts(old: App, before: App, after: App) -> Record | None:
-    """Return the app `old` with those facts of `after` that were otherwise `before`."""
+    """Return `old` with the immediate settings that changed between `before` and `after`."""
     state = old.state if after.state is before.state else after.state
     had, has, kept = before.terms or OPEN, after.terms or OPEN, old.terms or OPEN
     same_callers = all(getattr(had, name) == getattr(has, name) for name in _CALLERS)

@@ -25,15 +25,15 @@ from smartgw.state.desired import Desired
 
 MIN_ERRORS: Final = 10
 MIN_SHARE: Final = 0.1
-"""Share of an app's requests in the last minute that a change must break."""
+"""Minimum fraction of an app's requests in the last minute that a change must break."""
 OUTAGE_SHARE: Final = 0.9
-"""Share of failing requests at which an app counts as down."""
+"""Fraction of failing requests at which an app is considered down."""
 ONSET_SECONDS: Final = 90.0
-"""A change is cleared after so long without errors. A lower rate limit takes a minute to show."""
+"""Error-free time after which a change is cleared. A lowered rate limit takes a minute to show."""
 WATCH_SECONDS: Final = 900.0
-"""After so long, a change is reported only while its app is down. Other errors may be intended."""
+"""After this time, a change is reported only if its app is down. Other errors may be intended."""
 SECTION_SECONDS: Final = 600.0
-"""Served sections are remembered for one to two times this long."""
+"""Successfully served path sections are remembered for one to two times this interval."""
 _MAX_PATHS: Final = 16
 _MAX_LATER: Final = 3
 
@@ -58,11 +58,11 @@ class AppChange:
 
 @dataclass(slots=True)
 class _Counts:
-    """The requests of an app in some period.
+    """An app's request counts for a time window.
 
     Attributes:
-        errors: The gateway's errors by reason.
-        regressed: The estimated part of `errors` that hit sections which the app served before.
+        errors: Gateway errors by reason.
+        regressed: The estimated subset of `errors` for path sections that used to work.
         paths: Samples of the paths that no route matched.
     """
 
@@ -95,13 +95,13 @@ class _Suspect:
     steps: deque[_Counts] = field(default_factory=deque)
 
     def step(self, now: float) -> _Counts:
-        """Return the counts to which requests are added now."""
+        """Return the counters for the current time slot."""
         if not self.steps or now >= self.steps[-1].start + STEP:
             self.steps.append(_Counts(now))
         return self.steps[-1]
 
     def minute(self, now: float) -> _Counts:
-        """Return the sum of the last minute, and drop older counts."""
+        """Return the totals for the last minute, and discard older counts."""
         while self.steps and now >= self.steps[0].start + STEP * STEPS:
             self.steps.popleft()
         total = _Counts()
@@ -114,7 +114,7 @@ class _Suspect:
         return total
 
     def broken(self, counts: _Counts) -> Counter[str]:
-        """Return how many of some requests failed because of the change, by reason."""
+        """Return the number of requests that failed because of the change, by reason."""
         # An app that is down needs no earlier traffic as evidence, unless the paths vary like a
         # scanner's.
         repeated = 3 * max(counts.paths.values(), default=0) >= counts.paths.total() > 0
@@ -151,7 +151,7 @@ class RegressionWatch:
         self._rotate_at = now + SECTION_SECONDS
 
     def changed(self, change: AppChange, now: float) -> None:
-        """Start to watch the apps that a change affects."""
+        """Start watching the apps that a change affects."""
         if change.app_id is not None:
             self._watch(change.app_id, change, now)
             return
@@ -193,10 +193,10 @@ class RegressionWatch:
                     step.paths[sample.path] += 1
 
     def faults(self, now: float, author_of: Callable[[int], str]) -> Iterator[PartFault]:
-        """Yield a fault for each app that a change has broken, and stop watching harmless changes.
+        """Yield a finding for each app that a change broke, and stop watching harmless changes.
 
         Args:
-            author_of: Returns who made the change with a generation, or "" if that is unknown.
+            author_of: Returns the author of a generation, or "" if the author is unknown.
         """
         for app_id, suspect in [*self._suspects.items()]:
             counts = suspect.minute(now)
@@ -246,7 +246,7 @@ class RegressionWatch:
     def _samples(
         self, requests: Sequence[WrongRequest], base_domains: Sequence[str]
     ) -> dict[tuple[str, str], list[WrongRequest]]:
-        """Group the failed requests that a watched change can have caused by app and reason."""
+        """Group the failures that a watched change may have caused, by app and reason."""
         former_names = {
             name: app_id
             for app_id, suspect in self._suspects.items()

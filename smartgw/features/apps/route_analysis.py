@@ -16,9 +16,9 @@ _ROUTELESS: Final = frozenset((Reason.NO_ROUTE, Reason.NO_METHOD, Reason.AMBIGUO
 
 
 def past_outcome(line: Mapping[str, Any]) -> str | None:
-    """Return the route of a line of the access log, or the reason why it had none.
+    """Return the route recorded in an access log entry, or the reason that no route matched.
 
-    Return None for a request that was refused before it was routed.
+    Returns None for a request that was rejected before routing.
     """
     if line["route"] is not None or line["reason"] is None or line["reason"] in _ROUTELESS:
         return str(line["route"] or line["reason"] or "")
@@ -26,10 +26,11 @@ def past_outcome(line: Mapping[str, Any]) -> str | None:
 
 
 def outcomes(table: RouteTable, line: Mapping[str, Any]) -> list[str]:
-    """Return all routes that a logged request may get, or reasons why it gets none.
+    """Return every possible route or routing error for a logged request.
 
-    A log has no headers but User-Agent, no cookies, no text of queries and no SNI. So matches that
-    ask for these may fit or not. The last one is what a request without them gets.
+    The access log omits cookies, query strings, SNI and all headers except User-Agent, so
+    conditions on those may or may not match. The last item is the outcome for a request that has
+    none of them.
     """
     agent = None if line["user_agent"] is None else line["user_agent"].encode("latin-1", "replace")
     method, hostname = line["method"].encode("latin-1"), line["hostname"].encode("latin-1")
@@ -65,14 +66,14 @@ def outcomes(table: RouteTable, line: Mapping[str, Any]) -> list[str]:
 
 
 def _depends(row: Row, *, has_query: bool) -> bool:
-    """Return whether a match asks for something that a replay does not know."""
+    """Return whether a match condition depends on data that the access log omits."""
     match = row.match
     unknown = [one for one in match.headers if one.name != _AGENT]
     return bool(unknown or match.cookies or match.clients or row.sni or (match.query and has_query))
 
 
 def _fits(row: Row, agent: bytes | None) -> bool:
-    """Return whether a request without a query fits, by its User-Agent."""
+    """Return whether a request with this User-Agent and no query string matches."""
     if any(one.value is not None for one in row.match.query):
         return False
     for one in row.match.headers:
@@ -85,20 +86,20 @@ def _fits(row: Row, agent: bytes | None) -> bool:
 
 
 MAX_LOOKS: Final = 100_000
-"""Segments and pairs of matches that are compared. Of more, the rest is not told."""
+"""Work limit for finding shadowed routes. Routes beyond the limit are not reported."""
 _FOREIGN: Final = re.compile(rb":[A-Za-z_][A-Za-z0-9_]*\Z|<.+>\Z", re.DOTALL)
-"""A segment that is a variable in other routers."""
+"""Matches a path segment that uses another router's variable syntax."""
 _ALL: Final = RouteMatch(PathPattern())
-"""What a route without `match` has, or with the prefix `/`."""
+"""The catch-all match: a route without `match`, or with the prefix `/`."""
 
 
 @dataclass(frozen=True)
 class RouteAdvice:
-    """Something in rules that is allowed, but may not be meant.
+    """A warning about rules that are valid but probably not what was intended.
 
     Attributes:
-        route: the route with it, None if it is about all requests.
-        hidden_by: the route that gets all requests of this one, if there is one.
+        route: The affected route, or None if the warning applies to all requests.
+        hidden_by: The route that shadows this route, if any.
     """
 
     route: str | None
@@ -107,9 +108,11 @@ class RouteAdvice:
 
 
 def advice_on(table: RouteTable) -> Iterator[RouteAdvice]:
-    """Yield what is wrong with routes that get no requests, and whether some requests get none."""
+    """Yield warnings about unreachable routes, suspicious paths and a missing catch-all."""
     for route, other in hidden_routes(table).items():
-        message = f"no request reaches {route}: {other} has a higher priority and gets all of them"
+        message = (
+            f"route {route} is unreachable: it is shadowed by the higher-priority route {other}"
+        )
         yield RouteAdvice(route, message, other)
     for each in table.rules.routes:
         segments = [segment for match in each.matches for segment in match.path.segments]
@@ -117,18 +120,24 @@ def advice_on(table: RouteTable) -> Iterator[RouteAdvice]:
         if found is not None:
             text = found.decode(errors="replace")
             yield RouteAdvice(
-                each.name, f"{text} in a path of {each.name} fits only itself; write {{name}}"
+                each.name,
+                (
+                    f"{text} in a path of route {each.name} is matched literally; for a variable, "
+                    f"use {{name}}"
+                ),
             )
     lists = [(each.name, each.plugins) for each in table.rules.routes]
     for name, plugins in ((None, table.rules.plugins), *lists):
         yield from (RouteAdvice(name, plugin.advice) for plugin in plugins if plugin.advice)
     if table.rows and all(row.match != _ALL for row in table.rows):
-        message = "requests that fit no route get 404; a last route without match is for them"
+        message = (
+            "requests that match no route get 404; to handle them, add a final route without match"
+        )
         yield RouteAdvice(None, message)
 
 
 def hidden_routes(table: RouteTable) -> dict[str, str]:
-    """Return the routes that no request reaches, each with one that gets all of its requests."""
+    """Map each unreachable route to a route that shadows it."""
     rows: dict[str, list[Row]] = {}
     for row in table.rows:
         rows.setdefault(row.route.name, []).append(row)
@@ -150,10 +159,7 @@ def hidden_routes(table: RouteTable) -> dict[str, str]:
 
 
 def _hiding(table: RouteTable, row: Row, left: int) -> tuple[dict[str, None], int]:
-    """Return the routes of a higher priority that get all requests of a row.
-
-    Also returns how many of `left` comparisons are left.
-    """
+    """Return the higher-priority routes that shadow a row, and the remaining work budget."""
     found: dict[str, None] = {}
     path = row.match.path
     if not left:
@@ -172,7 +178,7 @@ def _hiding(table: RouteTable, row: Row, left: int) -> tuple[dict[str, None], in
 
 
 def _covers(other: Row, row: Row) -> bool:
-    """Return whether a row fits all that another fits, beside path and host."""
+    """Return whether `other` matches every request that `row` does, ignoring path and host."""
     wide, match = other.match, row.match
     if wide.methods and not (match.methods and match.methods <= wide.methods):
         return False
@@ -188,7 +194,7 @@ def _covers(other: Row, row: Row) -> bool:
 
 
 def _follows(criteria: Sequence[Criterion], given: Sequence[Criterion]) -> bool:
-    """Return whether a request that meets `given` always meets `criteria`."""
+    """Return whether a request that satisfies `premises` always satisfies `criteria`."""
     return all(any(_implies(one, wanted) for one in given) for wanted in criteria)
 
 

@@ -1,7 +1,7 @@
-"""The fields of an app that say who may call it and what that costs (contract 14.1).
+"""The app fields that define its access policy and budgets (contract 14.1).
 
-The same models validate API requests and stored records. `parse_terms` then checks the rules that
-JSON Schema cannot express, and builds the compact values that workers use.
+The same models validate API requests and stored records. `parse_access_policy` then checks the
+rules that JSON Schema cannot express, and builds the compact values that workers use.
 """
 
 from collections.abc import Callable, Iterator, Mapping
@@ -53,29 +53,31 @@ _CapField = Literal["max_tokens", "max_completion_tokens"]
 
 
 class IssuerRole(Model):
-    """Callers whose token of an issuer has a role."""
+    """Allows callers whose token comes from this issuer and has this role."""
 
     issuer: _Name = Field(examples=["https://id.example"])
     role: _Name = Field(examples=["invoker"])
 
 
 class IssuerSubject(Model):
-    """The caller whose token of an issuer has this subject."""
+    """Allows the caller whose token comes from this issuer and has this subject."""
 
     issuer: _Name = Field(examples=["https://id.example"])
     subject: _Name = Field(examples=["alice"])
 
 
 class BudgetForm(Model):
-    """Capacities of buckets that refill in 60 s, and of a day. null: none."""
+    """Per-minute token bucket capacities and a daily quota, in units. Null means no limit."""
 
-    app: Units | None = Field(default=None, description="Units of all callers together.")
-    caller: Units | None = Field(default=None, description="Units of each caller.")
-    day: Units | None = Field(default=None, description="Units of each caller in a day (UTC).")
+    app: Units | None = Field(
+        default=None, description="Units per minute for all callers combined."
+    )
+    caller: Units | None = Field(default=None, description="Units per minute for each caller.")
+    day: Units | None = Field(default=None, description="Units per UTC day for each caller.")
 
 
 class WeightsForm(Model):
-    """Units of a token, with three decimals at most."""
+    """Units charged per token, with at most three decimal places."""
 
     input: _Number = 1
     cached: _Number = 1
@@ -87,26 +89,30 @@ class PriceForm(Model):
 
     input: _Price = Field(examples=[0.15])
     cached: _Price | None = Field(
-        default=None, examples=[0.075], description="For cached input. null: the same as `input`."
+        default=None,
+        examples=[0.075],
+        description="The price of cached input. If null, `input` applies.",
     )
     output: _Price = Field(default=0, examples=[0.6])
 
 
 class LlmForm(Model):
-    """How calls of an app with the protocol `llm` are read and priced."""
+    """How calls to an app that uses the `llm` protocol are parsed and priced."""
 
-    output: _Tokens = Field(default=4096, description="Tokens to ask for if a call has no cap.")
+    output: _Tokens = Field(
+        default=4096, description="The output token cap for calls that do not set one."
+    )
     cap: _CapField = "max_tokens"
     bytes_per_token: _Number = 2
     weights: WeightsForm = WeightsForm()
     model: _Name | None = Field(
-        default=None, description="What the host is asked for in place of the client's model."
+        default=None, description="The model name sent to the host instead of the client's."
     )
     paths: dict[str, Units] = Field(
         default={},
         max_length=100,
         examples=[{"POST /v1/audio/speech": 500}],
-        description="Units of a call by method and path.",
+        description="Fixed cost per call in units, by method and path.",
     )
     prices: dict[_Name, PriceForm] = Field(
         default={},
@@ -117,9 +123,11 @@ class LlmForm(Model):
 
 
 class DeploymentLlmForm(Model):
-    """The `llm` settings that differ for one deployment. Null: the catalog's setting applies."""
+    """Per-deployment overrides of the `llm` settings. Null inherits the catalog's setting."""
 
-    model: _Name | None = Field(default=None, description="The model name that its servers expect.")
+    model: _Name | None = Field(
+        default=None, description="The model name that the deployment's servers expect."
+    )
     output: _Tokens | None = None
     cap: _CapField | None = None
     bytes_per_token: _Number | None = None
@@ -130,11 +138,13 @@ class DeploymentLlmForm(Model):
 
 
 class DeploymentForm(Model):
-    """One way to serve a model: the hosts of an app."""
+    """A deployment, which serves a model from the hosts of an app."""
 
     id: Id = Field(examples=["stable"])
     app: _Name = Field(examples=["llama"])
-    weight: int = Field(default=1, ge=0, le=MAX_WEIGHT, description="Its share of the calls.")
+    weight: int = Field(
+        default=1, ge=0, le=MAX_WEIGHT, description="The deployment's relative share of calls."
+    )
     priority: int = Field(
         default=0,
         ge=0,
@@ -145,31 +155,35 @@ class DeploymentForm(Model):
 
 
 class CatalogForm(Model):
-    """The models that an app has instead of hosts."""
+    """A model catalog. An app with a catalog routes calls to deployments instead of hosts."""
 
     models: dict[_Name, list[DeploymentForm]] = Field(
         max_length=1000, examples=[{"llama-3": [{"id": "stable", "app": "llama", "weight": 1}]}]
     )
     default: _Name | None = Field(
-        default=None, examples=["llama-3"], description="The model of calls that name none."
+        default=None,
+        examples=["llama-3"],
+        description="The model for calls that do not specify one.",
     )
     fallback_on: dict[_Name, list[Literal[500, 502]]] = Field(
         default={},
         max_length=1000,
         examples=[{"llama-3": [500, 502]}],
-        description="By model, the statuses besides 429, 503 and 529 that cause a fallback.",
+        description=(
+            "For each model, the statuses that trigger a fallback in addition to 429, 503 and 529."
+        ),
     )
 
 
 class TermsForm(Model):
-    """Who may call an app, and what that costs."""
+    """An app's access policy and budgets."""
 
     callers: list[Literal["anyone", "keys", "sessions"] | IssuerRole | IssuerSubject] = Field(
         default=["anyone"],
         min_length=1,
         max_length=100,
         examples=[["keys", {"issuer": "https://id.example", "role": "invoker"}]],
-        description="Who may call the app. One that fits is enough.",
+        description="The callers allowed to use the app. A caller must match at least one entry.",
     )
     exposure: Literal["auto", "public", "internal"] = Field(
         default="auto",
@@ -178,35 +192,42 @@ class TermsForm(Model):
     )
     protocol: Literal["http", "v2", "llm"] = Field(
         default="http",
-        description="What the app speaks: anything, the Open Inference Protocol, or a model's API.",
+        description=(
+            "The app's protocol: generic HTTP, the Open Inference Protocol (`v2`), or an LLM API."
+        ),
     )
     budget: BudgetForm | None = Field(
         default=None,
         examples=[{"caller": 1000}],
-        description="null: none, and for `llm` 1,000,000 units for the app, 250,000 for a caller.",
+        description=(
+            "If null, there is no budget, except that `llm` apps default to 1,000,000 units per "
+            "app and 250,000 per caller."
+        ),
     )
     max_body: int | None = Field(
         default=None,
         ge=1,
         le=1 << 40,
         examples=[1048576],
-        description="Bytes of a request's body. null: any, and for `llm` 32 MiB.",
+        description=(
+            "The maximum request body size in bytes. If null, it is unlimited, or 32 MiB for `llm`."
+        ),
     )
     llm: LlmForm | None = Field(default=None, examples=[None])
     catalog: CatalogForm | None = Field(default=None, examples=[None])
 
 
 TERMS: Final = tuple(TermsForm.model_fields)
-"""The fields of an app's JSON that make up its `terms`."""
+"""The fields of an app's JSON that make up its access policy."""
 
 
 def read_terms(fields: Mapping[str, object]) -> AppTerms | None:
-    """Validate the JSON of `TERMS`, and return the result of `parse_terms`. Raises ValueError."""
+    """Validate and parse the access policy fields of a stored app. Raises ValueError."""
     return parse_terms(validate(TermsForm.model_validate_json, fields)) if fields else None
 
 
 def parse_terms(form: TermsForm) -> AppTerms | None:
-    """Return the terms for validated fields, or None if they are all defaults.
+    """Build the access policy from validated fields, or return None if all are defaults.
 
     Raises:
         ValueError: The fields are inconsistent. The message starts with the name of a field.
@@ -222,7 +243,7 @@ def parse_terms(form: TermsForm) -> AppTerms | None:
     is_llm = protocol is AppProtocol.LLM
     for name, value in (("llm", form.llm), ("catalog", catalog)):
         if value is not None and not is_llm:
-            raise ValueError(f'{name}: needs the protocol "llm"')
+            raise ValueError(f'{name}: requires the protocol "llm"')
     budget = LLM_BUDGETS if is_llm else None
     if form.budget is not None:
         # An omitted bucket keeps its default capacity, but null removes the bucket.
@@ -244,7 +265,7 @@ def parse_terms(form: TermsForm) -> AppTerms | None:
 
 
 def write_terms(terms: AppTerms | None) -> dict[str, Any]:
-    """Return the JSON of all `TERMS`."""
+    """Serialize an access policy to JSON, including default values."""
     terms = terms or OPEN
     return {
         "callers": [
@@ -264,20 +285,23 @@ def write_terms(terms: AppTerms | None) -> dict[str, Any]:
 
 
 def write_budget(budget: UnitBudgets) -> dict[str, int | None]:
-    """Return the JSON of a `BudgetForm`."""
+    """Serialize a budget in the format of `BudgetSpec`."""
     return {"app": budget.app, "caller": budget.caller, "day": budget.day}
 
 
 def _parse_llm(form: LlmForm | DeploymentLlmForm) -> dict[str, Any]:
-    """Return the attributes of `LlmTerms` for the fields that are not null."""
+    """Return the `LlmPolicy` attributes for the fields that are not null."""
     settings = {name: value for name, value in form if value is not None}
     if form.bytes_per_token is not None:
         settings["bytes_per_token"] = _thousandths(form.bytes_per_token)
     if form.bytes_per_token == 0:
-        raise ValueError("llm: bytes_per_token must be more than 0")
+        raise ValueError("llm: bytes_per_token must be greater than 0")
     if isinstance(form, LlmForm):
         if not all(map(_is_operation, form.paths)):
-            raise ValueError('llm: each of paths must be as "POST /v1/audio/speech"')
+            raise ValueError(
+                'llm: each key in paths must be a method and a path, such as "POST '
+                '/v1/audio/speech"'
+            )
         settings["paths"] = tuple(sorted(form.paths.items()))
     if form.weights is not None:
         settings["weights"] = TokenWeights(*(_thousandths(weight) for _, weight in form.weights))
@@ -315,7 +339,7 @@ def _is_operation(text: str) -> bool:
 def _thousandths(number: float) -> int:
     if round(number, 3) != number:
         raise ValueError(
-            f"llm: must be a number from 0 to {_MAX_NUMBER} with three decimals at most"
+            f"llm: must be a number from 0 to {_MAX_NUMBER} with at most three decimals"
         )
     return round(number * THOUSANDTHS)
 
@@ -364,18 +388,23 @@ def _catalog_errors(form: CatalogForm) -> Iterator[str]:
         pointer = _pointer("models", model)
         yield from _check(pointer, partial(check_text, "the model's name"), model)
         if len(deployments) > MAX_DEPLOYMENTS:
-            yield f"{pointer}: has {len(deployments):,} entries; write 0 to {MAX_DEPLOYMENTS}"
+            yield (
+                f"{pointer}: has {len(deployments):,} entries, but the maximum is {MAX_DEPLOYMENTS}"
+            )
             continue
         for index, deployment in enumerate(deployments):
             yield from _check(f"{pointer}/{index}/app", check_app_id, deployment.app)
         if len({deployment.id for deployment in deployments}) < len(deployments):
             yield f"{pointer}: has two deployments with the same id"
     if form.default is not None and form.default not in form.models:
-        yield "/default: is none of the models"
+        yield "/default: is not one of the models"
     for model, statuses in sorted(form.fallback_on.items()):
         pointer = _pointer("fallback_on", model)
         if len(statuses) > len(ERROR_STATUSES):
-            yield f"{pointer}: has {len(statuses):,} entries; write 0 to {len(ERROR_STATUSES)}"
+            yield (
+                f"{pointer}: has {len(statuses):,} entries, but the maximum is "
+                f"{len(ERROR_STATUSES)}"
+            )
         if model not in form.models:
             yield f"{pointer}: is not one of the models"
 

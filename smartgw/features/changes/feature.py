@@ -19,11 +19,11 @@ from smartgw.features.rollouts.feature import RolloutsFeature
 class ChangesFeature(Feature):
     """Declarative changes: apply, diff, history and rollback."""
 
-    api_tags = (Tag("changes", "Many records as one, and which gateways have them."),)
+    api_tags = (Tag("changes", "Atomic multi-record changes and their status on each gateway."),)
     path_parameters = (
         PathParameter(
             "request_id",
-            "The `request_id` of the caller's request.",
+            "The ID of the API request that made the change.",
             example="4be1c0a8d2f3e596-2a",
             max_length=256,
         ),

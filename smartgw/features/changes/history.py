@@ -1,6 +1,6 @@
-"""Reads past changes from the history of the bucket (contract 16.14, 16.17).
+"""Reads past changes from the NATS bucket's history (contract 16.14, 16.17).
 
-Each write names the revision that it replaces, so no second store is needed to undo it.
+Each write records the revision that it replaced, so rollback needs no separate store.
 """
 
 import asyncio
@@ -36,12 +36,12 @@ _REVERSIBLE: Final = frozenset(
     )
 )
 _AT_ONCE: Final = 16
-"""Questions to the bucket that are under way together. Writes share their connection."""
+"""Maximum number of concurrent history reads, which share a connection with writes."""
 _MOST_ASKED: Final = 5 * MAX_CHANGES
-"""Writes that are looked at for a list of changes. Some are the gateways' own, some are gone."""
+"""Maximum number of revisions scanned to list changes. Some are internal or already purged."""
 
 Content = Record | bytes | None
-"""A record, or the whole document of some rules. None: there is none."""
+"""A record, a complete rules document, or None if the record does not exist."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,9 +54,11 @@ class PastRecord:
 
 
 async def past_change(durable: DurableState, generation: int) -> list[PastRecord] | None:
-    """Return what a change did, or None if no change with this generation is kept.
+    """Return the records of a past change, or None if it is no longer in the history.
 
-    Raises ChangeRefused if it cannot be undone, and StateUnavailable.
+    Raises:
+        ChangeRefused: The change cannot be rolled back.
+        StateUnavailable: The history cannot be read.
     """
     revision = generation - durable.desired.lift
     last = await durable.past(revision) if revision > 0 else None
@@ -71,9 +73,9 @@ async def past_change(durable: DurableState, generation: int) -> list[PastRecord
 
 
 async def past_app(durable: DurableState, app_id: str, generation: int) -> App | None:
-    """Return an app as it was at a generation, or None if no such record is kept.
+    """Return an app as of a generation, or None if that version is not in the history.
 
-    Raises ChangeRefused, StateUnavailable.
+    Raises ChangeRefused or StateUnavailable.
     """
     desired, key = durable.desired, app_key(app_id)
     revision, present = generation - desired.lift, desired.stored(key)
@@ -90,14 +92,17 @@ async def _past_record(durable: DurableState, revision: int) -> PastRecord | Non
     write = _kept(await durable.past(revision))
     if kind_of(write.key) not in _REVERSIBLE and not is_inventory(write.key):
         if write.place > 1 or not write.last:
-            return None  # it only goes with the others, as a part of rules does
+            return None  # an auxiliary record, such as a part of a rules document
         message = (
             "only changes of apps, rules, plugins, enrollments, domains and tenants can be "
             "rolled back"
         )
         raise ChangeRefused("not_reversible", message)
     if write.replaces is None:
-        message = "it was written by hand or by an older version, and does not say what it replaced"
+        message = (
+            "the change was written manually or by an older version, so its previous values are "
+            "unknown"
+        )
         raise ChangeRefused("not_reversible", message)
     before = None
     if write.replaces:
@@ -111,7 +116,7 @@ async def _content(durable: DurableState, write: PastWrite) -> Content:
         return record
     document = record.content
     for name in record.parts:
-        # A part never changes, so any write that is not its deletion has it.
+        # Parts are immutable, so any write other than the deletion contains the content.
         key, part, revision = rules_part_key(record.app_id, name), None, 0
         while not isinstance(part, RulesPart):
             found = _kept(await durable.past(revision + 1, key))
@@ -129,13 +134,13 @@ def _record(write: PastWrite) -> Record | None:
 
 def _kept(write: PastWrite | None) -> PastWrite:
     if write is None:
-        message = "its records have changed too often since: the bucket no longer has them all"
+        message = "the records have changed too many times since then, so the history is incomplete"
         raise ChangeRefused("not_reversible", message)
     return write
 
 
 async def last_changes(durable: DurableState) -> Sequence[ReportedChange]:
-    """Return the last changes by callers of the API, the newest first, without their records.
+    """Return the most recent API changes, newest first, without record contents.
 
     Raises StateUnavailable.
     """

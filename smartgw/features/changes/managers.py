@@ -54,11 +54,11 @@ class Manager:
 
 
 Assignments = Mapping[str, Manager | None]
-"""The manager of each of some records, by key. None means that no manager has the record."""
+"""Maps record keys to their manager, or to None for unmanaged records."""
 
 
 def is_live(record: object) -> bool:
-    """Return whether a record exists for its users. A released domain claim does not."""
+    """Return whether a record exists from the user's perspective. Released claims don't."""
     return record is not None and not (isinstance(record, DomainClaim) and record.state in OVER)
 
 
@@ -90,7 +90,7 @@ def _inventory(manager: Manager, keys: set[str]) -> Record | None:
 
 
 class Inventories:
-    """An index of all inventories. `at` updates it at the cost of what has changed."""
+    """An index of all inventories, which `at` updates incrementally."""
 
     def __init__(self) -> None:
         self._desired: Desired | None = None
@@ -98,7 +98,7 @@ class Inventories:
         self._keys: dict[Manager, set[str]] = {}
 
     def at(self, desired: Desired) -> "Inventories":
-        """Update the index to a state, and return it."""
+        """Update the index to the given state and return `self`."""
         before = self._desired
         changed = (
             desired.listed(PARTS) if before is None else desired.records.differing(before.records)
@@ -117,7 +117,7 @@ class Inventories:
         return self
 
     def manager_of(self, key: str) -> Manager | None:
-        """Return the manager whose inventory has a key."""
+        """Return the manager of a record, or None if the record is unmanaged."""
         return self._managers.get(key)
 
     def keys_of(self, manager: Manager) -> frozenset[str]:
@@ -129,7 +129,9 @@ class Inventories:
         return (one for one in self._keys if one.tenants == manager.tenants and one != manager)
 
     def disown(self, desired: Desired, change: StateChange) -> StateChange:
-        """Return the inventories that must forget an earlier record which a change recreates."""
+        """Return the inventory updates that remove stale keys for records that a
+        change recreates.
+        """
         author = authorship()
         created = created_keys(desired, change)
         if not created or (author is not None and author.assigns_managers):

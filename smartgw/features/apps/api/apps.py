@@ -1,4 +1,4 @@
-"""The API for apps, with its models (contract 10.1, 1.4, 3.3, 3.4, 3.9)."""
+"""API endpoints and models for apps (contract 10.1, 1.4, 3.3, 3.4, 3.9)."""
 
 from collections.abc import Awaitable, Callable
 from dataclasses import replace
@@ -46,7 +46,7 @@ from smartgw_hosts.protocol.ids import check_app_id
 
 
 class AppWrite(request_model(App), TermsForm):  # type: ignore[misc]
-    """The settings of an app. Missing members get their default."""
+    """The settings of an app. Omitted fields are set to their defaults."""
 
 
 class PolicyResource(Model):
@@ -63,7 +63,7 @@ class PolicyResource(Model):
 
 # A response has every field of `AppWrite`. Those that are redeclared are documented as required.
 class AppResource(StoredObject, PolicyResource, AppWrite):
-    """A registered app, as in force at this gateway."""
+    """A registered app, as currently applied on this gateway."""
 
     app_id: str = Field(examples=["shop"])
     label: str | None = Field(examples=["shop"], description=LABEL_DESCRIPTION)
@@ -72,11 +72,14 @@ class AppResource(StoredObject, PolicyResource, AppWrite):
     tenant: str | None = Field(examples=["acme"])
     internal: bool = Field(
         examples=[False],
-        description="Whether the app is internal now, by its `exposure` or as a deployment.",
+        description=(
+            "Whether the app is currently internal, either because of its `exposure` or because "
+            "a catalog deploys it."
+        ),
     )
     served: list[str] = Field(
         examples=[["shop.smart-app.example", "www.shop.example"]],
-        description="The hostnames that are the app's now.",
+        description="The hostnames currently assigned to the app.",
     )
 
 
@@ -87,18 +90,20 @@ class Apps(StoredPage):
 
 
 class AppsPage(Page):
-    """Selects a page of apps."""
+    """Query parameters for listing apps."""
 
     state: AppStateName | None = Field(
-        default=None, description="Only apps in this state.", examples=["active"]
+        default=None, description="Return only apps in this state.", examples=["active"]
     )
 
 
-_TAKEN = ResponseSpec(409, "A name is another app's, or others changed it at once.", models.Error)
+_TAKEN = ResponseSpec(
+    409, "A name belongs to another app, or the app was modified concurrently.", models.Error
+)
 
 
 class AppsApi(Endpoints, tag="apps"):
-    """Registered apps. `before_deletion` gets the id of an app, and may refuse to delete it."""
+    """Endpoints for registered apps. `before_deletion` can veto the deletion of an app."""
 
     def __init__(self, context: Context, before_deletion: Callable[[str], Awaitable[None]]) -> None:
         self._context = context
@@ -116,9 +121,9 @@ class AppsApi(Endpoints, tag="apps"):
         about=About.TENANTS,
     )
     async def list_apps(self, call: Call) -> Reply:
-        """Registered apps.
+        """List registered apps.
 
-        By id. Apps that hosts announce and nobody registered are not among them.
+        Apps are sorted by ID. Apps that hosts announce but that are not registered are omitted.
         """
         return await self._apps.page(call, "apps")
 
@@ -130,9 +135,9 @@ class AppsApi(Endpoints, tag="apps"):
         versioned=True,
     )
     async def read_app(self, call: Call) -> Reply:
-        """One registered app.
+        """Get a registered app.
 
-        As it is in force at this gateway; Age says for how long that may be out of date.
+        Returns the app as applied on this gateway. The Age header shows how stale it may be.
         """
         app_id = _app_id(call)
         return self._apps.read(call, app_key(app_id), app_id)
@@ -140,7 +145,7 @@ class AppsApi(Endpoints, tag="apps"):
     @endpoint(
         "PUT",
         "/api/v3/apps/{app_id}",
-        ResponseSpec(200, "Replaced, or the same as before.", AppResource),
+        ResponseSpec(200, "Replaced or unchanged.", AppResource),
         ResponseSpec(201, "Registered.", AppResource),
         _TAKEN,
         UNAVAILABLE,
@@ -148,10 +153,10 @@ class AppsApi(Endpoints, tag="apps"):
         about=About.TENANTS,
     )
     async def put_app(self, call: Call, body: AppWrite) -> Reply:
-        """Register an app, or replace what was decided about it.
+        """Register or replace an app.
 
-        The whole is replaced: what is left out has its default. Safe to repeat. In force at every
-        gateway within two seconds.
+        Replaces the entire app, so omitted fields are reset to their defaults. The request is
+        idempotent, and the change takes effect on every gateway within two seconds.
         """
         app_id = _app_id(call)
         app = app_of(app_id, body)
@@ -167,15 +172,19 @@ class AppsApi(Endpoints, tag="apps"):
         "DELETE",
         "/api/v3/apps/{app_id}",
         DELETED,
-        ResponseSpec(409, "It would be open then, or others changed it at once.", models.Error),
+        ResponseSpec(
+            409,
+            "Deleting the app would make it public, or it was modified concurrently.",
+            models.Error,
+        ),
         UNAVAILABLE,
         versioned=True,
     )
     async def delete_app(self, call: Call) -> Reply:
-        """Forget what was decided about an app.
+        """Delete an app.
 
-        Its names are free again. An app that hosts still announce is then served as an unregistered
-        one, where the settings allow it: retire it first.
+        Releases the app's names. If hosts still announce the app and the settings allow
+        unregistered apps, it continues to be served. To prevent that, retire the app first.
         """
         app_id = _app_id(call)
         before_it, along = partial(self._before_deletion, app_id), partial(_without_rules, app_id)
@@ -194,7 +203,7 @@ class AppsApi(Endpoints, tag="apps"):
 
 
 def app_of(app_id: str, wanted: AppWrite) -> App:
-    """Return the record of an app. Raises BadBody."""
+    """Build an app record from a request body. Raises BadBody."""
     try:
         terms = parse_terms(wanted)
     except ValueError as error:
@@ -204,7 +213,7 @@ def app_of(app_id: str, wanted: AppWrite) -> App:
 
 
 def _without_rules(app_id: str, desired: Desired) -> StateChange:
-    """Delete the rules of an app. Deleted before the app, they would leave it without guards."""
+    """Return the deletion of an app's rules. Deleting them earlier would expose the app."""
     prefix = rules_part_key(app_id, "")
     parts = (key for key in desired.listed(RULE_PARTS) if key.startswith(prefix))
     return desired.differing(dict.fromkeys((*parts, rules_key(app_id))))

@@ -1,7 +1,7 @@
-"""The API's operation `explain`: how this gateway would route a request (contract 10.4).
+"""The `explain` endpoint, which shows how this gateway would route a request (contract 10.4).
 
-`smartgw.proxy.explain` asks the real data path. This module adds the app's owner, its registration,
-and why some of its hosts get no requests.
+`smartgw.proxy.explain` queries the real data path. This module adds the app's owner, its
+registration status, and the reasons why some of its hosts receive no requests.
 """
 
 import asyncio
@@ -39,49 +39,49 @@ class ExplainOf(Model):
         min_length=1,
         max_length=300,
         pattern="^[^\\x00-\\x1f\\x7f]*$",
-        description="The hostname, as a client would send it in Host.",
+        description="The hostname, as a client would send it in the Host header.",
         examples=["shop.smart-app.example"],
     )
     method: str = Field(
         default="GET",
         pattern="^[!#$%&'*+.^_`|~0-9A-Za-z-]{1,32}$",
-        description="The method.",
+        description="The HTTP method.",
         examples=["GET"],
     )
     client: str = Field(
         default="",
         max_length=50,
-        description="The client's address, by default that of whoever asks.",
+        description="The client's IP address. Defaults to the API caller's address.",
         examples=["203.0.113.7"],
     )
     path: str = Field(
         default="/",
         pattern="^/[!-~]{0,2000}$",
-        description="Path and query.",
+        description="The request path and query string.",
         examples=["/"],
     )
     origin: str = Field(
         default="",
         pattern="^[!-~]{0,400}$",
-        description="Of the page that would send it; with OPTIONS it is then a preflight.",
+        description="The Origin header. With OPTIONS, the request is treated as a CORS preflight.",
         examples=["https://www.example.com"],
     )
     header: str = Field(
         default="",
         pattern="^([!#$%&'*+.^_`|~0-9A-Za-z-]{1,100}:[ -~]{0,4000})?$",
-        description="A header of the request, by which an app may tell callers apart.",
+        description="An additional request header, such as one used for sticky sessions.",
         examples=["Cookie: sid=31d4d96e407aad42"],
     )
     key: str = Field(
         default="",
         pattern="^([0-9a-z]{12})?$",
-        description="The id of the caller's API key.",
+        description="The ID of the caller's API key.",
         examples=[""],
     )
 
 
 class ExplainedStep(Model):
-    """One step of the request's path."""
+    """One step in processing the request."""
 
     step: str = Field(examples=["match"])
     result: str = Field(examples=["app shop, active"])
@@ -95,23 +95,26 @@ class ExplainedUpstream(Model):
 
 
 class ExplainedRoute(Model):
-    """The route of the request by the app's rules."""
+    """The route that the app's rules select for the request."""
 
     name: str = Field(examples=["api"])
-    match: int = Field(examples=[1], description="Which of its matches fits.")
+    match: int = Field(examples=[1], description="The number of the match condition that applies.")
     to: list[ExplainedUpstream]
     upstream: str | None = Field(
-        examples=["hosts"], description="The one that this caller gets, null if none can."
+        examples=["hosts"],
+        description="The upstream selected for this caller, or null if none is available.",
     )
     plugins: list[str] = Field(
-        examples=[["headers", "limit"]], description="In the order in which the request meets them."
+        examples=[["headers", "limit"]], description="The plugins in execution order."
     )
 
 
 class ExplainedSticky(Model):
-    """The host that the caller keeps, if this gateway decides it."""
+    """The caller's sticky host, if this gateway selects it."""
 
-    host_id: str | None = Field(examples=["shop-1"], description="null: any may get the request.")
+    host_id: str | None = Field(
+        examples=["shop-1"], description="The sticky host, or null if any host may be selected."
+    )
     why: str = Field(examples=["its cookie smartgw_host names it"])
 
 
@@ -126,48 +129,54 @@ class ExplainedLimit(Model):
 
 
 class ExplainedBudget(Model):
-    """What is left of a budget."""
+    """The remaining amount of a budget."""
 
     name: str = Field(examples=["caller-units"])
     limit: int = Field(examples=[250000])
     remaining: int = Field(examples=[248120])
-    reset: int = Field(examples=[1], description="Seconds until more remains.")
+    reset: int = Field(examples=[1], description="Seconds until more units become available.")
 
 
 class ExplainedCost(Model):
     """What the request would be charged."""
 
-    units: int | None = Field(examples=[1], description="null: the tokens that it uses.")
-    budgets: list[ExplainedBudget] | None = Field(description="null: nobody can say that now.")
+    units: int | None = Field(
+        examples=[1], description="The cost in units, or null if it depends on token usage."
+    )
+    budgets: list[ExplainedBudget] | None = Field(
+        description="The applicable budgets, or null if they are currently unavailable."
+    )
 
 
 class ExplainedCors(Model):
-    """Whether the page may read the response."""
+    """Whether CORS allows the origin to read the response."""
 
     origin: str = Field(examples=["https://www.example.com"])
     allowed: bool = Field(examples=[True])
 
 
 class ExplainedHost(Model):
-    """A host that may get the request."""
+    """A candidate host for the request."""
 
     host_id: str = Field(examples=["shop-1"])
     address: str = Field(examples=["http://10.0.0.5:9000"])
     weight: int = Field(examples=[100])
     outstanding: int = Field(examples=[0])
     suspect: bool = Field(
-        examples=[False], description="It refused a connection lately, and is chosen last."
+        examples=[False], description="The host recently refused a connection, so it is tried last."
     )
     failing: bool = Field(
-        examples=[False], description="Its last answers were all failures; it gets few requests."
+        examples=[False],
+        description="The host's recent responses were all failures, so it receives less traffic.",
     )
     fault: str = Field(
-        examples=[""], description="Why the last connection to an address in rules failed."
+        examples=[""],
+        description="For an address configured in the rules, the last connection error.",
     )
 
 
 class ExplainedAttempt(Model):
-    """One attempt. The next one follows only if this one fails."""
+    """One delivery attempt. The next attempt is made only if this one fails."""
 
     place: Literal["local", "owner", "peer"] = Field(examples=["local"])
     cluster: str = Field(examples=["eu-1"])
@@ -194,23 +203,34 @@ class Explained(Model):
     cluster: str = Field(examples=["eu-1"])
     outcome: Literal["served", "forwarded", "preflight", "api", "refused"] = Field(
         examples=["served"],
-        description="By a host here, by another cluster, by us as a preflight, by our own API, or "
-        "not at all.",
+        description=(
+            "How the request is handled: served by a local host, forwarded to another cluster, "
+            "answered as a CORS preflight, handled by the gateway API, or refused."
+        ),
     )
-    status: int | None = Field(examples=[None], description="Of an answer of our own.")
-    reason: str | None = Field(examples=[None], description="Of a refusal.")
+    status: int | None = Field(
+        examples=[None], description="The HTTP status, if the gateway itself responds."
+    )
+    reason: str | None = Field(
+        examples=[None], description="The error reason, if the request is rejected."
+    )
     detail: str = Field(examples=[""])
     hostname: str | None = Field(examples=["shop.smart-app.example"])
     app_id: str | None = Field(examples=["shop"])
     registered: bool | None = Field(
-        examples=[True], description="Whether the app is registered; null where nothing is kept."
+        examples=[True],
+        description="Whether the app is registered, or null if there is no shared state.",
     )
     owner: str | None = Field(examples=["eu-1"])
     policy: PolicyResource | None
-    route: ExplainedRoute | None = Field(description="null: the app has no routes.")
+    route: ExplainedRoute | None = Field(
+        description="The selected route, or null if the app has no routes."
+    )
     sticky: ExplainedSticky | None
     limit: ExplainedLimit | None
-    cost: ExplainedCost | None = Field(description="null: the app has no budgets.")
+    cost: ExplainedCost | None = Field(
+        description="The cost of the request, or null if the app has no budgets."
+    )
     cors: ExplainedCors | None
     attempts: list[ExplainedAttempt]
     unrouted: list[UnroutedHost]
@@ -221,7 +241,7 @@ MAX_UNROUTED: Final = 20
 
 
 class Explain(Endpoints, tag="gateway"):
-    """Explains routing. `claimed` returns the claims for an unknown hostname."""
+    """The `explain` endpoint. `claimed` returns the domain claims for an unknown hostname."""
 
     def __init__(
         self, gateway: Context, relay: Relay, claimed: Callable[[str], list[dict[str, str]]]
@@ -239,14 +259,15 @@ class Explain(Endpoints, tag="gateway"):
     @endpoint(
         "GET",
         "/api/v3/explain",
-        ResponseSpec(200, "What would be done.", Explained),
-        ResponseSpec(503, "No process carries traffic now.", Error),
+        ResponseSpec(200, "How the request would be handled.", Explained),
+        ResponseSpec(503, "No worker is currently serving traffic.", Error),
         relayed=True,
     )
     async def explain(self, call: ReadCall, query: ExplainOf) -> Reply:
-        """What would be done with a request, and why.
+        """Explain how a request would be handled.
 
-        By the same decisions as a request meets, with nothing sent, counted or charged.
+        Makes the same routing decisions as for a real request, but does not send, count or charge
+        anything.
         """
         question = Question(
             host=query.host,
@@ -259,7 +280,7 @@ class Explain(Endpoints, tag="gateway"):
         )
         found = await self._gateway.data_plane.explain(question)
         if found is None:
-            message = "no worker answers; ask again"
+            message = "no worker responded; try again"
             raise ApiError(503, "not_ready", message, fields={"Retry-After": "1"})
         if found["reason"] == "unknown_host" and (name := hostname_of(query.host.encode())):
             found = {**found, "steps": [*found["steps"], *self._claimed(name.decode())]}
@@ -300,13 +321,13 @@ class Explain(Endpoints, tag="gateway"):
 
 
 def _client(text: str, call: Call) -> str:
-    """Return the client's address in the question, by default that of the caller."""
+    """Return the client address from the query, defaulting to the API caller's address."""
     if not text:
-        # On our own hostnames the data path says who that is, and nobody else can.
+        # On the gateway's own hostnames, the data path sets this header, so it can't be forged.
         told = call.request.headers.get("X-Forwarded-For", "").rpartition(",")[2].strip()
         text = told or call.request.remote or "127.0.0.1"
     try:
         return str(ip_address(text))
     except ValueError:
-        message = "client: must be an IP address: 203.0.113.7"
+        message = "client: must be an IP address, such as 203.0.113.7"
         raise ApiError(400, "bad_parameter", message, parameter="client") from None

@@ -1,4 +1,4 @@
-"""The API's operation that returns the metrics by app (contract 17.24)."""
+"""The per-app metrics endpoint (contract 17.24)."""
 
 import asyncio
 from collections.abc import Iterator, Mapping
@@ -23,7 +23,7 @@ LINES_AT_ONCE: Final = 500
 
 
 class AppMetricsApi(Endpoints, tag="health"):
-    """Renders the metrics in steps, so that requests are served meanwhile."""
+    """Renders the metrics in batches so that the event loop is not blocked."""
 
     def __init__(self, counts: AppCounts) -> None:
         self._counts = counts
@@ -36,9 +36,10 @@ class AppMetricsApi(Endpoints, tag="health"):
         internal=True,
     )
     async def app_metrics(self, call: Call) -> web.Response:
-        """Metrics by app.
+        """Get per-app metrics.
 
-        Prometheus text of the first 1,000 registered apps, counted since somebody first asked.
+        Returns Prometheus metrics for the first 1,000 registered apps. Counting starts at the first
+        scrape.
         """
         apps = self._counts
         lines = []
@@ -57,7 +58,7 @@ class AppMetricsApi(Endpoints, tag="health"):
 
 
 _APP_BOUNDS: Final = tuple(4**step / 1000 for step in range(8))
-"""In seconds. Few, since each app has them all."""
+"""Histogram bucket bounds in seconds. The list is short because every app gets every bucket."""
 
 
 def app_families(apps: Mapping[str, AppTotals]) -> Iterator[Family]:
@@ -125,13 +126,14 @@ def _durations(app: AppTotals) -> Histogram:
     made = Histogram(_APP_BOUNDS)
     made.total = app.requests.seconds
     for bucket, count in app.requests.times.items():
-        # Its milliseconds are below the square root of 2**bucket, and the bound is 4**step.
+        # A source bucket holds durations below sqrt(2**bucket) ms, and a target bound is 4**step
+        # ms.
         made.counts[min(-(-bucket // 4), len(_APP_BOUNDS))] += count
     return made
 
 
 def gen_ai_families(totals: Mapping[ModelLabels, ModelHistograms]) -> Iterator[Family]:
-    """Yield the metrics of model calls, as a copy so that rendering may be interrupted (14.22).
+    """Yield a snapshot of the model call metrics, which is safe to render in batches (14.22).
 
     Names follow https://opentelemetry.io/docs/specs/semconv/gen-ai/gen-ai-metrics/.
     """

@@ -1,7 +1,7 @@
-"""The API's operations on rules: routes, upstreams and plugins of apps (contract 15.1, 15.8).
+"""API endpoints for app rules: routes, upstreams and plugins (contract 15.1, 15.8).
 
-A document is stored as it is written. The audit log has its digest only, because plugins have
-secrets.
+A rules document is stored as submitted. The audit log records only its digest, because plugin
+settings can contain secrets.
 """
 
 import json
@@ -68,60 +68,75 @@ T = TypeVar("T")
 
 
 class RulesAdvice(Model):
-    """Something in the rules that is allowed, but may not be meant."""
+    """A warning about rules that are valid but probably not what was intended."""
 
-    route: str | None = Field(examples=["api"], description="null: it is about all requests.")
-    hidden_by: str | None = Field(
-        examples=["maintenance"], description="The route that gets all of its requests."
+    route: str | None = Field(
+        examples=["api"],
+        description="The affected route, or null if the warning applies to all requests.",
     )
-    message: str = Field(examples=["no request reaches api: maintenance has a higher priority"])
+    hidden_by: str | None = Field(
+        examples=["maintenance"], description="The route that shadows this route."
+    )
+    message: str = Field(
+        examples=[
+            "route api is unreachable: it is shadowed by the higher-priority route maintenance"
+        ]
+    )
 
 
 class RulesWritten(Model):
-    """Rules that are in force."""
+    """The result of storing rules."""
 
-    app_id: str | None = Field(examples=["shop"], description="null: the plugins for all apps.")
-    digest: str = Field(examples=["9f86d081884c7d65"], description="Of the document.")
+    app_id: str | None = Field(
+        examples=["shop"], description="The app ID, or null for the global plugins."
+    )
+    digest: str = Field(
+        examples=["9f86d081884c7d65"], description="A digest of the rules document."
+    )
     advice: list[RulesAdvice]
     updated_at: Time
 
 
 class RoutesPart(Model):
-    """How many routes to list."""
+    """Query parameters for listing routes."""
 
     limit: PageSize = DEFAULT_PAGE
 
 
 class ShownRoute(Model):
-    """One match of a route."""
+    """One match condition of a route."""
 
     name: str = Field(examples=["beta"])
     priority: int = Field(examples=[0])
-    fits: str = Field(examples=["GET /api/* cookie:beta=1"], description="Which requests.")
-    to: str = Field(examples=["hosts 95, v2 5"], description="Upstreams with their weights.")
+    fits: str = Field(examples=["The requests that match."], description="Which requests.")
+    to: str = Field(examples=["hosts 95, v2 5"], description="The upstreams and their weights.")
     plugins: list[str] = Field(examples=[["basic_auth"]])
 
 
 class ShownUpstream(Model):
-    """Where requests can go."""
+    """An upstream that routes can send requests to."""
 
     name: str = Field(examples=["v2"])
     to: str = Field(examples=["its hosts of version 2.*"])
 
 
 class ShownRules(Model):
-    """The rules of an app in short. Without routes, its hosts get all requests."""
+    """A summary of an app's rules. If there are no routes, all requests go to the app's hosts."""
 
-    routes: list[ShownRoute] = Field(description="The first that fits a request wins.")
-    found: int = Field(examples=[1], description="The number of all matches.")
+    routes: list[ShownRoute] = Field(
+        description="Routes in evaluation order. The first match wins."
+    )
+    found: int = Field(examples=[1], description="The total number of match conditions.")
     upstreams: list[ShownUpstream]
-    plugins: list[str] = Field(examples=[["headers"]], description="Those of all requests.")
+    plugins: list[str] = Field(
+        examples=[["headers"]], description="Plugins that run for every request."
+    )
 
 
 _UNKNOWN = ResponseSpec(404, "The app is not registered.", Error)
 _WRITTEN = (
-    ResponseSpec(200, "Replaced, or the same as before.", RulesWritten),
-    ResponseSpec(201, "In force.", RulesWritten),
+    ResponseSpec(200, "Replaced or unchanged.", RulesWritten),
+    ResponseSpec(201, "Created.", RulesWritten),
     CONFLICT,
     UNAVAILABLE,
 )
@@ -130,16 +145,19 @@ _TOML: Final = "application/toml"
 _LONG_KEY: Final = re.compile(
     r"""(?<![\w-])(?:(?:[\w-]++|"[^"\n]*+"|'[^'\n]*+')[ \t]*+\.[ \t]*+){32}""", re.ASCII
 )
-"""A key of TOML with more parts than any document needs. To read one takes time with the square of
-its parts."""
+"""Matches a TOML key with an excessive number of parts, which would take quadratic time
+to parse.
+"""
 _RULES: Final = "/api/v3/apps/{app_id}/rules"
 _PLUGINS: Final = "/api/v3/plugins"
 
 
 class RulesApi(Endpoints, tag="apps"):
-    """Rules of apps, and plugins of the platform. `durable` returns the store, or None without one.
+    """Endpoints for app rules and global plugins.
 
-    `plugins` returns the folder of the plugins in Python.
+    Args:
+        store: Returns the state store, or None if there is none.
+        plugins: Returns the directory that contains the Python plugins.
     """
 
     def __init__(
@@ -155,11 +173,11 @@ class RulesApi(Endpoints, tag="apps"):
         )
         self._aside = TenantExecutor()
 
-    @endpoint("GET", _RULES, ResponseSpec(200, "The document."), UNAVAILABLE, versioned=True)
+    @endpoint("GET", _RULES, ResponseSpec(200, "The rules document."), UNAVAILABLE, versioned=True)
     async def read_rules(self, call: Call) -> Reply:
-        """The rules of an app.
+        """Get an app's rules.
 
-        The document as it was written.
+        Returns the document as it was submitted.
         """
         app_id = _app_id(call)
         reply = self._records.read(call, rules_key(app_id), f"of {app_id or 'the platform'}")
@@ -176,16 +194,16 @@ class RulesApi(Endpoints, tag="apps"):
         UNAVAILABLE,
     )
     async def read_routes(self, call: Call, query: RoutesPart) -> Reply:
-        """Where the requests of an app go.
+        """List an app's routes.
 
-        Its routes in the order that counts, as short texts without secrets.
+        Returns a summary of each route in evaluation order, without secrets.
         """
         app_id, durable = _app_id(call), self._durable()
         document = None if durable is None else get_rules(durable.desired, app_id)
         try:
             shown = await self._aside.run(call.tenants, _in_short, app_id, document or b"{}")
         except ValueError as error:
-            # Another version wrote them.
+            # The rules were written by a different gateway version.
             raise unavailable(f"the rules cannot be read: {error}") from None
         return Reply({**shown, "routes": shown["routes"][: query.limit]})
 
@@ -193,11 +211,11 @@ class RulesApi(Endpoints, tag="apps"):
         "PUT", _RULES, *_WRITTEN, _UNKNOWN, versioned=True, takes=(_JSON, _TOML), most=MAX_BYTES
     )
     async def put_rules(self, call: Call) -> Reply:
-        """Replace the rules of an app.
+        """Replace an app's rules.
 
-        JSON or TOML with `routes`, `upstreams`, `plugins` and `literal_paths`, each optional. In
-        force at every gateway within two seconds, for each request as a whole. `advice` names
-        routes that no request reaches.
+        Accepts JSON or TOML with the optional fields `routes`, `upstreams`, `plugins` and
+        `literal_paths`. The rules take effect on every gateway within two seconds, and no request
+        sees a mix of old and new rules. `advice` lists unreachable routes.
         """
         app_id = _app_id(call)
         value, rules = await self._aside.run(call.tenants, read_body, call, app_rules.read)
@@ -206,19 +224,22 @@ class RulesApi(Endpoints, tag="apps"):
             _check_apps(durable.desired, app_id, rules)
         return await self._put(call, app_id, value, rules)
 
-    @endpoint("GET", _PLUGINS, ResponseSpec(200, "The document."), UNAVAILABLE, versioned=True)
+    @endpoint(
+        "GET", _PLUGINS, ResponseSpec(200, "The plugins document."), UNAVAILABLE, versioned=True
+    )
     async def read_plugins(self, call: Call) -> Reply:
-        """The plugins for all apps.
+        """Get the global plugins.
 
-        The document as it was written.
+        Returns the document as it was submitted.
         """
         return await self.read_rules(call)
 
     @endpoint("PUT", _PLUGINS, *_WRITTEN, versioned=True, takes=(_JSON, _TOML), most=MAX_BYTES)
     async def put_plugins(self, call: Call) -> Reply:
-        """Replace the plugins for all apps.
+        """Replace the global plugins.
 
-        JSON or TOML with `plugins`. They run before those of each app. An empty list removes them.
+        Accepts JSON or TOML with a `plugins` list. Global plugins run for all apps, before each
+        app's own plugins. An empty list removes them.
         """
         value, plugins = await self._aside.run(
             call.tenants, read_body, call, app_rules.read_platform
@@ -226,13 +247,13 @@ class RulesApi(Endpoints, tag="apps"):
         return await self._put(call, PLATFORM, value, Rules(plugins=plugins))
 
     async def _put(self, call: Call, app_id: str, value: object, rules: Rules) -> Reply:
-        """Store the document of some rules, and return the advice on them."""
+        """Store a rules document and add any warnings to the reply."""
         reply = await self._store(call, app_id, value)
         advice = await self._aside.run(call.tenants, advice_for, app_id, rules, self._plugins())
         return replace(reply, body={**reply.body, "advice": advice})
 
     async def _store(self, call: Call, app_id: str, value: object) -> Reply:
-        """Store a document: its parts first, then the head, which puts it in force."""
+        """Store a rules document, writing the parts first and the head record last."""
         content, *pieces = cut(canonical(value))
         subject = {"app_id": app_id}
         durable = self._durable()
@@ -251,7 +272,8 @@ class RulesApi(Endpoints, tag="apps"):
         try:
             reply = await self._records.put(call, head, subject)
         except (ApiError, ChangeRefused) as refused:
-            # Else a tenant could fill the state. After a 503 the head may yet be stored.
+            # Delete the orphaned parts so that a tenant cannot fill up the state. Keep them after a
+            # 503, because the head may still have been stored.
             if refused.status != 503:
                 await _sweep(durable, app_id, frozenset(head.parts))
             raise
@@ -261,15 +283,15 @@ class RulesApi(Endpoints, tag="apps"):
     @endpoint(
         "DELETE",
         _RULES,
-        ResponseSpec(204, "They are removed."),
+        ResponseSpec(204, "The rules were deleted."),
         CONFLICT,
         UNAVAILABLE,
         versioned=True,
     )
     async def delete_rules(self, call: Call) -> Reply:
-        """Remove the rules of an app.
+        """Delete an app's rules.
 
-        Its own hosts then get all requests.
+        All requests then go to the app's own hosts.
         """
         app_id = _app_id(call)
         durable = self._durable()
@@ -281,14 +303,14 @@ class RulesApi(Endpoints, tag="apps"):
 
 
 def _app_id(call: Call) -> str:
-    """Return the app of a call, or `PLATFORM`."""
+    """Return the app ID from the request path, or `PLATFORM` if there is none."""
     if "app_id" not in call.path:
         return PLATFORM
     return parameter(check_app_id, call.path["app_id"], "app_id")
 
 
 def read_body(call: Call, read: Callable[[object], T]) -> tuple[object, T]:
-    """Return the value of the body, and what `read` makes of it. Raises ApiError."""
+    """Return the decoded request body and the result of `read` for it. Raises ApiError."""
     is_toml = call.request.content_type == _TOML
     try:
         value = parse_object(_as_json(call.body.decode()) if is_toml else call.body)
@@ -296,11 +318,13 @@ def read_body(call: Call, read: Callable[[object], T]) -> tuple[object, T]:
     except RulesRefused as refused:
         raise _refused(*_with_lines(refused.faults, call.body.decode())) from None
     except ValueError as error:
-        raise BadBody(("", f"is no {'TOML' if is_toml else 'JSON object'}: {error}")) from None
+        raise BadBody(
+            ("", f"is not {'valid TOML' if is_toml else 'a valid JSON object'}: {error}")
+        ) from None
 
 
 def _with_lines(faults: tuple[RulesFault, ...], text: str) -> list[RulesFault]:
-    """Add its line number to each error, unless the document is a single line."""
+    """Add a line number to each error, unless the document has only one line."""
     if "\n" not in text.strip():
         return list(faults)
     source = SourceLines(text)
@@ -313,35 +337,35 @@ def _with_lines(faults: tuple[RulesFault, ...], text: str) -> list[RulesFault]:
 
 
 def canonical(value: object) -> bytes:
-    """Return a document as it is stored. Raises BadBody if it is too large."""
+    """Serialize a document for storage. Raises BadBody if it is too large."""
     document = json.dumps(value, separators=(",", ":"), ensure_ascii=False).encode()
     if len(document) > MAX_BYTES:
-        raise BadBody(("", f"has {len(document):,} bytes as JSON; write {MAX_BYTES:,} at most"))
+        raise BadBody(("", f"is {len(document):,} bytes as JSON, but the maximum is {MAX_BYTES:,}"))
     return document
 
 
 def _as_json(text: str) -> bytes:
-    """Convert TOML, whose times become texts. Raises ValueError."""
+    """Convert TOML to JSON, with dates and times as strings. Raises ValueError."""
     if _LONG_KEY.search(text):
         raise ValueError("a key has more than 32 parts")
     try:
         return json.dumps(tomllib.loads(text), default=str).encode()
     except RecursionError:
-        raise ValueError("nested too deep") from None
+        raise ValueError("the document is nested too deeply") from None
 
 
 def _check_apps(desired: Desired, app_id: str, rules: Rules) -> None:
-    """Refuse rules of an app that is not registered, and upstreams of another tenant's apps."""
+    """Reject rules for an unregistered app, or with another tenant's app as an upstream."""
     app = get_app(desired, app_id)
     if app is None:
-        message = f"no app {app_id} is registered; register it first"
+        message = f"app {app_id} is not registered; register it first"
         raise ApiError(404, "unknown_app", message)
     faults = []
     for name, upstream in rules.upstreams:
         if isinstance(upstream, OtherApp):
             other = get_app(desired, upstream.app_id)
             if other is None or other.tenant != app.tenant:
-                message = f"no app {upstream.app_id} of the same tenant is registered"
+                message = f"app {upstream.app_id} is not registered in the same tenant"
                 faults.append(RulesFault(f"/upstreams/{name}/app", message))
     if faults:
         raise _refused(*faults)
@@ -352,7 +376,7 @@ def _refused(*faults: RulesFault) -> BadBody:
 
 
 def advice_for(app_id: str, rules: Rules, folder: Path | None) -> list[dict[str, str | None]]:
-    """Return what may not be meant. `folder` is that of the plugins in Python."""
+    """Return warnings about likely mistakes. `folder` is the Python plugin directory."""
     found = [*advice_on(RouteTable(app_id, rules))]
     lists = [(None, rules.plugins), *((route.name, route.plugins) for route in rules.routes)]
     for name, plugins in lists:
@@ -360,14 +384,14 @@ def advice_for(app_id: str, rules: Rules, folder: Path | None) -> list[dict[str,
             if isinstance(plugin, PythonPlugin) and not (
                 folder and (folder / plugin.file).exists()
             ):
-                why = f"it has no file {plugin.file} in plugins.dir"
-                found.append(RouteAdvice(name, f"this gateway keeps the former rules: {why}"))
+                why = f"{plugin.file} is missing from plugins.dir"
+                found.append(RouteAdvice(name, f"this gateway keeps the previous rules: {why}"))
     return [asdict(one) for one in found]
 
 
 @lru_cache(maxsize=16)
 def _in_short(app_id: str, document: bytes) -> dict[str, Any]:
-    """Return the rules of a document as `ShownRules`. Pages ask for the same ones every second."""
+    """Return a `RulesSummary` of a document. Cached because dashboards poll every second."""
     rules = app_rules.read(parse_object(document), strict=False)
     rows = RouteTable(app_id, rules).rows
     return {
@@ -388,7 +412,7 @@ def _in_short(app_id: str, document: bytes) -> dict[str, Any]:
 
 
 def _summary(_: Desired, head: RulesHead) -> dict[str, Any]:
-    """Return what the audit log and a successful write say of rules, which have secrets."""
+    """Summarize rules for the audit log and the API response without exposing secrets."""
     return {
         "app_id": head.app_id or None,
         "digest": sha256(head.content + "".join(head.parts).encode()).hexdigest()[:16],
@@ -403,7 +427,7 @@ def _parts(desired: Desired, app_id: str) -> frozenset[str]:
 
 
 async def _sweep(durable: DurableState, app_id: str, before: frozenset[str]) -> None:
-    """Delete the parts that the rules `before` had, and those that a broken write has left."""
+    """Delete the superseded parts in `before`, and parts left behind by interrupted writes."""
     desired, prefix = durable.desired, rules_part_key(app_id, "")
     needed = _parts(desired, app_id)
     needless = [
@@ -418,5 +442,5 @@ async def _sweep(durable: DurableState, app_id: str, before: frozenset[str]) -> 
         try:
             await durable.delete(key)
         except (Conflict, StateUnavailable) as error:
-            _log.info("rules: a part that is not needed stays for now: %s", error)
+            _log.info("rules: could not delete an unused part: %s", error)
             return

@@ -68,7 +68,7 @@ def run(args: argparse.Namespace) -> int:
     api, query = patient(args)
     if args.action == "delete":
         answers = api.delete(path + query, name=args.app) or {}
-        return conclude(args, {"deleted": args.app, **answers}, [f"{args.app} is forgotten"])
+        return conclude(args, {"deleted": args.app, **answers}, [f"deleted app {args.app}"])
     return _change(api, query, args)
 
 
@@ -108,7 +108,9 @@ def _table(apps: Sequence[Mapping[str, Any]], suspended: set[str]) -> Iterator[s
     heads = ["APP", "STATE", "SERVED AS", "LIMIT", "ORIGINS"]
     if show_tenants:
         heads.insert(1, "TENANT")
-    return listing(heads, rows, "no app is registered; smartgw apps set APP")
+    return listing(
+        heads, rows, "no apps are registered; to register one, run: smartgw apps set APP"
+    )
 
 
 def _short(values: Sequence[str]) -> str:
@@ -127,14 +129,14 @@ def _members(app: Mapping[str, Any]) -> Iterator[str]:
 
 
 def _rules(app_id: str, answer: ApiAnswer) -> Iterator[str]:
-    """Yield a line if rules send requests elsewhere. An earlier gateway does not tell."""
+    """Yield a line with the app's route count, if any. Older gateways don't report routes."""
     if answer.status == 200 and (found := done(answer))["found"]:
         routes = plural(found["found"], "routes")
         yield from beside(f"{'rules':<10} ", f"{routes}: smartgw rules {app_id}")
 
 
 def _caller_text(value: str | Mapping[str, str]) -> str:
-    """Return an element of a list. A rule for tokens is shown as `--callers` takes it."""
+    """Format a list element. Token rules use the syntax of `--callers`."""
     if isinstance(value, str):
         return value
     by = "role" if "role" in value else "subject"
@@ -147,9 +149,10 @@ def change(
     changed: Callable[[Mapping[str, Any]], Mapping[str, Any]],
     query: str = "",
 ) -> ApiAnswer:
-    """Read an app, change it and write it back, unless someone else has changed it meanwhile.
+    """Update an app with a read-modify-write that detects concurrent changes.
 
-    `changed` returns the members to change. It gets the app, which is empty if there is none.
+    `changed` receives the current app (empty if it does not exist) and returns the fields to
+    change.
     """
 
     def body(before: Mapping[str, Any]) -> dict[str, Any]:
@@ -163,7 +166,7 @@ def _change(api: ApiClient, query: str, args: argparse.Namespace) -> int:
         if not before and args.action != "set":
             meant = suggestion(args.app, api.names("unknown_app"))
             raise CommandError(
-                f"no app {args.app} is registered{meant or f'; smartgw apps set {args.app}'}"
+                f"app {args.app} is not registered{meant or f'; run: smartgw apps set {args.app}'}"
             )
         if args.action == "set":
             return changed_fields(OPTIONS, args, before)

@@ -1,4 +1,4 @@
-"""`smartgw explain`: shows how a gateway would route a request, or what an id is (17.9)."""
+"""`smartgw explain`: shows how a gateway would route a request, or looks up an ID (17.9)."""
 
 import argparse
 import re
@@ -46,7 +46,7 @@ _SUBJECTS = ("cluster", "gateway", "host")
 _MORE = ("client", "origin", "header", "key")
 _NO_HOSTNAME = ("unknown_host", "bad_hostname")
 _ID = re.compile(r"[\w:-]+")
-"""A hostname has a dot, except those of this machine."""
+"""Matches IDs. Hostnames other than local ones contain a dot, so they don't match."""
 _URL = re.compile(
     r"(?:(?:(?P<scheme>[A-Za-z][\w+.-]*):)?//)?(?P<authority>[^/\\?#]*)(?P<path>[^#]*)(?:#.*)?",
     re.DOTALL,
@@ -89,7 +89,7 @@ def run(args: argparse.Namespace) -> int:
 def _problems(
     gateways: Sequence[ApiEndpoint], told: Sequence[Mapping[str, Any]]
 ) -> list[Mapping[str, Any]]:
-    """Return the problems that may explain the answers, also those of clusters not asked."""
+    """Return the open problems that relate to the results, including those of other clusters."""
     if not told:
         return []
     concerned = {
@@ -104,7 +104,7 @@ def _problems(
         for problem in found
         if problem["resolved_at"] is None
         and (problem["subject"]["kind"], problem["subject"]["name"]) in concerned
-        # Less than that is about some hosts only, and these are listed.
+        # Less severe cluster problems affect only individual hosts, which are already listed.
         and (problem["subject"]["kind"] != "cluster" or problem["severity"] == "critical")
     ]
 
@@ -112,9 +112,10 @@ def _problems(
 def _explain_id(
     gateways: Sequence[ApiEndpoint], args: argparse.Namespace, meant: str | None
 ) -> int | None:
-    """Show what has this id. Return the exit code, or None for a hostname.
+    """Describe the object with this ID. Return the exit code, or None for a hostname.
 
-    Raises CommandError, with the hostname that may be `meant`, if nothing has it.
+    Raises:
+        CommandError: The ID is unknown. The message suggests a similar hostname, if any.
     """
     text = args.host.strip()
     found = []
@@ -129,29 +130,31 @@ def _explain_id(
         return None
     silent = any("error" in gateway for gateway in found)
     raise CommandError(
-        f"nothing is known of {text}{' to the gateways that answer' if silent else ''}: it is no "
-        "app, host, cluster or gateway, and no request with this id went wrong lately"
-        f"{'' if meant is None else f'; did you mean {meant}?'}"
+        f"{text} was not found{' on the gateways that responded' if silent else ''}: it is not an "
+        "app, host, cluster, gateway or recently failed "
+        f"request{'' if meant is None else f'; did you mean {meant}?'}"
     )
 
 
 def requested(text: str) -> tuple[str, str]:
-    """Return the host with its port, and the path with its query, from a URL.
+    """Split a URL into the host (with port) and the path (with query).
 
-    The scheme is optional. User name and password are removed. Raises CommandError.
+    The scheme is optional, and any username and password are removed. Raises CommandError.
     """
     found = _URL.fullmatch(text.strip())
     assert found is not None
     if found["scheme"] and found["scheme"].lower() not in ("http", "https", "ws", "wss"):
-        raise CommandError(f"no gateway serves {found['scheme']}://; write https:// or a hostname")
+        raise CommandError(
+            f"unsupported scheme {found['scheme']}://; use https:// or a plain hostname"
+        )
     host = found["authority"].rpartition("@")[2]
     path = found["path"] if found["path"].startswith("/") else f"/{found['path']}"
-    # An address bar may show what is sent in another form.
+    # Browsers display non-ASCII characters in the address bar but send them encoded.
     return _ascii_host(host), re.sub("[^!-~]+", lambda shown: quote(shown[0]), path)
 
 
 def _ascii_host(host: str) -> str:
-    host.encode()  # bytes that are no text are told as such
+    host.encode()  # raises a clearer error for invalid Unicode
     if host.isascii():
         return host
     import idna
@@ -160,7 +163,7 @@ def _ascii_host(host: str) -> str:
     try:
         return idna.encode(name, uts46=True).decode() + colon + port
     except idna.IDNAError as error:
-        raise CommandError(f"{name}: is no hostname: {error}") from None
+        raise CommandError(f"{name}: is not a valid hostname: {error}") from None
 
 
 def nearest_hostname(host: str, names: Sequence[str]) -> str | None:
@@ -184,10 +187,10 @@ def _explained(gateways: Sequence[ApiEndpoint], asked: Mapping[str, str]) -> lis
 
 
 def followed(found: Sequence[Mapping[str, Any]]) -> list[Mapping[str, Any]]:
-    """Sort the answers: first the one that describes the client's result.
+    """Sort the explanations so that the first one describes what the client would get.
 
-    This is the answer of the cluster that serves the request, because each gateway knows only its
-    own hosts.
+    That explanation comes from the cluster that serves the request, because each gateway knows only
+    its own hosts.
     """
     if not found or found[0]["outcome"] != "forwarded":
         return list(found)
@@ -213,7 +216,7 @@ def _text(found: Mapping[str, Any]) -> Iterator[str]:
         yield f"  app        {found['app_id']}{_about(found)}"
     for number, attempt in enumerate(found["attempts"]):
         word = "first" if not number else "then"
-        aside = ", set aside for it keeps failing" if attempt["set_aside"] else ""
+        aside = ", circuit open after repeated failures" if attempt["set_aside"] else ""
         deployment = f", deployment {attempt['deployment']}" if attempt.get("deployment") else ""
         yield f"  {word:<10} {attempt['place']}: {attempt['cluster']}{deployment}{aside}"
         if attempt["hosts"]:
@@ -232,10 +235,10 @@ def _text(found: Mapping[str, Any]) -> Iterator[str]:
             if (more := attempt["hosts_total"] - len(attempt["hosts"])) > 0:
                 yield f"             ... and {more} more"
     for host in found["unrouted"]:
-        yield f"  no request {host['host_id']} is {host['state']}: {host['reason']}"
+        yield f"  skipped    {host['host_id']} is {host['state']}: {host['reason']}"
     if cors := found["cors"]:
         may = "may" if cors["allowed"] else "may not"
-        yield f"  cors       pages of {cors['origin']} {may} read the answer"
+        yield f"  cors       origin {cors['origin']} {may} read the response"
 
 
 def _trouble(host: Mapping[str, Any]) -> str:
@@ -247,11 +250,11 @@ def _trouble(host: Mapping[str, Any]) -> str:
 def _verdict(found: Mapping[str, Any]) -> str:
     match found["outcome"]:
         case "served":
-            return "served by a host here"
+            return "served by a local host"
         case "forwarded":
-            return f"sent on to {found['attempts'][0]['cluster']}"
+            return f"forwarded to {found['attempts'][0]['cluster']}"
         case "preflight":
-            return "answered 204, a preflight"
+            return "204 response to a CORS preflight"
         case "api":
             return "answered by the gateway's own API"
     return f"{found['status']} {found['reason']}"
@@ -288,17 +291,17 @@ def _look_up(gateway: ApiEndpoint, text: str) -> dict[str, Any]:
 
 def _is_about(problem: Mapping[str, Any], text: str) -> bool:
     subject = problem["subject"]
-    # A gateway is named by its cluster and its id.
+    # Gateway names have the form CLUSTER/ID.
     named = subject["kind"] in _SUBJECTS and text in subject["name"].split("/")
     return named and problem["resolved_at"] is None
 
 
 def _describe_id(found: Sequence[Mapping[str, Any]], text: str) -> Iterator[str]:
-    """Yield the lines about an id that is known. What is wrong with it comes first."""
+    """Yield the output lines for a known ID, starting with any problems."""
     told = [gateway for gateway in found if "error" not in gateway]
     if any(gateway["problems"] for gateway in told):
         yield from problems_list(gateway["problems"] for gateway in told)
-    # The gateway that the client asked comes before those that it forwarded the request to.
+    # List the entry gateway before the gateways that it forwarded the request to.
     seen = [(gateway, request) for gateway in told for request in gateway["requests"]]
     seen.sort(key=lambda one: one[1]["sender"] is not None)
     for gateway, request in seen:
@@ -321,11 +324,11 @@ def _describe_id(found: Sequence[Mapping[str, Any]], text: str) -> Iterator[str]
 
 
 def _request(name: str, request: Mapping[str, Any]) -> Iterator[str]:
-    yield f"{name}: {request['status'] or 'no answer'} {request['reason']}"
+    yield f"{name}: {request['status'] or 'no response'} {request['reason']}"
     url = f"{request['hostname']}{request['path']}"
     yield from beside("  why        ", request["message"])
-    yield from beside("  request    ", f"{request['method']} {url} of {request['client']}")
-    yield f"  when       {request['time']}, it took {request['seconds']} s"
+    yield from beside("  request    ", f"{request['method']} {url} from {request['client']}")
+    yield f"  when       {request['time']}, took {request['seconds']} s"
     ways = [
         *([f"app {request['app_id']}"] if request["app_id"] else []),
         *([f"host {request['host_id']}"] if request["host_id"] else []),
@@ -333,7 +336,7 @@ def _request(name: str, request: Mapping[str, Any]) -> Iterator[str]:
         *([f"answered by {request['cluster']}"] if request["cluster"] else []),
         plural(request["attempts"], "attempts"),
     ]
-    yield from beside("  way        ", ", ".join(ways))
+    yield from beside("  routing    ", ", ".join(ways))
 
 
 COMMAND = Command(

@@ -1,4 +1,4 @@
-"""`smartgw hash`: prints the hash of a password for the plugin `basic_auth` (15.13)."""
+"""`smartgw hash`: prints a password hash for the `basic_auth` plugin (15.13)."""
 
 import argparse
 import getpass
@@ -24,8 +24,8 @@ def run(args: argparse.Namespace) -> int:
 
     if sys.stdin.isatty():
         password = getpass.getpass("password: ")
-        if getpass.getpass("again: ") != password:
-            raise CommandError("the two differ")
+        if getpass.getpass("confirm password: ") != password:
+            raise CommandError("the passwords do not match")
     else:
         password = sys.stdin.readline().rstrip("\r\n")
     if not password:

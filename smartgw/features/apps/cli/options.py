@@ -77,12 +77,14 @@ def _limit(text: str, maximum: int) -> int:
     if text == _DEFAULT:
         return 0
     if not (text.isascii() and text.isdigit() and 1 <= int(text) <= maximum):
-        raise argparse.ArgumentTypeError(f'{text!r} is neither 1 to {maximum} nor "default"')
+        raise argparse.ArgumentTypeError(
+            f'{text!r} must be a number from 1 to {maximum}, or "default"'
+        )
     return int(text)
 
 
 def _sticky(text: str) -> str | dict[str, str]:
-    """Return the setting in the form of the API, or "" for off."""
+    """Convert a `--sticky` argument to its API value, or to "" for off."""
     by, colon, name = text.partition(":")
     value: str | dict[str, str] = {by: name} if colon else text
     if text == "off":
@@ -91,7 +93,7 @@ def _sticky(text: str) -> str | dict[str, str]:
         read_sticky(value)
     except ValueError:
         allowed = "cookie, cookie:NAME, header:NAME, address or off"
-        raise argparse.ArgumentTypeError(f"{text!r} is none of {allowed}") from None
+        raise argparse.ArgumentTypeError(f"{text!r} must be {allowed}") from None
     return value
 
 
@@ -111,13 +113,13 @@ def _caller(text: str) -> str | dict[str, str]:
         if by in ("role", "subject"):
             return {"issuer": check_printable("issuer", issuer), by: check_printable(by, name)}
     allowed = "anyone, keys, sessions, role:ROLE@ISSUER or subject:SUBJECT@ISSUER"
-    raise argparse.ArgumentTypeError(f"{text!r} is none of {allowed}")
+    raise argparse.ArgumentTypeError(f"{text!r} must be {allowed}")
 
 
 def _units(text: str) -> tuple[str, int]:
     name, units = _pair(text)
     if name not in ("app", "caller", "day"):
-        raise argparse.ArgumentTypeError(f"{text!r} is none of app=N, caller=N and day=N")
+        raise argparse.ArgumentTypeError(f"{text!r} must be app=N, caller=N or day=N")
     return name, _limit(units, 1_000_000_000)
 
 
@@ -141,7 +143,7 @@ def _prices(amounts: Sequence[tuple[str, float]]) -> dict[str, dict[str, float]]
     for name, amount in amounts:
         model, _, kind = name.rpartition(":")
         if not model:
-            raise CommandError(f"{name!r} names no model; write MODEL:{kind}=AMOUNT")
+            raise CommandError(f"{name!r} does not specify a model; use MODEL:{kind}=AMOUNT")
         prices.setdefault(model, {})[kind] = amount
     return prices or None
 

@@ -1,4 +1,4 @@
-"""`smartgw rules`: shows, tries and replaces the rules of an app (contract 15.1, 15.8)."""
+"""`smartgw rules`: shows, tests and replaces an app's rules (contract 15.1, 15.8)."""
 
 import argparse
 import json
@@ -53,14 +53,14 @@ _SECTIONS: Final = frozenset(
 )
 """Top-level fields that a change can have, but the rules of an app cannot."""
 _MAX_ROWS: Final = 50
-"""Kinds of requests that are listed. JSON has all."""
+"""Maximum number of distinct requests in the table. JSON output is not truncated."""
 
 
 def run(args: argparse.Namespace) -> int:
     if len([each for each in (args.file, args.trial, args.remove) if each]) > 1:
-        args.usage_error("give one of FILE, --try and --remove")
+        args.usage_error("specify only one of FILE, --try and --remove")
     if args.log and not args.trial:
-        args.usage_error("--log needs --try FILE")
+        args.usage_error("--log requires --try FILE")
     if args.trial:
         return _try(args, _table(args.app, _RulesFile(args.trial, args.app)))
     api, query = patient(args)
@@ -85,20 +85,20 @@ def run(args: argparse.Namespace) -> int:
         advice = [f"note: {each['message']}" for each in written["advice"]]
         if file.unused:
             advice.append(f"note: only rules.{args.app} was used; for the rest, run smartgw apply")
-        become = "stored" if query else "in force"
-        return conclude(args, written, [f"the rules of {args.app} are {become}", *advice])
+        become = "stored" if query else "applied"
+        return conclude(args, written, [f"the rules for {args.app} were {become}", *advice])
     value = _current(api, path)
     return print_result(args, value, _order(_table(args.app, value)))
 
 
 def _current(api: ApiClient, path: str) -> dict[str, Any]:
-    """Return the rules in force. An app without any has an empty document."""
+    """Return an app's current rules, or an empty document if it has none."""
     answer = api.request("GET", path)
     return {} if answer.status == 404 else dict(done(answer))
 
 
 def _table(app: str, source: "_RulesFile | Mapping[str, Any]") -> "RouteTable":
-    """Return the table of a file or a stored document. Raises CommandError with all faults."""
+    """Build the route table for a file or stored document. Raises CommandError if invalid."""
     from smartgw.proxy.app_rules import read
     from smartgw.routing.rules.document import RulesRefused
     from smartgw.routing.rules.table import RouteTable
@@ -148,7 +148,7 @@ class _RulesFile:
         return CommandError("\n".join(lines))
 
 
-# ---- the order ----
+# ---- route order ----
 
 
 def _order(table: "RouteTable") -> Iterator[str]:
@@ -166,14 +166,14 @@ def _order(table: "RouteTable") -> Iterator[str]:
         for number, row in enumerate(table.rows, 1)
     ]
     heads = ("", "ROUTE", "PRIORITY", "FITS", "PLUGINS", "TO")
-    yield from listing(heads, rows, "no routes: the app's hosts get all requests")
+    yield from listing(heads, rows, "no routes: all requests go to the app's hosts")
 
 
-# ---- a trial ----
+# ---- dry run ----
 
 
 def _try(args: argparse.Namespace, table: "RouteTable") -> int:
-    """Print what other rules would change."""
+    """Print how the proposed rules would change routing."""
     from smartgw.features.apps.route_analysis import advice_on
 
     advice = [*advice_on(table)]
@@ -188,10 +188,13 @@ def _try(args: argparse.Namespace, table: "RouteTable") -> int:
         for (request, before, after), count in elsewhere.most_common()
     ]
     heads = ("COUNT", "REQUEST", "BEFORE", "AFTER")
-    lines = [*notes, *listing(heads, rows, "none would go elsewhere", _MAX_ROWS)]
-    lines.append(f"{elsewhere.total()} of {plural(total, 'requests')} would go elsewhere")
+    lines = [*notes, *listing(heads, rows, "no requests would be routed differently", _MAX_ROWS)]
+    lines.append(f"{elsewhere.total()} of {plural(total, 'requests')} would be routed differently")
     if unsure:
-        lines.append(f"{unsure} more may, by headers, cookies or queries that no log has")
+        lines.append(
+            f"{unsure} more may be affected, depending on headers, cookies or queries that are "
+            "not logged"
+        )
     result = {**told, "elsewhere": found, "unsure": unsure, "requests": total}
     return print_result(args, result, lines)
 
@@ -199,9 +202,11 @@ def _try(args: argparse.Namespace, table: "RouteTable") -> int:
 def _replay(
     args: argparse.Namespace, table: "RouteTable"
 ) -> tuple[Counter[tuple[str, str, str]], int, int]:
-    """Return the logged requests that would go elsewhere, by kind.
+    """Replay an access log against a route table.
 
-    Also return the number of those that may, and of all.
+    Returns:
+        The counts of the requests that would be routed differently, the number of requests with an
+        uncertain outcome, and the total number of requests.
     """
     from smartgw.features.apps.route_analysis import outcomes, past_outcome
 
@@ -222,7 +227,7 @@ def _replay(
                 elif len(after) > 1:
                     unsure += 1
     except (OSError, ValueError, KeyError) as error:
-        raise CommandError(f"{args.log}: is no access log: {error}") from None
+        raise CommandError(f"{args.log}: is not an access log: {error}") from None
     return elsewhere, unsure, total
 
 

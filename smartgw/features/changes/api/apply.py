@@ -77,7 +77,7 @@ from smartgw_hosts.protocol.ids import check_app_id
 
 @dataclass(slots=True)
 class ZoneResults:
-    """What a change did to zones, or would do.
+    """The actual or planned effect of a change on DNS zones.
 
     Attributes:
         changed: Each changed zone as a `ChangedRecord`.
@@ -144,9 +144,9 @@ def _answers(result: Mapping[str, Any], when: str) -> dict[str, Any]:
 
 
 async def authorize_names(call: Call, body: ChangeWrite, durable: DurableState) -> None:
-    """Raise ApiError if the names in a change already show that the caller may not make it.
+    """Raise ApiError if the record names alone show that the caller is not authorized.
 
-    This only saves work. The parsed change is authorized again when it is stored.
+    This is only an optimization. The parsed change is authorized again when it is stored.
     """
     if call.tenants is not None and len(body.apps) + len(body.rules) <= MAX_CHANGE:
         if body.enrollments or body.zones or body.tenants or body.plugins is not None:
@@ -163,7 +163,7 @@ async def authorize_names(call: Call, body: ChangeWrite, durable: DurableState) 
 
 
 def _foreign_app(call: Call, body: ChangeWrite, desired: Desired) -> str | None:
-    """Return an app in the change that is neither the caller's nor created by the change."""
+    """Return an app in the change that the caller neither owns nor is creating, or None."""
     for app_id in (*body.apps, *body.rules):
         try:
             key = app_key(check_app_id(app_id))
@@ -176,8 +176,8 @@ def _foreign_app(call: Call, body: ChangeWrite, desired: Desired) -> str | None:
 
 
 def authorize(call: Call, document: ChangeDocument, desired: Desired, *, dry_run: bool) -> None:
-    """Raise ApiError unless a caller may make a change. Apps without a tenant become its own."""
-    # A dry run shows the present records, and changes none.
+    """Raise ApiError unless the change is authorized. Apps default to the caller's tenant."""
+    # A dry run reveals current records but changes nothing, so it needs only read permission.
     rights, right = call.service.rights, Right.READ if dry_run else Right.WRITE
     if rights.tenants is None:
         need(rights, right)
@@ -203,7 +203,7 @@ def authorize(call: Call, document: ChangeDocument, desired: Desired, *, dry_run
             own = app_key(app_id)
             is_new = own not in desired.records and (own in apps or own in document.invalid)
             if content is None and not is_new:
-                del document.wanted[key]  # to delete what is missing is no fault
+                del document.wanted[key]  # deleting a missing record is not an error
             elif not is_new:
                 raise unknown("app", app_id)
     need(rights, right)
@@ -212,9 +212,9 @@ def authorize(call: Call, document: ChangeDocument, desired: Desired, *, dry_run
 async def sees_past(
     call: Call, past: Sequence[PastRecord], durable: DurableState, generation: int
 ) -> bool:
-    """Return whether all records of a past change were the caller's, and still are.
+    """Return whether the caller owned all records of a past change, and still does.
 
-    Raises ChangeRefused, StateUnavailable.
+    Raises ChangeRefused or StateUnavailable.
     """
     if call.sees(None):
         return True
@@ -222,7 +222,7 @@ async def sees_past(
     if not app_ids:
         return False
     apps = [app for one in past for app in (one.before, one.after) if isinstance(app, App)]
-    # Rules name no tenant, and the id of their app may have been another tenant's then.
+    # Rules don't record their tenant, and the app ID may have belonged to another tenant then.
     for app_id in app_ids - {app.app_id for app in apps}:
         if not app_id or (app := await past_app(durable, app_id, generation)) is None:
             return False
@@ -232,7 +232,7 @@ async def sees_past(
 
 
 def sees_record(call: Call, desired: Desired, key: str) -> bool:
-    """Return whether a record is one that the caller's token covers."""
+    """Return whether the caller's token grants access to a record."""
     app_id = _app_of(key)
     return call.sees(app_tenant(desired, app_id) if app_id else None)
 
@@ -243,8 +243,12 @@ def _app_of(key: str) -> str:
 
 MAX_BYTES: Final = 8 << 20
 _ZONES_STAY: Final = "a rollback does not restore zones; to undo a zone, apply its earlier file"
-_STORED = ResponseSpec(200, "Stored, or the same as before, or a dry run.", AppliedChange)
-_REFUSED = ResponseSpec(409, "It does not fit the state. Nothing of it is stored.", models.Error)
+_STORED = ResponseSpec(
+    200, "The change was stored, had no effect, or passed a dry run.", AppliedChange
+)
+_REFUSED = ResponseSpec(
+    409, "The change conflicts with the current state. Nothing was stored.", models.Error
+)
 _AWAY = ResponseSpec(503, "The change cannot be stored now.", models.Error)
 
 
@@ -275,7 +279,7 @@ class _Outcome:
 
 
 class ApplyApi(Endpoints, tag="changes"):
-    """Applies and rolls back changes of many records."""
+    """Applies and rolls back multi-record changes."""
 
     def __init__(
         self, gateway: Context, deletions: Deletions, zones: ZonesApi, rollouts: RolloutsApi
@@ -300,13 +304,14 @@ class ApplyApi(Endpoints, tag="changes"):
         dry_runs=True,
     )
     async def apply_change(self, call: Call) -> Reply:
-        """Write and delete many records as one.
+        """Apply a multi-record change atomically.
 
-        JSON or TOML with `apps` and `rules` by app id, `enrollments` by `cluster/host`, `domains`,
-        `zones` and `tenants` by name, `plugins` for all apps, `delete` with names such as
-        `apps/shop`, `manager`, `prune`, `force`, `note`, `dry_run` and `rollout`, each optional. Up
-        to 1,000 records come into force together, or none of them is stored. Zones are stored
-        first, one at a time, after the whole change has been validated.
+        Accepts JSON or TOML with these optional fields: `apps` and `rules` (keyed by app ID),
+        `enrollments` (keyed by `cluster/host`), `domains`, `zones` and `tenants` (keyed by name),
+        `plugins` (for all apps), `delete` (names such as `apps/shop`), `manager`, `prune`, `force`,
+        `note`, `dry_run` and `rollout`. A change can contain up to 1,000 records, and either all or
+        none of them are stored. Zones are the exception: they are stored first, one at a time,
+        after the whole change has been validated.
         """
         _, body = await self._aside.run(call.tenants, read_body, call, _change_write)
         durable = self._durable()
@@ -319,7 +324,7 @@ class ApplyApi(Endpoints, tag="changes"):
         resolve = partial(self._resolve, call, body, document)
         zones = ZoneResults()
         if document.zones or (body.prune and call.sees(None)):
-            # Zones cannot be part of the atomic write, so everything is validated before they are.
+            # Zones cannot be part of the atomic write, so validate everything before storing them.
             trial = await self._commit(call, body, resolve, dry_run=True)
             files = trial.planned.document.zones
             zones = await apply_zones(self._zones, call, files, dry_run=True)
@@ -340,7 +345,7 @@ class ApplyApi(Endpoints, tag="changes"):
     def _resolve(
         self, call: Call, body: ChangeWrite, document: ChangeDocument, desired: Desired
     ) -> _Planned:
-        """Authorize a document, and add the records to prune and the managers."""
+        """Authorize a document, then add the records to prune and the manager assignments."""
         authorize(call, document, desired, dry_run=body.dry_run)
         is_rollout = body.rollout is not None
         if body.manager is None or document.faults:
@@ -363,7 +368,8 @@ class ApplyApi(Endpoints, tag="changes"):
         advice = takeover_advice(desired, inventories, assignments, manager)
         if body.prune and not managed:
             advice.append(f'manager "{manager.name}" had no records, so there is nothing to prune')
-        # Only together with other writes, so that repeating a change stores nothing.
+        # Remove stale keys only along with other writes, so that reapplying a change stores
+        # nothing.
         if any(inventories.manager_of(key) != new for key, new in assignments.items()):
             assignments = dict.fromkeys(stale_keys(desired, inventories, manager)) | assignments
         return _Planned(document, assignments, orphans, advice)
@@ -372,17 +378,17 @@ class ApplyApi(Endpoints, tag="changes"):
         "POST",
         "/api/v3/rollbacks",
         _STORED,
-        ResponseSpec(404, "No such change is kept.", models.Error),
+        ResponseSpec(404, "The change is not in the history.", models.Error),
         _REFUSED,
         _AWAY,
         about=About.TENANTS,
         dry_runs=True,
     )
     async def roll_back(self, call: Call, body: RollbackWrite) -> Reply:
-        """Undo a change.
+        """Roll back a change.
 
-        Its records become what they were before it, in a new change. If one of them was changed
-        since, this is 409 `changed_since`, unless `force` is set.
+        Creates a new change that restores the previous value of each record. If any record has been
+        modified since, the request fails with 409 `changed_since` unless `force` is set.
         """
         try:
             past = await past_change(self._durable(), body.generation)
@@ -393,9 +399,9 @@ class ApplyApi(Endpoints, tag="changes"):
         except ChangeRefused:
             if call.sees(None):
                 raise
-            past = None  # nobody can tell whose it was
+            past = None  # ownership cannot be verified
         if past is None:
-            message = f"no change with the generation {body.generation} is kept"
+            message = f"generation {body.generation} is not in the change history"
             raise ApiError(404, "unknown_change", message, pointer="/generation")
         records = [one for one in past if not is_inventory(one.key)]
         document = ChangeDocument(
@@ -465,7 +471,8 @@ class ApplyApi(Endpoints, tag="changes"):
                     call, plan, body.rollout, body.note, dry_run=dry_run
                 )
             if is_full and not dry_run:
-                # The batch had no room for them. Until they follow, its new records are unmanaged.
+                # The inventories did not fit in the batch. The new records are unmanaged until this
+                # write completes.
                 await durable.commit(inventories)
                 if by is not None:
                     by.generation = committed.generation
@@ -484,7 +491,7 @@ class ApplyApi(Endpoints, tag="changes"):
     async def _answer(
         self, call: Call, action: str, outcome: _Outcome, zones: ZoneResults, *, dry_run: bool
     ) -> Reply:
-        """Write a change to the audit log, and return what it has done."""
+        """Write a change to the audit log and build the API response."""
         document = outcome.planned.document
         committed = outcome.committed
         rollout = outcome.rollout
@@ -506,8 +513,8 @@ class ApplyApi(Endpoints, tag="changes"):
             advice += self._rollouts.at_once(committed)
             if rollout["waves"] == 1 and rollout["strategy"]["strategy"] != "immediate":
                 advice.append(
-                    "this rollout has a single wave, so no request tries the change before it is "
-                    "complete; give a wave fewer gateways or callers"
+                    "this rollout has a single wave, so the change is not tested on any traffic "
+                    "before it completes; add a wave with fewer gateways or callers"
                 )
         changed += zones.changed
         return Reply(
@@ -561,7 +568,7 @@ class ApplyApi(Endpoints, tag="changes"):
 def _change_write(value: object) -> ChangeWrite:
     body = validated(ChangeWrite, json.dumps(value).encode())
     if body.prune and body.manager is None:
-        raise BadBody(("/prune", "needs a manager, whose records are the ones to prune"))
+        raise BadBody(("/prune", "requires a manager, which determines the records to prune"))
     return body
 
 
@@ -580,7 +587,7 @@ def _sources_for_rollback(past: Sequence[PastRecord]) -> dict[str, str]:
 
 
 def _declared(content: Content) -> object:
-    """Return the part of a record that a file declares. The rest of a claim changes by itself."""
+    """Return the user-declared part of a record. The gateway manages the rest of a claim."""
     if isinstance(content, DomainClaim):
         return {"app": content.app_id, "mapped": content.mapped} if is_live(content) else None
     return content
@@ -594,12 +601,15 @@ def _check_since(desired: Desired, past: Sequence[PastRecord]) -> None:
         if _declared(content_in(desired, one.key)) not in map(_declared, (one.after, one.before))
     ]
     if since:
-        message = f"changed since: {named(since)}; a rollback by force undoes that too"
+        message = (
+            f"records changed since then: {named(since)}; a forced rollback also undoes those "
+            "changes"
+        )
         raise ApiError(409, "changed_since", message, more={"records": since})
 
 
 def _claimant(document: ChangeDocument, error: NameTaken) -> str:
-    """Return the pointer to the name that an app of a document cannot have."""
+    """Return the JSON pointer to the app name that caused a conflict."""
     for key, app in document.wanted.items():
         if isinstance(app, App) and app.app_id != error.holder and error.name in app.claims:
             return pointer_to(key) + ("/hostnames" if error.name in app.hostnames else "/label")
@@ -607,7 +617,7 @@ def _claimant(document: ChangeDocument, error: NameTaken) -> str:
 
 
 def _changed(document: ChangeDocument, committed: Committed, whole: bool) -> list[dict[str, Any]]:
-    """Return each changed record as `ChangedRecord`. Rules are a digest unless `whole`."""
+    """Return each changed record as a `ChangedRecord`. Rules are a digest unless `in_full`."""
     before = committed.before
     # A domain that moves is also released by its former app.
     moved = {
@@ -632,14 +642,16 @@ def _changed(document: ChangeDocument, committed: Committed, whole: bool) -> lis
 
 
 def _opened(committed: Committed) -> Iterator[str]:
-    """Yield advice on each closed app that a change opens. Its file may just lack a member."""
+    """Yield a warning for each protected app that a change opens, possibly by accident."""
     after = cache(lambda: committed.before.after(committed.change)[0])
     for key, app in committed.change.items():
         before = committed.before.record(key)
         if not isinstance(before, App) or not isinstance(app, App):
             continue
         if is_closed_app(committed.before, app.app_id) and not is_closed_app(after(), app.app_id):
-            yield f"{path_of(key)}: this opens the app to everybody; see callers and exposure"
+            yield (
+                f"{path_of(key)}: this change opens the app to everyone; check callers and exposure"
+            )
 
 
 def _action(was: bool, stays: bool) -> str:

@@ -44,10 +44,10 @@ def find_orphans(
         document: The change that the manager sent.
         managed: The keys of the manager's existing records.
         manager: The manager, for the error message.
-        guard: Whether to reject a document that looks empty, partial or unrelated.
+        guard: Whether to reject a document that appears empty, partial or unrelated.
 
     Raises:
-        ChangeRefused: The guard has rejected the document.
+        ChangeRefused: The guard rejected the document.
     """
     mentioned = document.keys()
     orphans = sorted((key for key in managed if key not in mentioned), key=path_of)
@@ -106,7 +106,7 @@ def may_have_changed_zones(past: Sequence[PastRecord], inventories: Inventories)
 
 
 def stale_keys(desired: Desired, inventories: Inventories, manager: Manager) -> Iterator[str]:
-    """Yield the keys of missing records to remove from inventories, which keeps those bounded."""
+    """Yield the keys of deleted records, which are removed to keep inventories bounded."""
     pinned = {key for _, rollout in under_way(desired) for key in rollout.change}
 
     def is_stale(key: str) -> bool:
@@ -147,14 +147,14 @@ class Deletions:
         self._indexed: asyncio.Task[None] | None = None
 
     async def prepare(self, desired: Desired) -> None:
-        """Index the state, in a thread. Only the first call has to."""
+        """Build the reference index in a thread. Only the first call does any work."""
         if self._indexed is None:
             indexing = BackgroundExecutor().run(self._references.follow, desired)
             self._indexed = asyncio.create_task(indexing, name="references")
         await asyncio.shield(self._indexed)
 
     def check(self, desired: Desired, change: StateChange) -> None:
-        """Raise ApiError if a change deletes an app that it must not."""
+        """Raise ApiError if a change deletes an app that is in use or would become public."""
         deleted = (key for key, record in desired.differing(change).items() if record is None)
         if app_ids := [*filter(None, map(app_of_key, deleted))]:
             _refuse(self._references.to(desired.after(change)[0], app_ids))
@@ -168,9 +168,9 @@ class Deletions:
                     raise ApiError(409, "would_open", message)
 
     def released_claims(self, desired: Desired, change: StateChange) -> StateChange:
-        """Return deletions of the released claims of the apps that a change deletes.
+        """Return deletions for the released domain claims of the apps that a change deletes.
 
-        Their tokens must not prove anything for a later app with the same id.
+        Otherwise, their tokens could verify a domain for a later app with the same ID.
         """
         deleted = (key for key, record in change.items() if record is None)
         if not (app_ids := [*filter(None, map(app_of_key, deleted))]):
@@ -182,7 +182,7 @@ class Deletions:
     async def check_app(self, app_id: str) -> None:
         """Raise ApiError unless an app may be deleted together with its own rules and domains."""
         durable = self._gateway.durable
-        assert durable is not None, "it has the app"
+        assert durable is not None, "an app cannot exist without a state store"
         await self.prepare(durable.desired)
         desired = durable.desired
         self._check_closed(desired, app_id)
@@ -190,19 +190,19 @@ class Deletions:
         pointing = self._references.to(desired, (app_id,)).get(app_id, ())
         if others := [key for key in pointing if not key.endswith(own)]:
             _refuse({app_id: others})
-        # Its domains end first. They must stay if the app does.
+        # The app's domains are deleted first, so check now that the app itself can be deleted.
         for check in durable.checks:
             check(desired, desired.differing(dict.fromkeys((app_key(app_id), *pointing))))
 
     def _check_closed(self, desired: Desired, app_id: str) -> None:
         app = get_app(desired, app_id)
-        # An unreadable record closes its app too.
+        # An app with an unreadable record is also treated as protected.
         guarded = app is None and app_key(app_id) in desired.records and self._is_announced(app_id)
         closed = guarded or (app is not None and (app.terms or OPEN).closed)
         if closed and self._gateway.settings.apps == "announced":
             message = (
-                f"without its record, app {app_id} is open to everybody; retire it, or write "
-                'it with "callers": ["anyone"] first'
+                f"deleting app {app_id} would open it to everyone; retire it instead, or first "
+                'set "callers": ["anyone"]'
             )
             raise ApiError(409, "would_open", message)
 
@@ -220,12 +220,12 @@ def _refuse(pointing: Mapping[str, Sequence[str]]) -> None:
         told = "; ".join(f"app {app_id} is needed by {user}" for app_id, user in uses[:_SHOWN])
         more = f"; and {len(uses) - _SHOWN} more" if len(uses) > _SHOWN else ""
         listed = [{"app_id": app_id, "by": user} for app_id, user in uses[:_LISTED]]
-        message = f"{told}{more}; delete or change these too"
+        message = f"{told}{more}; delete or update those records too"
         raise ApiError(409, "in_use", message, more={"uses": listed})
 
 
 class References:
-    """An index of who points to which app. It follows any state, at the cost of the difference."""
+    """A reverse index from each app to the records that reference it, updated incrementally."""
 
     def __init__(self) -> None:
         self._desired = Desired()
@@ -233,7 +233,7 @@ class References:
         self._pointing: dict[str, set[str]] = {}
 
     def follow(self, desired: Desired) -> None:
-        """Index another state. The first time is O(n)."""
+        """Update the index to the given state. The first call is O(n)."""
         for key in desired.records.differing(self._desired.records):
             for app_id in self._named.pop(key, ()):
                 self._pointing[app_id].discard(key)
@@ -246,6 +246,6 @@ class References:
         self._desired = desired
 
     def to(self, desired: Desired, app_ids: Iterable[str]) -> dict[str, list[str]]:
-        """Return the keys of the records that point to each of some apps, if there are any."""
+        """Return the keys of the records that reference each of the given apps, if any."""
         self.follow(desired)
         return {app: sorted(self._pointing[app]) for app in app_ids if app in self._pointing}

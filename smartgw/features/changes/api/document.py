@@ -1,8 +1,8 @@
-"""Parses the document of a change, and plans its records for a state (contract 16.2).
+"""Parses a change document and plans its writes against the shared state (contract 16.2).
 
-A record is named by its section and id: `apps/shop`, `rules/shop`, `enrollments/eu-1/shop-1`,
-`domains/shop/www.example.com`, `zones/example.com`, `tenants/acme`, and `plugins` for those of all
-apps.
+Records are named by section and ID: `apps/shop`, `rules/shop`, `enrollments/eu-1/shop-1`,
+`domains/shop/www.example.com`, `zones/example.com`, `tenants/acme`, and `plugins` for the global
+plugins.
 """
 
 import json
@@ -60,9 +60,16 @@ from smartgw_dns.zones.zone import text_of
 from smartgw_hosts.protocol.ids import check_app_id, check_id
 
 Note = Annotated[
-    str, Field(max_length=256, examples=["ticket 4711"], description="Why, for the audit log.")
+    str,
+    Field(
+        max_length=256,
+        examples=["ticket 4711"],
+        description="The reason for the change, recorded in the audit log.",
+    ),
 ]
-DryRun = Annotated[bool, Field(examples=[False], description="Check it all, and store nothing.")]
+DryRun = Annotated[
+    bool, Field(examples=[False], description="Validate the change without storing it.")
+]
 
 
 def _check_manager(name: str) -> None:
@@ -74,23 +81,29 @@ class ChangeWrite(Model):
     """Records to write and to delete. Each value is the body of the record's own PUT."""
 
     apps: dict[str, Any] = Field(default={}, examples=[{"shop": {"limit": 600}}])
-    rules: dict[str, Any] = Field(default={}, examples=[{}], description="By app.")
-    plugins: list[Any] | None = Field(default=None, examples=[None], description="For all apps.")
-    enrollments: dict[str, Any] = Field(default={}, examples=[{}], description="By `cluster/host`.")
+    rules: dict[str, Any] = Field(default={}, examples=[{}], description="Rules, keyed by app ID.")
+    plugins: list[Any] | None = Field(
+        default=None, examples=[None], description="Plugins that run for all apps."
+    )
+    enrollments: dict[str, Any] = Field(
+        default={}, examples=[{}], description="Enrollments, keyed by `cluster/host`."
+    )
     domains: dict[str, Any] = Field(
         default={},
         examples=[{"www.example.com": {"app": "shop"}}],
-        description="By domain: `app`, and optionally `mapped` and `from`.",
+        description="Domains, keyed by name. Each has `app`, and optionally `mapped` and `from`.",
     )
     zones: dict[str, Any] = Field(
-        default={}, examples=[{}], description="By zone: `text`, the zone's master file."
+        default={},
+        examples=[{}],
+        description="Zones, keyed by name. Each has `text`, the zone file.",
     )
-    tenants: dict[str, Any] = Field(default={}, examples=[{}], description="By tenant.")
+    tenants: dict[str, Any] = Field(default={}, examples=[{}], description="Tenants, keyed by ID.")
     manager: Annotated[str, Field(min_length=1, max_length=255), judged(_check_manager)] | None = (
         Field(
             default=None,
             examples=["platform"],
-            description="The name under which the records are remembered for `prune`.",
+            description="The name of the manager that tracks these records for `prune`.",
         )
     )
     prune: bool = Field(
@@ -110,11 +123,13 @@ class ChangeWrite(Model):
 
 
 class RollbackWrite(Model):
-    """Which change to undo."""
+    """A request to roll back a change."""
 
     generation: int = Field(ge=1, lt=1 << 53, examples=[42])
     force: bool = Field(
-        default=False, examples=[False], description="Also if its records were changed since."
+        default=False,
+        examples=[False],
+        description="Roll back even if the records have been modified since.",
     )
     note: Note = ""
     dry_run: DryRun = False
@@ -122,7 +137,7 @@ class RollbackWrite(Model):
 
 
 class ChangedRecord(Model):
-    """A record that a change makes otherwise. Only a dry run tells `before` and `after`."""
+    """A record that a change modifies. `before` and `after` are included only in a dry run."""
 
     record: str = Field(examples=["apps/shop"])
     action: Literal["create", "replace", "delete"] = Field(examples=["replace"])
@@ -131,18 +146,29 @@ class ChangedRecord(Model):
 
 
 class AppliedChange(Model):
-    """A change that is stored, or would be."""
+    """The result of applying a change, or of a dry run."""
 
-    generation: int = Field(examples=[42], description="The present one if nothing was stored.")
+    generation: int = Field(
+        examples=[42], description="The new generation, or the current one if nothing was stored."
+    )
     changed: list[ChangedRecord]
-    unchanged: int = Field(examples=[0], description="Records that were as wanted already.")
+    unchanged: int = Field(
+        examples=[0], description="The number of records that were already up to date."
+    )
     orphaned: list[str] = Field(
         examples=[[]], description="The manager's records that the change omits, without `prune`."
     )
-    advice: list[str] = Field(examples=[[]], description="What is allowed, but may not be meant.")
+    advice: list[str] = Field(
+        examples=[[]], description="Warnings about valid settings that may be unintended."
+    )
     dry_run: DryRun
     rollout: RolloutView | None = Field(
-        default=None, examples=[None], description="It has all of `changed` but the facts."
+        default=None,
+        examples=[None],
+        description=(
+            "The rollout, if requested. It covers everything in `changed` except settings that "
+            "take effect immediately."
+        ),
     )
 
 
@@ -154,7 +180,7 @@ _NAMES: Final = (
 
 
 class _DomainEntry(DomainWrite):
-    """A domain in a change. It has no field for its state, which only a proof can change."""
+    """A domain in a change. Its state cannot be set, because only verification changes it."""
 
     app: str
 
@@ -167,7 +193,7 @@ class _ZoneEntry(Model):
 
 @dataclass(frozen=True, slots=True)
 class ZoneFile:
-    """The master file of a zone, or None to delete the zone, and its place in the document."""
+    """A zone file (None to delete the zone) and its location in the document."""
 
     text: str | None
     pointer: str | None = None
@@ -175,17 +201,18 @@ class ZoneFile:
 
 @dataclass(slots=True)
 class ChangeDocument:
-    """What a change wants.
+    """A parsed change document.
 
     Attributes:
-        wanted: the contents by key. Rules are whole documents here.
-        rules: those that were read, by app.
-        faults: what is wrong whatever the state is.
-        invalid: the keys of the records with such faults.
-        stateless: the keys of the apps and tenants that name no state. They keep the one they have.
-        sources: the app from which a domain moves, by the key of the new claim.
-        zones: the zones by origin. They are stored separately from `wanted`.
-        undone: for a rollback, what the change had written. Facts of later changes stay.
+        contents: The requested content by record key. Rules are complete documents.
+        rules: The parsed rules by app ID.
+        errors: Validation errors that do not depend on the shared state.
+        invalid: The keys of the records that have such errors.
+        stateless: The keys of the apps and tenants that omit their state, and so keep it.
+        sources: The app that a domain moves from, by the key of the new claim.
+        zones: The zones by origin. They are stored separately from `contents`.
+        undone: For a rollback, the content that the original change wrote. It is used to preserve
+            later changes to state and access.
     """
 
     wanted: dict[str, Content] = field(default_factory=dict)
@@ -207,7 +234,7 @@ class ChangeDocument:
         return {*zones, *(key for key, content in self.wanted.items() if content is not None)}
 
     def without(self, keys: Iterable[str]) -> "ChangeDocument":
-        """Return a copy that also deletes some records."""
+        """Return a copy that also deletes the given records."""
         copy = replace(self, wanted=dict(self.wanted), zones=dict(self.zones))
         for key in keys:
             if (origin := origin_of_key(key)) is None:
@@ -217,11 +244,11 @@ class ChangeDocument:
         return copy
 
     def plan(self, desired: Desired) -> StateChange:
-        """Return the records to write. Raises BadBody with all faults."""
+        """Return the records to write. Raises BadBody with all validation errors."""
         if faults := [*self.faults, *self._dangling(desired)]:
             raise BadBody(*faults, most=MAX_CHANGE)
         change: dict[str, Record | None] = {}
-        # Deletions first, so that a record which stays has the generation as its revision.
+        # Order deletions first, so that the generation equals the revision of a live record.
         for key, content in sorted(self.wanted.items(), key=lambda pair: pair[1] is not None):
             if claim_of_key(key) is not None:
                 change |= self._claims(desired, key, content)
@@ -234,7 +261,7 @@ class ChangeDocument:
         return change
 
     def _claims(self, desired: Desired, key: str, wanted: Content) -> StateChange:
-        """Return the claims to write. Only the app and `mapped` are taken from `wanted`."""
+        """Return the claims to write. Only the app and `mapped` are taken from `requested`."""
         before = desired.get(key, DomainClaim)
         if not isinstance(wanted, DomainClaim):
             return {key: None if before is None else released_claim(before)}
@@ -243,14 +270,15 @@ class ChangeDocument:
         if source is not None and name_holder(desired, domain) == source != wanted.app_id:
             claim, gone = moved_claims(desired, domain, source, wanted.app_id, self.wanted)
             return {key_of(gone): gone, key: claim}
-        # A proven claim is not activated here. Its next check decides whether the domain is free.
+        # A verified claim is not activated here. Its next check determines whether the domain is
+        # free.
         claim = requested_claim(before, domain, wanted.app_id, mapped=wanted.mapped, held=True)
         return {key: claim if claim == before else replace(claim, asked=time.time())}
 
     def _with_present_facts(
         self, key: str, wanted: Record | None, now: Record | None
     ) -> Record | None:
-        """Return a record that does not undo a suspension in passing."""
+        """Merge in the current state so that a write does not lift a suspension by accident."""
         undone = self.undone.get(key)
         if isinstance(now, Tenant) and isinstance(wanted, Tenant):
             changed_since = isinstance(undone, Tenant) and undone.suspended != now.suspended
@@ -265,7 +293,7 @@ class ChangeDocument:
         return wanted
 
     def _dangling(self, desired: Desired) -> Iterator[Fault]:
-        """Yield a fault for each app that rules or domains need and that would not be there."""
+        """Yield an error for each rule or domain that would refer to a missing app."""
 
         def app(app_id: str) -> App | None:
             found = self.wanted.get(app_key(app_id), get_app(desired, app_id))
@@ -277,26 +305,29 @@ class ChangeDocument:
                 if (own := app(content.app_id)) is None:
                     yield (
                         pointer_to(key),
-                        f"no app {content.app_id} is registered; add it under apps",
+                        f"app {content.app_id} is not registered; add it under apps",
                     )
                 elif content.domain in own.hostnames and not (claim and claim.served):
-                    yield pointer_to(key), "is one of the app's hostnames, which need no proof"
+                    yield (
+                        pointer_to(key),
+                        "is already one of the app's hostnames, which need no verification",
+                    )
             app_id = ruled_app(key)
             if not app_id or not isinstance(content, bytes) or app_key(app_id) in self.invalid:
                 continue
             if (own := app(app_id)) is None:
-                yield pointer_to(key), f"no app {app_id} is registered; add it under apps"
+                yield pointer_to(key), f"app {app_id} is not registered; add it under apps"
                 continue
             for name, other_id in upstream_apps(content).items():
                 other = app(other_id)
                 there = other is not None and other.tenant == own.tenant
                 if not there and app_key(other_id) not in self.invalid:
-                    message = f"no app {other_id} of the same tenant is registered"
+                    message = f"app {other_id} is not registered in the same tenant"
                     yield f"{pointer_to(key)}/upstreams/{name}/app", message
 
 
 def read_document(body: ChangeWrite, reserved: Reserved) -> ChangeDocument:
-    """Read all records of a change. Raises BadBody only if they are too many."""
+    """Parse all records in a change. Raises BadBody only if there are too many."""
     sections = {
         "apps": body.apps,
         "rules": body.rules,
@@ -306,7 +337,7 @@ def read_document(body: ChangeWrite, reserved: Reserved) -> ChangeDocument:
     count = sum(map(len, (*sections.values(), body.domains, body.zones, body.delete)))
     count += body.plugins is not None
     if count > MAX_CHANGE:
-        raise BadBody(("", f"has {count:,} records; write {MAX_CHANGE:,} at most"))
+        raise BadBody(("", f"has {count:,} records, but the maximum is {MAX_CHANGE:,}"))
     document = ChangeDocument()
     for section, records in sections.items():
         for name, value in records.items():
@@ -320,14 +351,14 @@ def read_document(body: ChangeWrite, reserved: Reserved) -> ChangeDocument:
         with _faults_at(json_pointer(("domains", name)), document):
             domain = canonical_domain(name, reserved, is_public_suffix)
             if domain in domains:
-                raise ValueError(f"is another spelling of {domain}; write it once")
+                raise ValueError(f"is a duplicate of {domain}; list the domain only once")
             domains.add(domain)
             _add_domain(document, domain, validated(_DomainEntry, json.dumps(value).encode()))
     for name, value in body.zones.items():
         with _faults_at(pointer := json_pointer(("zones", name)), document):
             origin = read_name(absolute(name)).lower()
             if origin in document.zones:
-                raise ValueError(f"is another spelling of {text_of(origin)}; write it once")
+                raise ValueError(f"is a duplicate of {text_of(origin)}; list the zone only once")
             text = validated(_ZoneEntry, json.dumps(value).encode()).text
             document.zones[origin] = ZoneFile(text.removeprefix("\ufeff"), pointer)
     if body.plugins is not None:
@@ -343,7 +374,7 @@ def read_document(body: ChangeWrite, reserved: Reserved) -> ChangeDocument:
             else:
                 is_written = document.zones.setdefault(deleted, ZoneFile(None)).text is not None
             if is_written:
-                raise ValueError(f"{name} is written by the same change; do one of both")
+                raise ValueError(f"{name} is both written and deleted by this change; choose one")
     return document
 
 
@@ -384,7 +415,7 @@ def _content(document: ChangeDocument, section: str, name: str, value: Any) -> C
 
 @contextmanager
 def _faults_at(pointer: str, document: ChangeDocument) -> Iterator[None]:
-    """Collect what is wrong with the member at `pointer`."""
+    """Collect validation errors for the field at `pointer`."""
     try:
         yield
     except BadBody as error:
@@ -396,14 +427,14 @@ def _faults_at(pointer: str, document: ChangeDocument) -> Iterator[None]:
 
 
 def _rules_records(desired: Desired, app_id: str, document: bytes | None) -> StateChange:
-    """Return the records that replace the rules of an app, the head last."""
+    """Return the records that replace an app's rules, with the head record last."""
     head = desired.record(rules_key(app_id))
     needless = head.parts if isinstance(head, RulesHead) else ()
     gone = dict.fromkeys(rules_part_key(app_id, name) for name in needless)
     if document is None:
         return {**gone, rules_key(app_id): None}
     content, *pieces = cut(document)
-    # The same rules get the same parts, so a rollback leads to the version of before.
+    # Part names are deterministic, so a rollback restores the previous version hash.
     parts = [
         RulesPart(app_id, part_name(sha256(b"%d %b" % (n, document)).digest()[:ID_BYTES]), piece)
         for n, piece in enumerate(pieces)
@@ -412,11 +443,11 @@ def _rules_records(desired: Desired, app_id: str, document: bytes | None) -> Sta
     return {**gone, **{key_of(part): part for part in parts}, key_of(head): head}
 
 
-# ---- the names of records ----
+# ---- record names ----
 
 
 def key_named(name: str) -> str:
-    """Return the key of a record. Raises ValueError."""
+    """Return the key for a record name such as `apps/shop`. Raises ValueError."""
     section, _, rest = name.partition("/")
     if name == PLUGINS:
         return rules_key(PLATFORM)
@@ -445,7 +476,7 @@ def pointer_to(key: str) -> str:
 
 
 def content_in(desired: Desired, key: str) -> Content:
-    """Return the present content under a key."""
+    """Return the current content of a record, or None if it does not exist."""
     app_id = ruled_app(key)
     content = desired.record(key) if app_id is None else get_rules(desired, app_id)
     return content if is_live(content) else None

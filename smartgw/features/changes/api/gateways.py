@@ -1,4 +1,4 @@
-"""The API's list of all gateways, with what each has in force (contract 16.4)."""
+"""The API endpoint that lists gateways and their applied configuration (contract 16.4)."""
 
 import time
 from collections.abc import Iterator
@@ -24,7 +24,7 @@ _VERSION = "5f1d7a84db735b3a1b1d9c2a"
 
 
 class RefusedGeneration(Model):
-    """A change that a gateway does not acknowledge."""
+    """A change that a gateway has rejected."""
 
     generation: int = Field(examples=[42])
     reason: str = Field(examples=["missing_plugin"])
@@ -32,43 +32,59 @@ class RefusedGeneration(Model):
 
 
 class ReportingGateway(Model):
-    """A gateway by its last report. What it has not told is null."""
+    """A gateway's status as of its last report. Fields that it has not reported are null."""
 
     gateway: str = Field(examples=["gw-1"])
     cluster: str = Field(examples=["eu-1"])
-    tenants: list[str] = Field(examples=[[]], description="Those of a gateway apart.")
-    release: str = Field(examples=["1.0.0"], description="The version of its software.")
+    tenants: list[str] = Field(
+        examples=[[]], description="The tenants served, if this is a remote gateway."
+    )
+    release: str = Field(examples=["1.0.0"], description="The gateway's software version.")
     mode: str = Field(examples=["live"], description="`starting`, `live` or `last_good`.")
     status: Literal["acked", "pending", "refusing", "silent"] = Field(examples=["acked"])
     last_seen: Time
-    last_seen_seconds: float = Field(examples=[2.5], description="The age of its last report.")
-    degraded: bool = Field(examples=[False], description="Refusing, silent, or 10 s behind.")
-    generation: int | None = Field(examples=[42], description="All up to this one is in force.")
-    version: str | None = Field(examples=[_VERSION], description="Of the records in force.")
+    last_seen_seconds: float = Field(
+        examples=[2.5], description="Seconds since the gateway's last report."
+    )
+    degraded: bool = Field(
+        examples=[False],
+        description=(
+            "Whether the gateway has rejected a change, stopped reporting, or is 10 seconds behind."
+        ),
+    )
+    generation: int | None = Field(
+        examples=[42], description="The generation up to which all changes are applied."
+    )
+    version: str | None = Field(examples=[_VERSION], description="A hash of the applied records.")
     wanted_generation: int | None = Field(examples=[42])
     wanted_version: str | None = Field(
-        examples=[_VERSION], description="null if the gateway has refused that generation's bundle."
+        examples=[_VERSION],
+        description="The target version, or null if the gateway rejected that generation's bundle.",
     )
-    last_good_version: str | None = Field(examples=[_VERSION], description="Without a refusal.")
-    counts: dict[str, int] = Field(examples=[{"apps": 12}], description="Records by kind.")
+    last_good_version: str | None = Field(
+        examples=[_VERSION], description="The last version that was applied without any rejection."
+    )
+    counts: dict[str, int] = Field(
+        examples=[{"apps": 12}], description="The number of records of each kind."
+    )
     refused: list[RefusedGeneration]
 
 
 class ReportingGateways(Model):
-    """All gateways of the shared state, by cluster and id."""
+    """All gateways that share the state, sorted by cluster and ID."""
 
-    generation: int = Field(examples=[42], description="Of the last change.")
+    generation: int = Field(examples=[42], description="The generation of the latest change.")
     gateways: list[ReportingGateway]
 
 
 class GatewaysApi(Endpoints, tag="changes"):
-    """Which gateways have applied which changes."""
+    """Reports which changes each gateway has applied."""
 
     def __init__(self, gateway: Context) -> None:
         self._gateway = gateway
 
     def families(self) -> Iterator[Family]:
-        """Yield the metrics."""
+        """Yield the per-gateway metrics."""
         rows = {f"{row['cluster']}/{row['gateway']}": row for row in self._rows()}
         for member, text in (
             ("generation", "The generation up to which a gateway has all changes in force."),
@@ -90,10 +106,10 @@ class GatewaysApi(Endpoints, tag="changes"):
         about=About.TENANTS,
     )
     async def list_gateways(self, call: Call) -> Reply:
-        """What each gateway has in force.
+        """List gateways.
 
-        By the reports of all gateways that share the state, and what they refuse. A tenant sees its
-        own gateways apart.
+        Shows the changes that each gateway has applied or rejected, based on its last report. A
+        tenant sees only its own remote gateways.
         """
         call.need()
         rows = [row for row in self._rows() if all(map(call.sees, row["tenants"] or (None,)))]

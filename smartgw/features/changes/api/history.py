@@ -1,4 +1,4 @@
-"""The API's operations on the last changes of all gateways (contract 17.15)."""
+"""API endpoints for the history of changes across all gateways (contract 17.15)."""
 
 import asyncio
 import contextlib
@@ -21,46 +21,55 @@ from smartgw.features.changes.history import last_changes
 from smartgw.state.interface import DurableState, StateUnavailable
 
 _RECALL_SECONDS = 3.0
-"""How long a list waits for the changes from before the start."""
+"""How long a list request waits for the changes made before this gateway started."""
 
 
 class ChangesAsked(models.Model):
-    """Which changes to list."""
+    """Query parameters for listing changes."""
 
-    match: str = Field(default="", max_length=300, description="Only changes with this text.")
+    match: str = Field(
+        default="", max_length=300, description="Return only changes that contain this text."
+    )
     limit: models.PageSize = models.DEFAULT_PAGE
 
 
 class ListedChange(models.Model):
-    """A change by a caller of the API."""
+    """A change made through the API."""
 
     request_id: str = Field(examples=["4be1c0a8d2f3e596-2a"])
     time: models.Time
     action: str = Field(examples=["app.replace"])
-    subject: str = Field(examples=["shop"], description="The ids of what was changed.")
+    subject: str = Field(examples=["shop"], description="The IDs of the changed resources.")
     author: str = Field(examples=["deploy"])
-    gateway: str = Field(examples=["eu-1/gw-1"], description="Where it was made.")
-    generation: int | None = Field(examples=[42], description="null: it wrote no record.")
+    gateway: str = Field(
+        examples=["eu-1/gw-1"], description="The gateway that handled the request."
+    )
+    generation: int | None = Field(
+        examples=[42], description="The resulting generation, or null if no record was written."
+    )
     note: str = Field(examples=["ticket 4711"])
 
 
 class ListedChanges(models.Model):
-    """The newest changes first."""
+    """A list of changes, newest first."""
 
     changes: list[ListedChange]
-    found: int = Field(examples=[1], description="How many match.")
+    found: int = Field(examples=[1], description="The total number of matching changes.")
 
 
 class FullChange(ListedChange):
-    """A change as in the audit log."""
+    """A change with the details from the audit log."""
 
     before: Any = Field(examples=[{"limit": 600}])
     after: Any = Field(examples=[{"limit": 60}])
-    cut: bool = Field(examples=[False], description="Only the audit log has them.")
+    cut: bool = Field(
+        examples=[False],
+        description="Whether `before` and `after` are available only in the audit log.",
+    )
 
 
 class FullChanges(models.Model):
-    """The changes of one request."""
+    """The changes made by one API request."""
 
     changes: list[FullChange]
 
@@ -75,13 +84,13 @@ class ChangesApi(Endpoints, tag="gateway"):
     @endpoint(
         "GET",
         "/api/v3/changes",
-        ResponseSpec(200, "The newest first.", ListedChanges),
+        ResponseSpec(200, "The changes, newest first.", ListedChanges),
     )
     async def list_changes(self, call: Call, query: ChangesAsked) -> Reply:
-        """Who changed what.
+        """List recent changes.
 
-        The last 1,000 changes at all gateways. Those from before the start of this one are read
-        from the history of the bucket.
+        Covers the last 1,000 changes across all gateways. Changes made before this gateway started
+        are read from the NATS bucket's history.
         """
         durable = self._gateway.durable
         if self._recalling is None and durable is not None and durable.age == 0:
@@ -97,14 +106,15 @@ class ChangesApi(Endpoints, tag="gateway"):
 
     @endpoint("GET", "/api/v3/changes/{request_id}", ResponseSpec(200, "The changes.", FullChanges))
     async def read_change(self, call: Call) -> Reply:
-        """What a request changed, before and after.
+        """Get the changes made by a request.
 
-        It is kept in memory. The audit log has it for good.
+        Returns the values before and after each change. Only recent changes are held in memory; the
+        audit log is the permanent record.
         """
         request_id = call.path["request_id"]
         changes = self._gateway.changes.of_request(request_id)
         if not changes:
-            message = f"no change by the request {request_id} is kept; see the audit log"
+            message = f"no recent change has the request ID {request_id}; see the audit log"
             raise ApiError(404, "unknown_change", message, parameter="request_id")
         full = [
             {**_listed(one), "before": one.before, "after": one.after, "cut": one.cut}

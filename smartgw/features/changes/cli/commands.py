@@ -82,7 +82,7 @@ examples:
 
 def _changes(args: argparse.Namespace) -> int:
     if not 1 <= args.last <= 1000:
-        args.usage_error("--last must be 1 to 1000")
+        args.usage_error("--last must be between 1 and 1000")
     query = urlencode({"match": args.match, "limit": args.last})
     found = connect(args).get(f"/api/v3/changes?{query}")
     rows = [
@@ -96,7 +96,7 @@ def _changes(args: argparse.Namespace) -> int:
     ]
     lines = [*listing(("GENERATION", "TIME", "AUTHOR", "WHAT"), rows, "no changes", args.last)]
     if earlier := found["found"] - len(rows):
-        lines.append(f"and {earlier} earlier; --last {found['found']} shows all")
+        lines.append(f"and {earlier} earlier; use --last {found['found']} to show all")
     return print_result(args, found, lines)
 
 
@@ -130,9 +130,9 @@ def _rollback(args: argparse.Namespace) -> int:
     }
     answer = api.request("POST", f"/api/v3/rollbacks{query}", body)
     if answer.detail("reason") == "changed_since":
-        raise CommandError(f"{answer.error}; see what with --force --dry-run")
+        raise CommandError(f"{answer.error}; preview the result with --force --dry-run")
     if answer.detail("reason") == "unknown_change":
-        raise CommandError(f"{answer.error}; smartgw changes lists them")
+        raise CommandError(f"{answer.error}; to list recent changes, run: smartgw changes")
     return _report(args, done(answer))
 
 
