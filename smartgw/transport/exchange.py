@@ -31,12 +31,15 @@ from smartgw_hosts.http.heads import HTTP_11, FieldNames, RequestHead, ResponseH
 from smartgw_hosts.http.writer import FlushQueue
 
 SAFE_METHODS: Final = frozenset(method.encode() for method in guard.SAFE_METHODS)
-"""Methods of reads, which may be retried and sent to other clusters (contract 5). All others are
-writes."""
+"""Read methods, which may be retried and sent to other clusters (contract 5). Any other method is a
+write.
+"""
 
 
 PENDING_LIMIT: Final = 65_536
-"""Maximum size of the buffered request body before there is a connection (contract 5.6)."""
+"""Maximum size of the request body to buffer before an upstream connection exists
+(contract 5.6).
+"""
 
 
 class Sent(IntEnum):
@@ -48,7 +51,7 @@ class Sent(IntEnum):
 
 
 class FilterAction(Enum):
-    """What a filter may return, besides None and a reason to refuse."""
+    """What a filter may return, in addition to None or an error reason."""
 
     WAIT = auto()
     """The filter calls `ExchangeHandler.resume` later."""
@@ -57,18 +60,19 @@ class FilterAction(Enum):
     PROVE = auto()
     """Answer an ACME challenge with the text in `detail`."""
     REPLY = auto()
-    """Send the response that a plugin has made."""
+    """Send the response that a plugin has produced."""
     TUNNEL = auto()
     """Open a tunnel, because a host has dialed the gateway (13.2)."""
 
 
 class Downstream(ABC):
-    """The client's side of an exchange: its connection, or one stream of it.
+    """The client side of an exchange: its connection, or one stream of that connection.
 
-    This is an ABC, like the classes below, because calls to a Protocol are slower.
+    Like the classes below, this is an ABC because calls through a Protocol are slower when
+    compiled.
 
     Attributes:
-        client_address: the client, and the clients that it may speak for.
+        client_address: the client, and the clients that it may represent.
     """
 
     __slots__ = ("client_address",)
@@ -78,7 +82,7 @@ class Downstream(ABC):
 
     @abstractmethod
     def await_head(self) -> None:
-        """Set the deadline to that of the response head, unless another is earlier."""
+        """Apply the response header deadline, unless an earlier deadline is set."""
 
     @abstractmethod
     def send_interim(self, head: ResponseHead) -> bool:
@@ -100,11 +104,11 @@ class Downstream(ABC):
 
         Args:
             phrase: the host's reason phrase with a leading space, or empty for the default. HTTP/2
-                has none.
-            lines: one field in each element. This method may change the list.
+                ignores it.
+            lines: one header per element. This method may modify the list.
             length: length of the body, CHUNKED or UNTIL_CLOSE.
-            done: `payload` is the whole body.
-            close: nothing after this request can be parsed, so close the connection.
+            done: `payload` is the complete body.
+            close: close the connection, because nothing after this request can be parsed.
         """
 
     @abstractmethod
@@ -117,9 +121,7 @@ class Downstream(ABC):
 
     @abstractmethod
     def reset(self) -> None:
-        """Abort the connection or stream, so that the client does not take the response as
-        complete.
-        """
+        """Abort the connection or stream, so that the client sees an incomplete response."""
 
     def refuse_unprocessed(self) -> None:
         """Tell an HTTP/2 client that it can safely send the request again (RFC 9113 8.7)."""
@@ -135,11 +137,11 @@ class Downstream(ABC):
 
     @abstractmethod
     def resume_reading(self) -> None:
-        """Continue to read the request body."""
+        """Resume reading the request body."""
 
 
 class UpstreamStream(ABC):
-    """A verified connection to a host or a peer's gateway, or one stream of it."""
+    """A verified connection to a host or a peer gateway, or one stream of that connection."""
 
     __slots__ = ()
 
@@ -151,7 +153,7 @@ class UpstreamStream(ABC):
     @property
     @abstractmethod
     def unanswered(self) -> "Exchange | None":
-        """The exchange that waits here for a response head, or None."""
+        """The exchange that is waiting for a response head on this stream, or None."""
 
     @abstractmethod
     def send_request(
@@ -176,7 +178,7 @@ class UpstreamStream(ABC):
 
     @abstractmethod
     def resume_reading(self) -> None:
-        """Continue to read the response."""
+        """Resume reading the response."""
 
     @abstractmethod
     def unsent(self) -> int:
@@ -184,12 +186,12 @@ class UpstreamStream(ABC):
 
     @abstractmethod
     def reset(self) -> None:
-        """Abort the exchange, so that the host does not take a partial request as complete."""
+        """Abort the exchange, so that the host does not treat a partial request as complete."""
 
     @abstractmethod
     def cut(self) -> None:
-        """Abort all that this connection carries, because the host lost its enrollment (contract
-        1.4).
+        """Abort everything on this connection, because the host lost its enrollment
+        (contract 1.4).
         """
 
     @abstractmethod
@@ -201,7 +203,7 @@ class UpstreamStream(ABC):
 
     @abstractmethod
     def dismissed(self) -> None:
-        """Forget the transport that was passed on, because it has closed."""
+        """Release the transport that was handed over, because it has closed."""
 
 
 class UpgradedConnection(ABC):
@@ -231,9 +233,8 @@ class ConnectionPool(ABC):
 
     Attributes:
         outstanding: requests and upgraded connections in progress. The router increments it.
-        failures: for each app, the number of consecutive failures: status 500 and above, or no
-            response.
-        tunneled: the host has opened the connections itself (13.1).
+        failures: for each app, the number of consecutive 5xx or missing responses.
+        tunneled: the host opened the connections itself (contract 13.1).
         host_id: id of the host, empty for a peer.
         cluster_id: id of the peer, empty for a host.
     """
@@ -248,26 +249,26 @@ class ConnectionPool(ABC):
         self.failures: dict[str, int] = {}
 
     def failed(self, app_id: str, *, answered: bool = False) -> None:
-        """Count a failure of an app: no response, or one of status 500 and above (`answered`)."""
+        """Count a failure of an app. `answered` distinguishes a 5xx response from no response."""
         if len(self.failures) >= _MOST_FAILING:
             self.failures.clear()
         self.failures[app_id] = self.failures.get(app_id, 0) + 1
 
     def succeeded(self, app_id: str) -> None:
-        """Forget the failures of an app, because it has responded without one."""
+        """Reset an app's failure count after a successful response."""
         self.failures.pop(app_id, None)
 
     @abstractmethod
     def take(self, exchange: "Exchange") -> UpstreamStream | None:
         """Return a free stream, or queue the exchange and return None.
 
-        A queued exchange later gets `ExchangeHandler.carry`, or `attempt_failed` if no connection
-        opens.
+        A queued exchange is later passed to `ExchangeHandler.stream_ready`, or to `attempt_failed`
+        if no connection can be opened.
         """
 
     @abstractmethod
     def withdraw(self, exchange: "Exchange") -> None:
-        """Give an exchange no connection any more, if it still waits for one."""
+        """Remove an exchange from the queue, if it is still waiting for a connection."""
 
     @abstractmethod
     def done(self, exchange: "Exchange") -> None:
@@ -283,15 +284,15 @@ class ConnectionPool(ABC):
 
 
 class ExchangeHandler(ABC):
-    """The events of a request, which connections and pools report.
+    """Receives the events of a request from connections and pools.
 
     Attributes:
         counters: the counters of this process.
         flush_queue: writes that are flushed at the end of an event loop iteration.
-        request_names: how the header fields of clients are classified.
-        trusted_request_names: the same for trusted proxies and peers' gateways.
-        shedding: memory is so low that new requests are refused.
-        upgraded: the upgraded connections that are still open, by `Exchange.tenant`.
+        request_names: classifies the request headers of clients.
+        trusted_request_names: classifies the request headers of trusted proxies and peer gateways.
+        shedding: memory is so low that new requests are rejected.
+        upgraded: the number of open upgraded connections, by `Exchange.tenant`.
     """
 
     counters: Counters
@@ -301,21 +302,19 @@ class ExchangeHandler(ABC):
     shedding: bool
     upgraded: dict[str, int]
 
-    # ---- a client's connection calls ----
+    # ---- called by client connections ----
 
     @abstractmethod
     def accept(self, exchange: "Exchange") -> None:
-        """Start to process a request with a complete head. The body so far is in `pending`."""
+        """Start processing a request whose head is complete. The body so far is in `pending`."""
 
     @abstractmethod
     def turn_away(self, exchange: "Exchange", reason: Reason, detail: str) -> None:
-        """Refuse a malformed request. It replaces the call of `accept`."""
+        """Reject a malformed request. Called instead of `accept`."""
 
     @abstractmethod
     def shed(self, client: str, limit: CapacityLimit) -> tuple[int, list[bytes], bytes]:
-        """Return the response for a client above the connection limit: status, field lines and
-        body.
-        """
+        """Return the status, header lines and body for a client above the connection limit."""
 
     @abstractmethod
     def body(self, exchange: "Exchange", payload: bytes) -> None:
@@ -327,36 +326,33 @@ class ExchangeHandler(ABC):
 
     @abstractmethod
     def give_up(self, exchange: "Exchange", reason: Reason, detail: str = "") -> None:
-        """Refuse the request, or abort a response that has begun.
+        """Reject the request, or abort a response that has started.
 
-        The host never takes a partial request as complete.
+        The host never sees a partial request as complete.
         """
 
     @abstractmethod
     def timed_out(self, exchange: "Exchange", by_client: bool) -> None:
-        """Handle the timeout of the response head, or of the next part of the response.
+        """Handle a timeout of the response head, or of the next part of the response.
 
-        `by_client`: the client does not read its response.
+        `by_client` means that the client has stopped reading the response.
         """
 
     @abstractmethod
     def downstream_lost(self, exchange: "Exchange") -> None:
-        """Handle the disconnect of the client."""
+        """Handle a client disconnect."""
 
-    # ---- a filter calls ----
+    # ---- called by filters ----
 
     @abstractmethod
     def resume(self, exchange: "Exchange", reason: Reason | None) -> None:
-        """Continue with the next filter, or refuse for `reason`.
-
-        A filter that waited calls this.
-        """
+        """Continue with the next filter, or reject with `reason`, after a filter has waited."""
 
     @abstractmethod
     def release(self, exchange: "Exchange", response: PluginResponse) -> None:
-        """Send a response that has waited for a plugin."""
+        """Send a response that was waiting for a plugin."""
 
-    # ---- a pool calls ----
+    # ---- called by pools ----
 
     @abstractmethod
     def carry(self, exchange: "Exchange", stream: UpstreamStream) -> None:
@@ -366,12 +362,12 @@ class ExchangeHandler(ABC):
     def attempt_failed(self, exchange: "Exchange", reason: Reason, *, moving: bool = False) -> None:
         """Handle a failure to connect to the chosen host or peer. Nothing was sent.
 
-        `moving`: the host reports that it is moving to another address.
+        `moving` means that the host has announced a move to another address.
         """
 
     @abstractmethod
     def unanswered(self, exchange: "Exchange", now: float) -> None:
-        """Handle a slow response. The host is being checked."""
+        """Handle a slow response, while the host is being health-checked."""
 
     @abstractmethod
     def fell_silent(self, exchange: "Exchange") -> None:
@@ -379,9 +375,9 @@ class ExchangeHandler(ABC):
 
     @abstractmethod
     def peer_heard(self, cluster_id: str) -> None:
-        """Record that a peer's gateway responds again."""
+        """Record that a peer's gateway is responding again."""
 
-    # ---- an upstream connection calls ----
+    # ---- called by upstream connections ----
 
     @abstractmethod
     def interim(self, exchange: "Exchange", head: ResponseHead) -> None:
@@ -389,9 +385,8 @@ class ExchangeHandler(ABC):
 
     @abstractmethod
     def reply(self, exchange: "Exchange", head: ResponseHead, payload: bytes, done: bool) -> None:
-        """Process the response head and the first bytes of the body.
-
-        `done`: these are the whole body.
+        """Process the response head and the first bytes of the body, which is complete
+        if `done`.
         """
 
     @abstractmethod
@@ -405,7 +400,7 @@ class ExchangeHandler(ABC):
         trailers: list[bytes],
         nominated: frozenset[bytes] = frozenset(),
     ) -> None:
-        """Process the end of the response. `nominated`: fields that its Connection header names."""
+        """Process the end of the response. `nominated` holds the names in its Connection header."""
 
     @abstractmethod
     def switch(self, exchange: "Exchange", head: ResponseHead, stream: UpstreamStream) -> None:
@@ -417,9 +412,11 @@ class ExchangeHandler(ABC):
 
     @abstractmethod
     def upstream_failed(self, exchange: "Exchange", reason: Reason, detail: str) -> None:
-        """Handle a malformed or incomplete response. A part of the request was sent."""
+        """Handle a malformed or incomplete response, after at least part of the request
+        was sent.
+        """
 
-    # ---- errors of our own code ----
+    # ---- internal errors ----
 
     def run(self, exchange: "Exchange", work: Callable[..., object], *arguments: object) -> None:
         """Call `work(exchange, *arguments)`. An exception ends this exchange only."""
@@ -435,12 +432,12 @@ class ExchangeHandler(ABC):
 
 CallCost = tuple[
     str | None,  # id of the caller, None for an address
-    int | None,  # units that were reserved, None where no host of this cluster got the request
-    int | None,  # units that it cost
-    int | None,  # tokens of the prompt, None without a valid usage
-    int | None,  # those of them that the host had cached
-    int | None,  # tokens of the answer
-    int,  # how often the call moved to another model server
+    int | None,  # units reserved, or None if no host in this cluster received the request
+    int | None,  # units charged
+    int | None,  # prompt tokens, or None without valid usage data
+    int | None,  # prompt tokens that the host had cached
+    int | None,  # output tokens
+    int,  # number of fallbacks to another model server
 ]
 
 
@@ -494,7 +491,7 @@ class Call(ABC):
     @property
     @abstractmethod
     def has_body(self) -> bool:
-        """Whether the call keeps its whole request body, even beyond `PENDING_LIMIT`."""
+        """Whether the call buffers its whole request body, even beyond `PENDING_LIMIT`."""
 
     @abstractmethod
     def cost(self, caller: str | None) -> CallCost:
@@ -539,42 +536,42 @@ class Exchange:
 
     Attributes:
         started: monotonic time at which the request head was complete.
-        asked: the virtual host whose hosts get the request, None before the choice. Rules may
-            choose another one than `vhost`, which the client asked for.
-        view: the clusters that this request is routed by (contract 4.6), None until needed.
-        mark: the forward token of the peer's gateway that sent the request, None for a client's.
-        forward: why the present attempt goes to a peer, None for a local host.
+        target: the virtual host whose hosts receive the request, None until it is chosen. Rules may
+            choose a different one than `vhost`, which the client requested.
+        view: the cluster list that this request is routed by (contract 4.6), None until needed.
+        forward_token: the token of the peer gateway that sent the request, None for a client.
+        forward: why the current attempt goes to a peer, None for a local host.
         attempts: the state of retries and failover, None before a failure or a forward.
-        until: monotonic deadline of the response head (5.1). For a write, each part of the body
-            moves it to `patience` seconds later.
-        gap: maximum seconds between two parts of the response, 0 for the default.
-        began: a part of the response was sent to the client, so there is no retry (5.6).
-        whole: all of the received body is still buffered in `pending`.
+        response_deadline: monotonic deadline for the response head (5.1). For a write, each part of
+            the body extends it to `timeout` seconds later.
+        idle_timeout: maximum seconds between two parts of the response, 0 for the default.
+        response_started: part of the response was sent to the client, so no retry is possible
+            (5.6).
+        replayable: all of the received body is still buffered in `pending`.
         request_done: the whole request has arrived.
-        link: the pool of the chosen host or peer, None before the choice.
-        pending: body bytes that wait for an upstream connection or are kept for a retry, at most
-            PENDING_LIMIT.
+        pool: the pool of the chosen host or peer, None until it is chosen.
+        pending: body bytes buffered for an upstream connection or a retry, at most PENDING_LIMIT.
         next_filter: index of the filter to resume at.
-        refusal: a filter's reason to refuse the request, while the rate limit is being charged.
-        preflight: the field lines that answer a CORS preflight, None for other requests.
-        limits: the rate limit fields of the response (contract 6.2), None before the charge.
-        wait: seconds until a refused request would be allowed.
+        refusal: a filter's reason to reject the request, while the rate limit is being charged.
+        preflight: the header lines that answer a CORS preflight, None for other requests.
+        limits: the rate limit headers of the response (contract 6.2), None before the charge.
+        retry_after: seconds until a rejected request would be allowed.
         detail: the detail of an error response.
-        reached: the capacity limit of this gateway that has stopped the request, or None.
-        trace: the spans of a request that is traced, else None.
-        charged: time of the charge to the rate limit, by the clock that counts. 0: not charged.
-        status: status of the response, 0 before it.
-        admitted: the request counts towards its app's share.
+        exceeded_limit: the capacity limit of this gateway that stopped the request, or None.
+        trace: the spans of a traced request, or None.
+        charged: time of the rate limit charge, on the limiter's clock, or 0 if not charged.
+        status: status of the response, 0 until there is one.
+        admitted: the request counts toward its app's share.
         tenant: the tenant whose share of queues and pools the request uses (see `FairShare`). It is
             empty if all apps belong to one tenant, and for requests that are not for an app.
-        over: the exchange has ended, and later events are ignored.
-        routed: what the app's rules decided, None for an app without rules.
-        side: the old or the new rules, None unless its app is in a rollout (16.10).
-        call: what the request costs, None where the app's record says nothing of that (14.12).
-        consumer: who calls, None if only the address is known (14.2).
+        ended: the exchange has ended, and later events are ignored.
+        routed: the result of the app's rules, None for an app without rules.
+        variant: the old or the new rules, None unless the app is in a rollout (16.10).
+        call: the cost of the request, None unless the app is metered (14.12).
+        consumer: the authenticated caller, None if only the address is known (14.2).
         credential: the key or token that authorized the request, or None.
         relay: the upgraded connection that the request has become, or None.
-        subprotocol: the subprotocol in which a browser has shown its credential, else empty.
+        subprotocol: the WebSocket subprotocol that carried a browser's credential, or empty.
     """
 
     __slots__ = (
@@ -684,7 +681,7 @@ class Exchange:
 
     @property
     def app_id(self) -> str:
-        """The id of the app whose hosts get the request, empty before the choice."""
+        """The id of the app whose hosts receive the request, empty until it is chosen."""
         return "" if self.asked is None else self.asked.app_id
 
     @property
@@ -705,12 +702,12 @@ class Exchange:
 
     @property
     def stopped(self) -> bool:
-        """Whether it has ended, or its response waits for a plugin. Nothing else continues it."""
+        """Whether the exchange has ended, or is suspended while a plugin handles its response."""
         return self.over or (self.routed is not None and self.routed.held is not None)
 
     @property
     def lasting(self) -> bool:
-        """Whether it is an app's stream or a call of a model, for which a drain waits (11.1)."""
+        """Whether this is a streaming response or a model call, which a drain waits for (11.1)."""
         vhost = self.vhost
         if vhost is None or not vhost.app_id:
             return False
@@ -720,12 +717,12 @@ class Exchange:
 
     @property
     def caller(self) -> str:
-        """Who calls, for counters: the consumer, or else the address as 6.1 counts it."""
+        """The caller for counters: the consumer, or else the client address (contract 6.1)."""
         return caller_of(self.client) if self.consumer is None else self.consumer.text
 
     @property
     def caller_word(self) -> str:
-        """Who calls, for the store: a word without spaces that does not reveal an identity."""
+        """The caller for Redis keys: a string without spaces that does not reveal an identity."""
         consumer = self.consumer
         if consumer is None:
             return caller_of(self.client)
@@ -733,14 +730,16 @@ class Exchange:
 
     @property
     def inside(self) -> bool:
-        """Whether the client is inside the platform, so that it may call any app (14.3)."""
+        """Whether the client is on the private listener, and so may call any app
+        (contract 14.3).
+        """
         mark = self.mark
         return self.downstream.client_address.inside if mark is None else mark.inside
 
     def told(self, request: RequestHead) -> list[bytes]:
-        """Return the field lines that tell a host the client, and the app if Host does not.
+        """Return the header lines that identify the client to a host, and the app if Host does not.
 
-        `request` is the head that the host gets. Call it only after routing.
+        `request` is the head that the host receives. Call this only after routing.
         """
         asked = self.asked
         assert asked is not None
@@ -754,7 +753,7 @@ class Exchange:
         return lines if name.startswith(asked.prefix) else [guard.app_line(asked.app_id), *lines]
 
     def wait_for(self, seconds: float) -> None:
-        """Set a deadline for this exchange alone."""
+        """Override the response header timeout for this exchange."""
         self.patience = seconds
         self.until = self.started + seconds
         self.downstream.await_head()

@@ -17,7 +17,7 @@ _PADDED: Final = re.compile(rb"[^=]+=*")
 
 
 class GrpcWebCall:
-    """A gRPC-Web call. `text`: its bodies are in base64."""
+    """A gRPC-Web call. `text` means that its bodies are base64-encoded."""
 
     __slots__ = ("_left", "_text")
 
@@ -27,9 +27,8 @@ class GrpcWebCall:
 
     @classmethod
     def of(cls, fields: list[tuple[bytes, bytes]]) -> Self | None:
-        """Change the fields of a gRPC-Web request to those of gRPC.
-
-        Return None for any other request.
+        """Convert the headers of a gRPC-Web request to gRPC in place. Return None for other
+        requests.
         """
         for place, (name, value) in enumerate(fields):
             if name == b"content-type":
@@ -55,7 +54,7 @@ class GrpcWebCall:
         return b"".join(base64.b64decode(part) for part in _PADDED.findall(data[:end]))
 
     def answer_lines(self, lines: list[bytes]) -> list[bytes]:
-        """Return the response fields for the browser."""
+        """Return the response headers for the browser."""
         kind = b"content-type: " + _GRPC
         web = b"content-type: " + (_TEXT if self._text else _WEB)
         return [web + line[len(kind) :] if line.startswith(kind) else line for line in lines]

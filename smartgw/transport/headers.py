@@ -1,7 +1,7 @@
-"""Decides which header fields pass the gateway, and adds its own (contract 3.5).
+"""Decides which headers pass through the gateway, and adds the gateway's own (contract 3.5).
 
-Each name has a kind: pass, drop, read or mark. `request_names` and the functions below it assign
-the kinds. `smartgw_hosts.http.heads` applies them while it parses.
+Each header name has a kind: pass, drop, read or mark. `request_names` and the functions below it
+assign the kinds, and `smartgw_hosts.http.heads` applies them while parsing.
 """
 
 import base64
@@ -30,7 +30,7 @@ from smartgw_hosts.http.heads import (
 )
 from smartgw_hosts.http.syntax import members, name_as_read, only
 
-# Kinds of request fields that the gateway reads and replaces.
+# Request headers that the gateway reads and replaces.
 REQUEST_ID: Final = NOTED
 FORWARDED_FOR: Final = NOTED + 1
 FORWARDED_PROTO: Final = NOTED + 2
@@ -42,9 +42,9 @@ LINK: Final = NOTED + 7
 DEPLOYMENT: Final = NOTED + 8
 CHARGE: Final = NOTED + 9
 PROXY_CREDENTIAL: Final = NOTED + 10
-"""Proxy-Authorization, which only a login service gets."""
-# Kinds of request fields that the gateway reads and passes on. REAL_IP comes from trusted proxies
-# only. TRACEPARENT is read by gateways that trace.
+"""Proxy-Authorization, which is sent only to a forward auth service."""
+# Request headers that the gateway reads and passes on. REAL_IP is accepted only from trusted
+# proxies, and TRACEPARENT is read only when tracing is enabled.
 ORIGIN: Final = KEPT
 ASKED_METHOD: Final = KEPT + 1
 ASKED_NAMES: Final = KEPT + 2
@@ -52,10 +52,9 @@ VIA: Final = KEPT + 3
 REAL_IP: Final = KEPT + 4
 TRACEPARENT: Final = KEPT + 5
 CREDENTIAL: Final = ALIKE
-"""All fields in which a credential may stand (contract 14.6)."""
-# Kinds of response fields that the gateway reads and removes: the owner from a host's guard
-# (contract 4.8), the failure from a peer or sidecar (4.7, 3.7), and the caller from the gateway's
-# API.
+"""All headers that can carry a credential (contract 14.6)."""
+# Response headers that the gateway reads and removes: the owner from a host's write guard (contract
+# 4.8), the failure from a peer or sidecar (4.7, 3.7), and the caller from the gateway's API.
 GUARD: Final = NOTED
 ANSWER: Final = NOTED + 1
 CALLER: Final = NOTED + 2
@@ -80,8 +79,8 @@ _READ = {
 }
 _MARKED = (b"set-cookie", b"vary")
 
-# RFC 9110 6.5.1: what steers a message, its caching, its reading or who may ask for it has to
-# stand before the body, where everyone on the way looks.
+# RFC 9110 6.5.1: headers that control routing, caching, decoding or authentication must come before
+# the body, because intermediaries do not inspect trailers.
 _NEVER_TRAILERS = frozenset(
     (
         b"via",
@@ -117,16 +116,16 @@ _GUID = b"258EAFA5-E914-47DA-95CA-C5AB0DC85B11"
 _REQUEST_ID: Final = only(b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789._:-")
 _COOKIE_DOMAIN = re.compile(rb"[0-9a-z_.-]+\Z")
 _DOMAIN_ATTRIBUTE = re.compile(rb"[ \t]*domain[ \t]*(?:=|\Z)", re.IGNORECASE)
-# What nobody reaches who means well, so that no field takes long to read: proxies on the way,
-# codings in TE, attributes of a cookie, and how often one is its Domain.
+# These limits bound parsing time, and legitimate messages never reach them: proxies in Via, codings
+# in TE, attributes of a cookie, and Domain attributes of a cookie.
 _MAX_HOPS, _MAX_CODINGS = 32, 16
 _MAX_ATTRIBUTES, _MAX_DOMAINS = 32, 2
 
 
 def request_names(removed: Iterable[str], *, traced: bool = False) -> FieldNames:
-    """Return the kinds of request fields from clients.
+    """Return the classifier for request headers from clients.
 
-    `removed` names more fields to drop; a `*` at the end matches any rest.
+    `removed` lists more headers to drop. A trailing `*` matches any suffix.
     """
     read = _READ | {b"traceparent": TRACEPARENT} if traced else _READ
     named = {name_as_read(name.encode()) for name in removed if name[-1:] != "*"}
@@ -145,10 +144,10 @@ def request_names(removed: Iterable[str], *, traced: bool = False) -> FieldNames
 
 
 def trusted_request_names(ours: Iterable[str] = (), *, traced: bool = False) -> FieldNames:
-    """Return the kinds of request fields from trusted proxies and peers' gateways.
+    """Return the classifier for request headers from trusted proxies and peer gateways.
 
-    The fields of `proxy.removed_fields` pass, because the sender has already filtered them. `ours`
-    names more fields that only the gateway sets.
+    The headers in `proxy.removed_headers` pass, because the sender has already filtered them.
+    `reserved` lists more headers that only the gateway may set.
     """
 
     others = request_names(ours, traced=traced)
@@ -160,26 +159,27 @@ def trusted_request_names(ours: Iterable[str] = (), *, traced: bool = False) -> 
 
 
 def response_names() -> FieldNames:
-    """Return the kinds of response fields from hosts.
+    """Return the classifier for response headers from hosts.
 
-    Set-Cookie is marked for `without_wide_domain`, Vary and Access-Control-* for `routing/cors.py`.
+    Set-Cookie is marked for `without_wide_domain`, and Vary and Access-Control-* for
+    `routing/cors.py`.
     """
     read = {b"x-smartgw-owner": GUARD, b"x-smartgw-answer": ANSWER}
     return _response_names(read, (*RESERVED, *LIMITS))
 
 
 def peer_response_names() -> FieldNames:
-    """Return the kinds of response fields from peers' gateways, whose rate limit fields pass
-    (6.2).
+    """Return the classifier for response headers from peers, whose rate limit headers
+    pass (6.2).
     """
-    # What the serving cluster has asked of a model, the client has to know.
+    # The client needs to know the output cap that the serving cluster applied.
     read = {b"x-smartgw-answer": ANSWER, b"x-smartgw-output-cap": PASS}
     return _response_names(read, RESERVED)
 
 
 def api_response_names() -> FieldNames:
-    """Return the kinds of response fields from the gateway's own API, which has its own rate
-    limits.
+    """Return the classifier for response headers from the gateway's API, which has its
+    own limits.
     """
     return _response_names({b"x-smartgw-caller": CALLER}, RESERVED)
 
@@ -202,7 +202,7 @@ def passing_trailers(
 ) -> list[bytes]:
     """Return the trailer lines that may pass.
 
-    Fields for framing, routing or the gateway do not, nor those that `nominated` names.
+    Trailers for framing, routing or the gateway are removed, as are those listed in `nominated`.
     """
     stopped = _NEVER_TRAILERS | nominated if nominated else _NEVER_TRAILERS
     passing = []
@@ -214,12 +214,11 @@ def passing_trailers(
 
 
 def has_been_at(via: bytes, cluster: bytes) -> bool:
-    """Return whether a Via field (RFC 9110 7.6.3) names this cluster, so that the request is in a
-    loop.
+    """Return whether a Via header (RFC 9110 7.6.3) names this cluster, which indicates a loop.
 
-    Only the last elements count, because the client may have sent earlier ones.
+    Only the last elements count, because the client may have sent the earlier ones.
     """
-    if via.find(cluster) < 0:  # thrice as fast as `in`
+    if via.find(cluster) < 0:  # three times as fast as `in`
         return False
     for element in via.rsplit(b",", _MAX_HOPS)[-_MAX_HOPS:]:
         parts = element.split(None, 2)
@@ -240,7 +239,7 @@ def is_event_stream(head: ResponseHead) -> bool:
 
 
 def first_value(lines: Iterable[bytes], name: bytes) -> bytes | None:
-    """Return the value of the first field with this lower-case name. Not for the hot path."""
+    """Return the value of the first header with this lower-case name. Not for the hot path."""
     for line in lines:
         found, _, value = line.partition(b":")
         if found.lower() == name:
@@ -249,7 +248,7 @@ def first_value(lines: Iterable[bytes], name: bytes) -> bytes | None:
 
 
 def with_lines(request: RequestHead, lines: list[bytes]) -> RequestHead:
-    """Return the head with some of its field lines only, or with changed ones."""
+    """Return a copy of the head with a subset or a modified list of its header lines."""
     head = request.again(request.method, request.target, request.authority, lines)
     head.marked = []
     for place in request.marked:
@@ -264,7 +263,7 @@ def with_lines(request: RequestHead, lines: list[bytes]) -> RequestHead:
 def upstream_head(
     request: RequestHead, forwarding: list[bytes], request_id: bytes, upgrade: bytes | None
 ) -> bytes:
-    """Return the request head for a host, with the empty line at its end."""
+    """Serialize the request head for a host, including the final empty line."""
     lines = [b"%b %b HTTP/1.1" % (request.method, request.target)]
     lines += request.lines
     lines += forwarding
@@ -273,12 +272,12 @@ def upstream_head(
     return b"\r\n".join(lines)
 
 
-# More than a gateway adds to a request that it forwards (a mark, which says who calls, ids, Host,
-# Via) or to the answer to one (limits, CORS, ids); and than a route lengthens a path.
+# Upper bounds on what a gateway adds to a forwarded request (forward token, ids, Host, Via) or to
+# its response (limits, CORS, ids), and on how much a route can lengthen a path.
 _MOST_ADDED, _FIELDS_ADDED, _LENGTHENED = 8_192, 16, 2_048
 _HOST_LINE: Final = b"X-Forwarded-Host: "
 _HOST_AT: Final = 2
-"""The line of `ForwardedHeaders.lines` with the host that the client asked for."""
+"""Index of the line in `ForwardedHeaders.lines` with the host that the client requested."""
 _MARK_FIELD: Final = b"x-smartgw-forward: "
 _ID_FIELD: Final = b"X-Request-Id: "
 _LAST_LINES: Final = [
@@ -287,7 +286,7 @@ _LAST_LINES: Final = [
     b"RateLimit-Policy: ",
     b"RateLimit: ",
 ]
-"""How the last lines of a peer's response begin."""
+"""The prefixes of the last lines of a peer's response."""
 
 
 def forward_head(
@@ -297,11 +296,11 @@ def forward_head(
     request_id: bytes,
     upgrade: bytes | None,
 ) -> bytes:
-    """Return the request head for a peer's gateway, with the empty line at its end.
+    """Serialize the request head for a peer gateway, including the final empty line.
 
-    The fields that differ in each request come first. `parse_forward` removes them, so the parser
-    can reuse its result for the rest. The receiver restores most other fields from the forward
-    token.
+    The headers that differ in each request come first. `parse_forward` strips them, so that the
+    parser can reuse its cached result for the rest. The receiver restores most other headers from
+    the forward token.
     """
     lines = [
         b"%b %b HTTP/1.1\r\n%b%b\r\n%b%b"
@@ -320,7 +319,7 @@ def forward_head(
 def bounds_on_link(bounds: Bounds) -> Bounds:
     """Return the size limits for heads between gateways.
 
-    They are larger than for clients and hosts, because a gateway adds fields (contract 4.2), and a
+    They are larger than for clients and hosts, because a gateway adds headers (contract 4.2) and a
     route may lengthen the path.
     """
     return Bounds(
@@ -332,10 +331,10 @@ def bounds_on_link(bounds: Bounds) -> Bounds:
 
 
 def parse_forward(head: bytes, names: FieldNames, bounds: Bounds) -> RequestHead:
-    """Parse a request head from a peer's gateway, as `parse_request` does.
+    """Parse a request head from a peer gateway, like `parse_request`.
 
-    It notes the fields that `forward_head` put first. The result always has a forward token,
-    possibly an empty one.
+    The headers that `forward_head` put first are extracted separately. The result always has a
+    forward token, which may be empty.
     """
     first, _, fields = head.partition(b"\r\n")
     mark = request_id = None
@@ -348,7 +347,7 @@ def parse_forward(head: bytes, names: FieldNames, bounds: Bounds) -> RequestHead
     if mark is None:
         noted.setdefault(FORWARD, b"")
         return request
-    # One mark more is one too many, wherever it stands.
+    # A second token is joined to the first, which makes verification reject the request.
     mark, other = mark[len(_MARK_FIELD) :], noted.get(FORWARD)
     noted[FORWARD] = mark if other is None else b"%b, %b" % (mark, other)
     if request_id is not None:
@@ -359,10 +358,10 @@ def parse_forward(head: bytes, names: FieldNames, bounds: Bounds) -> RequestHead
 def parse_peer_response(
     head: bytes, names: FieldNames, bounds: Bounds, request_method: bytes
 ) -> ResponseHead:
-    """Parse the response head of a peer's gateway, as `parse_response` does.
+    """Parse the response head of a peer gateway, like `parse_response`.
 
-    The numbers of its rate limit differ in each response, and come last. Without them the parser
-    can reuse its result, which saves a fifteenth of a forward.
+    The rate limit headers differ in each response, and come last. Without them the parser can reuse
+    its cached result, which saves about 7% of the cost of a forward.
     """
     lines = head.rsplit(b"\r\n", len(_LAST_LINES))
     rest = lines.pop(0)
@@ -384,7 +383,7 @@ def _are_limits(lines: list[bytes]) -> bool:
 
 
 def add_framing(lines: list[bytes], request: RequestHead, upgrade: bytes | None) -> None:
-    """Add the fields for the body's framing and for the connection."""
+    """Add the headers for body framing and connection management."""
     if request.length == CHUNKED:
         lines.append(b"Transfer-Encoding: chunked")
     if request.expect:
@@ -396,7 +395,7 @@ def add_framing(lines: list[bytes], request: RequestHead, upgrade: bytes | None)
 
 
 def switch_head(head: ResponseHead, upgrade: bytes) -> bytes:
-    """Return the head of a 101 response, with the empty line at its end."""
+    """Serialize the head of a 101 response, including the final empty line."""
     lines = [b"HTTP/1.1 101" + head.phrase, *head.lines]
     lines += [b"Connection: Upgrade", b"Upgrade: " + upgrade, b"\r\n"]
     return b"\r\n".join(lines)
@@ -427,9 +426,7 @@ def upgrade_to_try(request: RequestHead, allowed: frozenset[bytes]) -> bytes | N
 
 
 def websocket_accept(request: RequestHead) -> bytes | None:
-    """Return the expected value of Sec-WebSocket-Accept, None without a valid key (RFC 6455
-    4.2.2).
-    """
+    """Return the expected Sec-WebSocket-Accept, or None without a valid key (RFC 6455 4.2.2)."""
     keys = [
         line.partition(b":")[2].strip(b" \t")
         for line in request.lines
@@ -469,7 +466,7 @@ def without_wide_domain(
     if not wide and len(attributes) <= _MAX_ATTRIBUTES:
         return line
     kept = [part for part in attributes[:_MAX_ATTRIBUTES] if part not in wide]
-    # It may be marked as one that is not compressed (http2_fields.py).
+    # Preserve the line's type, which may mark it as never indexed (see http2_fields.py).
     return type(line)(b";".join([cookie, *kept]))
 
 
@@ -477,13 +474,13 @@ def _wide_domain(
     attribute: bytes, base_domains: Sequence[bytes], is_shared: Callable[[bytes], bool] | None
 ) -> bool:
     domain = attribute.partition(b"=")[2].strip(b' \t"').lower()
-    # Browsers decode `%2d`, full-width letters and IDN in it: what is not plain is not let through.
+    # Browsers decode `%2d`, full-width letters and IDNs here, so allow only plain ASCII domains.
     if not _COOKIE_DOMAIN.match(domain):
         return True
     end = b"." + domain.strip(b".")
     if end == b".":
         return True
-    for base in base_domains:  # many lines may ask; `any` takes thrice as long
+    for base in base_domains:  # runs for many lines, and `any` takes three times as long
         if (b"." + base).endswith(end):
             return True
     return is_shared is not None and is_shared(end[1:])

@@ -26,18 +26,20 @@ from smartgw_hosts.tunnel.fields import METHOD, SWITCHED
 Fields = tuple[tuple[bytes, bytes], ...]
 
 _NeverIndexed: Final[type[bytes]] = type("_NeverIndexed", (bytes,), {})
-"""A field line that must not be indexed or compressed (RFC 7541 7.1.3). mypyc supports no class
-statement for a subclass of bytes."""
+"""A header line that must not be indexed or compressed (RFC 7541 7.1.3). It is created dynamically
+because mypyc cannot compile a subclass of bytes.
+"""
 OutgoingFields = list[Any]
-"""Names and values. The library marks never-indexed fields by a class of its own, which mypyc would
-convert to tuples."""
+"""Header names and values. The type is `Any` because the library marks never-indexed headers with a
+tuple subclass, which mypyc would convert to a plain tuple.
+"""
 Section = tuple[bytes | None, bytes, int, bool]
 
-# Clients repeat theirs: in all half a megabyte.
+# Clients repeat the same headers, so parsed sections are cached, up to half a megabyte.
 _MAX_SECTION: Final = 1_024
 _MAX_SECTIONS: Final = 512
 _sections: Final[dict[Fields, Section]] = {}
-# Hosts repeat most lines: in all half a megabyte.
+# Hosts repeat most header lines, so converted lines are cached, up to half a megabyte.
 _MAX_LINE: Final = 256
 _MAX_LINES: Final = 1_024
 _pairs: Final[dict[bytes, Any]] = {}
@@ -46,15 +48,16 @@ _UNIQUE: Final[list[tuple[bytes, bytes]]] = [
     (b"X-RateLimit-Remaining: ", b"x-ratelimit-remaining"),
     (b"RateLimit: ", b"ratelimit"),
 ]
-"""Fields of the gateway that differ in nearly each message. In the HPACK table they would displace
-others, and each search in it would take longer."""
+"""Gateway headers that differ in nearly every message. In the HPACK table they would evict other
+entries and slow down lookups.
+"""
 _new_tuple: Final = tuple.__new__
-"""Makes a NamedTuple in half the time of its own constructor."""
+"""Creates a NamedTuple in half the time of its constructor."""
 
 _OF_CONNECTIONS: Final = frozenset(
     (b"connection", b"upgrade", b"keep-alive", b"proxy-connection", b"transfer-encoding")
 )
-"""Fields that HTTP/2 messages must not have (RFC 9113 8.2.2)."""
+"""Headers that HTTP/2 messages must not have (RFC 9113 8.2.2)."""
 _COLON: Final = 0x3A
 _BODILESS: Final = frozenset((b"204", b"304"))
 _STATUS: Final[dict[int, Any]] = {code: (b":status", b"%d" % code) for code in range(100, 600)}
@@ -98,9 +101,7 @@ def read_request(fields: Fields, done: bool, names: FieldNames, bounds: Bounds) 
         )
     if request is None:
         if method != method.upper():
-            raise MessageRefused(
-                400, "the method is not in upper case, though some hosts read it so"
-            )
+            raise MessageRefused(400, "the method must be in upper case")
         if lines:
             text = b"\r\n" + text
         if protocol is not None:
@@ -119,7 +120,7 @@ def read_request(fields: Fields, done: bool, names: FieldNames, bounds: Bounds) 
         if len(head) > bounds.head:
             raise MessageRefused(431, f"the head is longer than {bounds.head} bytes")
         if head.count(b"\r\n") != lines + 1:
-            raise MessageRefused(400, "a field holds a line end")
+            raise MessageRefused(400, "a header contains a line break")
         request = parse_request(head, names, bounds)
         if known is None and done and len(text) <= _MAX_SECTION:
             if len(_sections) >= _MAX_SECTIONS:
@@ -131,10 +132,10 @@ def read_request(fields: Fields, done: bool, names: FieldNames, bounds: Bounds) 
 
 
 def _read_section(fields: Fields) -> Section:
-    """Return the fields after the pseudo-header fields.
+    """Convert the headers that follow the pseudo-headers.
 
-    These are Host, all other fields as lines with CRLF between them, their number, and whether one
-    is Content-Length.
+    Return Host, all other headers as CRLF-separated lines, the number of those lines, and whether
+    Content-Length is among them.
     """
     lines: list[bytes] = []
     cookies: list[bytes] = []
@@ -149,7 +150,7 @@ def _read_section(fields: Fields) -> Section:
             sized = sized or name == b"content-length"
             lines.append(b"%b: %b" % (name, value))
     if cookies:
-        # Browsers send each apart; hosts of HTTP/1 take one field only (RFC 9113 8.2.3).
+        # Browsers send each cookie separately, but HTTP/1 allows only one header (RFC 9113 8.2.3).
         lines.append(b"cookie: " + b"; ".join(cookies))
     return host, b"\r\n".join(lines), len(lines), sized
 
@@ -157,7 +158,7 @@ def _read_section(fields: Fields) -> Section:
 def request_fields(
     request: RequestHead, forwarding: list[bytes], request_id: bytes, scheme: bytes
 ) -> OutgoingFields:
-    """Return the field section of a request to a host."""
+    """Return the HTTP/2 headers of a request to a host."""
     lines = [line for line in request.lines if not _is_host(line)] + forwarding
     add_framing(lines, request, upgrade=None)
     return [
@@ -175,7 +176,7 @@ def _is_host(line: bytes) -> bool:
 
 
 def connect_fields(fields: OutgoingFields, protocol: bytes) -> OutgoingFields:
-    """Return the field section of a request for an upgrade, as an extended CONNECT (RFC 8441)."""
+    """Return the HTTP/2 headers of an upgrade request, as an extended CONNECT (RFC 8441)."""
     if protocol == b"websocket":
         rest = [field for field in fields[1:] if field[0] != b"sec-websocket-key"]
     else:
@@ -229,14 +230,14 @@ def read_response(
             lines.append(b"Content-Length: 0")
     head = b"\r\n".join([b"HTTP/1.1 " + status, *lines])
     if head.count(b"\r\n") != len(lines):
-        raise MessageRefused(502, "a field holds a line end")
+        raise MessageRefused(502, "a header contains a line break")
     response = parse_response(head, names, bounds, request_method)
     response.lines = _marked(response.lines, fields)
     return response
 
 
 def _marked(lines: list[bytes], fields: Fields) -> list[bytes]:
-    """Return the lines of these fields. Sensitive fields stay marked as such."""
+    """Return the lines, marking those that arrived as never-indexed headers."""
     secret = [field[0] for field in cast("tuple[Any, ...]", fields) if type(field) is not tuple]
     if not secret:
         return lines
@@ -246,12 +247,12 @@ def _marked(lines: list[bytes], fields: Fields) -> list[bytes]:
 
 
 def response_fields(status: int, lines: list[bytes]) -> OutgoingFields:
-    """Return the field section of a response."""
+    """Return the HTTP/2 headers of a response."""
     return [_STATUS[status], *plain_fields(lines)]
 
 
 def plain_fields(lines: list[bytes]) -> OutgoingFields:
-    """Return field lines as pairs of name and value, without the fields that only HTTP/1 has."""
+    """Convert header lines to name-value pairs, omitting headers that exist only in HTTP/1."""
     fields: OutgoingFields = []
     for line in lines:
         pair = _pairs.get(line) if type(line) is bytes else None
@@ -263,7 +264,7 @@ def plain_fields(lines: list[bytes]) -> OutgoingFields:
 
 
 def _pair(line: bytes) -> Any:
-    """Return the name and value of a field line, or None if only HTTP/1 has this field."""
+    """Split a header line into name and value. Return None for a header specific to HTTP/1."""
     for start, unique in _UNIQUE:
         if line.startswith(start):
             return _new_tuple(NeverIndexedHeader, (unique, line[len(start) :]))
@@ -271,7 +272,7 @@ def _pair(line: bytes) -> Any:
     name, value = name.lower(), value.strip(b" \t")
     if name in _OF_CONNECTIONS:
         return None
-    # Of others a marked tuple would cost more than compression saves.
+    # For other headers, a marked tuple would cost more than skipping compression saves.
     if type(line) is _NeverIndexed:
         return _new_tuple(NeverIndexedHeader, (name, value))
     pair: Any = (name, value)

@@ -1,18 +1,20 @@
-"""Checks the frames from an HTTP/2 client before the library gets them (RFC 9113 4.1).
+"""Checks the frames from an HTTP/2 client before the library receives them (RFC 9113 4.1).
 
-It limits how many frames are processed at once. It detects incomplete heads, which the library
-would buffer for ever. And it finds frames that the library ignores, though the RFC forbids them.
+This limits how many frames are processed at once, detects incomplete header blocks that the library
+would buffer forever, and finds forbidden frames that the library ignores.
 """
 
 from struct import Struct
 from typing import Final
 
 MAX_FRAMES: Final = 32
-"""Maximum number of frames of a connection in an event loop iteration."""
+"""Maximum number of frames per connection in one event loop iteration."""
 FIRST_REQUESTS: Final = 2
-"""Of these, maximum number of requests. Each finished response allows one more, once.
+"""Maximum number of requests among those frames. Each finished response earns one more.
 
-Clients that ask for 100 and read none raised the p99 of others tenfold without it."""
+Without this limit, clients that sent 100 requests and read no response raised the p99 latency of
+other clients tenfold.
+"""
 _MAX_CREDIT: Final = 256
 _PREFACE: Final = 24
 _FRAME_HEAD: Final = 9
@@ -27,7 +29,7 @@ _PROTOCOL_ERROR: Final = 1
 _STREAM_CLOSED: Final = 5
 _MAX_OPEN: Final = 1_000
 _read: Final = Struct(">IBI").unpack_from
-"""Reads the length and type of a frame, its flags and its stream."""
+"""Unpacks a frame header into length and type, flags, and stream id."""
 
 
 class ReceivedFrames:
@@ -58,21 +60,21 @@ class ReceivedFrames:
         self.requests = FIRST_REQUESTS
         self._begun = b""
         self._left = _PREFACE
-        # The preface is not whole without a frame either.
+        # The preface also counts as incomplete until a frame follows it.
         self._kind = _HEADERS
         self._flags = 0
         self._last = self._forgotten = 0
         self._open: dict[int, None] = {}
 
     def credit(self) -> None:
-        """Allow one more request at once, because a response is finished."""
+        """Allow one more request without delay, because a response has finished."""
         if self.requests < _MAX_CREDIT:
             self.requests += 1
 
     def feed(self, data: bytes) -> int:
-        """Track received bytes. Return how many of them to process now.
+        """Scan received bytes, and return how many of them to process now.
 
-        Pass the others again in a later event loop iteration.
+        The caller passes the rest again in a later event loop iteration.
         """
         before = len(self._begun)
         if before:
@@ -108,9 +110,10 @@ class ReceivedFrames:
         return size - before
 
     def _check(self, kind: int, flags: int, stream: int) -> None:
-        """Check a frame against the streams that the client itself has begun and ended.
+        """Check a frame against the streams that the client has opened and closed.
 
-        What the gateway has ended does not count, for the client may not know yet.
+        Streams that the gateway has closed are ignored, because the client may not know about that
+        yet.
         """
         still_open = self._open
         if kind == _PRIORITY:

@@ -1,7 +1,7 @@
-"""The fields that tell a caller what is left of its rate limit and budgets (contract 6.2, 14.19).
+"""The headers that report a caller's remaining rate limit and budgets (contract 6.2, 14.19).
 
-They are written only with the response. A forward passes on those of the serving cluster instead,
-and so saves 3,000 instructions.
+They are formatted only when the response is sent. A forwarded request passes on the serving
+cluster's headers instead, which saves 3,000 instructions.
 """
 
 from collections.abc import Sequence
@@ -13,15 +13,15 @@ _SECONDS: Final = [b"%d" % seconds for seconds in range(61)]
 
 
 class LimitPolicy:
-    """What the fields of one window or budget have in common in all responses.
+    """The constant parts of the headers for one rate limit window or budget.
 
     Attributes:
-        limit: its capacity.
-        refills: it is a bucket that refills evenly in `seconds`.
-        described: its member of RateLimit-Policy.
-        named: how its member of RateLimit begins.
-        limit_line: its field that ends in `-Limit`. Empty if it has no fields of its own.
-        remaining, reset: how the other two of these begin.
+        limit: the capacity.
+        refills: the budget is a bucket that refills evenly over `seconds`.
+        policy_item: the item for the RateLimit-Policy header.
+        item_prefix: the start of the item for the RateLimit header.
+        limit_line: the `*-Limit` header, or empty if the policy has no headers of its own.
+        remaining, reset: the prefixes of the `*-Remaining` and `*-Reset` headers.
     """
 
     __slots__ = (
@@ -45,7 +45,7 @@ class LimitPolicy:
         *,
         refills: bool = False,
     ) -> None:
-        """`seconds`: the length of its window. `prefix`: that of its own fields, or empty."""
+        """`seconds` is the window length, and `prefix` starts the policy's own headers, if any."""
         self.name = name
         self.limit = limit
         self.seconds = seconds
@@ -57,7 +57,7 @@ class LimitPolicy:
         self.reset = prefix + b"-Reset: "
 
     def left(self, used: int) -> bytes:
-        """Return the units that remain, as digits."""
+        """Return the remaining units as ASCII digits."""
         return b"%d" % (self.limit - used) if used < self.limit else b"0"
 
 
@@ -65,18 +65,18 @@ _NO_BUDGETS: Final[list[LimitPolicy]] = []
 
 
 class LimitFields:
-    """The numbers for one response.
+    """The rate limit values for one response.
 
     Attributes:
-        budgets: those that the request was charged to as well.
-        results: for each of them, the used units and the microseconds until they change.
-        counts_tokens: the budgets are those of an `llm` app.
+        budgets: the budgets that the request was also charged to.
+        results: for each budget, the used units and the microseconds until that number changes.
+        counts_tokens: the budgets belong to an `llm` app.
     """
 
     __slots__ = ("_seconds", "_used", "_window", "budgets", "counts_tokens", "results")
 
     def __init__(self, window: LimitPolicy, used: int, seconds: int) -> None:
-        """`seconds`: until fewer units of the window are used."""
+        """`seconds` is the time until the window's usage decreases."""
         self._window = window
         self._used = used
         self._seconds = seconds
@@ -85,11 +85,11 @@ class LimitFields:
         self.counts_tokens = False
 
     def add_to(self, lines: list[bytes]) -> None:
-        """Append the field lines."""
+        """Append the header lines."""
         window = self._window
         left, reset = window.left(self._used), _digits(self._seconds)
         _add_own(lines, window, left, reset)
-        # Budgets extend these two lines, and add their own behind them.
+        # Each budget extends these two lines, and appends its own headers.
         place = len(lines)
         policies = b"RateLimit-Policy: " + window.described
         members = b"RateLimit: %b%b;t=%b" % (window.named, left, reset)

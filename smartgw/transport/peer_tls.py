@@ -15,7 +15,7 @@ from smartgw.transport.downstream.listener import Listener
 from smartgw.transport.downstream.tls_server import LinkHandshakes, TlsTransport
 from smartgw_hosts.protocol.identity import Identity
 
-# RFC 5280 4.1.2.5: for a certificate that ends when its key does. Nobody looks at either.
+# RFC 5280 4.1.2.5: the dates of a certificate that never expires. Peers check only the key.
 _FIRST_DAY = datetime.datetime(2000, 1, 1, tzinfo=datetime.UTC)
 _GROUP = "prime256v1"
 _NO_LAST_DAY = datetime.datetime(9999, 12, 31, 23, 59, 59, tzinfo=datetime.UTC)
@@ -25,9 +25,9 @@ def receiving(identity: Identity, cluster: str) -> ssl.SSLContext:
     """Return the TLS context for incoming peer connections: TLS 1.3 with this cluster's key."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.minimum_version = ssl.TLSVersion.TLSv1_3
-    # A session that is taken up again would show no certificate.
+    # A resumed session would present no certificate.
     context.num_tickets = 0
-    # Others could make a handshake cost 300 times as much, and strangers may begin one.
+    # Other groups can make a handshake 300 times as expensive, and anyone can start a handshake.
     context.set_ecdh_curve(_GROUP)
     load(context, _pem(identity, cluster))
     return context
@@ -59,7 +59,7 @@ def _pem(identity: Identity, cluster: str) -> bytes:
 
 
 class LinkServer:
-    """Accepts peers' gateways at `listen.links`: TLS with the cluster's key, then HTTP/1.1."""
+    """Accepts connections from peer gateways: TLS with the cluster's key, then HTTP/1.1."""
 
     def __init__(self, listening: Listener, context: ssl.SSLContext) -> None:
         context.sslobject_class = ServerTls
@@ -75,5 +75,5 @@ class LinkServer:
         return cast("ServerTls", self._context.wrap_bio(incoming, outgoing, server_side=True))
 
     def _speak(self, tls: ServerTls) -> asyncio.Protocol:
-        # Without a forward token, a request is a client's here as well.
+        # Even on this listener, a request without a forward token counts as a client request.
         return Http1Downstream(self._listening, b"https")

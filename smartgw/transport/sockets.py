@@ -18,7 +18,7 @@ def reset_on_close(transport: BufferedWriter) -> None:
 
 
 _MOST_UNREAD = 4
-"""Maximum number of reads of 64 KiB."""
+"""Maximum number of 64 KiB reads."""
 
 # ioctl_tcp(7): SIOCOUTQ, the bytes that the other side has not acknowledged yet.
 _SIOCOUTQ = 0x5411

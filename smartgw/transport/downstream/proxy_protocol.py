@@ -14,7 +14,7 @@ from smartgw.transport.client_address import address_of
 from smartgw.transport.downstream.listener import Listener
 
 Make = Callable[[Listener, bytes, str | None, bool], asyncio.Protocol]
-"""Returns the protocol after the header. For the arguments, see `Http1Downstream`."""
+"""Creates the protocol that follows the header. For the arguments, see `Http1Downstream`."""
 
 _V1 = b"PROXY "
 _V2 = b"\r\n\r\n\x00\r\nQUIT\n"
@@ -52,14 +52,14 @@ def read(data: bytes) -> ProxyHeader | None:
         return _version_2(data)
     if data[: len(_V1)] == _V1[: len(data)]:
         return _version_1(data)
-    raise ProxyHeaderRefused("neither version of the PROXY protocol")
+    raise ProxyHeaderRefused("the connection does not start with a PROXY protocol header")
 
 
 def _version_1(data: bytes) -> ProxyHeader | None:
     end = data.find(b"\r\n", 0, _V1_BYTES)
     if end < 0:
         if len(data) >= _V1_BYTES:
-            raise ProxyHeaderRefused("a version 1 header has at most 107 bytes")
+            raise ProxyHeaderRefused("the PROXY v1 header is longer than 107 bytes")
         return None
     words = data[:end].split(b" ")
     size = end + 2
@@ -71,14 +71,18 @@ def _version_1(data: bytes) -> ProxyHeader | None:
     }
     family = families.get(words[1])
     if family is None or len(words) != 6:
-        raise ProxyHeaderRefused("a version 1 header names TCP4, TCP6 or UNKNOWN and four values")
+        raise ProxyHeaderRefused(
+            "the PROXY v1 header must be UNKNOWN, or TCP4 or TCP6 followed by four values"
+        )
     try:
         client = family(words[2].decode("ascii"))
         family(words[3].decode("ascii"))
     except ValueError:
-        raise ProxyHeaderRefused("an address is not of its family") from None
+        raise ProxyHeaderRefused(
+            "an address in the PROXY v1 header does not match its address family"
+        ) from None
     if not all(word.isdigit() and len(word) <= 5 and int(word) < 65_536 for word in words[4:6]):
-        raise ProxyHeaderRefused("a port is not a number below 65536")
+        raise ProxyHeaderRefused("a port in the PROXY v1 header is not a number below 65536")
     return ProxyHeader(_plain(client), size)
 
 
@@ -89,9 +93,9 @@ def _version_2(data: bytes) -> ProxyHeader | None:
     family = data[13]
     length = int.from_bytes(data[14:16], "big")
     if version != 2 or command > 1:
-        raise ProxyHeaderRefused("a version 2 header with another version or command")
+        raise ProxyHeaderRefused("the PROXY v2 header has an unsupported version or command")
     if length > _V2_BYTES:
-        raise ProxyHeaderRefused(f"a version 2 header with more than {_V2_BYTES} bytes behind it")
+        raise ProxyHeaderRefused(f"the PROXY v2 header is longer than {_V2_BYTES} bytes")
     size = 16 + length
     if len(data) < size:
         return None
@@ -99,10 +103,10 @@ def _version_2(data: bytes) -> ProxyHeader | None:
         return ProxyHeader(None, size, local=True)
     octets = {0x11: 4, 0x21: 16}.get(family)
     if octets is None:
-        # The protocol's own rule: of a family that is not known the peer's address counts.
+        # The specification says to use the socket's address if the family is unknown.
         return ProxyHeader(None, size)
     if length < 2 * octets + 4:
-        raise ProxyHeaderRefused("a version 2 header too short for its addresses")
+        raise ProxyHeaderRefused("the PROXY v2 header is too short for its addresses")
     return ProxyHeader(_plain(ip_address(data[16 : 16 + octets])), size)
 
 
@@ -112,9 +116,7 @@ def _plain(client: IPv4Address | IPv6Address) -> str:
 
 
 class ProxyPreface(asyncio.Protocol):
-    """Reads the header on listeners with `listen.proxy_protocol`, then hands over to `make`'s
-    protocol.
-    """
+    """Reads the PROXY header of a new connection, then hands over to the real protocol."""
 
     __slots__ = ("_buffer", "_listening", "_make", "_scheme", "deadline", "transport")
 
@@ -134,7 +136,7 @@ class ProxyPreface(asyncio.Protocol):
             self._listening.prefaces.add(self.transport)
             self._listening.watch.add(self)
         else:
-            # Anyone else could claim any address. There is nobody to answer in HTTP.
+            # An untrusted sender could claim any address. No HTTP request exists yet to respond to.
             self._listening.handler.counters.connections_refused += 1
             self.transport.abort()
 
@@ -150,7 +152,7 @@ class ProxyPreface(asyncio.Protocol):
             self._buffer = data
             return
         self._dismiss()
-        # Of whom nothing is told, the balancer's address is all there is, but not its word.
+        # Without a client address, use the load balancer's, but ignore forwarding headers.
         stranger = header.client is None and not header.local
         downstream = self._make(self._listening, self._scheme, header.client, stranger)
         self.transport.set_protocol(downstream)

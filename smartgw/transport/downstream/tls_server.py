@@ -1,6 +1,6 @@
-"""The TLS handshakes of clients and of peers' gateways.
+"""TLS handshakes with clients and peer gateways.
 
-They are limited and scheduled, so a flood of them does not delay requests.
+Handshakes are limited and scheduled, so that a flood of them does not delay requests.
 """
 
 import asyncio
@@ -17,17 +17,17 @@ from smartgw.transport.downstream.listener import Listener
 from smartgw.transport.tls import TlsLayer, at_once
 
 MOST_HANDSHAKES: Final = 500
-"""Maximum number of unfinished handshakes of clients in a process, 50 KiB each."""
+"""Maximum number of unfinished client handshakes in a process. Each takes 50 KiB."""
 _MAX_WAITING: Final = 65_536
 _ANSWERED: Final = "+"
-"""Marks the turns of clients that have answered, which do not wait behind half handshakes."""
+"""Suffix of the queue key for clients that have replied, which skip ahead of new handshakes."""
 
 
 class Handshakes:
-    """The connections of clients with an unfinished handshake.
+    """The client connections with an unfinished handshake.
 
-    A handshake costs as much as several requests, so it waits in the `TurnQueue`. If there are too
-    many, a new connection replaces the oldest one of its address, or else the oldest of all.
+    A handshake costs as much as several requests, so it waits in the fair scheduler. When there are
+    too many, a new connection evicts the oldest from its own address, or else the oldest overall.
     """
 
     def __init__(self, listening: Listener) -> None:
@@ -40,7 +40,7 @@ class Handshakes:
         self._by_holder: dict[str, dict[TlsTransport, None]] = {}
 
     def begin(self, connection: "TlsTransport") -> None:
-        """Add a new connection. Another one may be closed for it."""
+        """Add a new connection, possibly evicting another."""
         if not self._listening.has_place():
             self._counters.connections_refused += 1
             self._counters.capacity_rejected[self._listening.refusing_limit()] += 1
@@ -55,14 +55,14 @@ class Handshakes:
         self._listening.watch.add(connection)
 
     def _crowd(self, holder: str) -> dict["TlsTransport", None] | None:
-        """Return the connections whose oldest gives way to a new one of `holder`, or None."""
+        """Return the connections whose oldest must be evicted for this client, or None."""
         own = self._by_holder.get(holder)
         held = 0 if own is None else len(own)
         fair = may_have_more(MOST_HANDSHAKES, len(self._unfinished), held)
         return None if fair and self._listening.has_place(held) else own or self._unfinished
 
     def queue(self, connection: "TlsTransport", answered: bool) -> None:
-        """Schedule `connection.go_on`."""
+        """Schedule the next step of a connection's handshake."""
         holder = connection.holder
         self._listening.turns.add(holder + _ANSWERED if answered else holder, connection)
 
@@ -100,10 +100,10 @@ class Handshakes:
 
 
 class LinkHandshakes(Handshakes):
-    """Those at `listen.links`, which have descriptors of their own (contract 3.11).
+    """Handshakes on the peer listener, which has its own file descriptor budget (contract 3.11).
 
-    A peer opens hundreds of connections at once, so one address may have all of them. Above the
-    limit, the address with the most loses its oldest.
+    A peer opens hundreds of connections at once, so one address may use the whole budget. Above the
+    limit, the address with the most handshakes loses its oldest.
     """
 
     def __init__(self, listening: Listener) -> None:
@@ -118,12 +118,12 @@ class LinkHandshakes(Handshakes):
 
 
 class TlsTransport(TlsLayer):
-    """The TLS of a client or of a peer's gateway.
+    """The TLS layer of a connection from a client or a peer gateway.
 
     Args:
-        accept: called with the first data of the client; see `ServerCertificates.accept`.
-        make: called after the handshake; returns the protocol above TLS.
-        client: the address that a trusted load balancer reported. None: use the socket's.
+        accept: called with the client's first bytes; see `ServerCertificates.accept`.
+        protocol_factory: called after the handshake; returns the protocol above TLS.
+        client: the address that a trusted load balancer reported, or None to use the socket's.
     """
 
     __slots__ = ("_accept", "_handshakes", "_hello", "_make", "deadline", "holder")
@@ -155,7 +155,7 @@ class TlsTransport(TlsLayer):
     def _shake_hands(self, data: bytes) -> None:
         self._hello += data
         if len(self._hello) > _MAX_WAITING:
-            # With its last word of the handshake a client may send as much as it likes.
+            # A client may send any amount of data along with its last handshake message.
             self.transport.pause_reading()
         if self._tls is not None or has_hello(self._hello):
             self._handshakes.queue(self, self._tls is not None)
@@ -169,7 +169,7 @@ class TlsTransport(TlsLayer):
         self._incoming.write(data[:size])
         rest = data[size:]
         if self._tls is None:
-            # Only now: hundreds may be accepted in one turn of the loop.
+            # Created this late because hundreds of connections may be accepted in one iteration.
             self._tls = self._accept(data, self._incoming, self._outgoing)
         tls = cast("ServerTls", self._tls)
         try:
@@ -180,7 +180,7 @@ class TlsTransport(TlsLayer):
                 self.data_received(rest)
             return
         except ssl.SSLError:
-            # The alert that tells the client why still leaves.
+            # Flush the alert that explains the failure to the client.
             self._flush()
             self.transport.close()
             unknown = tls.unrecognized
@@ -189,12 +189,14 @@ class TlsTransport(TlsLayer):
             return
         self._flush()
         self._handshakes.finish(self)
-        make, self._make = self._make, None  # half a KiB that an idle connection need not hold
+        make, self._make = self._make, None  # saves half a KiB per idle connection
         assert make is not None
         self._begin(make(tls), rest)
 
     def _respond(self) -> None:
-        """Close the connection after refusing to renegotiate: a client can ask without end."""
+        """Close the connection after rejecting a renegotiation, which a client could repeat
+        forever.
+        """
         self._flush()
         if self._tls is not None and self._tls.version() != "TLSv1.3":
             self.transport.abort()
