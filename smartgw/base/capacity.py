@@ -5,7 +5,7 @@ from typing import Final
 
 
 class CapacityLimit(StrEnum):
-    """A limit that can delay or reject a request. The value is the setting name, if there is one."""
+    """A limit that can delay or reject a request. The value is its setting's name, if any."""
 
     CONNECTIONS = "limits.connections"
     CONNECTIONS_PER_ADDRESS = "limits.connections_per_address"

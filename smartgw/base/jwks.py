@@ -1,9 +1,8 @@
-"""The public keys of an issuer of tokens, as a JWK set (RFC 7517, RFC 7518, RFC 8037).
+"""Parses a token issuer's public keys from a JWK set (RFC 7517, RFC 7518, RFC 8037).
 
-A key decides by its type and its `alg` which algorithms count, never a token (contract 14.7).
-
-PyJWT verifies RSA and ECDSA signatures. Keys are decoded here, because `PyJWK` accepts invalid
-base64 and rejects coordinates without leading zeros.
+The allowed algorithms are determined by the key's type and `alg`, never by the token (contract
+14.7). PyJWT verifies RSA and ECDSA signatures. Keys are decoded here, because `PyJWK` accepts
+invalid base64 and rejects coordinates without leading zeros.
 """
 
 from collections.abc import Mapping
@@ -20,10 +19,10 @@ from smartgw_hosts.protocol.strict_json import parse_object
 ED25519: Final = "EdDSA"
 MAX_JWKS_BYTES: Final = 65_536
 MAX_NAME: Final = 256
-"""Characters of a key id, and of a name in a token."""
+"""The maximum length of a key id or of a name in a token, in characters."""
 MIN_RSA_BITS: Final = 2_048
 _MAX_RSA_BITS: Final = 8_192
-"""A larger key would hold up all other requests."""
+"""Verifying with a larger key would stall all other requests."""
 _MAX_KEYS: Final = 32
 
 _RSA_ALGORITHMS: Final = frozenset(("RS256", "RS384", "RS512", "PS256", "PS384", "PS512"))
@@ -35,14 +34,15 @@ ALGORITHMS: Final = frozenset((*_RSA_ALGORITHMS, "ES256", "ES384", ED25519))
 
 
 class KeysRefused(ValueError):
-    """An invalid JWK set. The message says why."""
+    """The JWK set is invalid."""
 
 
 @dataclass(frozen=True, slots=True)
 class IssuerKey:
-    """One public key, and the algorithms that count with it.
+    """A public key and the algorithms allowed with it.
 
-    `material` is equal for equal keys, so that a replaced key is noticed even if its id stays.
+    `material` identifies the key itself, so that a replaced key is detected even if it keeps its
+    id.
     """
 
     algorithms: frozenset[str]
@@ -54,7 +54,7 @@ class IssuerKey:
         if isinstance(self.public_key, Ed25519PublicKey):
             self.public_key.verify(signature, signed)
             return
-        # PyJWT takes 2 MB, so only a worker that sees such a token imports it.
+        # PyJWT uses 2 MB of memory, so workers import it only when they need it.
         import jwt
 
         if not jwt.get_algorithm_by_name(algorithm).verify(signed, self.public_key, signature):
@@ -63,7 +63,7 @@ class IssuerKey:
 
 @dataclass(frozen=True, slots=True)
 class KeySet:
-    """The keys of one issuer: `named` by key id, and `nameless` ones."""
+    """An issuer's keys: `named` maps key ids to keys, and `unnamed` holds keys without an id."""
 
     named: Mapping[str, IssuerKey]
     nameless: tuple[IssuerKey, ...]
@@ -86,26 +86,27 @@ NO_KEYS: Final = KeySet({}, ())
 
 
 def parse_keys(data: bytes) -> KeySet:
-    """Parse a JWK set. Keys that are not for signatures, or too weak, are ignored.
+    """Parse a JWK set, ignoring keys that are too weak or not meant for signatures.
 
-    Raises KeysRefused if it is too large, not JSON, has a private or unsafe key (contract 2.4), has
-    two keys with one id, or no usable key.
+    Raises:
+        InvalidKeySet: The set is too large, is not JSON, contains a private or unsafe key
+            (contract 2.4) or a duplicate key id, or has no usable key.
     """
     if len(data) > MAX_JWKS_BYTES:
         raise KeysRefused(f"is larger than {MAX_JWKS_BYTES} bytes")
     try:
         keys = parse_object(data).get("keys")
     except ValueError as error:
-        raise KeysRefused(f"is no JWK set: {error}") from None
+        raise KeysRefused(f"is not a JWK set: {error}") from None
     if not isinstance(keys, list) or not all(isinstance(key, dict) for key in keys):
-        raise KeysRefused('is no JWK set: write {"keys": [...]}')
+        raise KeysRefused('is not a JWK set: expected {"keys": [...]}')
     if len(keys) > _MAX_KEYS:
         raise KeysRefused(f"has more than {_MAX_KEYS} keys")
     named: dict[str, IssuerKey] = {}
     nameless: list[IssuerKey] = []
     for number, jwk in enumerate(keys, 1):
         if {"d", "k", "p", "q"} & jwk.keys():
-            raise KeysRefused(f"key {number} is a private one, which is nobody else's business")
+            raise KeysRefused(f"key {number} is a private key; publish only public keys")
         try:
             key = _key(jwk)
         except ValueError as error:
@@ -116,18 +117,18 @@ def parse_keys(data: bytes) -> KeySet:
         if kid is None:
             nameless.append(key)
         elif not isinstance(kid, str) or not 1 <= len(kid) <= MAX_NAME:
-            raise KeysRefused(f"key {number}: kid must be 1 to {MAX_NAME} characters of text")
+            raise KeysRefused(f"key {number}: kid must be a string of 1 to {MAX_NAME} characters")
         elif kid in named:
-            raise KeysRefused(f"key {number} has the kid of another")
+            raise KeysRefused(f"key {number} has the same kid as another key")
         else:
             named[kid] = key
     if not named and not nameless:
-        raise KeysRefused("holds no key for signatures that counts")
+        raise KeysRefused("contains no usable signing key")
     return KeySet(named, tuple(nameless))
 
 
 def _key(jwk: Mapping[str, object]) -> IssuerKey | None:
-    """Return a key, or None if it is not for us. Raises ValueError."""
+    """Parse a JWK. Return None if it is unsupported, and raise ValueError if it is malformed."""
     operations = jwk.get("key_ops", ["verify"])
     if jwk.get("use", "sig") != "sig":
         return None

@@ -1,7 +1,7 @@
-"""A large immutable map that shares unchanged parts with its successor.
+"""A large immutable map whose versions share their unchanged shards.
 
-The map has 4,000 parts, and a change copies only the affected ones. So a new version of a map with
-a million names takes microseconds.
+The map has about 4,000 shards, and a change copies only the affected shards, so a new version of a
+map with a million names takes microseconds to create.
 """
 
 from collections.abc import Iterable, Iterator
@@ -13,12 +13,13 @@ K = TypeVar("K")
 V = TypeVar("V")
 
 _PARTS: Final = 4093
-"""With a million names, a part has 250, which take 2 microseconds to copy. It is a prime number, so
-that the hashes within a part still differ in their low bits."""
+"""With a million names, each shard holds 250 and takes 2 microseconds to copy. The count is prime
+so that the hashes within a shard still differ in their low bits.
+"""
 
 
 class PersistentMap(Generic[K, V]):
-    """An immutable mapping. `edit` creates its successor."""
+    """An immutable mapping. Use `edit` to create a modified copy."""
 
     __slots__ = ("_count", "_parts")
 
@@ -55,9 +56,9 @@ class PersistentMap(Generic[K, V]):
             yield from part.values()
 
     def differing(self, other: "PersistentMap[K, V]") -> Iterator[K]:
-        """Yield the keys that do not have the very same value in both.
+        """Yield the keys whose values are not the same object in both mappings.
 
-        Shared parts are skipped, so this is cheap for a mapping and a near successor.
+        Shared shards are skipped, so comparing closely related versions is cheap.
         """
         for number in compress(range(_PARTS), map(is_not, self._parts, other._parts)):
             ours, theirs = self._parts[number], other._parts[number]
@@ -66,15 +67,15 @@ class PersistentMap(Generic[K, V]):
                     yield key
 
     def edit(self) -> "MapBuilder[K, V]":
-        """Return a builder for the next mapping."""
+        """Return a builder for a modified copy of this mapping."""
         return MapBuilder(self)
 
 
 class MapBuilder(Generic[K, V]):
-    """Collects the changes for the next mapping. The old one stays unchanged.
+    """Collects changes for a new version of a mapping, leaving the original unchanged.
 
-    `replaced` holds the old parts that the next mapping does not share. Freeing thousands of them
-    at once would block the event loop, so the owner of a large map frees them in steps.
+    `replaced` holds the old shards that the new version does not share. Freeing thousands at once
+    would block the event loop, so the owner of a large map frees them incrementally.
     """
 
     __slots__ = ("_base", "_count", "_own", "_parts", "replaced")
@@ -87,7 +88,7 @@ class MapBuilder(Generic[K, V]):
         self.replaced: list[object] = []
 
     def get(self, key: K) -> V | None:
-        """Return the present value of a key, or None."""
+        """Return the current value of a key, or None."""
         return self._parts[hash(key) % _PARTS].get(key)
 
     def put(self, key: K, value: V) -> None:
@@ -98,7 +99,7 @@ class MapBuilder(Generic[K, V]):
         self._count += len(part) - before
 
     def put_new(self, keys: Iterable[K], value: V) -> list[K]:
-        """Set the value of those keys that have none. Return the others."""
+        """Add the keys that are absent, and return the keys that already existed."""
         known: list[K] = []
         for key in keys:
             if self.get(key) is None:
@@ -114,7 +115,7 @@ class MapBuilder(Generic[K, V]):
             self._count -= 1
 
     def done(self) -> PersistentMap[K, V]:
-        """Return the new mapping. Do not use the builder after that."""
+        """Return the new mapping. Do not use the builder afterward."""
         if not self._own:
             return self._base
         return PersistentMap(self._parts, self._count)

@@ -8,7 +8,7 @@ from typing import Any
 from smartgw.base.telemetry.problem import Problem
 
 FILL_SECONDS = 300.0
-"""The longest wait for a table that fills: hosts that come and go could keep it so."""
+"""The maximum wait for the routing table to fill, because host churn could delay it forever."""
 
 
 class Phase(StrEnum):
@@ -23,9 +23,10 @@ class Phase(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Readiness:
-    """The gateway is ready if nothing is `missing`. `missing` and `degraded` are lines for people.
+    """The gateway is ready if nothing is `missing`. `missing` and `degraded` are human-readable.
 
-    `state` is the digest of the shared state, to compare gateways; None without it.
+    `state` is the digest of the shared state, used to compare gateways, or None without shared
+    state.
     """
 
     ready: bool
@@ -41,9 +42,9 @@ class FirstFill:
         self._until = float("inf")
 
     def missing(self, filling: bool, now: float) -> tuple[str, ...]:
-        """Return what is missing. Ask when hosts and state are known; `now` is monotonic."""
+        """Return unmet conditions. Call once hosts and state are loaded; `now` is monotonic."""
         self._until = min(self._until, now + FILL_SECONDS if filling else now)
-        return ("table: the apps of the hosts are taken in",) if now < self._until else ()
+        return ("table: still loading the hosts' apps",) if now < self._until else ()
 
 
 def judge(
@@ -58,28 +59,28 @@ def judge(
     problems: Sequence[Problem],
     state: Mapping[str, Any] | None = None,
 ) -> Readiness:
-    """Return what is missing for traffic, and the present problems.
+    """Return the unmet readiness conditions and the current problems.
 
     Args:
-        ending: the drain ends the process.
-        known: the routing table is complete, or hosts from before the restart serve.
-        serving: a process carries traffic.
-        without_table: what is missing for the routing table if it is not known.
-        undecided: why the shared state or the hosts are not in force yet, or empty.
-        problems: those of this gateway. They never make it unready (17.1).
+        exiting: The process exits after the drain.
+        known: The routing table is complete, or hosts restored from before the restart can serve.
+        serving: At least one process is serving traffic.
+        without_table: What the routing table is still waiting for, if it is not known.
+        undecided: Why the shared state or the hosts have not been applied yet, or empty.
+        problems: This gateway's problems, which never make it unready (17.1).
     """
     missing: list[str] = []
     if phase is not Phase.SERVING:
         how = "drained" if phase is Phase.DRAINED else "draining"
-        why = "for the gateway is ending" if ending else "by an operator; smartgw drain --undo"
+        why = "for the gateway is ending" if ending else "because the gateway is shutting down"
         missing.append(f"drain: {how} {why}")
     if not known:
-        missing.append("table: a heartbeat interval has not been listened to yet")
+        missing.append("table: waiting one heartbeat interval to discover hosts")
         missing += without_table
     missing += undecided
     if not known and not connected:
         missing.append("bus: not connected")
     if not serving:
-        missing.append("workers: none serves")
+        missing.append("workers: no worker is serving")
     degraded = tuple(f"{problem.id}: {problem.message}" for problem in problems)
     return Readiness(not missing, tuple(missing), degraded, state)

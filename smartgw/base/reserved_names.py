@@ -1,4 +1,4 @@
-"""The default label of an app, and the names that no app can have (contract 3.3, 7.3)."""
+"""An app's default label, and the names that apps cannot use (contract 3.3, 7.3)."""
 
 import re
 from collections.abc import Iterable
@@ -6,15 +6,15 @@ from dataclasses import dataclass
 from typing import Final, Self
 
 PROOF_LABEL: Final = "verify"
-"""The label for proofs of domains (contract 7.2)."""
+"""The label used for domain verification (contract 7.2)."""
 _LABEL = re.compile(r"[a-z0-9](?:[a-z0-9-]{0,61}[a-z0-9])?\Z")
 
 
 def default_label(app_id: str) -> str | None:
-    """Return the label of an app that has no configured one, or None.
+    """Return the default label for an app, or None.
 
-    This is its id, if that is a DNS label in lower case. With upper case, two apps could get the
-    same label.
+    The default is the app id, if it is a lowercase DNS label. Allowing uppercase could give two
+    apps the same label.
     """
     return app_id if _LABEL.match(app_id) else None
 
@@ -29,7 +29,9 @@ class Reserved:
 
     @classmethod
     def of(cls, base_domains: Iterable[str], own_hostnames: Iterable[str]) -> Self:
-        """Return the reserved names for these settings, whose names are A-labels in lower case."""
+        """Return the reserved names for these domains and hostnames, given as
+        lowercase A-labels.
+        """
         bases, own = tuple(base_domains), frozenset(own_hostnames)
         names = ((name, f".{base}") for name in own | {*bases} for base in bases)
         labels = {name.removesuffix(zone) for name, zone in names if name.endswith(zone)}

@@ -1,4 +1,4 @@
-"""What a service may do at the API, and to whose things (contract 16.16)."""
+"""The API permissions of a service, and the tenants that they apply to (contract 16.16)."""
 
 from collections.abc import Mapping
 from dataclasses import dataclass
@@ -7,7 +7,7 @@ from typing import Final
 
 
 class Right(StrEnum):
-    """A kind of act. None includes another."""
+    """An API permission. No permission implies another."""
 
     READ = "read"
     WRITE = "write"
@@ -21,18 +21,18 @@ EVERY_RIGHT: Final = frozenset(Right)
 
 @dataclass(frozen=True, slots=True)
 class ServiceRights:
-    """The rights of a service. `tenants` is None for one of the platform, which sees everything."""
+    """A service's permissions. `tenants` is None for a platform service, which sees everything."""
 
     tenants: frozenset[str] | None = None
     may: frozenset[Right] = EVERY_RIGHT
 
     def sees(self, tenant: str | None) -> bool:
-        """Return whether it sees the things of a tenant, or with None those of the platform."""
+        """Return whether the service can access a tenant's resources (None: the platform's)."""
         return self.tenants is None or tenant in self.tenants
 
     @property
     def only_tenant(self) -> str | None:
-        """The tenant of what it creates without naming one. None unless it has exactly one."""
+        """The default tenant for new resources, or None unless the service has exactly one."""
         return next(iter(self.tenants)) if self.tenants and len(self.tenants) == 1 else None
 
 
@@ -40,9 +40,10 @@ UNBOUNDED: Final = ServiceRights()
 
 
 def rights_of(claims: Mapping[str, object], most: frozenset[Right]) -> ServiceRights:
-    """Return the rights in the claims of a token. `most` are those that its issuer can give.
+    """Return the permissions in a token's claims, limited to those its issuer can grant.
 
-    Raises ValueError for a claim that is no list of texts, so that a mistake opens nothing.
+    Raises:
+        ValueError: A claim is not a list of strings. Malformed claims must never grant access.
     """
     tenants, may = _words(claims, "tenants"), _words(claims, "may")
     return ServiceRights(tenants, frozenset(right for right in most if may is None or right in may))
@@ -53,7 +54,7 @@ def _words(claims: Mapping[str, object], name: str) -> frozenset[str] | None:
         return None
     words = claims[name]
     if not isinstance(words, list) or not all(isinstance(word, str) for word in words):
-        raise ValueError(f"{name}: must be a list of texts")
+        raise ValueError(f"{name}: must be a list of strings")
     return frozenset(words)
 
 

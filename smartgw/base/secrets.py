@@ -1,6 +1,6 @@
-"""Finds the names of secrets in the settings of plugins (contract 16.17).
+"""Finds secret references in plugin settings (contract 16.17).
 
-A name is the last word of a text: `secret:stripe`, or `Bearer secret:stripe`.
+A reference is the last word of a string, as in `secret:stripe` or `Bearer secret:stripe`.
 """
 
 import re
@@ -15,28 +15,28 @@ _IN_TEXT: Final = re.compile(rf"(?<![^ ])secret:({NAME_PATTERN})\Z")
 _IN_JSON: Final = re.compile(rf'(?<!\\")(?<=[" ])secret:({NAME_PATTERN})"(?!:)'.encode())
 
 Reveal = Callable[[str], str]
-"""Returns the value of a secret by its name. Raises LookupError with the reason."""
+"""Looks up a secret's value by name. Raises LookupError with the reason."""
 
 
 _SEAL_BYTES: Final = 12 + 24 + 16
-"""What sealing adds to a secret before base64: the key id, the nonce and the tag."""
+"""Encryption overhead before base64 encoding: the key id, the nonce and the tag."""
 
 
 def check_secret_name(name: object) -> str:
-    """Return the name of a secret. Raises ValueError."""
+    """Validate and return a secret name. Raises ValueError."""
     if not isinstance(name, str) or not re.fullmatch(NAME_PATTERN, name):
-        raise ValueError("the name of a secret must be 1 to 63 letters, digits, - and _")
+        raise ValueError("a secret name must be 1 to 63 letters, digits, - and _")
     return name
 
 
 def secret_in(text: str) -> tuple[str, str | None]:
-    """Return what stands before the secret in a text, and its name. That is None without one."""
+    """Split a string into its prefix and the referenced secret's name (None if there is none)."""
     found = _IN_TEXT.search(text)
     return (text, None) if found is None else (text[: found.start()], found[1])
 
 
 def secrets_in(document: bytes | None) -> list[str]:
-    """Return the name of each secret in the texts of compact JSON, as often as it stands there."""
+    """Return the secret names referenced in a compact JSON document, including duplicates."""
     if not document or b"secret:" not in document:
         return []
     return [name.decode() for name in _IN_JSON.findall(document)]
@@ -47,7 +47,7 @@ SECRETS: Final = "secrets"
 
 @dataclass(frozen=True, slots=True)
 class Secret:
-    """A value that the vault has sealed. `tenant` is None for the plugins of all apps."""
+    """An encrypted value. `tenant` is None for a secret that global plugins use."""
 
     tenant: str | None
     name: str
@@ -64,5 +64,5 @@ class Secret:
 
 
 def secret_key(tenant: str | None, name: str) -> str:
-    """Return the key of a secret. No id of a tenant is `_`."""
+    """Return a secret's storage key. `_` stands for no tenant, and is never a tenant id."""
     return f"{SECRETS}.{tenant or '_'}.{name}"

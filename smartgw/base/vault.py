@@ -1,4 +1,4 @@
-"""Encrypts the secrets in the shared state, each for one record (9.4).
+"""Encrypts the secrets in the shared state, binding each secret to its record (9.4).
 
 Write access to the shared state is not enough to read a secret or to move it to another record.
 """
@@ -21,17 +21,18 @@ _ID_CHARACTERS: Final = 16
 
 
 class Locked(Exception):
-    """A secret that cannot be decrypted. The message has the reason and the remedy."""
+    """A secret cannot be decrypted. The message gives the reason and the fix."""
 
 
 class Vault:
-    """Encrypts with the first of `keys`, and decrypts with any.
+    """Encrypts with the first of `keys`, and decrypts with any of them.
 
-    `key_id` is the id of the first key, `second` that of the second one, or None.
+    `key_id` is the id of the first key. `second` is the id of the second key, or None.
     """
 
     def __init__(self, keys: Iterable[Identity]) -> None:
-        # A signature is as secret as its key, and never one over anything else (RFC 8032).
+        # Ed25519 signatures are deterministic (RFC 8032), so signing a dedicated context derives a
+        # secret key.
         self._boxes = {
             key.public_key.key_id: Aead(blake2b(key.sign(_CONTEXT, b""), digest_size=32).digest())
             for key in keys
@@ -45,32 +46,34 @@ class Vault:
         return f"{self.key_id}{encode64(bytes(sealed))}"
 
     def open(self, record: str, sealed: str) -> bytes:
-        """Decrypt a secret of this record. Raises Locked."""
+        """Decrypt a secret that belongs to this record. Raises DecryptionError."""
         key_id = sealed_by(sealed)
         box = self._boxes.get(key_id)
         if box is None:
             raise Locked(
-                f"sealed by the key {key_id!a}, which this gateway does not have (it has "
-                f"{', '.join(self._boxes)}); name the same vault.key_file at all gateways"
+                f"encrypted with key {key_id!a}, which this gateway does not have (it has "
+                f"{', '.join(self._boxes)}); set the same encryption.key_file on all gateways"
             )
         try:
             return box.decrypt(decode64(sealed[_ID_CHARACTERS:]), record.encode())
         except (CryptoError, ValueError):
-            raise Locked("altered, or another record's") from None
+            raise Locked("corrupt, or encrypted for a different record") from None
 
 
 def sealed_by(sealed: str) -> str:
-    """Return the id of the key that has encrypted a secret."""
+    """Return the id of the key that encrypted a secret."""
     return sealed[:_ID_CHARACTERS]
 
 
 def reveal(vault: Vault | None, secrets: Iterable[Secret], name: str) -> str:
-    """Return the value of one of some secrets. Raises LookupError with the reason."""
+    """Decrypt the secret with the given name. Raises LookupError with the reason."""
     secret = next((one for one in secrets if one.name == name), None)
     if secret is None:
-        raise LookupError(f"there is no secret {name}")
+        raise LookupError(f"secret {name} does not exist")
     if vault is None:
-        raise LookupError(f"secret {name} is sealed, and this gateway has no vault.key_file")
+        raise LookupError(
+            f"secret {name} is encrypted, but this gateway has no encryption.key_file"
+        )
     try:
         return vault.open(secret.key, secret.sealed).decode()
     except Locked as error:
@@ -78,16 +81,17 @@ def reveal(vault: Vault | None, secrets: Iterable[Secret], name: str) -> str:
 
 
 def make_vault(settings: Settings) -> Vault | None:
-    """Return the vault of a gateway, or None if it has no key that it shares with others.
+    """Return the gateway's encryptor, or None if no shared key is configured.
 
-    Raises keyfile.KeyFileError.
+    Raises:
+        keyfile.KeyFileError: A key file cannot be loaded.
     """
     paths = key_files(settings)
     return Vault(map(keyfile.load, paths)) if paths else None
 
 
 def key_files(settings: Settings) -> list[Path]:
-    """Return the files of a gateway's encryption keys, the primary key first."""
+    """Return the paths of the gateway's encryption keys, primary key first."""
     vault = settings.vault
     named = (vault.key_file or settings.identity.seed_file, vault.second_key_file)
     return [path for path in named if path is not None]

@@ -1,1 +1,1 @@
-"""The control plane that features plug into. It knows no particular feature."""
+"""The control plane that features plug into. It does not depend on any specific feature."""

@@ -1,4 +1,4 @@
-"""The limits on file descriptors outside the data path."""
+"""File descriptor limits for components outside the data path."""
 
 import contextlib
 import fcntl
@@ -8,25 +8,23 @@ import resource
 from smartgw.base.fair_share import auxiliary_limit
 
 _TABLE = 32_768
-"""Descriptors that the kernel has room for from the start, at 8 bytes each."""
+"""The number of descriptor table entries to preallocate, at 8 bytes each."""
 
 
 def allowed() -> int:
-    """Return the limit of open files of this process (RLIMIT_NOFILE)."""
+    """Return this process's open file limit (RLIMIT_NOFILE)."""
     return resource.getrlimit(resource.RLIMIT_NOFILE)[0]
 
 
 def auxiliary() -> int:
-    """Return the limit for each other part, such as the internal listener, DNS over TCP and
-    lookups.
-    """
+    """Return the descriptor limit for each auxiliary component, such as DNS over TCP."""
     return auxiliary_limit(allowed())
 
 
 def grow_table() -> None:
-    """Have the kernel enlarge its table of descriptors now.
+    """Make the kernel grow the file descriptor table up front.
 
-    Linux stops a process with threads for 10 ms or more whenever it doubles that table.
+    Linux pauses a multithreaded process for 10 ms or more whenever it doubles the table.
     """
     with contextlib.suppress(OSError), open(os.devnull, "rb") as file:
         os.close(fcntl.fcntl(file, fcntl.F_DUPFD_CLOEXEC, min(allowed(), _TABLE) - 1))

@@ -1,7 +1,8 @@
-"""Runs long CPU work, such as on a large zone or long rules, outside the event loop.
+"""Runs CPU-heavy work, such as parsing a large zone or rules document, off the event loop.
 
-A computing thread would hold the GIL for 5 ms at a time, and a garbage collection for hundreds. So
-both are adjusted while such work runs.
+A busy thread would hold the GIL for 5 ms at a time, and a garbage collection for hundreds of
+milliseconds. The switch interval is therefore shortened, and the collector disabled, while the work
+runs.
 """
 
 import asyncio
@@ -18,17 +19,17 @@ T = TypeVar("T")
 _SWITCH_SECONDS: Final = 0.0005
 _USUAL_SECONDS: Final = sys.getswitchinterval()
 _MANY: Final = 100_000
-"""Objects that a piece of work has made, after which they are left alone."""
+"""A job that allocates more objects than this has them excluded from garbage collection."""
 
 
 class BackgroundExecutor:
-    """Runs work in a thread, one piece at a time."""
+    """Runs jobs in a thread, one at a time."""
 
     def __init__(self) -> None:
         self._one = asyncio.Lock()
 
     async def run(self, work: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
-        """Run `work` in a thread, after earlier work, and return its result."""
+        """Run `work` in a thread once earlier jobs have finished, and return its result."""
         async with self._one:
             sys.setswitchinterval(_SWITCH_SECONDS)
             gc.disable()
@@ -36,7 +37,7 @@ class BackgroundExecutor:
                 return await asyncio.to_thread(work, *args, **kwargs)
             finally:
                 if gc.get_count()[0] > _MANY:
-                    # It would walk all that was made at the next occasion.
+                    # Otherwise the next collection would traverse all the new objects.
                     memory.settle()
                 gc.enable()
                 sys.setswitchinterval(_USUAL_SECONDS)

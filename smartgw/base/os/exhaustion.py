@@ -1,4 +1,4 @@
-"""Recognizes connection errors caused by exhausted ports or descriptors of this machine."""
+"""Detects connection errors caused by running out of local ports or file descriptors."""
 
 import errno
 import socket
@@ -13,10 +13,11 @@ _TEXTS = {
 
 
 def exhausted(error: OSError, ip: str = "") -> str:
-    """Return which resource was exhausted when a connection failed, or "" for another cause.
+    """Describe the exhausted resource that caused a connection error, or return "" if none did.
 
-    `ip` is the destination. Linux reports the same error if it has no source address, for example
-    without IPv6. A datagram socket tests this, because it needs no TCP port.
+    `ip` is the destination address. Linux also reports EADDRNOTAVAIL when it has no source address,
+    for example without IPv6. A UDP socket distinguishes the two cases, because it needs no TCP
+    port.
     """
     text = _TEXTS.get(error.errno or 0, "")
     if text and ip and error.errno == errno.EADDRNOTAVAIL:

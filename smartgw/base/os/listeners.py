@@ -1,4 +1,4 @@
-"""Gets listening sockets: inherited, taken over or bound (11.1)."""
+"""Acquires listening sockets by socket activation, handover or binding (11.1)."""
 
 import contextlib
 import socket
@@ -15,9 +15,11 @@ TRUSTED, INTERNAL = "trusted", "internal"
 DNS_UDP, DNS_TCP = "dns-udp", "dns-tcp"
 
 UNSENT_BYTES = 131_072
-"""What the kernel holds of an answer beyond what the client's window lets it send."""
+"""The maximum number of unsent response bytes that the kernel buffers per connection."""
 _TCP_NOTSENT_LOWAT = 25
-"""Linux's number. Pythons that are built for old systems too, such as conda's, lack the name."""
+"""The Linux constant. Python builds that target older systems, such as conda's, do not
+define it.
+"""
 
 
 class BadActivation(OSError):
@@ -26,7 +28,7 @@ class BadActivation(OSError):
 
 @dataclass(frozen=True, slots=True)
 class ListeningSocket:
-    """A bound socket. `name` is its use, `address` the address in the settings."""
+    """A bound socket. `name` identifies its purpose, and `address` is the configured address."""
 
     name: str
     address: str
@@ -39,7 +41,7 @@ class ListeningSocket:
 
 @dataclass(frozen=True, slots=True)
 class Listeners:
-    """All listening sockets of a gateway. `dns` has two for each address."""
+    """All of a gateway's listening sockets. `dns` has a UDP and a TCP socket per address."""
 
     http: tuple[ListeningSocket, ...]
     https: tuple[ListeningSocket, ...]
@@ -83,7 +85,7 @@ def activated(env: MutableMapping[str, str], pid: int) -> list[ListeningSocket]:
         sock.set_inheritable(False)
         inet = sock.family in (socket.AF_INET, socket.AF_INET6)
         if not inet or sock.type != socket.SOCK_STREAM:
-            raise BadActivation(0, f"descriptor {_FIRST_FD + index} is no TCP socket")
+            raise BadActivation(0, f"file descriptor {_FIRST_FD + index} is not a TCP socket")
         sock.setblocking(False)
         name = names[index] if index < len(names) else HTTP
         name = name if name in (INTERNAL, LINKS, EDGE, TRUSTED, HTTPS) else HTTP
@@ -98,13 +100,14 @@ def acquire(
     *,
     dns_addresses: Sequence[str] = (),
 ) -> Listeners:
-    """Return the sockets to listen on, and close those that are not needed.
+    """Return the sockets to listen on, and close inherited sockets that are no longer needed.
 
-    Sockets from the service manager replace all addresses of their name. Sockets from the previous
-    generation are used if the settings still have their address. The others are bound.
+    Sockets from the service manager replace all configured addresses of the same listener. Sockets
+    from the previous process are reused if their address is still configured. The remaining
+    addresses are bound.
 
     Raises:
-        OSError: an address cannot be bound.
+        OSError: An address cannot be bound.
     """
     wanted = {
         HTTP: settings.listen.http,
@@ -141,9 +144,9 @@ def acquire(
         http, https, links, internal=made[INTERNAL][0], dns=tuple(dns), edge=edge, trusted=trusted
     )
     for listener in found.public:
-        # Linux hands it on to the connections that are accepted. Without it the kernel takes
-        # megabytes for a client that does not read, in long turns of the loop; how much is on its
-        # way to one that does is not bounded by it. A Unix socket that was passed has no such.
+        # Accepted connections inherit this option. Without it, the kernel buffers megabytes for a
+        # client that does not read, which causes long loop iterations. It does not limit data in
+        # flight. An inherited Unix socket does not support the option.
         with contextlib.suppress(OSError):
             listener.socket.setsockopt(socket.IPPROTO_TCP, _TCP_NOTSENT_LOWAT, UNSENT_BYTES)
     return found
@@ -156,8 +159,8 @@ def refuse_clients(listeners: Iterable[ListeningSocket]) -> None:
     """
     for listener in listeners:
         with contextlib.suppress(OSError):
-            # Where nobody had listened since the last time, it would not be undone: whatever was
-            # accepted later would read as ended by its client.
+            # Shutting down a socket that is not listening cannot be undone: connections accepted
+            # later would appear to be closed by the client.
             if listener.socket.getsockopt(socket.SOL_SOCKET, socket.SO_ACCEPTCONN):
                 listener.socket.shutdown(socket.SHUT_RD)
 
@@ -178,7 +181,7 @@ def _take(
 def _take_pair(
     spare: dict[tuple[str, str], ListeningSocket], address: str
 ) -> list[ListeningSocket]:
-    # Late, since workers need none of it.
+    # Imported lazily, because workers do not need it.
     from smartgw_dns.server import bind
 
     names = (DNS_UDP, DNS_TCP)

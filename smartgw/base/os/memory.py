@@ -13,20 +13,20 @@ from smartgw.base.os import descriptors
 
 _STATM = "/proc/self/statm"
 _CGROUP = ("/sys/fs/cgroup/memory.max", "/sys/fs/cgroup/memory/memory.limit_in_bytes")
-# A control group without a limit says "max", or in version 1 a number beyond all machines.
+# A cgroup without a limit reports "max", or a huge number in cgroup v1.
 _NO_LIMIT = 1 << 50
 
-# mallopt(3). glibc gives the top of the heap back after each large body and faults it in again
-# with the next, which doubled the CPU of 64 KiB answers.
+# mallopt(3) options. By default, glibc trims the heap after each large body and faults the pages
+# back in for the next, which doubles the CPU cost of 64 KiB responses.
 _M_TRIM_THRESHOLD, _M_TOP_PAD, _M_MMAP_THRESHOLD, _M_ARENA_MAX = -1, -2, -3, -8
 _ALLOCATOR = {
     _M_TRIM_THRESHOLD: 32 << 20,
     _M_TOP_PAD: 1 << 20,
     _M_MMAP_THRESHOLD: 4 << 20,
-    # An arena for each thread reserves 64 MiB, of which the one loop has nothing.
+    # Each per-thread arena reserves 64 MiB, with no benefit for a single event loop.
     _M_ARENA_MAX: 1,
 }
-# What a request makes is gone by reference count; the collector need not look for it often.
+# Reference counting frees what a request allocates, so the collector can run rarely.
 _COLLECT_EVERY = 20_000
 _FEW, _PAUSE = 32, 0.002
 _MANY, _MANY_SECONDS = 1_000, 2.0
@@ -36,9 +36,9 @@ _TRIM_SECONDS, _COLLECT_SECONDS = 0.5, 10.0
 
 
 def keep_for_traffic() -> None:
-    """Configure allocator, descriptors and garbage collector for a process that carries requests.
+    """Tune the allocator, descriptor table and garbage collector for serving requests.
 
-    Call it once after the start.
+    Call this once after startup.
     """
     with contextlib.suppress(OSError, AttributeError):
         libc = ctypes.CDLL(None)
@@ -51,15 +51,15 @@ def keep_for_traffic() -> None:
 
 
 def settle() -> None:
-    """Exclude all present objects from garbage collection, after a large table was loaded."""
+    """Exclude all existing objects from garbage collection, after loading a large table."""
     gc.freeze()
 
 
 class Settling:
-    """Excludes a table from garbage collection while much of it changes.
+    """Excludes a table from garbage collection during bulk changes.
 
-    Otherwise one collection takes 30 ms for a table of a million names. It is not used at other
-    times, because garbage that exists at this moment is never freed.
+    Otherwise a collection takes 30 ms for a table of a million names. Objects are frozen only
+    during bulk changes, because any garbage that exists at that moment is never freed.
     """
 
     __slots__ = ("_count", "_since")
@@ -80,10 +80,11 @@ class Settling:
 
 
 class Rebuilding:
-    """Excludes a table from garbage collection while it is built in steps.
+    """Excludes a table from garbage collection while it is built incrementally.
 
-    Otherwise one collection takes 0.4 s for 130,000 new apps. Hosts can have it rebuilt without
-    end, and each time some garbage is excluded too. So all is collected if memory has doubled.
+    Otherwise a collection takes 0.4 s for 130,000 new apps. Hosts can trigger any number of
+    rebuilds, and each freezes some garbage too, so a full collection runs whenever memory use has
+    doubled.
     """
 
     __slots__ = ("_blocks", "_check_at", "_largest")
@@ -93,7 +94,7 @@ class Rebuilding:
         self._check_at = now + _CHECK_SECONDS
 
     def note(self, entries: int, now: float, *, much_left: bool) -> None:
-        """Record a step, after which the table has so many entries. `now` is monotonic."""
+        """Record a build step. `entries` is the new table size, and `now` is monotonic."""
         if entries >= self._largest + _GROWTH:
             self._largest = entries
             self._blocks = 0
@@ -111,16 +112,13 @@ class Rebuilding:
 
 
 def let_go(things: list[object] | set[str]) -> None:
-    """Free these objects in steps on the event loop.
-
-    Freeing a large table at once would block it.
-    """
+    """Free objects incrementally, because freeing a large table at once blocks the event loop."""
     if len(things) > _FEW:
         asyncio.get_running_loop().call_later(_PAUSE, _let_go_on, things)
 
 
 def _let_go_on(things: list[object] | set[str]) -> None:
-    # Parts of tables have hundreds of entries each, the others are single.
+    # List items are table shards with hundreds of entries each, while set items are single names.
     some = _FEW if isinstance(things, list) else 50 * _FEW
     for _ in range(min(some, len(things))):
         things.pop()
@@ -129,10 +127,10 @@ def _let_go_on(things: list[object] | set[str]) -> None:
 
 
 class Reclaiming:
-    """Returns memory to the system while it is short.
+    """Returns memory to the operating system under memory pressure.
 
-    It also collects garbage. New objects trigger the collector, and a gateway that refuses all
-    connections makes none.
+    It also runs the garbage collector, which is normally triggered by allocations and would never
+    run while the gateway rejects all connections.
     """
 
     __slots__ = ("_collect_at", "_trim_at")
@@ -141,7 +139,7 @@ class Reclaiming:
         self._collect_at = self._trim_at = 0.0
 
     def step(self, now: float) -> None:
-        """Do what is due. `now` is monotonic."""
+        """Collect garbage and trim the heap if either is due. `now` is monotonic."""
         if now >= self._collect_at:
             self._collect_at = now + _COLLECT_SECONDS
             gc.collect()
@@ -157,13 +155,11 @@ def resident() -> int:
 
 
 def limit() -> int | None:
-    """Return the resident size at which the system would kill this process or refuse memory, or
-    None.
-    """
+    """Return the resident size at which the process would run out of memory, or None."""
     limits = []
     virtual, held, _, _, _, data, _ = (count * resource.getpagesize() for count in _pages())
     for kind, counted in ((resource.RLIMIT_AS, virtual), (resource.RLIMIT_DATA, data)):
-        # These count what is mapped and never touched, too: stacks, libraries, reserves.
+        # These limits also count untouched mappings, such as stacks, libraries and reservations.
         value = resource.getrlimit(kind)[0]
         if 0 < value < _NO_LIMIT:
             limits.append(max(1, value - max(0, counted - held)))
@@ -174,8 +170,8 @@ def limit() -> int | None:
 
 
 def _pages() -> list[int]:
-    """Return the numbers in /proc/self/statm: size, resident, shared, text, library, data, dirty
-    (proc(5)).
+    """Return the page counts in /proc/self/statm: size, resident, shared, text, lib,
+    data, dirty.
     """
     with open(_STATM, "rb") as file:
         return [int(word) for word in file.read().split()]

@@ -1,4 +1,4 @@
-"""Ends a child process when its parent dies (contract 11.1, 12.1)."""
+"""Terminates a child process when its parent dies (contract 11.1, 12.1)."""
 
 import ctypes
 import os
@@ -6,15 +6,15 @@ import signal
 import sys
 
 _PR_SET_PDEATHSIG = 1
-# Loaded before any fork: between fork and exec nothing may be imported or loaded.
+# Loaded before forking, because nothing may be imported or loaded between fork and exec.
 _libc = ctypes.CDLL(None) if sys.platform == "linux" else None
 
 
 def exit_with_parent(parent: int) -> bool:
-    """Tell the kernel to kill this process when its parent ends (PR_SET_PDEATHSIG, Linux).
+    """Have the kernel kill this process when its parent exits (PR_SET_PDEATHSIG, Linux).
 
-    The signal follows the thread that started this process. Return False if the parent has already
-    ended. It may be called between fork and exec.
+    The signal is tied to the thread that started this process. Return False if the parent has
+    already exited. Safe to call between fork and exec.
     """
     if _libc is not None:
         _libc.prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
@@ -22,6 +22,6 @@ def exit_with_parent(parent: int) -> bool:
 
 
 def die_with(parent: int) -> None:
-    """Call `exit_with_parent` between fork and exec, and exit if the parent has already ended."""
+    """Call `exit_with_parent` between fork and exec, and exit if the parent is already gone."""
     if not exit_with_parent(parent):
         os._exit(1)

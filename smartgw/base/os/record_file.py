@@ -8,12 +8,12 @@ from pathlib import Path
 from typing import Final
 
 _BUSY: Final = 0.1
-"""Seconds for which a write waits for that of another process, such as the previous generation."""
+"""Seconds to wait for a write lock held by another process, such as the previous gateway."""
 
 
 def connect(path: Path) -> sqlite3.Connection:
     """Open an existing file."""
-    # If somebody has deleted the file, that is an error: an empty one would have no records.
+    # Fail if the file was deleted, instead of silently creating an empty database.
     place = f"{path.absolute().as_uri()}?mode=rw"
     database = sqlite3.connect(place, timeout=_BUSY, isolation_level=None, uri=True)
     database.execute("PRAGMA cache_size = -256")
@@ -21,23 +21,24 @@ def connect(path: Path) -> sqlite3.Connection:
 
 
 class RecordFile:
-    """Reads the file, as it is after the last complete write. All methods raise sqlite3.Error."""
+    """Reads the committed records in the file. All methods may raise sqlite3.Error."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
 
     @cached_property
     def _read(self) -> sqlite3.Connection:
-        # Late: a worker that starts without the file still serves all that needs none.
+        # Opened lazily, so that a worker without the file can still serve requests that do not need
+        # it.
         return connect(self.path)
 
     def value(self, key: str) -> bytes:
-        """Return the value of a record, which is empty if there is none."""
+        """Return a record's value, or empty bytes if the record does not exist."""
         row = self._read.execute("SELECT value FROM records WHERE key = ?", (key,)).fetchone()
         return b"" if row is None else bytes(row[0])
 
     def revisions(self, keys: Collection[str]) -> dict[str, int]:
-        """Return the revisions of those of these records that exist."""
+        """Return the revision of each of the given records that exists."""
         marks = ", ".join("?" * len(keys))
         question = f"SELECT key, revision FROM records WHERE key IN ({marks})"
         return dict(self._read.execute(question, (*keys,)))

@@ -1,7 +1,7 @@
-"""Temporary folders that are removed with their process, or by the next start.
+"""Temporary directories that are removed when their process exits, or on the next start.
 
-A killed process leaves its folder behind, possibly with a token. Each folder has a lock, which the
-kernel releases with the process. A new folder removes the unlocked ones beside it.
+A killed process leaves its directory behind, possibly containing a token. Each directory has a lock
+that the kernel releases when the process exits. Creating a directory removes its unlocked siblings.
 """
 
 import contextlib
@@ -18,16 +18,16 @@ from typing import Final
 
 PREFIX: Final = "smartgw-run-"
 ENDPOINT_FILE: Final = "endpoint"
-"""Tells commands the address of a gateway's internal listener, and the id of its installation."""
+"""The file from which CLI commands read the internal listener's address and the installation id."""
 _LOCK: Final = "lock"
 _MAKING_SECONDS: Final = 60.0
-"""A folder without a lock is younger than this, or its process was killed while it made it."""
+"""A directory that has no lock file after this long was abandoned while it was being created."""
 
 
 class ScratchFolder(contextlib.AbstractContextManager["ScratchFolder"]):
-    """A new private folder at `path`. Call `remove`, or use it in a `with` statement.
+    """A new private directory at `path`. Call `remove`, or use it as a context manager.
 
-    `parent` is the system's temporary folder by default. Raises OSError.
+    `parent` defaults to the system's temporary directory. Raises OSError.
     """
 
     def __init__(self, parent: Path | None = None) -> None:
@@ -37,11 +37,11 @@ class ScratchFolder(contextlib.AbstractContextManager["ScratchFolder"]):
         fresh = self.path / f"{_LOCK}.new"
         self._lock = os.open(fresh, os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
         fcntl.flock(self._lock, fcntl.LOCK_EX)
-        # Held before it has the name by which others find it.
+        # Acquire the lock before renaming, so that other processes never see it unlocked.
         fresh.rename(self.path / _LOCK)
 
     def remove(self) -> None:
-        """Remove the folder and its content. Further calls do nothing."""
+        """Remove the directory and its contents. Safe to call more than once."""
         if self._lock >= 0:
             shutil.rmtree(self.path, ignore_errors=True)
             os.close(self._lock)
@@ -57,7 +57,7 @@ class ScratchFolder(contextlib.AbstractContextManager["ScratchFolder"]):
 
 
 def remove_left(parent: Path) -> None:
-    """Remove the folders in `parent` whose processes have ended."""
+    """Remove the directories in `parent` whose processes have exited."""
     for path in parent.glob(f"{PREFIX}*"):
         with contextlib.suppress(OSError):
             status = path.lstat()
@@ -66,7 +66,7 @@ def remove_left(parent: Path) -> None:
 
 
 def folders_in_use(users: Collection[int]) -> list[Path]:
-    """Return the private folders of the running processes of these users."""
+    """Return the private directories of these users' running processes."""
     found = []
     for path in Path(tempfile.gettempdir()).glob(f"{PREFIX}*"):
         with contextlib.suppress(OSError):
@@ -93,8 +93,8 @@ def _is_left(path: Path, changed: float) -> bool:
 
 
 def write_private(path: Path, text: str) -> None:
-    """Write a file atomically that only its owner can read. Raises OSError."""
-    # One name for all: what a kill leaves there, the next write takes away.
+    """Atomically write a file that only its owner can read. Raises OSError."""
+    # Use a fixed temporary name, so that the next write cleans up after a killed process.
     fresh = path.with_name(f"{path.name}.new")
     fresh.unlink(missing_ok=True)
     descriptor = os.open(fresh, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)

@@ -16,7 +16,8 @@ from smartgw.base.telemetry.labels import TokenFault, TokenKind, TunnelEnd
 from smartgw_hosts.protocol.challenge import Proof
 from smartgw_hosts.tunnel.opening import OpeningFault
 
-# Seconds. Fine below a millisecond, where the gateway's own cost shows; the last is a deadline.
+# Bucket bounds in seconds. They start below a millisecond to show the gateway's own overhead, and
+# end at the default timeout.
 _DURATIONS: Final = (
     0.0005,
     0.001,
@@ -35,14 +36,14 @@ _DURATIONS: Final = (
     30.0,
 )
 
-# Without slots, which the compiler gives its classes anyhow and cannot have made for it.
+# No `slots=True`: mypyc does not support it, and compiled classes have fixed attributes anyway.
 
 
 @dataclass(eq=False)
 class Histogram:
-    """Counts observations by size.
+    """Counts observations in buckets.
 
-    `bounds` ascend, and `counts` has one more element for larger values.
+    `bounds` are in ascending order, and `counts` has an extra bucket for larger values.
     """
 
     bounds: tuple[float, ...] = _DURATIONS
@@ -51,7 +52,7 @@ class Histogram:
 
     def __post_init__(self) -> None:
         if not self.bounds or any([a >= b for a, b in pairwise(self.bounds)]):
-            raise ValueError(f"bounds must rise: {self.bounds}")
+            raise ValueError(f"bounds must be strictly increasing: {self.bounds}")
         self.counts = self.counts or [0] * (len(self.bounds) + 1)
 
     def observe(self, value: float) -> None:
@@ -67,7 +68,7 @@ class Histogram:
 
 
 class StoreFault(StrEnum):
-    """Why the store of the rate limits could not be used. Metrics and status show it."""
+    """Why Redis could not be used for rate limiting. Appears in metrics and the status."""
 
     NOT_TRIED = "not_tried"
     REFUSED = "refused"

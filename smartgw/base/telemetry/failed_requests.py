@@ -1,4 +1,4 @@
-"""Keeps the last requests that went wrong, to find them by id, app or host (contract 17.10)."""
+"""Stores recent failed requests for lookup by id, app or host (contract 17.10)."""
 
 import heapq
 from collections import deque
@@ -7,23 +7,23 @@ from itertools import islice
 from typing import Final, NamedTuple
 
 SLOW: Final = 1.0
-"""Seconds from which an answer is among them, although it is no error."""
+"""Responses that take at least this many seconds are recorded even if they succeed."""
 MAX_EACH: Final = 1000
 MAX_PATH: Final = 200
 
 
 class WrongRequest(NamedTuple):
-    """A request that failed, was refused or took long.
+    """A request that failed, was rejected or was slow.
 
-    `started` is monotonic. Query, bodies and credentials are not kept.
+    `started` is a monotonic time. Query strings, bodies and credentials are not stored.
 
     Attributes:
-        kind: the reason of an error of ours, else `app_error` or `slow`.
-        status: 0 if the client left before an answer.
-        app_id, host_id, cluster: "" if it got to none.
-        sender: the cluster that forwarded it to this one, or "".
-        attempts: the hosts and clusters that were tried.
-        cause: why a login service failed, else "".
+        kind: The reason of a gateway error, or else `app_error` or `slow`.
+        status: The HTTP status, or 0 if the client disconnected before the response.
+        app_id, host_id, cluster: Empty if the request did not reach one.
+        sender: The cluster that forwarded the request, or empty.
+        attempts: The number of hosts and clusters that were tried.
+        cause: Why the authentication service failed, or empty.
     """
 
     kind: str
@@ -44,20 +44,20 @@ class WrongRequest(NamedTuple):
 
 
 class RequestBook:
-    """Keeps 1,000 requests of each kind, so that many of one do not push out the others."""
+    """Stores the last 1,000 requests of each kind, so that one kind cannot evict the others."""
 
     def __init__(self) -> None:
         self._kinds: dict[str, deque[WrongRequest]] = {}
 
     def add(self, requests: Iterable[WrongRequest]) -> None:
-        """Add requests, the oldest first."""
+        """Add requests, oldest first."""
         for request in requests:
             self._kinds.setdefault(request.kind, deque(maxlen=MAX_EACH)).append(request)
 
     def find(
         self, most: int, *, request_id: str = "", app_id: str = "", host_id: str = ""
     ) -> list[WrongRequest]:
-        """Return at most `most` requests, the newest first. An empty text means any."""
+        """Return up to `limit` requests, newest first. Empty filters match every request."""
 
         def of(kept: Iterable[WrongRequest]) -> Iterator[WrongRequest]:
             for one in kept:

@@ -11,7 +11,7 @@ class TokenKind(StrEnum):
 
 
 class TokenFault(StrEnum):
-    """Why a forward token is refused (contract 4.5)."""
+    """Why a forward token was rejected (contract 4.5)."""
 
     SEVERAL = "several"
     NO_LINK = "no_link"
@@ -24,13 +24,13 @@ class TokenFault(StrEnum):
 
 
 class TunnelEnd(StrEnum):
-    """Why a tunnel has ended."""
+    """Why a tunnel was closed."""
 
     DRAINED = "drained"
-    """The host or this gateway ends."""
+    """The host or this gateway is shutting down."""
     REPLACED = "replaced"
-    """The host has a newer process, or joins in another way."""
+    """The host restarted, or switched to another way of connecting."""
     LOST = "lost"
-    """The connection broke, or the host was silent."""
+    """The connection broke, or the host stopped responding."""
     REVOKED = "revoked"
-    """The host lost its enrollment."""
+    """The host's enrollment was revoked."""

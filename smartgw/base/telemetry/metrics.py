@@ -22,9 +22,9 @@ _LABEL = re.compile(r"(?!__)[a-zA-Z_][a-zA-Z0-9_]*\Z")
 
 @dataclass(frozen=True, slots=True)
 class Family:
-    """One metric: its name, a sentence that describes it, and its samples by labels.
+    """A metric family: its name, help text, type, and samples keyed by labels.
 
-    The samples of a histogram are `Histogram` objects, others are numbers.
+    Histogram samples are `Histogram` objects, and all other samples are numbers.
     """
 
     name: str
@@ -55,7 +55,7 @@ def by_label(
 
 
 def render(families: Iterable[Family]) -> str:
-    """Return the exposition of these metrics in their order. Raises ValueError as `lines` does."""
+    """Render metrics in the Prometheus text format. Raises ValueError for an invalid metric."""
     return "".join(f"{line}\n" for line in lines(families))
 
 
@@ -67,13 +67,13 @@ def lines(families: Iterable[Family]) -> Iterator[str]:
     seen: set[str] = set()
     for family in families:
         if not _NAME.match(family.name) or family.name in seen:
-            raise ValueError(f"bad or repeated metric name {family.name!r}")
+            raise ValueError(f"invalid or duplicate metric name {family.name!r}")
         seen.add(family.name)
         yield f"# HELP {family.name} {_help(family.help)}"
         yield f"# TYPE {family.name} {family.kind}"
         for labels, value in family.samples.items():
             if isinstance(value, Histogram) != (family.kind == "histogram"):
-                raise ValueError(f"{family.name} is a {family.kind}, its sample is {value!r}")
+                raise ValueError(f"{family.name} is a {family.kind}, but has the sample {value!r}")
             if isinstance(value, Histogram):
                 yield from _histogram(family.name, labels, value)
             else:

@@ -12,9 +12,9 @@ from smartgw.base.table_quota import TableQuota
 from smartgw.base.telemetry.counters import Histogram
 
 MAX_LABEL_SETS: Final = 500
-"""Label combinations of one tenant."""
+"""The maximum number of label combinations per tenant."""
 MAX_CLIENT_NAMES: Final = 20
-"""Model names of one app that come from clients instead of the app's record."""
+"""The maximum number of client-supplied model names per app, not counting configured names."""
 _GUARANTEED_LABEL_SETS: Final = 32
 _OTHER: Final = "(other)"
 
@@ -77,7 +77,7 @@ class CallReport:
 
 
 class ModelLabels(NamedTuple):
-    """Identifies the histograms of a call. See `CallReport` for the fields."""
+    """The labels that identify a call's histograms. See `CallReport` for the fields."""
 
     app_id: str
     model: str

@@ -1,4 +1,4 @@
-"""What came of a request: one outcome of a closed set (contract 13.21)."""
+"""Classifies each request into one of a fixed set of outcomes (contract 13.21)."""
 
 from enum import StrEnum
 from typing import TYPE_CHECKING, Final
@@ -10,27 +10,27 @@ if TYPE_CHECKING:
 
 
 class RequestOutcome(StrEnum):
-    """What came of a request."""
+    """The outcome of a request."""
 
     SERVED = "served"
     APP_ERROR = "app_error"
-    """The app answered with a status of 500 and above."""
+    """The app responded with a 5xx status."""
     CLIENT_ERROR = "client_error"
     UNAUTHORIZED = "unauthorized"
     UNKNOWN = "unknown"
-    """No app has this hostname, or no catalog this model."""
+    """The hostname or the model is unknown."""
     LIMITED = "limited"
-    """The caller is over its own limit or budget."""
+    """The caller exceeded its rate limit or budget."""
     SHED = "shed"
-    """The gateway or the hosts have no room."""
+    """The gateway or the hosts are overloaded."""
     NO_CAPACITY = "no_capacity"
     FAILED = "failed"
     TIMED_OUT = "timed_out"
     CANCELLED = "cancelled"
-    """The client left, or did not take its answer."""
+    """The client disconnected or stopped reading the response."""
     OFF = "off"
     NOT_READY = "not_ready"
-    """The gateway lacks what it takes to decide."""
+    """The gateway lacks the data that it needs to handle the request."""
 
 
 _REASONS: Final = {
@@ -107,13 +107,13 @@ _REASONS: Final = {
     RequestOutcome.SERVED: (Reason.HTTPS_REQUIRED,),
 }
 OF_REASON: Final = {reason: outcome for outcome, some in _REASONS.items() for reason in some}
-"""The outcome of an answer or end of the gateway's own."""
+"""Maps the reason of a gateway error to the request's outcome."""
 
 
 def outcome_of(status: int, reason: str | None) -> RequestOutcome:
     """Return the outcome of a request.
 
-    `status` is the one that was sent, or 0. `reason` is that of an error of the gateway's own.
+    `status` is the response status, or 0 if none was sent. `reason` is set for gateway errors.
     """
     if reason is not None:
         return OF_REASON[Reason(reason)]

@@ -1,4 +1,4 @@
-"""Problem types, the faults that components report, and the problems that operators read."""
+"""Problem types, the findings that components report, and the problems shown to operators."""
 
 from collections.abc import Callable, Iterable, Mapping
 from collections.abc import Set as AbstractSet
@@ -9,14 +9,14 @@ from typing import Final, TypeVar
 T = TypeVar("T")
 
 MAX_PROBLEMS: Final = 200
-"""Problems that a gateway follows at once."""
+"""The maximum number of problems that a gateway tracks at once."""
 
 
 class Severity(StrEnum):
     """How urgent a problem is (17.2).
 
-    `critical`: clients get errors or wrong answers now. `warning`: one more fault, or time alone,
-    leads there. `info`: nobody needs to wake up.
+    `critical`: clients are getting errors or incorrect responses. `warning`: another failure, or
+    just the passage of time, would make it critical. `info`: nobody needs to be paged.
     """
 
     CRITICAL = "critical"
@@ -25,7 +25,7 @@ class Severity(StrEnum):
 
     @property
     def rank(self) -> int:
-        """0 for the most urgent."""
+        """The sort order, with 0 as the most urgent."""
         return _SEVERITIES.index(self)
 
 
@@ -45,14 +45,14 @@ class SubjectKind(StrEnum):
 
 
 OF_THE_GATEWAY: Final = frozenset({SubjectKind.GATEWAY, SubjectKind.BUS, SubjectKind.STORE})
-"""What anyone who reaches `/readyz` may read about: never apps, domains or clients (17.1)."""
+"""Subjects that the unauthenticated `/readyz` may reveal: never apps, domains or clients (17.1)."""
 _OF_ALL_APPS: Final = OF_THE_GATEWAY | {SubjectKind.CLUSTER}
 
 
 def urgency(severity: Severity, requests: int, kind: str) -> tuple[int, int, bool]:
-    """Return the key that sorts problems: by severity, then by requests affected (17.2).
+    """Return the sort key for problems: by severity, then by affected requests (17.2).
 
-    Of equal ones, what concerns all apps comes first. It may be the cause of the others (17.3).
+    On a tie, problems that affect all apps come first, because they may be the root cause (17.3).
     """
     return severity.rank, -requests, kind not in _OF_ALL_APPS
 
@@ -63,11 +63,11 @@ def same_problems(
     """Group the reports of several gateways by the problem that they describe.
 
     Reports with the same id and subject are one problem, even if the numbers in their messages
-    differ. So are the same messages about different gateways, which have one cause, such as a file
-    that all of them read.
+    differ. Identical messages about different gateways are also grouped, because they share a
+    cause, such as a common file.
 
     Args:
-        identify: returns a report's id, the kind and name of its subject, and its message.
+        identify: Returns a report's id, subject kind, subject name and message.
     """
     by_subject: dict[tuple[str, str, str], list[T]] = {}
     for report in reports:
@@ -82,7 +82,7 @@ def same_problems(
 
 @dataclass(frozen=True, slots=True, order=True)
 class Subject:
-    """What a problem is about."""
+    """The resource that a problem is about."""
 
     kind: str
     name: str
@@ -95,16 +95,16 @@ class Subject:
 class ProblemType:
     """A kind of problem. List it in `Feature.problems`, and add a section to docs/runbooks.md.
 
-    The three texts are format strings. Their fields are the facts of a fault, and `gateway`.
+    The three texts are format strings that can use a finding's `facts` and `gateway`.
 
     Attributes:
-        id: the stable name in the API, metrics and logs, and the anchor of the runbook section.
-        severity: applies unless a fault has its own.
-        message: what is wrong.
-        effect: what clients notice.
-        next: what the operator should do.
-        caused_by: the problem is hidden while one of these is present, whatever its subject.
-        symptom: the problem is hidden while another fault `affects` its subject.
+        id: The stable name in the API, metrics and logs, and the anchor of the runbook section.
+        severity: The default severity, which a finding can override.
+        message: Describes what is wrong.
+        effect: Describes the impact on clients.
+        next: The suggested action for the operator.
+        caused_by: The problem is hidden while any of these is present, whatever its subject.
+        symptom: The problem is hidden while another finding `affects` its subject.
     """
 
     id: str
@@ -118,16 +118,16 @@ class ProblemType:
 
 @dataclass(frozen=True, slots=True)
 class PartFault:
-    """One occurrence of a problem type, as a component reports it.
+    """One occurrence of a problem type, as reported by a component.
 
     Attributes:
-        facts: the values in the text.
-        subject: None for the gateway itself.
-        severity: None for that of the type.
-        requests: how many requests it has affected, to sort by.
-        affects: other subjects whose problems this one explains.
-        apps: like `affects`, but the ids of apps, which may be very many.
-        alone: it cannot follow from a problem of the whole gateway.
+        facts: The values for the placeholders in the problem's texts.
+        subject: The affected resource, or None for the gateway itself.
+        severity: Overrides the severity of the problem type.
+        requests: The number of affected requests, used for sorting.
+        affects: Other subjects whose problems this finding explains.
+        apps: Like `affects`, but a potentially very large set of app ids.
+        independent: The finding cannot be caused by a gateway-wide problem.
     """
 
     type: ProblemType
@@ -142,7 +142,9 @@ class PartFault:
 
 @dataclass(frozen=True, slots=True)
 class Problem:
-    """A problem for operators. `effect` is what clients notice, `next` what to do now."""
+    """A problem as shown to operators. `effect` is the client impact, and `next` the
+    suggested fix.
+    """
 
     id: str
     subject: Subject
@@ -154,12 +156,12 @@ class Problem:
 
     @property
     def key(self) -> tuple[str, Subject]:
-        """What makes it the same problem, however its numbers change."""
+        """The problem's identity, which stays the same when the numbers in its message change."""
         return self.id, self.subject
 
 
 def described(fault: PartFault, own: Subject) -> Problem:
-    """Fill in the texts of a fault. `own` is the gateway itself."""
+    """Render a finding as a problem. `gateway` is the default subject."""
     facts = {"gateway": own.name.rpartition("/")[2], **fault.facts}
     return Problem(
         fault.type.id,

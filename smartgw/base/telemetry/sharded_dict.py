@@ -1,4 +1,4 @@
-"""A large mutable map that grows without a pause."""
+"""A large mutable map that grows without long pauses."""
 
 from collections.abc import Iterator
 from itertools import chain
@@ -11,7 +11,9 @@ _SHARDS: Final = 1021
 
 
 class ShardedDict(Generic[V]):
-    """Values by name, in many dicts. One dict with 175,000 names took 20 ms to grow."""
+    """A map split across many dicts, because resizing a single dict of 175,000 names takes
+    20 ms.
+    """
 
     __slots__ = ("_shards",)
 
@@ -19,7 +21,7 @@ class ShardedDict(Generic[V]):
         self._shards: list[dict[str, V]] = [{} for _ in range(_SHARDS)]
 
     def shard(self, name: str) -> dict[str, V]:
-        """Return the dict in which to read or change this name."""
+        """Return the shard that holds this name."""
         return self._shards[hash(name) % _SHARDS]
 
     def __contains__(self, name: str) -> bool:

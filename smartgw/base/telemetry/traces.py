@@ -1,6 +1,6 @@
-"""The spans of a request: its own, and one for each attempt (contract 17.27).
+"""Builds the spans of a request: a server span, and a client span per attempt (contract 17.27).
 
-Follows W3C Trace Context and the JSON form of OTLP.
+Follows W3C Trace Context and the JSON encoding of OTLP.
 """
 
 import re
@@ -9,7 +9,7 @@ from typing import Any, Final
 from smartgw_hosts.http.heads import RequestHead
 
 _FIELD: Final = b"traceparent:"
-# Versions after 00 may have more at the end. Ids of zeros alone are invalid.
+# Versions after 00 may append more fields. All-zero ids are invalid.
 _PARENT: Final = re.compile(
     rb"(?!ff|00.{54})[0-9a-f]{2}-(?!0{32})([0-9a-f]{32})-(?!0{16})([0-9a-f]{16})-([0-9a-f]{2})(?:-.*)?"
 )
@@ -17,12 +17,12 @@ _SERVER, _CLIENT, _FAILED = 2, 3, 2
 
 
 class Trace:
-    """A sampled request, until its spans are sent.
+    """The trace state of a sampled request, held until its spans are exported.
 
     Attributes:
-        parent: the span that the client has sent, empty if there is none.
-        span: the id of the request's own span. The attempts have those after it.
-        attempts: the start of each, as a monotonic time, and its host or cluster.
+        parent: The parent span id sent by the client, or empty.
+        span: The id of the server span. Attempts use the ids that follow it.
+        attempts: The monotonic start time and the host or cluster of each attempt.
     """
 
     __slots__ = ("attempts", "parent", "span", "trace_id")
@@ -34,7 +34,7 @@ class Trace:
         self.attempts: list[tuple[float, str]] = []
 
     def sent(self, request: RequestHead) -> RequestHead:
-        """Return a request as the present attempt sends it, with itself as the parent."""
+        """Return the request with a traceparent header that refers to the current attempt."""
         span = self._id(len(self.attempts))
         lines = [line for line in request.lines if line[: len(_FIELD)].lower() != _FIELD]
         lines.append(f"traceparent: 00-{self.trace_id}-{span}-01".encode())
@@ -43,12 +43,12 @@ class Trace:
     def spans(
         self, started: float, ended: float, facts: dict[str, Any], offset: float
     ) -> list[Any]:
-        """Return the spans for OTLP.
+        """Return the spans in OTLP format.
 
         Args:
-            started, ended: when the request was, as monotonic times.
-            facts: attributes of the request.
-            offset: the difference between Unix time and monotonic time.
+            started, ended: The request's start and end, as monotonic times.
+            facts: The request's span attributes.
+            offset: The difference between Unix time and monotonic time.
         """
         method = facts["http.request.method"]
         failed = facts["http.response.status_code"] >= 500
@@ -111,7 +111,7 @@ class Trace:
 
 
 def read_parent(sent: bytes) -> tuple[str, str, bool] | None:
-    """Return the ids of trace and parent, and whether it is sampled. None if it is invalid."""
+    """Parse a traceparent value into trace id, parent id and sampled flag, or None if invalid."""
     found = _PARENT.fullmatch(sent)
     if found is None:
         return None
@@ -119,7 +119,7 @@ def read_parent(sent: bytes) -> tuple[str, str, bool] | None:
 
 
 def attributes(facts: dict[str, Any]) -> list[dict[str, Any]]:
-    """Return attributes for OTLP, without empty ones."""
+    """Convert attributes to OTLP format, omitting empty values."""
     return [
         {
             "key": key,

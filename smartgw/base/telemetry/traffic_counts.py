@@ -1,4 +1,4 @@
-"""Counts requests by app and host, in the batches in which the access log takes them (17.8)."""
+"""Counts requests by app and host, in the same batches as the access log (17.8)."""
 
 from collections import deque
 from collections.abc import Mapping
@@ -11,33 +11,34 @@ from smartgw.base.telemetry.failed_requests import WrongRequest
 from smartgw.base.telemetry.model_counts import ModelHistograms, ModelLabels
 
 MAX_KEYS: Final = 1000
-"""Rows of one tenant in each table of `TrafficCounts`, between two reports."""
+"""The maximum number of rows per tenant in each `TrafficCounts` table between two reports."""
 MAX_WRONG: Final = 5000
 _SECTION_BITS: Final = 1024
 _SECTION_BYTES: Final = 64
 ANONYMOUS: Final = "(anonymous)"
 UNKNOWN: Final = "(unknown)"
 OTHER: Final = "(other)"
-"""Stand for callers without a credential, with a wrong one, and for those without a row of their
-own."""
+"""Placeholder names for callers with no credential, with an invalid credential, or over the row
+limit.
+"""
 CallKey = tuple[str, str, int, bool, str]
 """App id, caller, status, whether the gateway rejected the request with a 4xx, and model."""
 SideKey = tuple[str, int, bool]
-"""Id and step of a rollout, and whether a request had its new rules."""
+"""Rollout id, step, and whether the request used the new rules."""
 
 
-# Without slots, which the compiler gives its classes anyhow and cannot have made for it.
+# No `slots=True`: mypyc does not support it, and compiled classes have fixed attributes anyway.
 
 
 @dataclass(eq=False)
 class HostCounts:
-    """The requests of one app at one host.
+    """Request counts for one app on one host.
 
     Attributes:
-        failed: answers of the app itself with a status of 500 or more.
-        statuses: requests by the first digit of the status, 0 without a response.
-        seconds: the sum of the durations in `times`.
-        times: requests by duration. In bucket n, the square of the milliseconds has n bits.
+        failed: The number of 5xx responses from the app itself.
+        statuses: Requests by the first digit of the status, or 0 if there was no response.
+        seconds: The sum of the durations in `times`.
+        times: A latency histogram. In bucket n, the square of the milliseconds has n bits.
     """
 
     requests: int = 0
@@ -58,7 +59,7 @@ class HostCounts:
             times[bucket] = times.get(bucket, 0) + sign * count
 
     def add_requests(self, other: "HostCounts") -> None:
-        """Add requests that no host of this cluster answered, without failures and durations."""
+        """Add requests that no local host served, ignoring their failures and durations."""
         self.requests += other.requests
         for digit, count in enumerate(other.statuses):
             self.statuses[digit] += count
@@ -66,24 +67,24 @@ class HostCounts:
 
 @dataclass(eq=False)
 class TrafficCounts:
-    """The counts of a period.
+    """Traffic counts for one reporting period.
 
     Attributes:
-        hosts: by app id and host id. The host is "" if none of this cluster answered: then another
-            cluster did, or the gateway itself.
-        errors: errors of the gateway, by app id and reason.
-        forwards: requests that other clusters answered for this one, by cluster.
-        refused: requests over the rate limit, by app id and client.
-        unanswered: requests that a host received but did not respond to, by app id and host id.
-        upstreams: requests by app id, route and upstream, if the app's rules chose these.
-        calls: requests, units, input, cached input and output tokens, calls with an estimated cost,
-            and the cost, by `CallKey`. Only for apps that identify callers or have budgets.
-        models: the histograms of model calls.
-        wrong: the last requests that went wrong. `add` leaves them out.
-        sections: by app id, the `section_bit` of some served requests.
-        sides: the requests for apps in rollouts, and those that went wrong, by `SideKey`.
-        tenants: the tenant of each counted app. It stays empty if there is only one tenant.
-        quotas: the rows that each tenant holds, by the name of the table.
+        hosts: Requests by app id and host id. The host is "" if another cluster or the gateway
+            itself responded.
+        errors: Gateway errors by app id and reason.
+        forwards: Requests served by other clusters, by cluster.
+        refused: Rate-limited requests by app id and client.
+        unanswered: Requests that a host received but did not respond to, by app id and host id.
+        upstreams: Requests by app id, route and upstream, for apps with routing rules.
+        calls: Requests, units, input, cached input and output tokens, calls with an estimated
+            cost, and the cost, by `CallKey`. Only for apps that identify callers or have budgets.
+        models: The histograms of model calls.
+        failed_requests: The most recent failed requests. `add` does not merge them.
+        sections: The `section_bit` values of a sample of served requests, by app id.
+        variants: Total and failed requests for apps in rollouts, by `VariantKey`.
+        tenants: The tenant of each counted app. It stays empty if there is only one tenant.
+        quotas: The rows that each tenant holds, by table name.
     """
 
     hosts: dict[tuple[str, str], HostCounts] = field(default_factory=dict)
@@ -103,13 +104,13 @@ class TrafficCounts:
     def count(
         self, app_id: str, host_id: str, status: int, duration: float, *, answered: bool = True
     ) -> None:
-        """Count a request. `duration` is in seconds. `answered`: the app did so, somewhere."""
+        """Count a request. `duration` is in seconds; `answered` means that the app responded."""
         host = self._host((app_id, host_id))
         if host is None:
             return
         host.requests += 1
         host.statuses[status // 100] += 1
-        # A WebSocket lasts as long as both sides like, and a client that left waited for nothing.
+        # The duration of a WebSocket or of an abandoned request says nothing about latency.
         if answered and status >= 200:
             if status >= 500:
                 host.failed += 1
@@ -128,7 +129,7 @@ class TrafficCounts:
         self._count("refused", self.refused, (app_id, client), count)
 
     def fail(self, app_id: str, reason: str) -> None:
-        """Count an error of the gateway."""
+        """Count a gateway error."""
         self._count("errors", self.errors, (app_id, reason), 1)
 
     def count_unanswered(self, app_id: str, host_id: str) -> None:
@@ -136,11 +137,11 @@ class TrafficCounts:
         self._count("unanswered", self.unanswered, (app_id, host_id), 1)
 
     def choose(self, app_id: str, route: str, upstream: str) -> None:
-        """Count a request that got an upstream of a route."""
+        """Count a request that a route sent to an upstream."""
         self._count("upstreams", self.upstreams, (app_id, route, upstream), 1)
 
     def call(self, key: CallKey, numbers: list[int]) -> None:
-        """Add numbers of `calls`."""
+        """Add usage numbers to a row of `calls`."""
         known = self.calls.get(key)
         if known is None:
             app_id, _, status, refused, model = key
@@ -163,17 +164,19 @@ class TrafficCounts:
         return self.models[labels]
 
     def side(self, key: SideKey, requests: int, wrong: int) -> None:
-        """Add numbers of `sides`."""
+        """Count requests and failures for a rollout variant."""
         known = self.sides.setdefault(key, [0, 0])
         known[0] += requests
         known[1] += wrong
 
     def forward(self, cluster: str, count: int = 1) -> None:
-        """Count requests that another cluster answered."""
+        """Count requests that another cluster served."""
         self.forwards[cluster] = self.forwards.get(cluster, 0) + count
 
     def add(self, other: "TrafficCounts") -> "TrafficCounts":
-        """Add other counts to these, as far as there is room. Return what was added."""
+        """Merge other counts into these, within the row limits. Return the counts that
+        were added.
+        """
         added = TrafficCounts()
         self.tenants.update(other.tenants)
         for call, numbers in other.calls.items():
@@ -236,7 +239,7 @@ def section_bit(method: bytes, target: bytes) -> int:
 
 
 def add_up(counts: dict[str, int], name: str, step: int) -> None:
-    """Add `step`. A name whose count is 0 is left out."""
+    """Add `step` to a count, and remove the entry when it reaches zero."""
     left = counts.get(name, 0) + step
     if left:
         counts[name] = left
@@ -250,9 +253,9 @@ def median_ms(times: Mapping[int, float]) -> float:
 
 
 def quantile_ms(times: Mapping[int, float], share: float) -> float:
-    """Return the duration that this share of requests stays below, in milliseconds.
+    """Return a latency quantile in milliseconds.
 
-    It is the middle of its bucket, and 0 without requests.
+    The result is the midpoint of the quantile's bucket, or 0 if there are no requests.
     """
     left = sum(times.values()) * share
     for bucket, count in sorted(times.items()):

@@ -1,7 +1,7 @@
-"""Assigns the operations to the two listeners of the API (contract 10.1, 10.2).
+"""Assigns API operations to the two API listeners (contract 10.1, 10.2).
 
-The internal listener has all operations. The gateway's own hostnames have the public ones, and
-those that change state unless the settings disable them there.
+The internal listener serves all operations. The gateway's own hostnames serve the public
+operations, and also the control operations unless the settings disable them there.
 """
 
 import asyncio
@@ -40,22 +40,22 @@ DESCRIPTION = Operation(
     "openapi",
     "GET",
     "/api/v3/openapi.json",
-    "This description",
-    "OpenAPI 3.1 of what is served at this listener.",
+    "Get the OpenAPI document",
+    "Returns the OpenAPI 3.1 document for the operations served on this listener.",
     "gateway",
     Access.OPEN,
-    (ResponseSpec(200, "The description."),),
+    (ResponseSpec(200, "The OpenAPI document."),),
 )
 
 
 class Api:
-    """Builds the applications of both listeners from the routes of the core and the features.
+    """Builds the aiohttp applications for both listeners from the core and feature routes.
 
     Attributes:
-        routes: the operations of the core and of all features.
-        admission, authenticate_gateway: see `AccessGuard`. Features may replace them.
-        is_served: returns whether a listener has an operation. Its second argument is True for the
-            internal listener. A feature may replace it to restrict the API.
+        routes: The operations of the core and of all features.
+        admission, authenticate_gateway: See `AccessGuard`. Features may replace them.
+        is_served: Returns whether a listener serves an operation. Its second argument is True for
+            the internal listener. A feature may replace it to restrict the API.
     """
 
     def __init__(self, context: Context) -> None:
@@ -74,7 +74,7 @@ class Api:
         self.routes: tuple[Bound, ...] = ()
 
     def collect_routes(self) -> None:
-        """Fill `routes`. Call it once all features exist."""
+        """Populate `routes`. Call this after all features have been created."""
         context = self._context
         observed = Observed(context, self.relay)
         self.routes = (
@@ -136,9 +136,9 @@ def application(
     metering: Metering,
     foreign: Middleware | None = None,
 ) -> web.Application:
-    """Return the application for these operations.
+    """Build the aiohttp application for these operations.
 
-    `foreign` refuses foreign pages at the internal listener.
+    `origin_check` is the middleware that rejects cross-origin requests on the internal listener.
     """
     origin = () if foreign is None else (foreign,)
     meter = metering.middleware(internal=foreign is not None)
@@ -151,11 +151,11 @@ def application(
 
 
 def _no_foreign_page(host: str, origins: Callable[[], Collection[str]]) -> Middleware:
-    """Refuse requests from pages of other sites and ports (CSRF, DNS rebinding).
+    """Return middleware that rejects cross-origin requests (CSRF, DNS rebinding).
 
-    Only browsers send `Origin`. With DNS rebinding, `Host` has the name of the page's site. An IP
-    address or localhost is never the name of a site. `origins` returns those of proxies in front of
-    the operators' page.
+    Only browsers send `Origin`. In a DNS rebinding attack, `Host` contains the attacker's domain,
+    never an IP address or localhost. `origins` returns the origins of proxies in front of the
+    dashboard.
     """
     names = {"localhost", host.lower()}
 
@@ -167,11 +167,13 @@ def _no_foreign_page(host: str, origins: Callable[[], Collection[str]]) -> Middl
             name = _hostname(value)
             if name not in named and not is_address(name):
                 raise ApiError(
-                    403, "foreign_host", "name the internal listener by its IP address or localhost"
+                    403,
+                    "foreign_host",
+                    "use an IP address or localhost to reach the internal listener",
                 )
         own = {f"http://{value.lower()}" for value in hosts}
         if {*request.headers.getall("Origin", ())} - own - {*origins()}:
-            message = "the internal listener is for no web page but its own"
+            message = "the internal listener does not accept cross-origin requests"
             raise ApiError(403, "foreign_origin", message)
         return await handler(request)
 
@@ -186,7 +188,7 @@ def _hostname(host: str) -> str:
 def _described(
     bounds: Sequence[Bound], features: Sequence[Feature], *, internal: bool
 ) -> tuple[Bound, ...]:
-    """Add the operation that returns the OpenAPI description, which is created on first use."""
+    """Add the operation that serves the OpenAPI document, which is generated on first use."""
     operations = [*(operation for operation, _ in bounds), DESCRIPTION]
     made: list[str] = []
 
@@ -195,7 +197,7 @@ def _described(
 
     async def describe(call: Call) -> web.Response:
         if not made:
-            # In a thread: schemas of all models take longer than traffic may wait.
+            # Generating all schemas takes long enough to stall traffic, so use a thread.
             await asyncio.to_thread(make)
         response = json_body(made[0])
         response.headers["Cache-Control"] = "max-age=60"

@@ -1,7 +1,7 @@
 """Writes the audit log: one JSON line for each change (10.1).
 
-The line is written before the response is sent. A failure to write is counted and reported, but
-does not undo the change. The log has no secrets. A file that was moved away is created again.
+The line is written before the response is sent. A write failure is counted and reported, but does
+not undo the change. The log contains no secrets. The file is recreated after rotation.
 """
 
 import asyncio
@@ -27,7 +27,7 @@ MAX_LINE: Final = 64 << 10
 """Maximum length in bytes. A longer line omits `before` and `after`."""
 _MAX_WAITING: Final = 256
 _TIMEOUT: Final = 2.0
-"""Seconds that a change waits for its line. A slower disk writes it later."""
+"""Seconds that a request waits for its audit line. On a slower disk, the line is written later."""
 
 _Lines = Sequence[Mapping[str, Any]]
 _log = logging.getLogger(__name__)
@@ -36,7 +36,7 @@ _log = logging.getLogger(__name__)
 class Audit:
     """Writes to `sink`: "stderr", "stdout", "off" or a path. `written` and `lost` count lines.
 
-    `on_change` is called with each change, also without a sink.
+    `on_change` is called for every change, even if the sink is "off".
     """
 
     def __init__(
@@ -56,12 +56,12 @@ class Audit:
         self._waiting = 0
         self._lines: queue.SimpleQueue[tuple[_Lines, Callable[[str], None]] | None]
         self._lines = queue.SimpleQueue()
-        # Not of a pool: a sink that takes nothing must hold up neither others nor the end.
+        # Use a dedicated daemon thread, so that a blocked sink cannot stall other work or shutdown.
         self._thread = threading.Thread(target=self._write, name="audit", daemon=True)
         self._running = False
 
     def close(self) -> None:
-        """End the thread after it has written all lines."""
+        """Stop the writer thread once it has written all queued lines."""
         if self._running:
             self._lines.put(None)
 
@@ -74,9 +74,9 @@ class Audit:
         before: Any,
         after: Any,
     ) -> None:
-        """Write a line for an action, such as "app.replace", on `subject`.
+        """Write an audit line for an action, such as "app.replace", on `subject`.
 
-        `before` and `after` are JSON values. Never raises an error of the disk.
+        `before` and `after` are JSON values. I/O errors are logged instead of raised.
         """
         changed = " ".join(dict.fromkeys(subject.values())) or self._names["gateway"]
         line = self._noted(caller, request_id, action, changed, before, after)
@@ -85,20 +85,20 @@ class Audit:
     async def note_all(
         self, caller: Caller, request_id: str, action: str, records: Sequence[Mapping[str, Any]]
     ) -> None:
-        """Write a line for each record of one change. Each has `record`, `before` and `after`."""
+        """Write an audit line per record of a change. Each has `record`, `before` and `after`."""
         before = {one["record"]: one["before"] for one in records}
         after = {one["record"]: one["after"] for one in records}
         line = self._noted(caller, request_id, action, named(before), before, after)
         await self._wait(*({**line, **one, "action": action} for one in records))
 
     def event(self, action: str, members: Mapping[str, Any]) -> None:
-        """Write a line on what has become of a change, without waiting for the disk."""
+        """Write an audit line for the outcome of a change, without waiting for the disk."""
         self._queue({"time": rfc3339(time.time()), **self._names, "action": action, **members})
 
     def _noted(
         self, caller: Caller, request_id: str, action: str, changed: str, before: Any, after: Any
     ) -> dict[str, Any]:
-        """Tell of a change, and return what all of its lines begin with."""
+        """Report a change to `on_change`, and return the fields that all its audit lines share."""
         now, by = time.time(), authorship()
         told: dict[str, Any] = {} if by is None else {"generation": by.generation, "note": by.note}
         told = {name: value for name, value in told.items() if value}
@@ -131,11 +131,11 @@ class Audit:
             await asyncio.wait((written,), timeout=_TIMEOUT)
 
     def _queue(self, *lines: Mapping[str, Any]) -> "asyncio.Future[None] | None":
-        """Have lines written. Return what ends then, or None if they will not be."""
+        """Queue lines. Return a future that completes once they are written, or None if dropped."""
         if self._sink == "off":
             return None
         if self._waiting >= _MAX_WAITING:
-            self._done("too many wait to be written", len(lines))
+            self._done("the write queue is full", len(lines))
             return None
         if not self._running:
             self._running = True
@@ -160,7 +160,11 @@ class Audit:
     def _done(self, fault: str, count: int) -> None:
         if fault:
             self.lost += count
-            self._log(logging.ERROR, "audit", f"audit: a line is lost: {self._sink}: {fault}")
+            self._log(
+                logging.ERROR,
+                "audit",
+                f"cannot write to the audit log {self._sink}, so an entry was lost: {fault}",
+            )
         else:
             self.written += count
 
@@ -173,7 +177,7 @@ class Audit:
                     _append(self._sink, _line(line))
             except (OSError, ValueError) as error:
                 fault = getattr(error, "strerror", None) or str(error)
-            # The loop may have ended meanwhile.
+            # The event loop may have been closed in the meantime.
             with contextlib.suppress(RuntimeError):
                 done(fault)
 
@@ -186,14 +190,12 @@ def _line(members: Mapping[str, Any]) -> bytes:
 
 
 def _append(sink: str, data: bytes) -> None:
-    """Write all data at once, so that lines of several processes do not mix (O_APPEND,
-    write(2)).
-    """
+    """Append data in a single write, so that lines from several processes never interleave."""
     if sink in ("stderr", "stdout"):
         stream = sys.__stderr__ if sink == "stderr" else sys.__stdout__
         _whole(2 if stream is None else stream.fileno(), data)
         return
-    # Opened each time: changes are rare, and a file that was moved away is made anew.
+    # Reopen the file for each write to support log rotation. Changes are rare, so this is cheap.
     flags = os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC | os.O_NONBLOCK
     descriptor = os.open(sink, flags, 0o640)
     try:
@@ -204,4 +206,4 @@ def _append(sink: str, data: bytes) -> None:
 
 def _whole(descriptor: int, data: bytes) -> None:
     if os.write(descriptor, data) != len(data):
-        raise OSError(0, "cut short")
+        raise OSError(0, "incomplete write")

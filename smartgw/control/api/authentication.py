@@ -1,11 +1,11 @@
 """Authenticates API callers by their token, never by their address (contract 10.1, 10.2).
 
-Issuers: their keys are followed, and read again when a token names an unknown key. Refusals are
-counted by reason. Tokens never appear in logs or metrics.
+Issuer keys are polled, and reloaded when a token refers to an unknown key. Rejections are counted
+by reason. Tokens never appear in logs or metrics.
 
-The operator's token is a file that only the gateway's user can read, so that `smartgw status` and
-`smartgw drain` work without an issuer. It is valid only at the internal listener, which proves that
-it knows the token before the command sends it.
+The operator token is stored in a file that only the gateway's user can read, so that `smartgw
+status` and `smartgw drain` work without an issuer. It is valid only on the internal listener, which
+proves that it knows the token before the command sends it.
 
 A dashboard sign-in exchanges a one-time code for a token (17.18, 17.19) that is read-only or has
 its creator's permissions. The token is not stored: every gateway with the same identity can verify
@@ -60,9 +60,9 @@ class Operator:
         self._token = f"smartgw-operator-{secrets.token_urlsafe(32)}"
 
     def write(self, folders: Sequence[Path], endpoint: str) -> None:
-        """Write the file into the first writable folder. Failures are ignored.
+        """Write the token file to the first writable directory. Failures are only logged.
 
-        `endpoint` is the address of the internal listener, which the file names.
+        `endpoint` is the address of the internal listener, which is stored with the token.
         """
         text = json.dumps({"endpoint": endpoint, "token": self._token}) + "\n"
         for folder in folders:
@@ -73,11 +73,11 @@ class Operator:
                 return
             except OSError as error:
                 _log.warning(
-                    "%s: the operator's token cannot be written (%s)", folder, error.strerror
+                    "%s: cannot write the operator token file (%s)", folder, error.strerror
                 )
 
     def remove(self) -> None:
-        """Remove the file, unless a new generation has replaced it."""
+        """Remove the token file, unless a newer gateway process has replaced it."""
         path, self.path = self.path, None
         if path is not None:
             with contextlib.suppress(OSError, ValueError, LookupError, TypeError):
@@ -85,7 +85,7 @@ class Operator:
                     path.unlink()
 
     def holds(self, fields: Sequence[str]) -> bool:
-        """Return whether the Authorization fields of a request have the operator's token."""
+        """Return whether a request's Authorization headers contain the operator token."""
         wanted = f"Bearer {self._token}".encode()
         given = fields[0] if len(fields) == 1 else ""
         return hmac.compare_digest(given.encode("utf-8", "surrogateescape"), wanted)
@@ -99,7 +99,7 @@ CODE_SECONDS: Final = 120.0
 TOKEN_SECONDS: Final = 12 * 3600.0
 MAX_CODES: Final = 64
 READER: Final = "page"
-"""The issuer of a caller that may only read."""
+"""The issuer name of read-only dashboard sessions."""
 _CONTEXT: Final = b"smartgw/page/v1"
 _FIELD: Final = re.compile(
     r"Bearer (smartgw-page-([0-9]{1,12})-([0-9a-f]{16})(?:\.([\w-]{1,8000}))?)-([0-9a-f]{64})",
@@ -108,20 +108,23 @@ _FIELD: Final = re.compile(
 
 
 class PageSignIn:
-    """Makes codes and tokens, and verifies them. `identity` is None for tokens that end with this
-    process. Times are in Unix seconds.
+    """Issues and verifies dashboard sign-in codes and tokens.
+
+    Without an `identity`, tokens are valid only for the life of this process. Times are Unix
+    seconds.
     """
 
     def __init__(self, identity: Identity | None) -> None:
-        # The signature of a context that is signed for nothing else is known to nobody else.
+        # This context is never signed for any other purpose, so its signature can serve as a
+        # secret.
         secret = secrets.token_bytes(32) if identity is None else identity.sign(_CONTEXT, b"")
         self._key = blake2b(secret, digest_size=32).digest()
         self._codes: dict[str, tuple[float, Caller | None]] = {}
 
     def code(self, now: float, maker: Caller | None = None) -> str:
-        """Return a new code. The oldest one ends if there are too many.
+        """Return a new sign-in code, evicting the oldest code if there are too many.
 
-        `maker`: the page may do what this caller may. Without one it may only read.
+        The session gets the permissions of `creator`, or is read-only if there is no creator.
         """
         if len(self._codes) >= MAX_CODES:
             del self._codes[next(iter(self._codes))]
@@ -130,7 +133,7 @@ class PageSignIn:
         return code
 
     def token(self, code: str, now: float) -> str | None:
-        """Exchange a code for a token. Return None for one that is unknown, used or too old."""
+        """Exchange a code for a token. Return None if the code is unknown, used or expired."""
         end, maker = self._codes.pop(code, (0.0, None))
         if end <= now:
             return None
@@ -141,7 +144,7 @@ class PageSignIn:
         return f"{text}-{self._proof(text)}"
 
     def caller(self, field: str, now: float) -> Caller | None:
-        """Return the page that sends this Authorization field, or None."""
+        """Return the dashboard caller for this Authorization header, or None."""
         found = _FIELD.fullmatch(field)
         if found is None or not hmac.compare_digest(self._proof(found[1]), found[5]):
             return None
@@ -160,22 +163,22 @@ class PageSignIn:
 FILE_POLL_SECONDS = 1.0
 URL_POLL_SECONDS = 300.0
 RETRY_SECONDS = 15.0
-"""Delay after a failed read of a URL."""
+"""The delay before retrying a failed fetch."""
 LEAST_SECONDS = 10.0
-"""Minimum time between two reads because of unknown keys, which anyone can send."""
+"""The minimum interval between reloads triggered by unknown key ids, which anyone can send."""
 FETCH_SECONDS = 5.0
 
 Clock = Callable[[], float]
 
 
 class IssuerKeys:
-    """Follows the keys of the issuer `name`, from a file or a URL. Create it in a running loop.
+    """Keeps an issuer's keys up to date from a file or a URL. Requires a running event loop.
 
     Attributes:
-        source: the path or the URL.
-        keys: the keys in force, empty before the first successful read.
-        content: their JWK set, None before the first successful read.
-        fault: the error of the last read, or empty.
+        source: The path and the URL.
+        keys: The active keys, empty before the first successful load.
+        content: The raw JWK set, or None before the first successful load.
+        error: The error from the last load, or empty.
     """
 
     def __init__(
@@ -197,19 +200,19 @@ class IssuerKeys:
         self._following: asyncio.Task[None] | None = None
 
     def start(self) -> None:
-        """Start to follow the source. A file is read at once."""
+        """Start polling the source. A file is loaded immediately."""
         if self._file is not None:
             self._take(_content(self._file))
         self._following = asyncio.create_task(self._follow(), name=f"keys of {self.name}")
 
     async def stop(self) -> None:
-        """Stop following the source."""
+        """Stop polling the source."""
         await end(self._following, self._reading)
 
     async def renew(self) -> bool:
-        """Read the source again for an unknown key, unless that was done recently.
+        """Reload the keys to find an unknown key id, unless they were reloaded recently.
 
-        Concurrent callers share one read. Return whether the source was read.
+        Concurrent callers share one reload. Return whether the keys were reloaded.
         """
         if self._reading is None:
             if self._clock() < self._asked_at + LEAST_SECONDS:
@@ -243,7 +246,7 @@ class IssuerKeys:
             self._reading = None
 
     async def _discovered(self) -> "str | NoKeySet":
-        """Return the URL of the keys, which the issuer names itself (OpenID Connect Discovery)."""
+        """Return the issuer's JWKS URL, using OpenID Connect Discovery."""
         place = f"{self.name.rstrip('/')}/.well-known/openid-configuration"
         found = await _fetched(place, self._resolver)
         if isinstance(found, NoKeySet):
@@ -251,16 +254,16 @@ class IssuerKeys:
         try:
             told = parse_object(found)
         except ValueError as error:
-            return NoKeySet(f"describes nothing: {error}")
+            return NoKeySet(f"has an invalid discovery document: {error}")
         url = told.get("jwks_uri")
         if told.get("issuer") != self.name:
-            return NoKeySet("describes another issuer; write `issuer` exactly as it does")
+            return NoKeySet("reports a different issuer name; set `issuer` to exactly that name")
         if not isinstance(url, str) or not is_keys_url(url):
-            return NoKeySet("names no https URL of its keys")
+            return NoKeySet("has no https jwks_uri in its discovery document")
         return url
 
     def _take(self, content: "bytes | NoKeySet") -> None:
-        """Replace the keys."""
+        """Apply a newly loaded JWK set, or record why loading failed."""
         if isinstance(content, bytes):
             try:
                 self.keys = parse_keys(content)
@@ -271,12 +274,12 @@ class IssuerKeys:
                 self.content = content
                 return
         self.fault = f"keys of {self.name}: {self._file or self._url or self.name} {content}"
-        in_force = "none are in force" if self.content is None else "the last ones stay in force"
+        in_force = "none are in force" if self.content is None else "still using the previous keys"
         self._log(logging.ERROR, "keys", f"{self.fault}; {in_force}")
 
 
 class NoKeySet(str):
-    """Why there are no keys."""
+    """The reason why a key set could not be loaded."""
 
     __slots__ = ()
 
@@ -293,22 +296,22 @@ async def _fetched(url: str, resolver: CachingResolver) -> bytes | NoKeySet:
     try:
         status, content, _ = await fetch(url, resolver, MAX_JWKS_BYTES, FETCH_SECONDS)
     except TimeoutError:
-        return NoKeySet(f"did not answer within {FETCH_SECONDS:g} s")
+        return NoKeySet(f"did not respond within {FETCH_SECONDS:g} s")
     except (aiohttp.ClientError, OSError, ValueError) as error:
         return NoKeySet(f"cannot be fetched ({type(error).__name__})")
-    return content if status == 200 else NoKeySet(f"answered {status}")
+    return content if status == 200 else NoKeySet(f"responded with status {status}")
 
 
 RENEWAL_SECONDS = 2.0
-"""Maximum time that a caller with an unknown key waits for a new read."""
+"""The maximum time that a request with an unknown key id waits for a reload."""
 
 
 class Credentials:
-    """Authenticates requests. Create it in its loop, then call `start`, and `stop` at the end.
+    """Authenticates API requests. Create it in the event loop, and call `start` and `stop`.
 
-    `operator` is the operator's token, which counts as a service at the internal listener.
-    `identity` returns the key that signs the operators' page in, or None. `refused` counts refusals
-    by reason.
+    `operator` holds the operator token, which is accepted as a service on the internal listener.
+    `identity` returns the key that signs dashboard tokens, or None. `refused` counts rejections by
+    reason.
     """
 
     def __init__(
@@ -326,40 +329,46 @@ class Credentials:
         self._started = False
 
     def start(self) -> None:
-        """Read the issuers' keys, and follow them."""
+        """Load the issuers' keys and start polling for changes."""
         self._started = True
         self._follow()
 
     async def configure(self, auth: AuthConfig) -> None:
-        """Change the issuers. Unchanged ones keep their keys."""
+        """Update the issuers. Unchanged issuers keep their keys."""
         self.auth = auth
         if self._started:
             await asyncio.gather(*(source.stop() for source in self._follow()))
 
     async def stop(self) -> None:
-        """Stop following keys."""
+        """Stop polling for keys."""
         await asyncio.gather(*(source.stop() for source in self._sources.values()))
 
     def faults(self) -> Iterator[PartFault]:
-        """Yield what is wrong now."""
+        """Yield a finding if any issuer's keys cannot be loaded."""
         failing = [source for source in self._sources.values() if source.fault]
         if not failing:
             return
         severity = Severity.WARNING
-        effect = "Known keys are still accepted. Tokens with newer keys are refused."
+        effect = (
+            "Tokens signed with known keys are still accepted, but tokens signed with newer keys "
+            "are rejected."
+        )
         if keyless := [source.name for source in failing if source.content is None]:
             severity = Severity.CRITICAL
-            effect = f"No key of {', '.join(keyless)} is known, so all of its tokens are refused."
+            effect = (
+                f"No keys are available for {', '.join(keyless)}, so all of its tokens are "
+                "rejected."
+            )
         facts = {"why": "; ".join(source.fault for source in failing), "effect": effect}
         yield PartFault(ISSUER_DOWN, facts, severity=severity)
 
     @cached_property
     def page(self) -> PageSignIn:
-        """Signs the operators' page in."""
+        """The dashboard's sign-in service."""
         return PageSignIn(self._identity())
 
     def page_caller(self, fields: Sequence[str]) -> Caller | None:
-        """Return who uses the operators' page, or None for any other caller."""
+        """Return the caller for a dashboard token, or None for any other credential."""
         if len(fields) != 1 or not fields[0].startswith("Bearer smartgw-page-"):
             return None
         return self.page.caller(fields[0], time.time())
@@ -368,8 +377,8 @@ class Credentials:
         """Return the calling service, or None for any other caller.
 
         Args:
-            fields: the request's Authorization fields.
-            internal: the request came to the internal listener.
+            headers: The request's Authorization header values.
+            internal: Whether the request arrived on the internal listener.
         """
         if internal and self.operator.holds(fields):
             return self.operator.caller
@@ -383,7 +392,7 @@ class Credentials:
         """Return the calling service or session, or None."""
         token = bearer(fields)
         verdict = self._judge(token)
-        # A refusal is a text too, so it is asked for first.
+        # `Refusal` is also a string, so check for it explicitly.
         may_be_new = verdict is Refusal.UNKNOWN_KEY and not isinstance(token, Refusal)
         if may_be_new and await self._renew(token):
             verdict = self._judge(token)
@@ -395,15 +404,15 @@ class Credentials:
         return None
 
     def known(self, fields: Sequence[str]) -> Caller | None:
-        """Return the caller of an operation that is open to all, or None.
+        """Identify the caller of a public operation, or return None.
 
-        It uses the present keys only, and counts no refusal.
+        This never reloads keys and does not count rejections.
         """
         verdict = self._judge(bearer(fields))
         return verdict if isinstance(verdict, Caller) else None
 
     async def issuer_keys(self, issuer: str, kid: str | None) -> tuple[bytes | None, bool]:
-        """See `smartgw.proxy.auth.token_cache.IssuerSource`."""
+        """Implement `smartgw.proxy.auth.token_cache.IssuerSource`."""
         source = self._sources.get(issuer)
         if source is None:
             return None, False
@@ -425,7 +434,7 @@ class Credentials:
         }
         verdict = judge(token, issuers, now=time.time(), skew=self.auth.skew)
         if isinstance(verdict, Caller) and verdict.role is Role.CALLER:
-            return Refusal.ROLE_NOT_GRANTED  # it may call apps only
+            return Refusal.ROLE_NOT_GRANTED  # This role may only call apps.
         return verdict
 
     async def _renew(self, token: str) -> bool:
@@ -440,14 +449,14 @@ class Credentials:
 
     def _refuse(self, reason: Refusal, issuer: str) -> None:
         self.refused[reason] += 1
-        whose = f" of {issuer}" if issuer else ""
-        text = f"API: a credential{whose} is refused: {reason.value}"
+        whose = f" from {issuer}" if issuer else ""
+        text = f"API: rejected a credential{whose}: {reason.value}"
         # A request without credentials is usually a person with curl, not an attack.
         level = logging.INFO if reason is Refusal.MISSING else logging.WARNING
         self._log(level, f"{reason} {issuer}", text)
 
     def _follow(self) -> list[IssuerKeys]:
-        """Start and stop the readers for the present issuers. Return those that were removed."""
+        """Start key loaders for the configured issuers, and return the loaders to stop."""
         before, self._sources = self._sources, {}
         for each in self.auth.issuer:
             source = before.pop(each.issuer, None)

@@ -15,7 +15,7 @@ DEFAULT_PAGE = 100
 
 
 class Model(BaseModel):
-    """An immutable model that refuses unknown members."""
+    """An immutable model that rejects unknown fields."""
 
     model_config = ConfigDict(frozen=True, extra="forbid", defer_build=True)
 
@@ -52,29 +52,31 @@ def request_model(record_type: type, types: Mapping[str, Any] | None = None) -> 
 
 
 def _page_size(value: object) -> object:
-    # int() would take other digits than these, and signs.
+    # int() would also accept signs and non-ASCII digits.
     if isinstance(value, str) and not re.fullmatch(r"[0-9]{1,4}", value):
         raise ValueError(f"must be a number from 1 to {MAX_PAGE}")
     return value
 
 
 def unix_of(text: str) -> float:
-    """Return the Unix seconds of an RFC 3339 time. Raises ValueError."""
+    """Parse an RFC 3339 timestamp into Unix seconds. Raises ValueError."""
     try:
         moment = datetime.fromisoformat(text)
         if moment.tzinfo is None:
             raise ValueError("no offset")
         return moment.timestamp()
     except (ValueError, OverflowError):
-        raise ValueError("must be a time with an offset: 2027-01-31T12:00:00Z") from None
+        raise ValueError(
+            "must be a timestamp with a UTC offset, such as 2027-01-31T12:00:00Z"
+        ) from None
 
 
 def judged(
     check: Callable[[Any], object], when: type[AfterValidator | BeforeValidator] = AfterValidator
 ) -> AfterValidator | BeforeValidator:
-    """Return a validator that calls `check`, so that all faults of a body are reported together.
+    """Wrap `check` in a pydantic validator, so that all errors in a body are reported together.
 
-    `check` raises ValueError.
+    `check` raises ValueError for an invalid value.
     """
 
     def judge(value: Any) -> Any:
@@ -87,7 +89,12 @@ def judged(
 PageSize = Annotated[
     int,
     BeforeValidator(_page_size),
-    Field(ge=1, le=MAX_PAGE, description=f"How many a page has, 1 to {MAX_PAGE}.", examples=[2]),
+    Field(
+        ge=1,
+        le=MAX_PAGE,
+        description=f"The maximum number of items per page, 1 to {MAX_PAGE}.",
+        examples=[2],
+    ),
 ]
 Id = Annotated[str, Field(pattern=f"^{ID_PATTERN}$")]
 AppId = Annotated[str, Field(min_length=1, max_length=256), judged(check_app_id)]
@@ -99,51 +106,55 @@ Cursor = Annotated[
     str,
     Field(
         pattern="^[A-Za-z0-9_.-]{0,600}$",
-        description="The `next_cursor` of the page before.",
+        description="The `next_cursor` from the previous page.",
         examples=[""],
     ),
 ]
 NextCursor = Annotated[
-    str | None, Field(description="Of the next page; null on the last.", examples=[None])
+    str | None,
+    Field(description="The cursor for the next page, or null on the last page.", examples=[None]),
 ]
 
 
 class Page(Model):
-    """Selects a page of a list."""
+    """Pagination parameters."""
 
     limit: PageSize = DEFAULT_PAGE
     cursor: Cursor = ""
 
 
 class StoredPage(Model):
-    """What all pages of stored objects have."""
+    """The fields common to all pages of stored objects."""
 
     next_cursor: NextCursor
     age_seconds: float = Field(
-        examples=[0.0], description="For how long this may be out of date; 0 while it is followed."
+        examples=[0.0],
+        description="How stale the data may be, in seconds; 0 while the gateway is in sync.",
     )
 
 
 class StoredObject(Model):
-    """What all stored objects have."""
+    """The fields common to all stored objects."""
 
-    etag: str = Field(examples=["5-18f0a1b2c3d"], description="As in the field ETag, unquoted.")
+    etag: str = Field(
+        examples=["5-18f0a1b2c3d"], description="The value of the ETag header, without quotes."
+    )
     updated_at: Time
 
 
 MAX_FAULTS = 20
-"""Maximum number of reported faults of a body."""
+"""The maximum number of validation errors reported for a request body."""
 
 
 class ErrorDetail(Model):
-    """One fault of a request body."""
+    """A validation error in a request body."""
 
     pointer: str = Field(examples=["/origins/0"])
     message: str = Field(examples=["must be scheme://host or scheme://host:port"])
 
 
 class ErrorBody(Model):
-    """An error. `reason` comes from a fixed set, `message` is for people."""
+    """An error. `reason` comes from a fixed set, and `message` is human-readable."""
 
     model_config = ConfigDict(frozen=True, extra="allow")
 
@@ -153,39 +164,40 @@ class ErrorBody(Model):
     request_id: str | None = Field(
         default=None,
         examples=["5f0c1e2d3b4a59687786950a1b2c3d4e"],
-        description="As in X-Request-Id; not in a 401.",
+        description="The value of X-Request-Id. Omitted in 401 responses.",
     )
     pointer: str | None = Field(
-        default=None, description="JSON pointer to the member of the body that is wrong."
+        default=None, description="A JSON pointer to the invalid field in the request body."
     )
     parameter: str | None = Field(
-        default=None, description="The parameter or header field that is wrong."
+        default=None, description="The name of the invalid parameter or header."
     )
     faults: list[ErrorDetail] | None = Field(
         default=None,
-        description="All that is wrong with the body, where it is more than one thing: the first "
-        f"{MAX_FAULTS}.",
+        description=f"The first {MAX_FAULTS} validation errors, if the body has more than one.",
     )
-    name: str | None = Field(default=None, description="The name that is taken.")
-    holder: str | None = Field(default=None, description="The app that has it.")
+    name: str | None = Field(default=None, description="The name that is already in use.")
+    holder: str | None = Field(default=None, description="The app that uses the name.")
     line: int | None = Field(
-        default=None, description="The line of the master file, 0 for the file as a whole."
+        default=None, description="The line number in the zone file, or 0 for the file as a whole."
     )
-    rule: str | None = Field(default=None, description="The rule of zones that would be broken.")
+    rule: str | None = Field(
+        default=None, description="The zone rule that the change would violate."
+    )
 
 
 class Error(Model):
-    """The form of all error responses."""
+    """The body of every error response."""
 
     error: ErrorBody
 
 
 MAX_WAIT: Final = 60
-"""Seconds for which a write may wait for the gateways."""
+"""The maximum number of seconds that a write can wait for the gateways."""
 
 
 class RefusingGateway(Model):
-    """A gateway that does not acknowledge a change."""
+    """A gateway that rejected a change."""
 
     gateway: str = Field(examples=["eu-1/gw-2"])
     reason: str = Field(examples=["missing_plugin"])
@@ -193,11 +205,13 @@ class RefusingGateway(Model):
 
 
 class AwaitedWrite(Model):
-    """The answer to a write with `wait`: its usual members, and these."""
+    """The response to a write with `wait`: the usual fields plus these."""
 
     model_config = ConfigDict(frozen=True, extra="allow")
 
     generation: int = Field(examples=[42])
-    acked: list[str] = Field(examples=[["eu-1/gw-1"]], description="It is on disk and in force.")
+    acked: list[str] = Field(
+        examples=[["eu-1/gw-1"]], description="Gateways that have persisted and applied the change."
+    )
     refused: list[RefusingGateway]
-    silent: list[str] = Field(examples=[[]], description="They have not answered in time.")
+    silent: list[str] = Field(examples=[[]], description="Gateways that did not respond in time.")

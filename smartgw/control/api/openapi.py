@@ -1,4 +1,4 @@
-"""Creates the OpenAPI 3.1 description from the operations and their models (10.3)."""
+"""Generates the OpenAPI 3.1 document from the operations and their models (10.3)."""
 
 from collections.abc import Iterable, Mapping, Sequence
 from functools import cache
@@ -15,16 +15,16 @@ from smartgw.control.feature import Feature, PathParameter, Tag
 _JSON: Final = "application/json"
 _REF: Final = "#/components/schemas/{model}"
 _TAGS: Final = (
-    Tag("health", "Whether the process lives and traffic may come."),
-    Tag("gateway", "This gateway."),
+    Tag("health", "Liveness and readiness checks."),
+    Tag("gateway", "Status and control of this gateway."),
 )
-_TEXT: Final = """\
-Reading is public, control is for the platform's services: EdDSA tokens of configured issuers, in \
-`Authorization: Bearer`. Whoever is no service gets the same 401, whatever was wrong.
-
-Every error is `{"error": {"status", "reason", "message", ...}}`. Lists come in pages. What can be \
-replaced has an `ETag`; send it back in `If-Match`, and a change that somebody else made meanwhile \
-is 412 instead of lost."""
+_TEXT: Final = (
+    "Public endpoints need no credentials. Control endpoints require a service token: an EdDSA "
+    "token from a configured issuer, sent in `Authorization: Bearer`. Any other credential gets "
+    'the same 401 response.\n\nErrors have the form `{"error": {"status", "reason", "message", '
+    "...}}`. Lists are paginated. Replaceable resources have an `ETag`; send it in `If-Match` to "
+    "get a 412 instead of overwriting a concurrent change."
+)
 _SECURITY: Final[Mapping[Access, list[dict[str, list[str]]]]] = {
     Access.OPEN: [],
     Access.SIGNED_IN: [{"session": []}, {"service": []}],
@@ -32,23 +32,26 @@ _SECURITY: Final[Mapping[Access, list[dict[str, list[str]]]]] = {
     Access.GATEWAY: [{"gateway": []}],
 }
 _SCHEMES: Final = {
-    "service": "A token of a configured issuer with the role `service`.",
-    "session": "A token of a configured issuer with the role `session`.",
-    "gateway": "The token of a gateway apart.",
+    "service": "A token from a configured issuer with the role `service`.",
+    "session": "A token from a configured issuer with the role `session`.",
+    "gateway": "A remote gateway's token.",
 }
 _WAIT: Final = {
     "name": "wait",
     "in": "query",
-    "description": "Seconds to wait for the answers of all gateways, which the response then has.",
+    "description": (
+        "Seconds to wait for all gateways to acknowledge the change. The response lists their "
+        "results."
+    ),
     "schema": {"type": "integer", "minimum": 0, "maximum": MAX_WAIT},
 }
-_ETAG: Final = {"description": "Which state of the resource this is.", "schema": {"type": "string"}}
+_ETAG: Final = {"description": "The version of the resource.", "schema": {"type": "string"}}
 
 
 def document(
     operations: Iterable[Operation], features: Sequence[Feature], *, internal: bool
 ) -> dict[str, Any]:
-    """Return the description of these operations. `internal`: those of the internal listener."""
+    """Return the OpenAPI document for the operations of the internal or the public listener."""
     operations = tuple(operations)
     tags = (*_TAGS, *(tag for feature in features for tag in feature.api_tags))
     parameters = {one.name: one for feature in features for one in feature.path_parameters}
@@ -125,26 +128,28 @@ def _operation(
 
 
 def _implied(operation: Operation, internal: bool) -> Iterable[ResponseSpec]:
-    """Yield the error responses that follow from an operation's properties."""
-    yield ResponseSpec(400, "A parameter, or the body, is not one of this operation.", Error)
+    """Yield the error responses implied by an operation's properties."""
+    yield ResponseSpec(400, "A parameter or the request body is invalid.", Error)
     if operation.access is not Access.OPEN:
-        yield ResponseSpec(401, "Not the credential that this needs.", Error)
+        yield ResponseSpec(401, "The credential is missing or invalid.", Error)
         yield ResponseSpec(429, "Too many requests; see Retry-After.", Error)
     if operation.concerns is not None:
-        yield ResponseSpec(403, "The token, or its tenant, has no right to this.", Error)
+        yield ResponseSpec(403, "The token or its tenant lacks the required permission.", Error)
     if internal:
-        yield ResponseSpec(403, "From a web page, or under a foreign name.", Error)
+        yield ResponseSpec(
+            403, "The request is cross-origin, or its Host header is not allowed.", Error
+        )
     if operation.writes:
-        yield ResponseSpec(409, "The change is not allowed now.", Error)
+        yield ResponseSpec(409, "The change conflicts with the current state.", Error)
         if operation.outcomes[0].status == 204:
-            yield ResponseSpec(200, "With `wait`: the answers of the gateways.", AwaitedWrite)
+            yield ResponseSpec(200, "With `wait`: the result for each gateway.", AwaitedWrite)
     if operation.parameters or operation.concerns is About.TENANTS:
-        yield ResponseSpec(404, "There is no such thing.", Error)
+        yield ResponseSpec(404, "The resource does not exist.", Error)
     if operation.versioned:
         if operation.method == "GET":
-            yield ResponseSpec(304, "It is still as If-None-Match names it.")
+            yield ResponseSpec(304, "The resource has not been modified.")
         else:
-            yield ResponseSpec(412, "It is not as If-Match or If-None-Match wants it.", Error)
+            yield ResponseSpec(412, "The If-Match or If-None-Match precondition failed.", Error)
     if operation.body is not None or operation.takes:
         most = operation.most if operation.takes else MAX_BODY
         yield ResponseSpec(413, f"The body is larger than {most} bytes.", Error)
@@ -211,9 +216,9 @@ def _conditions(method: str) -> list[dict[str, Any]]:
     none_match = {
         "name": "If-None-Match",
         "in": "header",
-        "description": "An ETag that is known already; answered 304 while it is still that."
+        "description": "A cached ETag. The response is 304 if the resource has not changed."
         if method == "GET"
-        else "`*`: only where there is nothing yet.",
+        else "Use `*` to create the resource only if it does not exist.",
         "schema": {"type": "string"},
     }
     if method == "GET":
@@ -221,7 +226,7 @@ def _conditions(method: str) -> list[dict[str, Any]]:
     match = {
         "name": "If-Match",
         "in": "header",
-        "description": "The ETag of what is to be changed; `*`: whatever there is.",
+        "description": "The expected ETag of the resource, or `*` to match any existing version.",
         "schema": {"type": "string"},
     }
     return [match, none_match] if method == "PUT" else [match]
@@ -229,7 +234,7 @@ def _conditions(method: str) -> list[dict[str, Any]]:
 
 @cache
 def _example(model: type[BaseModel]) -> Any:
-    """Return an example composed of the members' examples, or None if one has none."""
+    """Build an example for a model from the examples and defaults of its fields."""
     schema = model.model_json_schema(ref_template=_REF)
     return _made(schema, schema.get("$defs", {}))
 
