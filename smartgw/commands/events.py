@@ -1,4 +1,4 @@
-"""`smartgw events`: shows what has changed at the gateways (contract 17.11)."""
+"""`smartgw events`: shows recent events from the gateways (contract 17.11)."""
 
 import argparse
 import json
@@ -46,7 +46,7 @@ def run(args: argparse.Namespace) -> int:
 def _show(
     gateways: Sequence[ApiEndpoint], last: dict[str, int], *, as_json: bool, again: bool = False
 ) -> int:
-    """Print the events after the `last` ones, and update these."""
+    """Print the events after the numbers in `last_seen`, and update `last_seen`."""
 
     def asked(gateway: ApiEndpoint) -> dict[str, Any]:
         return dict(ApiClient(gateway).get(f"/api/v3/events?after={last.get(gateway.address, 0)}"))
@@ -56,7 +56,7 @@ def _show(
     for gateway in found:
         for event in gateway.get("events", ()):
             last[gateway["endpoint"]] = event["number"]
-            # Each gateway also knows the changes of the others.
+            # Each gateway also reports changes made through other gateways, so skip duplicates.
             if len(gateways) == 1 or event["kind"] != "elsewhere":
                 events.append({**event, "gateway": gateway["endpoint"]})
     for event in sorted(events, key=lambda event: str(event["time"])):

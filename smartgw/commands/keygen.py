@@ -58,13 +58,13 @@ def run(args: argparse.Namespace) -> int:
 
 
 def _hint(args: argparse.Namespace, key: PublicKey) -> str:
-    """Return how to use the key, which depends on its owner."""
+    """Return instructions for using the key, depending on what it is for."""
     words = (("--host ID", args.host), ("--app APP", args.apps), ("--cluster ID", args.cluster))
     if args.vault:
         name = json.dumps(str(args.path.absolute()), ensure_ascii=False)
         return (
-            "Copy the file to all gateways that share the state, and name it there:\n\n"
-            f"[vault]\nkey_file = {name}\n"
+            "Copy the file to every gateway that shares the state, and configure it "
+            f"there:\n\n[encryption]\nkey_file = {name}\n"
         )
     if args.host or args.apps:
         missing = " and ".join(option for option, given in words if not given)

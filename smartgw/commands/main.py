@@ -1,7 +1,8 @@
-"""The command line `smartgw` (contract 12.4): the list of commands, and their exit codes.
+"""The `smartgw` entry point: the command table and exit codes (contract 12.4).
 
-Exit codes: 0 success, 1 refused or failed, 2 wrong usage. Only the requested command is imported,
-but `smartgw --help` imports all of them, so put heavy imports into the handlers.
+Exit codes are 0 for success, 1 for a rejection or failure, and 2 for a usage error. Normally only
+the requested command is imported, but `smartgw --help` imports them all, so keep heavy imports
+inside the handlers.
 """
 
 import importlib
@@ -20,8 +21,8 @@ if TYPE_CHECKING:
 
     from smartgw.base.settings.core import Settings
 
-# Where each command is declared, as MODULE (for its `COMMAND`) or MODULE:NAME, and the extras of
-# the distribution that it needs beyond a plain install.
+# Maps each command to its location, as MODULE (for its `COMMAND`) or MODULE:NAME, and to the
+# package extras that it requires.
 COMMANDS = {
     "serve": ("smartgw.commands.serve", "gateway"),
     "check": ("smartgw.commands.check", "gateway"),
@@ -104,26 +105,26 @@ def main(argv: Sequence[str]) -> int:
     except CommandError as error:
         complain(f"smartgw {wanted}", str(error))
     except UnicodeEncodeError as error:
-        # Bytes of the command line that are no text have become lone surrogates.
+        # Invalid UTF-8 in an argument arrives as lone surrogates.
         if error.encoding != "utf-8":
             raise
-        complain(f"smartgw {wanted}", "an argument is not text in UTF-8")
+        complain(f"smartgw {wanted}", "an argument is not valid UTF-8")
         return 2
     except KeyboardInterrupt:
         pass
     except BrokenPipeError:
-        # The reader has gone (`smartgw status | head`); nothing may be flushed to it at exit.
+        # The reader closed the pipe (`smartgw status | head`), so avoid flushing to it at exit.
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
     return 1
 
 
 def _parser(wanted: str | None) -> Parser:
-    """Return the parser. Commands other than the wanted one have no options in it."""
+    """Build the parser, loading options only for the selected command."""
     return make_parser(() if wanted is None else (wanted,))
 
 
 def make_parser(wanted: Collection[str]) -> Parser:
-    """Return the parser with the options of the wanted commands, or with the help of all."""
+    """Build the parser with the selected commands' options, or every command's help if none."""
     parser = Parser("smartgw", description=DESCRIPTION, epilog=EXAMPLES)
     parser.add_argument("--version", action="store_true", help="show version, source and build")
     commands = parser.add_subparsers(dest="command", metavar="COMMAND", required=True)
@@ -168,7 +169,7 @@ def _load(name: str) -> Command:
 
 
 def is_installed(name: str) -> bool:
-    """Return whether a command has the extras that its arguments need."""
+    """Return whether the extras needed to load a command are installed."""
     try:
         _load(name)
     except ModuleNotFoundError as error:

@@ -1,7 +1,7 @@
-"""`smartgw proxy`: serves one app at its domain, with HTTPS, on a new machine (17.32).
+"""`smartgw proxy`: serves a single app on its domain over HTTPS, with no setup (17.32).
 
-It runs a bus, a gateway and the app's sidecar, and reports what is missing until the site is
-served.
+The command runs NATS, a gateway and the app's sidecar, and reports what is still missing until the
+site is up.
 """
 
 import argparse
@@ -55,7 +55,7 @@ def run(args: argparse.Namespace) -> int:
     for option, port in (("--http-port", args.http_port), ("--https-port", args.https_port)):
         _check_port(option, port)
     with _folder(args.save) as folder:
-        # Forked before anything else: it ends what is left should this process be killed.
+        # Fork the guard first. It cleans up the children if this process is killed.
         guard = ProcessGuard()
         children: list[Child] = []
         try:
@@ -73,7 +73,7 @@ def run(args: argparse.Namespace) -> int:
             for name, command in files.commands().items():
                 log = folder / f"{name}.log"
                 ours = command[0] == sys.executable
-                if ours:  # what gateway and sidecar need is imported once, while the bus starts
+                if ours:  # import once for both forks, while NATS starts
                     importlib.import_module("smartgw.app").feature_classes()
                 children.append(Child(name, command, log, guard, os.environ, imported=ours))
             progress.show("starting ...")
@@ -82,7 +82,7 @@ def run(args: argparse.Namespace) -> int:
                 lambda: _registered(gateway, args.names, signals),
                 children,
                 _START_SECONDS,
-                "the gateway's answer",
+                "the gateway to respond",
             )
             _watch(_Site(files, args, gateway), children, signals, as_json=args.json)
         except Interrupted:
@@ -90,12 +90,14 @@ def run(args: argparse.Namespace) -> int:
         except Died as died:
             raise CommandError(str(died)) from None
         except FileExistsError as error:
-            raise CommandError(f"{error}; choose another --save, or remove it") from None
+            raise CommandError(
+                f"{error}; choose another --save directory, or remove the file"
+            ) from None
         except FileNotFoundError as error:
             raise CommandError(str(error)) from None
         finally:
             progress.clear()
-            # The bus last, for the others say goodbye on it.
+            # Stop NATS last, because the gateway and host announce their shutdown over it.
             so_far = signals.count
             for group in (children[1:], children[:1]):
                 end(group, lambda: signals.count > so_far)
@@ -104,7 +106,7 @@ def run(args: argparse.Namespace) -> int:
 
 
 def _check_port(option: str, port: int) -> None:
-    """Raise CommandError with a remedy if a port cannot be used."""
+    """Raise CommandError, with a suggested fix, if the port cannot be bound."""
     for address in every_address(port):
         host, _ = split_host_port(address)
         with socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET) as probe:
@@ -116,15 +118,15 @@ def _check_port(option: str, port: int) -> None:
                 probe.listen(1)
             except PermissionError:
                 raise CommandError(
-                    f"port {port} is for root only; allow it to everybody: "
-                    f"sudo sysctl net.ipv4.ip_unprivileged_port_start={port}"
+                    f"port {port} requires root; to allow all users to bind it, run: sudo sysctl "
+                    f"net.ipv4.ip_unprivileged_port_start={port}"
                 ) from None
             except OSError as error:
                 if error.errno != errno.EADDRINUSE:
                     raise CommandError(f"port {port}: {error.strerror}") from None
                 raise CommandError(
-                    f"another program listens at port {port}; `ss -ltnp` as root names it. End "
-                    f"it, or choose another port with {option}"
+                    f"port {port} is already in use; find the program with `sudo ss -ltnp` and "
+                    f"stop it, or choose another port with {option}"
                 ) from None
 
 
@@ -137,19 +139,19 @@ def _folder(named: Path | None) -> Iterator[Path]:
     try:
         named.mkdir(mode=0o700, parents=True, exist_ok=True)
     except OSError as error:
-        raise CommandError(f"{named} cannot be used: {error.strerror}") from None
+        raise CommandError(f"cannot use {named}: {error.strerror}") from None
     yield named.absolute()
 
 
 def _registered(gateway: ApiEndpoint, names: Sequence[str], signals: Signals) -> bool:
-    """Register the app and its domains. Return False if the gateway is not ready for that."""
+    """Register the app and its domains. Return False if the gateway is not ready yet."""
     signals.check()
     path = f"/api/v3/apps/{APP}"
     wanted: dict[str, Any] = {"hostnames": sorted(set(names)), "limit": LIMIT}
     try:
         answer = ApiClient(gateway).create(path, wanted)
         if answer.status == 412:
-            # Kept in a folder: what else was decided about it stays.
+            # The app exists from a saved run, so preserve its other settings.
             answer = ApiClient(gateway).update(
                 path, lambda app: {name: app[name] for name in MEMBERS} | wanted
             )
@@ -162,7 +164,7 @@ def _registered(gateway: ApiEndpoint, names: Sequence[str], signals: Signals) ->
 
 
 class _Site:
-    """Finds out why the app is not served yet."""
+    """Diagnoses why the app is not being served yet."""
 
     def __init__(self, files: SiteFiles, args: argparse.Namespace, gateway: ApiEndpoint) -> None:
         self._gateway = gateway
@@ -173,7 +175,7 @@ class _Site:
         self.urls = [f"https://{name}{port}/" for name in args.names]
 
     def trust(self) -> list[str]:
-        """Write the roots of the gateway's own authority, if it signs. Return how to use them."""
+        """Save the local CA's root certificates, if it is in use, and return usage instructions."""
         roots: dict[str, str] = {}
         with contextlib.suppress(Unreachable):
             for name in self._names:
@@ -182,16 +184,18 @@ class _Site:
             return []
         write_private(self._roots, "".join(roots.values()))
         return [
-            "Its certificate is from an authority of your own, which browsers do not know:",
+            "The certificate is from a local CA, which browsers do not trust by default:",
             f"  curl --cacert {shlex.quote(str(self._roots))} {self.urls[0]}",
         ]
 
     def missing(self) -> str | None:
-        """Return what the user has to do, "" if waiting is enough, or None if everything works."""
+        """Return the action that the user must take, "" to keep waiting, or None if the site
+        is up.
+        """
         try:
             socket.create_connection((self._to.host, self._to.port), 5).close()
         except OSError:
-            return f"nothing listens at {self._to}: start your app"
+            return f"nothing is listening at {self._to}: start your app"
         try:
             found = ApiClient(self._gateway).get("/api/v3/certificates")["certificates"]
             for one in found:
@@ -210,7 +214,7 @@ class _Site:
 
 
 def _watch(site: _Site, children: Sequence[Child], signals: Signals, *, as_json: bool) -> None:
-    """Report what is missing after each change, until a signal arrives. Raises Died."""
+    """Report changes in the site's status until a signal arrives. Raises ChildFailed."""
     told: str | None = ""
     while not signals.count:
         if (missing := site.missing()) and missing != told:

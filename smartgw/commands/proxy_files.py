@@ -1,6 +1,6 @@
-"""The files of a site on one machine, which `smartgw proxy` uses and `--save` keeps (17.32).
+"""The files of a single-machine site, which `smartgw proxy` uses and `--save` keeps (17.32).
 
-With these files, systemd can serve the site without the command.
+They include systemd units, so that the site can run without the command.
 """
 
 import json
@@ -57,13 +57,13 @@ _PLAIN: Final = re.compile(r"[\w@+=:,./-]+", re.ASCII)
 
 @dataclass(frozen=True, slots=True)
 class SiteFiles:
-    """The files of one app and its gateway. `plan_site` chooses the ports.
+    """The files for one app and its gateway. `plan_site` chooses the ports.
 
     Attributes:
-        to: URL of the app.
-        authority: as in `certs.authorities`.
-        authority_ca: as the setting with this name.
-        contact: as in `certs.contact`.
+        to: The URL of the app.
+        authority: The ACME directory to order certificates from.
+        authority_ca: The CA file for verifying the ACME server, if any.
+        contact: The contact email address of the ACME account, if any.
     """
 
     folder: Path
@@ -83,7 +83,7 @@ class SiteFiles:
         return f"127.0.0.1:{self.internal_port}"
 
     def commands(self) -> dict[str, list[str]]:
-        """Return the commands for the bus, the gateway and the sidecar, by name."""
+        """Return the commands for NATS, the gateway and the sidecar, by name."""
         gateway = [sys.executable, "-m", "smartgw"]
         host = {
             "app": APP,
@@ -104,7 +104,7 @@ class SiteFiles:
         }
 
     def write(self) -> None:
-        """Write the missing files. Raises FileExistsError if the folder has other settings."""
+        """Write the site's files. Raises FileExistsError if saved files have different settings."""
         texts = {"smartgw.toml": self._settings(), "nats.conf": self._nats()}
         for name, command in self.commands().items():
             texts[f"smartgw-{name}.service"] = _UNIT.format(
@@ -120,7 +120,7 @@ class SiteFiles:
             saved = path.read_text(encoding="utf-8")
             # A new contact address is the only change that may replace a saved setting.
             if _CONTACT_LINE.sub("", saved) != _CONTACT_LINE.sub("", text):
-                raise FileExistsError(f"{path} has other settings")
+                raise FileExistsError(f"{path} already exists with different settings")
             if self.contact is None:
                 texts[name] = saved
         for seed in ("host.seed", "cluster.seed"):
@@ -159,16 +159,16 @@ class SiteFiles:
                 "internal": self.internal,
             },
             "certs": certs,
-            # The domains are the operator's own, wherever they lead.
+            # The operator owns these domains, so accept any address that they resolve to.
             "domains": {"networks": ["0.0.0.0/0", "::/0"]},
             "bus": {"servers": [self._bus], "nkey_seed_file": str(self._bus_seed)},
             "discovery": {"heartbeat": 1.0, "missed": 15},
             "trust": {"mode": "enrollment", "file": str(self.folder / "enrollment.toml")},
             "identity": {"seed_file": str(self.folder / "cluster.seed")},
             "state": {"dir": str(self.folder / "state"), "bucket": "smartgw", "replicas": 1},
-            # A line a request would fill the disk of who forgets it.
+            # An access log would eventually fill the disk of an unattended machine.
             "log": {"access": "off"},
-            # No load balancer has to see that it ends, and Ctrl-C waits for no endless stream.
+            # There is no load balancer to notify, and Ctrl-C should not wait for endless streams.
             "processes": {"unready_wait": 0, "drain_streams": 0},
         }
         return toml(top) + "".join(f"\n[{name}]\n{toml(each)}" for name, each in sections.items())
@@ -177,7 +177,7 @@ class SiteFiles:
         kept = json.dumps(str(self.folder / "nats"))
         bounds = "max_memory_store: 64MB, max_file_store: 1GB"
         listen = f'listen: "127.0.0.1:{self.nats_port}"'
-        # Other users of this machine reach it, too.
+        # Require authentication, because other users of this machine can connect too.
         access = f"authorization {{ users: [{{ nkey: {user_key(self._bus_seed)} }}] }}"
         return f"{listen}\n{access}\njetstream {{ store_dir: {kept}, {bounds} }}\n"
 
@@ -191,9 +191,9 @@ def plan_site(
     *,
     contact: str | None = None,
 ) -> SiteFiles:
-    """Return the files of a site. `ports` are those for HTTP and HTTPS.
+    """Lay out a site. `ports` holds the HTTP and HTTPS ports.
 
-    The other ports are those in the folder's files, or free ones.
+    The internal ports are read from the directory if it was saved, or else chosen from free ports.
     """
     try:
         others = json.loads((folder / _PORTS).read_bytes())
@@ -209,6 +209,6 @@ def every_address(port: int) -> list[str]:
 
 
 def _quoted(word: str) -> str:
-    """Return a word quoted for systemd (systemd.service(5), "Command lines")."""
+    """Quote an argument for systemd (systemd.service(5), "Command lines")."""
     escaped = word.replace("%", "%%").replace("$", "$$")
     return escaped if _PLAIN.fullmatch(escaped) else json.dumps(escaped, ensure_ascii=False)

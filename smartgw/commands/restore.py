@@ -86,7 +86,7 @@ async def _restore(
     for kind in kinds:
         name = client.name(kind)
         if kind not in sources:
-            say(f"{name}: left as it is")
+            say(f"{name}: left unchanged")
             continue
         current = data_of(kind, live[kind]).records
         plan = plan_restore(kind, sources[kind].records, current)

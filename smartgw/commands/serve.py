@@ -43,7 +43,7 @@ _log = logging.getLogger("smartgw")
 
 
 def run(args: argparse.Namespace) -> int:
-    # Whoever changes a file while we start may say so at once.
+    # Record a SIGHUP that arrives during startup, which would otherwise kill the process.
     early: list[int] = []
     signal.signal(signal.SIGHUP, lambda number, _: early.append(number))
     import uvloop
@@ -73,13 +73,13 @@ def run(args: argparse.Namespace) -> int:
         passed = activated(os.environ, os.getpid())
         uvloop.run(_serve(settings, read, passed, early, as_json=args.json))
     except EnrollmentError as error:
-        raise CommandError(f"the enrollment list is refused\n{error}") from None
+        raise CommandError(f"the enrollment file is invalid\n{error}") from None
     except OSError as error:
-        # A port in use, an address that is not ours, a log that cannot be opened.
+        # For example, a port is in use, an address is not local, or a log cannot be opened.
         reason = error.strerror or str(error)
         where = f": {error.filename}" if error.filename else ""
         if error.errno == errno.EADDRINUSE:
-            where += "; a gateway that is stopped still serves its clients for some seconds"
+            where += "; a gateway that was just stopped may still be draining its connections"
         raise CommandError(f"cannot start: {reason}{where}") from None
     return 0
 
@@ -92,9 +92,13 @@ async def _serve(
     *,
     as_json: bool,
 ) -> None:
-    """Run a gateway until it ends. OSError and EnrollmentError say why it cannot start.
+    """Run a gateway until it shuts down.
 
-    `early`: not empty if SIGHUP has already arrived.
+    `early_sighups` is not empty if SIGHUP arrived during startup.
+
+    Raises:
+        OSError: A listener or file cannot be opened.
+        EnrollmentError: The enrollment file is invalid.
     """
     from smartgw.app import SmartGateway
 
@@ -102,8 +106,8 @@ async def _serve(
     quiet_loop(_log)
     if settings.trust.mode == "first-use":
         _log.warning(
-            "TRUST IS FIRST USE: whoever reaches the bus can take an app's traffic; "
-            'for development only, else set trust.mode = "enrollment"'
+            "TRUST ON FIRST USE is enabled: anyone with access to NATS can take over an app's "
+            'traffic. Use it only for development; otherwise set enrollment.mode = "enrollment"'
         )
     gateway = SmartGateway(settings, activated=passed, as_json=as_json)
     tasks: set[asyncio.Task[None]] = set()
@@ -123,8 +127,8 @@ async def _serve(
             wanted.clear()
             try:
                 await _reload(gateway, read)
-            except Exception:  # an error of ours must not leave the next one unheard
-                _log.exception("the configuration could not be read again")
+            except Exception:  # a bug must not disable later reloads
+                _log.exception("failed to reload the configuration")
 
     try:
         await gateway.start()
@@ -142,7 +146,7 @@ async def _serve(
 async def _leave(gateway: "SmartGateway", number: int) -> None:
     """Drain the gateway.
 
-    It does not wait for load balancers after Ctrl-C, or if it was never ready.
+    The wait for load balancers is skipped after Ctrl-C, or if the gateway is not ready.
     """
     _log.info("ending")
     wait = number == signal.SIGTERM and gateway.core.readiness.check().ready
@@ -154,10 +158,12 @@ async def _reload(gateway: "SmartGateway", read: Callable[[], "Settings"]) -> No
     from smartgw_hosts.protocol.enrollment import EnrollmentError
 
     try:
-        # In a thread: it reads files, and traffic does not wait for them.
+        # Read the files in a thread, so that traffic is not blocked.
         await gateway.reload(await asyncio.to_thread(read))
     except (ConfigError, EnrollmentError, OSError) as error:
-        _log.error("the configuration in force stays, for the new one is refused:\n%s", error)
+        _log.error(
+            "the new configuration was rejected, so the current one stays active:\n%s", error
+        )
         gateway.core.reloads.reject(str(error))
 
 

@@ -1,4 +1,4 @@
-"""`smartgw status`: shows what is wrong, then every cluster and gateway (contract 17.22)."""
+"""`smartgw status`: shows current problems, then every cluster and gateway (contract 17.22)."""
 
 import argparse
 import json
@@ -57,7 +57,7 @@ def _show(endpoints: Sequence[ApiEndpoint], args: argparse.Namespace) -> int:
         told = [gateway for gateway in found if "error" not in gateway]
         silent = len(found) - len(told)
         if args.watch and sys.stdout.isatty():
-            # Those that do not answer are named below, in up to two lines each.
+            # Reserve two lines for the error of each gateway that did not respond.
             redraw(_lines(told, overview, silent, args), 2 * silent)
         else:
             show(_lines(told, overview, silent, args))
@@ -71,13 +71,13 @@ def _lines(
     silent: int,
     args: argparse.Namespace,
 ) -> Iterator[str]:
-    """Yield the lines about the gateways that have answered. `silent` others have not."""
+    """Yield the report for the gateways that responded. `failed_count` others did not."""
     if told:
         problems = [gateway["problems"] for gateway in told]
         present = present_problems(problems)
         warnings = list(islice(installation.warnings(overview), MAX_PROBLEMS))
         if silent and not present:
-            yield "Not all gateways answer. The others report no problem yet."
+            yield "Some gateways are not responding. The others report no problems yet."
         elif present or not warnings:
             yield from problems_list(problems)
         yield from warnings
@@ -98,15 +98,17 @@ def _lines(
 
 
 def ask(endpoint: ApiEndpoint) -> dict[str, Any]:
-    """Return the status of a gateway.
+    """Fetch a gateway's status.
 
-    Raises Unreachable without a response, and CommandError for a refusal, both with a remedy.
+    Raises:
+        Unreachable: No gateway responds at the endpoint.
+        CommandError: The gateway rejected the request.
     """
     answer = client.ask(endpoint, "GET", "/api/v3/status")
     if answer.status == 404:
         raise Unreachable(
-            f"{endpoint.address} answered /api/v3/status with 404; "
-            "name the internal listener of a gateway with --endpoint HOST:PORT"
+            f"{endpoint.address} returned 404 for /api/v3/status; pass a gateway's internal "
+            "listener with --endpoint HOST:PORT"
         )
     return dict(client.done(answer))
 
@@ -116,7 +118,7 @@ def _of(status: Mapping[str, Any]) -> Iterable[str]:
 
 
 def head(status: Mapping[str, Any]) -> Iterable[str]:
-    """Yield the lines about one gateway. Missing sections are omitted."""
+    """Yield the details of one gateway, omitting sections that it does not report."""
     if gateway := status.get("gateway"):
         facts = [f"{gateway.get('id')} of cluster {gateway.get('cluster')}"]
         if version := gateway.get("version"):
@@ -171,7 +173,7 @@ def head(status: Mapping[str, Any]) -> Iterable[str]:
             facts += [f"{what}: {why}" for why in _counts(tunnels[what])]
         yield from _fact("tunnels", facts)
     if workers := status.get("workers"):
-        facts = [f"{sum(worker['serving'] for worker in workers)} of {len(workers)} serve"]
+        facts = [f"{sum(worker['serving'] for worker in workers)} of {len(workers)} serving"]
         restarts = sum(worker["restarts"] for worker in workers)
         yield from _fact("workers", [*facts, *([plural(restarts, "restarts")] if restarts else [])])
     if refused := _counts(status.get("discovery", {}).get("refused", {})):
@@ -181,7 +183,7 @@ def head(status: Mapping[str, Any]) -> Iterable[str]:
 
 
 def nats_lines(status: Mapping[str, Any]) -> Iterable[str]:
-    """Yield the lines about the NATS servers and bucket replicas that one gateway sees."""
+    """Yield one gateway's view of the NATS servers and bucket replicas."""
     nats = status.get("nats") or {}
     servers = []
     for server in nats.get("servers", ()):
@@ -203,7 +205,7 @@ def nats_lines(status: Mapping[str, Any]) -> Iterable[str]:
 
 
 def _shared(shared: Mapping[str, Any]) -> Iterable[str]:
-    """Yield the lines about the shared state."""
+    """Yield the summary of the shared state."""
     yield plural(shared["records"], "records")
     yield f"revision {shared['revision']}"
     yield f"digest {shared['digest'][:12]}"
@@ -214,9 +216,9 @@ def _shared(shared: Mapping[str, Any]) -> Iterable[str]:
 
 
 def _dns(zones: Mapping[str, Any]) -> Iterable[str]:
-    """Yield the lines about DNS zones."""
+    """Yield the summary of the DNS zones."""
     if not zones["known"]:
-        yield "the zones are not known yet"
+        yield "zones not loaded yet"
     yield plural(zones["zones"], "zones")
     yield plural(zones["records"], "records")
     if zones["listen"]:
@@ -225,31 +227,31 @@ def _dns(zones: Mapping[str, Any]) -> Iterable[str]:
     if zones["limited"]:
         yield f"{zones['limited']} limited"
     if zones["faults"]:
-        yield f"{len(zones['faults'])} not in force as last written"
+        yield f"{len(zones['faults'])} with unapplied changes"
 
 
 def _certificates(certificates: Mapping[str, Any]) -> Iterable[str]:
-    """Yield the lines about certificates."""
+    """Yield the summary of the certificates."""
     states = certificates["states"]
     yield from (f"{count} {state}" for state, count in states.items() if count)
     if (left := certificates["seconds_left"]) is not None:
-        yield f"the first ends in {left // 86_400} days"
+        yield f"next expiry in {left // 86_400} days"
     if certificates["missing"]:
         more = ", ..." if states["missing"] > len(certificates["missing"]) else ""
-        yield f"without: {', '.join(certificates['missing'])}{more}; smartgw certs says why"
+        yield f"missing for: {', '.join(certificates['missing'])}{more}; see smartgw certs"
 
 
 def _domains(domains: Mapping[str, Any]) -> Iterable[str]:
-    """Yield the lines about custom domains."""
+    """Yield the summary of the custom domains."""
     yield f"{domains['claims']} claimed"
     if domains["missing"]:
         more = ", ..." if domains["missing"] > len(domains["shown"]) else ""
         names = ", ".join(domains["shown"])
-        yield f"not served: {domains['missing']} ({names}{more}); smartgw domains says why"
+        yield f"not served: {domains['missing']} ({names}{more}); see smartgw domains"
 
 
 def _clusters(peers: Mapping[str, Any]) -> Iterable[str]:
-    """Yield the lines about the directory of clusters."""
+    """Yield the summary of the cluster directory."""
     states = Counter(cluster["state"] for cluster in peers["clusters"])
     yield ", ".join(f"{count} {state}" for state, count in sorted(states.items())) or "none known"
     yield f"{peers['mode']}, epoch {peers['epoch']}" if peers["epoch"] else peers["mode"]
@@ -264,7 +266,7 @@ def _missing(readiness: Mapping[str, Any]) -> str:
 
 
 def apps_table(status: Mapping[str, Any]) -> Iterable[str]:
-    """Yield the lines about the apps that hosts announce."""
+    """Yield a table of the apps that hosts announce."""
     apps = status.get("apps", {})
     domains = status.get("gateway", {}).get("base_domains", [])
     rows = [("APP", "HOSTNAME", "HOSTS")]

@@ -1,4 +1,4 @@
-"""`smartgw demo`: runs whole clusters on this machine (contract 12.1, 12.2)."""
+"""`smartgw demo`: runs complete clusters on this machine (contract 12.1, 12.2)."""
 
 import argparse
 import contextlib
@@ -70,9 +70,9 @@ START_SECONDS = 120.0
 ATTEMPTS = 3
 LOCK_SECONDS = 3.0
 _KEY_FILE, _KEY_FIELD = "chat.header", "X-Api-Key"
-"""The field that opens the demo's model, for `curl -H @FILE`."""
+"""The file and header name for the demo model's API key, for use with `curl -H @FILE`."""
 _SERVES = re.compile(rb"Server is ready|Ready to accept")
-"""What a bus and a store log when they serve."""
+"""Matches the log lines that NATS and Valkey print when they are ready."""
 
 
 class Interrupted(Exception):
@@ -80,7 +80,7 @@ class Interrupted(Exception):
 
 
 class Signals:
-    """Counts the signals that end the demo. `revive` is set by SIGUSR1."""
+    """Counts shutdown signals. SIGUSR1 sets `restart_requested`."""
 
     def __init__(self) -> None:
         self.count = 0
@@ -101,9 +101,9 @@ class Signals:
 
 
 class Running:
-    """The running clusters and their processes by name.
+    """The running clusters and their processes, by name.
 
-    `stores` has the buses and stores, `programs` the gateways and hosts.
+    `services` holds the NATS and Valkey servers, and `programs` holds the gateways and hosts.
     """
 
     def __init__(self, clusters: Sequence[ClusterLayout], guard: ProcessGuard) -> None:
@@ -112,15 +112,15 @@ class Running:
         self.stores: dict[str, Child] = {}
         self.programs: dict[str, Child] = {}
         self._guard = guard
-        # What configures the gateway of this shell is not the demo's.
+        # Don't let SMARTGW_* variables from the user's shell configure the demo.
         self._env = {k: v for k, v in os.environ.items() if not k.startswith("SMARTGW_")}
 
     def children(self) -> list[Child]:
         return [*self.programs.values(), *self.stores.values()]
 
     def start(self, signals: Signals) -> None:
-        """Start everything. After Died or Interrupted, call `stop` for the processes that run."""
-        progress.show("starting buses and stores ...")
+        """Start all processes. The caller must call `stop` after ChildFailed or Interrupted."""
+        progress.show("starting NATS and Valkey ...")
         for cluster in self.clusters:
             cluster.write_files(self.clusters)
         write_directory(self.clusters)
@@ -132,7 +132,8 @@ class Running:
                 (f"{cluster.cluster_id}-valkey", cluster.valkey_command()),
             ):
                 self.stores[name] = self._child(cluster, name, command)
-        # While they start: what gateways and hosts need is imported once for all of them.
+        # While they start, import the modules that gateways and hosts need, so that all forks share
+        # them.
         importlib.import_module("smartgw.app").feature_classes()
         importlib.import_module("smartgw.commands.demo.app")
         logs = [child.log for child in self.stores.values()]
@@ -142,9 +143,9 @@ class Running:
             name = f"{cluster.cluster_id}-gateway"
             command = cluster.gateway_command()
             self.programs[name] = self._child(cluster, name, command, imported=True)
-        # A gateway that was not yet listening would hear of a host at its next heartbeat only.
+        # A gateway that is not subscribed yet would miss a host until its next heartbeat.
         self._wait(signals, lambda: all(_listens(cluster) for cluster in self.clusters))
-        progress.show("starting hosts, and proving their keys ...")
+        progress.show("starting hosts and verifying their keys ...")
         for cluster in self.clusters:
             for host_id in cluster.host_ids:
                 command = cluster.host_command(host_id, self.clusters)
@@ -153,13 +154,15 @@ class Running:
         self._wait(signals, lambda: _registered(self.clusters[0], self.tokens["service"]))
         self._wait(signals, lambda: all(_resolves(cluster) for cluster in self.clusters))
         self._wait(signals, lambda: self._keeps_key() or self._makes_key())
-        # Any gateway may pass a request on to any other, so apps are asked when all are ready.
+        # Any gateway may forward a request to any other, so check the apps only after all gateways
+        # are ready.
         self._wait(signals, self._serves)
 
     def add_extras(self) -> bool:
-        """Add a host that dials its gateway, and a custom domain. Nobody waits for them.
+        """Add a tunnel host and a custom domain, without delaying startup.
 
-        Return False while the gateway takes no writes.
+        Returns:
+            False if the gateway does not accept writes yet.
         """
         cluster = self.clusters[0]
         if not _is_set(cluster, b"smartgw_state_followed"):
@@ -183,9 +186,9 @@ class Running:
         )
 
     def _keeps_key(self) -> bool:
-        """Take the key of the last demo, if it still opens the model.
+        """Reuse the previous demo's API key if it still works, and return whether it does.
 
-        A new one is a write, and buses that start again take up to 9 s to elect their leaders.
+        Creating a key is a write, and restarted NATS servers take up to 9 s to elect leaders.
         """
         try:
             field = (self.clusters[0].folder / _KEY_FILE).read_text()
@@ -198,7 +201,7 @@ class Running:
         return True
 
     def _makes_key(self) -> bool:
-        """Register the demo's model, and make a key for it. Return whether that worked."""
+        """Register the demo's model and create an API key for it. Return whether this succeeded."""
         gateway = ApiEndpoint(self.clusters[0].internal, self.tokens["service"])
         wanted = {"apps": [CHAT], "labels": {"of": "demo"}}
         try:
@@ -215,7 +218,7 @@ class Running:
         return True
 
     def revive(self) -> list[Child]:
-        """Restart the processes that have ended, and return them."""
+        """Restart the processes that have exited, and return them."""
         revived = []
         for group in (self.stores, self.programs):
             for name, child in group.items():
@@ -225,9 +228,7 @@ class Running:
         return revived
 
     def stop(self, signals: Signals) -> None:
-        """Stop the hosts and gateways first, then the buses, so that hosts can announce that they
-        leave.
-        """
+        """Stop hosts and gateways before NATS, so that hosts can announce their shutdown."""
         so_far = signals.count
         for group in (self.programs, self.stores):
             end(list(group.values()), lambda: signals.count > so_far)
@@ -271,7 +272,7 @@ class Running:
         }
 
     def tell(self, folder: Path) -> None:
-        """Write demo.json, the field that opens the demo's model, and rules to try."""
+        """Write demo.json, the API key header file for the demo's model, and sample rules."""
         write_private(folder / "demo.json", json.dumps(self.describe(), indent=2) + "\n")
         write_private(folder / _KEY_FILE, f"{_KEY_FIELD}: {self.tokens['key']}\n")
         rules = resources.files("smartgw.commands.demo") / "canary.toml"
@@ -280,7 +281,7 @@ class Running:
     def _child(
         self, cluster: ClusterLayout, name: str, command: Sequence[str], *, imported: bool = False
     ) -> Child:
-        """Create a child process. `name` must be unique, and is also the name of its log."""
+        """Start a child process. `name` must be unique, because it also names the log file."""
         log = cluster.folder / f"{name}.log"
         return Child(name, command, log, self._guard, self._env, imported=imported)
 
@@ -289,17 +290,17 @@ class Running:
             signals.check()
             return ready()
 
-        wait_for(checked, self.children(), START_SECONDS, "an answer of every app")
+        wait_for(checked, self.children(), START_SECONDS, "every app to respond")
 
 
 def _is_set(cluster: ClusterLayout, gauge: bytes) -> bool:
-    """Return whether a gauge of the gateway is 1."""
+    """Return whether one of the gateway's gauge metrics is 1."""
     answer = _get(cluster.internal, "localhost", "/metrics")
     return answer is not None and b"\n%b 1\n" % gauge in answer
 
 
 def _listens(cluster: ClusterLayout) -> bool:
-    """Return whether the gateway is connected to the bus."""
+    """Return whether the gateway is connected to NATS."""
     return _is_set(cluster, b"smartgw_bus_connected")
 
 
@@ -314,9 +315,9 @@ def _ready(cluster: ClusterLayout) -> bool:
 
 
 def _registered(cluster: ClusterLayout, token: str) -> bool:
-    """Register the demo's apps and the addresses of their hostnames. Return whether that worked.
+    """Register the demo's apps and their DNS addresses. Return whether this succeeded.
 
-    Settings of apps from an earlier demo stay.
+    Apps left over from an earlier demo keep their settings.
     """
     gateway = ApiEndpoint(cluster.internal, token)
     decided = {"origins": list(ORIGINS)}
@@ -335,7 +336,7 @@ def _registered(cluster: ClusterLayout, token: str) -> bool:
 
 
 def _resolves(cluster: ClusterLayout) -> bool:
-    """Return whether the DNS server answers for an app's hostname."""
+    """Return whether the DNS server resolves an app's hostname."""
     name = b"".join(bytes((len(x),)) + x.encode() for x in (APPS[0], *BASE_DOMAIN.split(".")))
     query = b"\0\1\0\0\0\1\0\0\0\0\0\0%b\0\0\1\0\1" % name
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sock:
@@ -359,7 +360,7 @@ def _answers(cluster: ClusterLayout, app_id: str) -> bool:
 
 
 def _get(address: str, hostname: str, path: str) -> bytes | None:
-    """Return the body of a 200 response, else None."""
+    """Return the response body if the status is 200, or else None."""
     status, body = _ask(address, hostname, path)
     return body if status == 200 else None
 
@@ -367,8 +368,8 @@ def _get(address: str, hostname: str, path: str) -> bytes | None:
 def _ask(
     address: str, hostname: str, path: str, fields: Mapping[str, str] | None = None
 ) -> tuple[int, bytes]:
-    """Return status and body of a GET. The status is 0 without a response."""
-    # Not as whoever tries the demo, whose limit has just begun to count.
+    """Send a GET request and return the status and body. The status is 0 if it fails."""
+    # Use a separate source address, so that these checks don't count against the user's rate limit.
     own = ("127.0.0.88", 0) if sys.platform == "linux" else None
     connection = http.client.HTTPConnection(address, timeout=3.0, source_address=own)
     try:
@@ -387,7 +388,7 @@ def run(args: argparse.Namespace) -> int:
     signals = Signals()
     folder = args.dir.absolute()
     with _folder(folder):
-        # Forked before anything else, and holding the folder's lock until it has cleaned up.
+        # Fork the guard first. It holds the directory lock until it has finished cleaning up.
         guard = ProcessGuard()
         running: Running | None = None
         try:
@@ -397,7 +398,7 @@ def run(args: argparse.Namespace) -> int:
                     running.start(signals)
                     break
                 except Died as died:
-                    # Someone took a port between the choice and the start.
+                    # Another process took a port after it was chosen.
                     taken = "address already in use" in str(died).lower()
                     if not taken or attempt == ATTEMPTS - 1:
                         raise CommandError(f"cannot start: {died}") from None
@@ -426,12 +427,14 @@ def run(args: argparse.Namespace) -> int:
 
 @contextlib.contextmanager
 def _folder(folder: Path) -> Iterator[None]:
-    """Create the demo's folder, and lock it for this demo."""
+    """Create the demo directory and lock it for the duration of the block."""
     try:
         folder.mkdir(mode=0o700, parents=True, exist_ok=True)
         lock = os.open(folder / "lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
     except OSError as error:
-        raise CommandError(f"{folder} cannot be used: {error.strerror}; choose a --dir") from None
+        raise CommandError(
+            f"cannot use {folder}: {error.strerror}; choose another directory with --dir"
+        ) from None
     try:
         deadline = time.monotonic() + LOCK_SECONDS
         while True:
@@ -439,10 +442,11 @@ def _folder(folder: Path) -> Iterator[None]:
                 fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
                 break
             except BlockingIOError:
-                # The guard of a demo that was killed a moment ago is still at work.
+                # The guard of a demo that was just killed may still be cleaning up.
                 if time.monotonic() > deadline:
                     raise CommandError(
-                        f"a demo is running in {folder}; end it, or choose another --dir"
+                        f"a demo is running in {folder}; stop it, or choose another directory "
+                        "with --dir"
                     ) from None
                 time.sleep(0.05)
         for left in ("demo.json", *(path.name for path in folder.glob("*.new"))):
@@ -453,7 +457,7 @@ def _folder(folder: Path) -> Iterator[None]:
 
 
 def _watch(running: Running, signals: Signals, folder: Path) -> None:
-    """Wait for a signal. Report each process that ends, and restart them only on request."""
+    """Wait for a shutdown signal, reporting processes that exit and restarting them on SIGUSR1."""
     told: set[Child] = set()
     whole = False
     while not signals.count:
@@ -463,12 +467,13 @@ def _watch(running: Running, signals: Signals, folder: Path) -> None:
             if revived := running.revive():
                 running.tell(folder)
                 names = ", ".join(f"{child.name} ({child.pid})" for child in revived)
-                print(f"started again: {names}", flush=True)
+                print(f"restarted: {names}", flush=True)
         for child in running.children():
             if child not in told and child.ended():
                 told.add(child)
-                # Its log would scroll the introduction away, and says nothing about a kill.
-                again = f"{child.ending()}; to start it again: kill -USR1 {os.getpid()}"
+                # Skip the log of a killed process. It would explain nothing and scroll the welcome
+                # screen away.
+                again = f"{child.ending()}; to restart it, run: kill -USR1 {os.getpid()}"
                 print(again if child.killed() else child.report(), file=sys.stderr, flush=True)
         time.sleep(0.1)
 
@@ -476,12 +481,14 @@ def _watch(running: Running, signals: Signals, folder: Path) -> None:
 def _introduction(running: Running, args: argparse.Namespace) -> Iterator[str]:
     started_as = os.environ.get(STARTED_AS)
     command = f"{started_as} smartgw" if started_as else "smartgw"
-    # Those that somebody types; what else moved is in demo.json, where `smartgw` finds it.
+    # Mention only the ports that users type. The CLI reads the other ports from demo.json.
     first = running.clusters[0]
     typed = first.http, first.https, first.internal, first.nats
     moved = [pair for pair in first.taken if f"127.0.0.1:{pair.used}" in typed]
     if moved:
-        yield "Ports are taken: using " + ", ".join(f"{one.used} for {one.wanted}" for one in moved)
+        yield "Ports are taken: using " + ", ".join(
+            "Some ports are in use: using " for one in moved
+        )
     yield from introduction(
         facts=running.describe(),
         folder=args.dir.absolute(),
@@ -492,18 +499,18 @@ def _introduction(running: Running, args: argparse.Namespace) -> Iterator[str]:
 
 
 def _where(args: argparse.Namespace) -> str:
-    """Return the option for the demo's folder after a space, or nothing for the usual one."""
+    """Return the `--dir` option with a leading space, or "" for the default directory."""
     return "" if args.dir == Path(".demo") else f" --dir {shlex.quote(str(args.dir))}"
 
 
 def _add_own_domain(gateway: ApiEndpoint, app_id: str) -> None:
-    """Claim the domain and set its record, after the demo is ready."""
+    """Claim the custom domain and create its DNS record in the background."""
     threading.Thread(target=_add_domain, args=(gateway, app_id), daemon=True).start()
 
 
 def _add_domain(gateway: ApiEndpoint, app_id: str) -> None:
     path = f"/api/v3/apps/{app_id}/domains/{DOMAIN}"
-    # A demo that ends at this moment, or in which somebody has stopped a part, goes without.
+    # Skip the domain if the demo is shutting down or the user has stopped a component.
     with contextlib.suppress(CommandError):
         claim = ApiClient(gateway).put(path, {})
         if claim["served"]:

@@ -1,8 +1,7 @@
-"""The demo's models: one repeats what it is told, one says it backwards (contract 12.3).
+"""The demo's fake models: one echoes the prompt and the other reverses it (contract 12.3).
 
-They speak the formats of OpenAI and Anthropic.
-
-The same call always has the same answer. A word is a token.
+They support the OpenAI and Anthropic API formats. Responses are deterministic, and each word counts
+as one token.
 """
 
 import hashlib
@@ -13,16 +12,16 @@ from typing import Any, Final
 
 MODEL: Final = "parrot"
 MIRROR: Final = "mirror"
-"""The model that says it backwards."""
+"""The model that reverses the words of the prompt."""
 DEFAULT_TOKENS: Final = 64
-"""Words of an answer to a call without a cap."""
+"""The maximum response length in words when the call sets no token limit."""
 _DIMENSIONS: Final = 8
 _DONE: Final = b"data: [DONE]\n\n"
 
 
 @dataclass(frozen=True, slots=True)
 class ModelAnswer:
-    """A response. `parts` are the events of a stream, else one JSON text."""
+    """A model response. `parts` holds either the stream's events or a single JSON document."""
 
     status: int
     media_type: str
@@ -30,10 +29,10 @@ class ModelAnswer:
 
 
 def answer(operation: str, call: Mapping[str, Any]) -> ModelAnswer:
-    """Return the answer to a call. `operation` is the path below `/v1/`."""
+    """Return the response to a model call. `operation` is the path after `/v1/`."""
     make = _FORMATS.get(operation)
     if make is None:
-        error = {"message": f"no operation {operation}", "type": "invalid_request_error"}
+        error = {"message": f"unknown operation {operation}", "type": "invalid_request_error"}
         return _whole({"error": error}, 404)
     return make(call)
 
@@ -52,7 +51,7 @@ def _event(value: Mapping[str, Any], *, named: bool = False) -> bytes:
 
 
 def _words(value: object) -> list[str]:
-    """Return the words in all texts of a prompt."""
+    """Return all words in a prompt, including those in nested messages."""
     if isinstance(value, str):
         return value.split()
     if isinstance(value, Mapping):
@@ -65,7 +64,7 @@ def _words(value: object) -> list[str]:
 
 
 def _said(call: Mapping[str, Any], prompt: object, *caps: str) -> tuple[list[str], int, bool]:
-    """Return the words of an answer, the number of those of the prompt, and whether it was cut."""
+    """Return the reply's words, the prompt's token count, and whether the reply was truncated."""
     asked = _words(prompt)
     last = prompt[-1] if isinstance(prompt, list) and prompt else prompt
     heard = [word for word in _words(last) if word not in ("user", "assistant")]
@@ -220,7 +219,7 @@ def _count(call: Mapping[str, Any]) -> ModelAnswer:
 
 
 def _spaced(words: list[str]) -> list[str]:
-    """Return words as parts of a text."""
+    """Turn words into stream deltas, with a leading space on all but the first."""
     return [word if number == 0 else f" {word}" for number, word in enumerate(words)]
 
 
@@ -239,4 +238,4 @@ MODELS: Final = {
         for name in (MODEL, MIRROR)
     ],
 }
-"""The answer to `GET /v1/models`."""
+"""The response to `GET /v1/models`."""

@@ -1,6 +1,6 @@
 """The HTML page of the demo app (contract 12.3).
 
-It loads nothing from other servers, so it works without a network.
+The page has no external resources, so it works offline.
 """
 
 from collections.abc import Iterable
@@ -80,7 +80,7 @@ $("say").addEventListener("submit", event => {
 
 
 def page(app_id: str, facts: Iterable[tuple[str, str]], count: int) -> str:
-    """Return the page. It shows `facts` in their order."""
+    """Render the page, listing `details` in order."""
     rows = "\n".join(f"<dt>{escape(name)}</dt><dd>{escape(value)}</dd>" for name, value in facts)
     return f"""<!doctype html>
 <html lang="en">

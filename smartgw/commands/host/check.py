@@ -1,7 +1,7 @@
-"""`smartgw host --check`: tries each step to a working host (contract 17.31).
+"""`smartgw host --check`: tests each step that a working host requires (contract 17.31).
 
-It announces the host and lets it leave again. If this host is already running, it checks that one,
-because a second start would replace it.
+The check announces the host and then withdraws it. If the host is already running, the running
+process is checked instead, because a second instance would replace it.
 """
 
 import argparse
@@ -46,16 +46,16 @@ from smartgw_hosts.sidecar.upstream import (
 )
 
 BUS_SECONDS = 7.0
-"""For the first connection to the bus: one attempt may take 6 s."""
+"""The timeout in seconds for connecting to NATS. A single attempt can take 6 s."""
 HEARD_SECONDS = 3.0
-"""Until a gateway knows of an announcement, and the host of the list of clusters."""
+"""Seconds to wait for a gateway to receive the announcement, or for the cluster list."""
 _LOOK_SECONDS = 0.05
 _NOT_TRUSTED = ("not_enrolled", "wrong_cluster", "expired_enrollment", "key_changed")
 
 
 @dataclass(frozen=True, slots=True)
 class CheckResult:
-    """The result of a step. It failed if there is a remedy."""
+    """The result of one step. The step failed if `remedy` is not empty."""
 
     name: str
     text: str
@@ -66,12 +66,12 @@ Parts = Callable[[], tuple[HostAgent, Sidecar]]
 
 
 async def check(args: argparse.Namespace, parts: Parts, member: join.Member | None) -> int:
-    """Check a host that listens. Return the exit code."""
+    """Check a host that listens for gateway connections, and return the exit code."""
     return await tell(_Check(args, member).steps(parts), as_json=args.json)
 
 
 async def tell(results: AsyncGenerator[CheckResult, None], *, as_json: bool) -> int:
-    """Print one line for each step, up to the first failure. Return the exit code."""
+    """Print one line per step, stopping at the first failure, and return the exit code."""
     async with aclosing(results) as steps:
         async for step in steps:
             if as_json:
@@ -85,7 +85,7 @@ async def tell(results: AsyncGenerator[CheckResult, None], *, as_json: bool) -> 
 
 
 def _lines(step: CheckResult) -> Iterator[str]:
-    """Yield a step and its remedy. A terminal gets them wrapped, but for an entry to copy."""
+    """Yield a step's result and fix. Terminal output is wrapped, except for text to copy."""
     head = f"{'failed' if step.remedy else 'ok':<7} {step.name:<11} "
     columns = width() if sys.stdout.isatty() else sys.maxsize
     yield from beside(head, step.text, columns)
@@ -98,7 +98,7 @@ def _lines(step: CheckResult) -> Iterator[str]:
 
 
 class _Check:
-    """The steps in order."""
+    """Runs the checks for a listening host, in order."""
 
     def __init__(self, args: argparse.Namespace, member: join.Member | None) -> None:
         self._args = args
@@ -116,13 +116,11 @@ class _Check:
         yield check_key(args)
         try:
             agent, sidecar = parts()
-        except OSError as error:
-            yield CheckResult(
-                "options", f"{error.filename}: {error.strerror}", "correct the file's name"
-            )
+        except OSError:
+            yield CheckResult("options", "check the file path", "correct the file's name")
             return
         except ValueError as error:
-            yield CheckResult("options", str(error), "correct the option that names it")
+            yield CheckResult("options", str(error), "check the corresponding option")
             return
         async with AsyncExitStack() as stack:
             try:
@@ -134,29 +132,31 @@ class _Check:
                 for step in await self._of_running_host():
                     yield step
             else:
-                yield CheckResult("port", f"free to listen on: {args.listen.authority}")
+                yield CheckResult("port", f"can listen on {args.listen.authority}")
                 await stack.enter_async_context(agent)
                 async for step in self._of_new_host(agent):
                     yield step
             for app in args.app:
                 yield await self._owner(agent, app)
 
-    # ---- a host that is started for this ----
+    # ---- a host started for this check ----
 
     async def _of_new_host(self, agent: HostAgent) -> AsyncGenerator[CheckResult, None]:
         args, bus = self._args, ", ".join(_without_user(url) for url in self._args.bus)
         if not await _until(lambda: agent.bus_connected, BUS_SECONDS):
-            remedy = "start the bus, or name another: --bus, --bus-nkey, --bus-ca"
+            remedy = "start NATS, or check --nats, --nats-nkey and --nats-ca"
             if "authorization violation" in agent.bus.fault.lower():
                 remedy = _authorization_fix(args.bus_nkey)
-            yield CheckResult("bus", agent.bus.fault or f"{bus} does not answer", remedy)
+            yield CheckResult("bus", agent.bus.fault or f"{bus} is not responding", remedy)
             return
         yield CheckResult("bus", f"connected: {bus}")
         yield await self._announced(agent)
         await _until(lambda: agent.responder.signed_at is not None, FIRST_SECONDS)
         if agent.responder.signed_at is not None:
             yield CheckResult("enrolled", f"a gateway of cluster {args.cluster} trusts this key")
-            yield CheckResult("challenged", f"this host has proved its key at {args.announce}")
+            yield CheckResult(
+                "challenged", f"this host passed the key challenge at {args.announce}"
+            )
             return
         host = await self._host_as_seen()
         if host is not None:
@@ -168,17 +168,15 @@ class _Check:
         yield CheckResult("enrolled", text, f"{why}\n\n{entry}")
 
     async def _announced(self, agent: HostAgent) -> CheckResult:
-        """Check that the bus accepts the announcement, and that a gateway receives it if one can be
-        asked.
-        """
+        """Check that NATS accepts the announcement and, if possible, that a gateway receives it."""
         args = self._args
         subject = f"smartgw.{args.cluster}.host.{args.id}.>"
         try:
             await agent.bus.ping()
         except BusAway as error:
-            return CheckResult("announced", str(error), "see whether the bus is overloaded")
+            return CheckResult("announced", str(error), "check whether NATS is overloaded")
         if agent.bus.fault:
-            remedy = f"let this host's user of the bus publish to {subject}"
+            remedy = f"allow this host's NATS user to publish to {subject}"
             return CheckResult("announced", agent.bus.fault, remedy)
         deadline = time.monotonic() + HEARD_SECONDS
         while self._gateways and await self._host_as_seen() is None:
@@ -187,29 +185,37 @@ class _Check:
             if time.monotonic() > deadline:
                 return CheckResult(
                     "announced",
-                    f"the bus took it, and {self._gateways[0].address} knows no host {args.id}",
-                    "either that gateway is on another bus, or it refuses what this host says:"
-                    " `smartgw status --gateways` there counts refusals by reason",
+                    (
+                        f"NATS accepted the announcement, but {self._gateways[0].address} does "
+                        f"not list host {args.id}"
+                    ),
+                    (
+                        "that gateway either uses different NATS servers or rejects this host's "
+                        "announcements; run `smartgw status --gateways` there to see rejections "
+                        "by reason"
+                    ),
                 )
             await asyncio.sleep(_LOOK_SECONDS)
         return CheckResult("announced", f"as {args.id}, for {', '.join(map(ascii, args.app))}")
 
-    # ---- a host that runs already ----
+    # ---- a host that is already running ----
 
     async def _port_in_use(self, error: OSError) -> CheckResult:
         args = self._args
         where = args.listen.authority
         if error.errno == errno.EADDRINUSE and await asyncio.to_thread(self._is_this_host):
             return CheckResult(
-                "port", f"{where} is this host's, which runs already: it is looked at"
+                "port", f"this host is already running on {where}; checking the running process"
             )
         text = error.strerror or str(error)
         return CheckResult(
-            "port", f"{where}: {text}", "end what listens there, or choose another --listen"
+            "port",
+            f"{where}: {text}",
+            "stop the process that uses this port, or choose another address with --listen",
         )
 
     def _is_this_host(self) -> bool:
-        """Challenge the program at this host's address, as a gateway does."""
+        """Challenge the program at this host's address to find out whether it is this host."""
         args, identity = self._args, keyfile.load(self._args.key)
         now_ms = time.time_ns() // 1_000_000
         asked = challenge.Challenge(
@@ -237,18 +243,19 @@ class _Check:
         host = await self._host_as_seen()
         unseen = CheckResult(
             "enrolled",
-            "no gateway says what it thinks of the running host",
-            "see its log, which tells when no gateway challenges it; or end it and check again;"
-            " or run this where a gateway runs, as its user, with --gateway",
+            "cannot get the running host's status from any gateway",
+            (
+                "check the host's log, which warns if no gateway challenges it; or stop the host "
+                "and check again; or run this with --gateway on a gateway's machine, as the "
+                "gateway's user"
+            ),
         )
         return [unseen] if host is None else self._judged(host)
 
-    # ---- what gateways say ----
+    # ---- the gateway's view ----
 
     async def _can_ask(self) -> bool:
-        """Return whether a gateway can be asked about hosts: that of a demo, or one on this
-        machine.
-        """
+        """Return whether any gateway lets us list hosts, as a demo or local gateway does."""
         return any([await asyncio.to_thread(_tells, gateway) for gateway in self._gateways])
 
     async def _host_as_seen(self) -> dict[str, Any] | None:
@@ -262,9 +269,9 @@ class _Check:
         return None
 
     def _judged(self, host: dict[str, Any]) -> list[CheckResult]:
-        """Return the gateway's view of this host as steps."""
+        """Convert the gateway's view of this host into check results."""
         args, reason = self._args, str(host["reason"])
-        told = f"the gateway says: {host['state']}, {reason}"
+        told = f"the gateway reports: {host['state']}, {reason}"
         if host["detail"]:
             told += f" ({host['detail']})"
         if reason in _NOT_TRUSTED:
@@ -275,28 +282,31 @@ class _Check:
         if host["state"] == "healthy":
             return [
                 trusted,
-                CheckResult("challenged", f"{args.id} has proved its key at {args.announce}"),
+                CheckResult("challenged", f"{args.id} passed the key challenge at {args.announce}"),
             ]
         remedy = (
-            f"see {reason.partition(':')[0]!r} in docs/hosts.md; gateways go to {args.announce}"
+            f"see {reason.partition(':')[0]!r} in docs/hosts.md; gateways connect to "
+            f"{args.announce}"
         )
         return [trusted, CheckResult("challenged", told, remedy)]
 
     async def _owner(self, agent: HostAgent, app: str) -> CheckResult:
-        """Report the app's owner cluster, and whether that has a host."""
+        """Report the app's owner cluster and whether it has a healthy host for the app."""
         cluster, shown = self._args.cluster, ascii(app)[1:-1]
         if self._args.gateway:
             await _until(lambda: agent.owner_of(app) is not None, HEARD_SECONDS)
         owner = agent.owner_of(app)
         if owner is None:
-            return CheckResult("owner", f"of {shown} is not known here; --gateway names who knows")
+            return CheckResult("owner", f"unknown for {shown}; pass --gateway to look it up")
         if owner == cluster:
             return CheckResult("owner", f"{cluster} owns {shown}: reads and writes come here")
         there = self._demo and self._demo.cluster(owner)
         if there and not await asyncio.to_thread(_has_host, there.gateway, app):
             text = f"{owner} owns {shown} and has no healthy host for it, so writes get 503"
             return CheckResult("owner", text, f"join that cluster: --cluster {owner}")
-        text = f"{owner} owns {shown}: its hosts there do the writes, this one stands in for reads"
+        text = (
+            f"{owner} owns {shown}: its hosts handle writes, and this host is a fallback for reads"
+        )
         return CheckResult("owner", text)
 
 
@@ -311,14 +321,14 @@ async def check_app(provider: Provider, *, http2: bool) -> CheckResult:
     """Check that the app accepts connections and passes its health check."""
     to = provider.address
     pool = AppPool(to.host, to.port, provider=provider)
-    text = f"{to} takes connections"
+    text = f"{to} accepts connections"
     try:
         reader = asyncio.StreamReader()
         transport, _protocol = await pool.dial(lambda: asyncio.StreamReaderProtocol(reader))
         with closing(transport):
             if http2 and not await speaks_http2(reader, transport):
-                remedy = "leave out --http2, or have the app speak it without TLS"
-                return CheckResult("app", f"{to} does not answer by HTTP/2", remedy)
+                remedy = "omit --http2, or enable cleartext HTTP/2 (h2c) in the app"
+                return CheckResult("app", f"{to} does not support HTTP/2", remedy)
         if provider.check is not None and (failure := await health_failure(pool.dial, provider)):
             fix = "fix the app, or correct --upstream-check"
             return CheckResult("app", f"{to} {failure.text}", fix)
@@ -334,17 +344,15 @@ async def check_app(provider: Provider, *, http2: bool) -> CheckResult:
         remedy = "if the key was replaced on purpose, update --upstream-key"
         return CheckResult("app", f"{to} {error}", remedy)
     except ssl.SSLError as error:
-        fault = f"the TLS handshake with {to} fails ({error.reason})"
-        return CheckResult("app", fault, f"if the app has no TLS, name http://{to.authority}")
+        fault = f"the TLS handshake with {to} failed ({error.reason})"
+        return CheckResult("app", fault, f"if the app does not use TLS, use http://{to.authority}")
     except socket.gaierror as error:
         fault = f"the hostname of {to} does not resolve ({error.strerror})"
         return CheckResult("app", fault, "correct the URL, or add the hostname to DNS")
     except PermissionError:
         return CheckResult("app", f"permission denied for {to}", "give this user access to it")
     except OSError:
-        return CheckResult(
-            "app", f"nothing takes connections at {to}", "start the app, or correct its URL"
-        )
+        return CheckResult("app", f"cannot connect to {to}", "start the app, or correct its URL")
     return CheckResult("app", text)
 
 
@@ -371,7 +379,7 @@ def check_key(args: argparse.Namespace) -> CheckResult:
     try:
         key = keyfile.load(args.key).public_key
     except keyfile.KeyFileError as error:
-        return CheckResult("key", str(error), "name the key file of this host with --key")
+        return CheckResult("key", str(error), "pass this host's key file with --key")
     return CheckResult("key", f"{args.key}: {key.text}")
 
 
@@ -390,7 +398,7 @@ def _tells(gateway: ApiEndpoint) -> bool:
 
 
 def _has_host(gateway: ApiEndpoint, app: str) -> bool:
-    """Return whether a gateway has a healthy host for an app, among its first thousand hosts."""
+    """Return whether any of a gateway's first 1,000 hosts is healthy and serves the app."""
     with suppress(Unreachable):
         answer = ask(gateway, "GET", "/api/v3/hosts?limit=1000")
         if answer.status == 200:
@@ -414,7 +422,7 @@ def _without_user(url: str) -> str:
 
 
 async def _until(condition: Callable[[], bool], seconds: float) -> bool:
-    """Wait for a condition, at most `seconds`. Return whether it is true."""
+    """Wait up to `seconds` for a condition, and return whether it became true."""
     deadline = time.monotonic() + seconds
     while True:
         if condition() or time.monotonic() > deadline:

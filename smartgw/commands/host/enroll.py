@@ -70,7 +70,7 @@ def run(args: argparse.Namespace) -> int:
     if args.remove:
         api.delete(path, name=args.host)
         said = {"removed": args.host, "cluster": cluster}
-        text = f"host {args.host} of {cluster} is trusted no more"
+        text = f"host {args.host} of {cluster} is no longer enrolled"
     else:
         wanted = {"key": _public(args.key), "apps": args.apps, "expires": args.expires}
         said = api.put(path, wanted)
@@ -88,7 +88,7 @@ def _token(args: argparse.Namespace) -> int:
         if args.host is None:
             args.usage_error("name the token to take back: smartgw enroll ID --token --remove")
         api.delete(path + args.host)
-        text = f"token {args.host} of {cluster} is taken back, with the hosts that it enrolled"
+        text = f"token {args.host} of {cluster} is revoked, along with the hosts that it enrolled"
         return print_result(args, {"removed": args.host, "cluster": cluster}, [text])
     if args.host is not None or args.key or not args.apps:
         args.usage_error("a token is made with --token --app APP; its hosts name themselves")
@@ -133,12 +133,12 @@ def _token(args: argparse.Namespace) -> int:
         other_pins=tuple(map(PublicKey.parse, said.get("other_pins", ()))),
     )
     lines = [
-        # A line that is too long is wrapped at blanks, and there a shell would end the command.
+        # Break the line explicitly. Automatic wrapping would split the command when it is pasted.
         "smartgw host --to http://127.0.0.1:3000 \\",
         f"--join={joining.encode()}",
         "",
-        "Run this on the host, with the address of its app. It is shown once.",
-        f"It is good until {said['expires']}.",
+        "Run this on the host, with the address of its app. It is shown only once.",
+        f"It expires at {said['expires']}.",
     ]
     return print_result(args, {**said, "join": joining.encode()}, lines)
 
@@ -150,11 +150,12 @@ def is_local_only(url: str) -> bool:
 
 
 def _doubt(gateway: ApiEndpoint, cluster: str, apps: Sequence[str]) -> None:
-    """Warn if a host may get no requests.
+    """Warn if a host might not receive any requests.
 
-    That is no error: a cluster may be yet to come, and a host may stand in for the owner's.
+    This is not an error, because the cluster may be added later or the host may be a fallback for
+    the owner cluster.
     """
-    with suppress(CommandError):  # without a directory there is one cluster
+    with suppress(CommandError):  # no cluster directory means a single cluster
         directory = ApiClient(gateway).get(CLUSTERS)
         ids = [each["id"] for each in directory["clusters"]]
         if cluster not in ids:
@@ -165,8 +166,10 @@ def _doubt(gateway: ApiEndpoint, cluster: str, apps: Sequence[str]) -> None:
                 if (owner := ApiClient(gateway).owner_of(app)) not in (None, cluster):
                     complain(
                         "smartgw enroll",
-                        f"{owner} owns {app}, so a host of {cluster} only stands in for reads; "
-                        f"writes need a host with --cluster {owner}",
+                        (
+                            f"{owner} owns {app}, so a host in {cluster} is only a fallback for "
+                            f"reads; writes need a host with --cluster {owner}"
+                        ),
                     )
 
 
@@ -221,14 +224,14 @@ def _table(enrollments: Sequence[Mapping[str, Any]]) -> Iterator[str]:
 
 
 def _public(key: str) -> str:
-    """Return the public key for a key file, or the given key itself, which the API checks."""
+    """Return the public key of a key file. A literal key is passed through for the API to check."""
     if key.startswith("ed25519:"):
         return key
     try:
         return load(key).public_key.text
     except KeyFileError as error:
         raise CommandError(
-            f"--key is neither a public key (ed25519:...) nor its file: {error}"
+            f"--key must be a public key (ed25519:...) or a key file: {error}"
         ) from None
 
 

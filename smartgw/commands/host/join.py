@@ -1,7 +1,7 @@
-"""Finds the missing options of `smartgw host` beside a running demo (contract 17.30).
+"""Fills in the missing options of `smartgw host` from a running demo (contract 17.30).
 
-It names and registers the app, creates a key, and enrolls it in the app's owner cluster. The
-demo.json must belong to this user. Requests go to loopback addresses only.
+This module names and registers the app, creates a key, and enrolls the host in the app's owner
+cluster. demo.json must belong to the current user, and requests go only to loopback addresses.
 """
 
 import fcntl
@@ -26,11 +26,11 @@ from smartgw_hosts import keyfile
 from smartgw_hosts.protocol.ids import check_id
 
 STARTED_AS = "RUN_STARTED_AS"
-"""The variable in which `./run` says how it was called: its folder is where demos are started, and
-lines to copy begin as it did.
+"""The environment variable in which `./run` records how it was invoked. It locates the demo
+directory and is the prefix of suggested commands.
 """
 LIMIT = 6_000
-"""Requests of one caller in 60 s: a page of a development server can have hundreds of files."""
+"""Requests per caller per minute. One page from a development server can load hundreds of files."""
 MOST_NAMES = 100
 
 
@@ -46,7 +46,7 @@ class DemoCluster:
 
 @dataclass(frozen=True, slots=True)
 class Demo:
-    """A demo according to its demo.json. `apps` are those of its own hosts."""
+    """A demo as described by its demo.json. `apps` holds the apps of its built-in hosts."""
 
     folder: Path
     clusters: tuple[DemoCluster, ...]
@@ -57,16 +57,19 @@ class Demo:
         return next((one for one in self.clusters if one.cluster_id == cluster_id), None)
 
     def bus(self, cluster: DemoCluster) -> list[str]:
-        """Return the URLs of all bus servers, the cluster's own first."""
+        """Return the URLs of all NATS servers, starting with the cluster's own server."""
         others = (one for one in self.clusters if one is not cluster)
         return [f"nats://{one.nats}" for one in (cluster, *others)]
 
 
 def find(named: Path | None = None) -> Demo | None:
-    """Return the demo in the named folder, or in `.demo` here or beside `./run`.
+    """Find the demo in `directory`, or else in `.demo` here or next to `./run`.
 
-    Return None if there is none. Raises CommandError for a file of another user, or if the named
-    folder has none.
+    Returns:
+        The demo, or None if there is none in the default locations.
+
+    Raises:
+        CommandError: demo.json is invalid or belongs to another user, or `directory` has no demo.
     """
     run = os.environ.get(STARTED_AS)
     folders = (
@@ -81,11 +84,13 @@ def find(named: Path | None = None) -> Demo | None:
         except (FileNotFoundError, NotADirectoryError):
             continue
         except OSError as error:
-            raise CommandError(f"{path}: cannot be read ({error.strerror})") from None
+            raise CommandError(f"{path}: cannot read the file ({error.strerror})") from None
         except (ValueError, LookupError, TypeError) as error:
-            raise CommandError(f"{path}: describes no demo ({error})") from None
+            raise CommandError(f"{path}: not a valid demo description ({error})") from None
     if named is not None:
-        raise CommandError(f"{named}: no demo runs there; start one, or name the folder of one")
+        raise CommandError(
+            f"{named}: no demo is running in this directory; start a demo, or check --dir"
+        )
     return None
 
 
@@ -103,14 +108,14 @@ def _demo(folder: Path, text: bytes) -> Demo:
         for one in facts["clusters"]
     )
     if not clusters:
-        raise ValueError("it has no clusters")
+        raise ValueError("no clusters are listed")
     return Demo(folder, clusters, frozenset(str(app["app_id"]) for app in facts["apps"]))
 
 
 def _on_loopback(address: str) -> str:
     host, _, port = address.rpartition(":")
     if not port.isdigit() or not ipaddress.ip_address(host.strip("[]")).is_loopback:
-        raise ValueError(f"{address[:80]!a} is not on loopback")
+        raise ValueError(f"{address[:80]!a} is not a loopback address")
     return address
 
 
@@ -118,9 +123,9 @@ def _on_loopback(address: str) -> str:
 
 
 def label_of(text: str) -> str:
-    """Convert any text, such as the name of a folder, to a hostname label. The result may be empty.
+    """Convert text, such as a directory name, to a hostname label, which may be empty.
 
-    It has at most 50 characters, so that a number can follow.
+    The label is limited to 50 characters to leave room for a numeric suffix.
     """
     plain = unicodedata.normalize("NFKD", text.casefold()).encode("ascii", "ignore").decode()
     return re.sub(r"[^a-z0-9]+", "-", plain).strip("-")[:50].rstrip("-")
@@ -133,20 +138,20 @@ def _numbered(name: str, separator: str, first: str) -> Iterator[str]:
 
 
 class _Claims:
-    """Locks for the host ids that running `smartgw host` processes use."""
+    """File locks for the host IDs in use by running `smartgw host` processes."""
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder / "hosts"
         self._held: list[int] = []
 
     def take(self, host_id: str) -> bool:
-        """Lock an id until this process ends. Return False if another process has it."""
+        """Lock an ID until this process exits. Return False if another process holds the lock."""
         path = self.folder / f"{host_id}.lock"
         try:
             keyfile.make_folder(path)
             lock = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
         except (OSError, keyfile.KeyFileError) as error:
-            raise CommandError(f"{path}: cannot be made ({error})") from None
+            raise CommandError(f"{path}: cannot create the lock file ({error})") from None
         try:
             fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:
@@ -164,8 +169,8 @@ class Member:
     """A host that is ready to join a demo.
 
     Attributes:
-        url: the app's URL, None without a hostname.
-        notes: information for the user, in sentences.
+        hostname: The app's hostname, or None if it has none.
+        notes: Warnings to show to the user.
     """
 
     demo: Demo
@@ -178,7 +183,7 @@ class Member:
 
     @property
     def urls(self) -> list[str]:
-        """Return the app's URL at each gateway, nothing without a hostname."""
+        """The app's URL on each gateway. The list is empty if the app has no hostname."""
         if self.hostname is None:
             return []
         return [
@@ -186,9 +191,7 @@ class Member:
         ]
 
     def is_served(self, address: str) -> bool:
-        """Return whether the host is healthy at this address, and every gateway would serve the
-        app.
-        """
+        """Return whether the host is healthy at this address and all gateways serve the app."""
         try:
             host = ask(self.cluster.gateway, "GET", f"/api/v3/hosts/{self.host_id}")
         except Unreachable:
@@ -212,12 +215,12 @@ class Member:
         try:
             answer = ask(cluster.gateway, "GET", f"/api/v3/explain?{asked}")
         except Unreachable:
-            return True  # whoever stopped a gateway of the demo can still join the others
+            return True  # a stopped demo gateway must not block joining the others
         if answer.status != 200 or answer.body["outcome"] not in ("served", "forwarded"):
             return False
         if cluster is not self.cluster:
             return True
-        # Its gateway knows of the host a moment before it routes there.
+        # The gateway lists the host slightly before it starts routing to it.
         hosts = [host for attempt in answer.body["attempts"] for host in attempt["hosts"]]
         return any(host["address"] == address for host in hosts)
 
@@ -230,17 +233,18 @@ def join(
     host_id: str | None,
     key: Path | None,
 ) -> Member:
-    """Do everything that must be done before the host announces itself.
+    """Register the apps and enroll the host, so that it is ready to announce itself.
 
-    Arguments that are None get a value.
+    Arguments that are None are filled in automatically.
 
-    Raises CommandError.
+    Raises:
+        CommandError: The demo is unreachable or rejects the app or host.
     """
     try:
         return _join(demo, apps, cluster_id, host_id, key)
     except Unreachable:
         raise CommandError(
-            f"no gateway of the demo in {demo.folder} answers; end that demo and start it again"
+            f"no gateway of the demo in {demo.folder} is responding; restart the demo"
         ) from None
 
 
@@ -264,7 +268,7 @@ def _join(
         name, registered = _named_after_folder(gateway, demo, claims)
         apps, own_id = [name], host_id or f"{name}_1"
     if own_id is None:
-        raise CommandError(f"{MOST_NAMES - 1} hosts of {apps[0]} run already")
+        raise CommandError(f"{MOST_NAMES - 1} hosts are already running for {apps[0]}")
     owners = {app: ApiClient(gateway).owner_of(app) for app in apps}
     cluster, notes = _home(demo, cluster_id, owners)
     path = key or claims.folder / f"{own_id}.seed"
@@ -288,7 +292,7 @@ def _join(
 def _named_after_folder(
     gateway: ApiEndpoint, demo: Demo, claims: _Claims
 ) -> tuple[str, list[Mapping[str, Any]]]:
-    """Register the app under the name of this folder, or with a number after it."""
+    """Register the app under the current directory's name, adding a number if it is taken."""
     stem = label_of(Path.cwd().name) or "app"
     for name in _numbered(stem, "-", stem):
         if name in demo.apps or not claims.take(f"{name}_1"):
@@ -298,7 +302,7 @@ def _named_after_folder(
         except _NameTaken:
             continue
     raise CommandError(
-        f"{stem} and {MOST_NAMES - 2} names like it are taken; choose one with --app"
+        f"{stem} and its {MOST_NAMES - 2} numbered variants are taken; choose a name with --app"
     )
 
 
@@ -329,7 +333,9 @@ def _register(gateway: ApiEndpoint, demo: Demo, app_id: str) -> Mapping[str, Any
             fields={"If-Match": str(answer.etag)},
         )
     if answer.detail("reason") == "name_taken":
-        raise _NameTaken(f"{app_id} cannot be the app's name: {answer.error}; choose another --app")
+        raise _NameTaken(
+            f"cannot name the app {app_id}: {answer.error}; choose another name with --app"
+        )
     return _object(done(answer, (200, 201)))
 
 
@@ -349,7 +355,10 @@ def register_in_demo(folder: Path | None, gateway: ApiEndpoint, apps: Sequence[s
 
 def _object(value: Any) -> Mapping[str, Any]:
     if not isinstance(value, dict):
-        raise CommandError("the gateway's answer is no JSON object; is the demo of this version?")
+        raise CommandError(
+            "the gateway's response is not a JSON object; check that the demo runs this version "
+            "of smartgw"
+        )
     return value
 
 
@@ -360,19 +369,21 @@ def _home(
     named = demo.cluster(cluster_id)
     if named is not None:
         return named, [
-            f"{owner} owns {app}, so writes go there and not to {cluster_id}: leave --cluster out"
+            f"{owner} owns {app}, so writes go there and not to {cluster_id}: omit --cluster"
             for app, owner in owners.items()
             if owner not in (None, cluster_id)
         ]
     found = {owner for owner in owners.values() if owner is not None}
     if len(found) > 1:
         told = ", ".join(f"{app} ({owner})" for app, owner in owners.items())
-        raise CommandError(f"the apps have several owners: {told}; run `smartgw host` for each")
+        raise CommandError(
+            f"the apps have different owners: {told}; run a separate `smartgw host` for each"
+        )
     return demo.cluster(next(iter(found), None)) or demo.clusters[0], []
 
 
 def _make_key(path: Path) -> None:
-    """Create the key if it is missing. Replace an incomplete file."""
+    """Generate the key file if it is missing or incomplete."""
     try:
         keyfile.load(path)
     except keyfile.KeyFileError:

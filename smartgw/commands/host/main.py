@@ -103,7 +103,10 @@ def run(args: argparse.Namespace) -> int:
     args.socket = None
     _complete_from_environment(args)
     if args.deployment and (args.raw or args.http2):
-        args.usage_error("--deployment does not go with --raw or --http2, which read no requests")
+        args.usage_error(
+            "--deployment cannot be used with --raw or --http2, because those modes do not parse "
+            "requests"
+        )
     args.provider = _provider(args)
     dials = bool(args.tunnel or args.join)
     member = None if dials else _complete(args)
@@ -136,7 +139,7 @@ def _provider(args: argparse.Namespace) -> Provider | None:
     except ssl.SSLError:
         raise CommandError(f"--upstream-ca: {args.upstream_ca} has no PEM certificates") from None
     except OSError as error:
-        reason = f"{args.upstream_ca} cannot be read ({error.strerror})"
+        reason = f"cannot read {args.upstream_ca} ({error.strerror})"
         raise CommandError(f"--upstream-ca: {reason}") from None
     except ValueError as error:
         raise CommandError(f"--field-file: {error}") from None
@@ -179,7 +182,7 @@ def _run(args: argparse.Namespace, member: join.Member | None) -> int:
     try:
         agent, sidecar = _parts(args)
     except OSError as error:
-        raise CommandError(f"{error.filename}: cannot be read ({error.strerror})") from None
+        raise CommandError(f"{error.filename}: cannot read the file ({error.strerror})") from None
     except (ValueError, keyfile.KeyFileError) as error:
         raise CommandError(str(error)) from None
     try:
@@ -193,9 +196,10 @@ def _run(args: argparse.Namespace, member: join.Member | None) -> int:
 async def _serve(
     sidecar: Sidecar, agent: HostAgent, args: argparse.Namespace, member: join.Member | None
 ) -> None:
-    """Listen, then announce the host. At the end, announce that it leaves, then finish requests.
+    """Listen and announce the host. On shutdown, withdraw it and drain in-flight requests.
 
-    Raises OSError if the start fails.
+    Raises:
+        OSError: The sidecar could not start.
     """
     cancel_on_signal()
     if member is not None:
@@ -207,18 +211,18 @@ async def _serve(
                 await _wait_for_app(sidecar)
             async with agent:
                 apps = ", ".join(ascii(app)[1:-1] for app in agent.description.apps)
-                text = "host of %s: listening on %s for %s, announced as %s"
+                text = "host for %s: listening on %s, forwarding to %s, announced as %s"
                 _log.info(text, apps, args.listen.authority, args.to, agent.description.address)
                 try:
                     if member is not None:
                         await _tell_url(member, args.announce, as_json=args.json)
                     await asyncio.Event().wait()
                 finally:
-                    _log.info("leaving, then finishing what is in flight")
+                    _log.info("shutting down: waiting for in-flight requests to finish")
 
 
 async def _wait_for_app(sidecar: Sidecar) -> None:
-    """Wait until the app is up. The sidecar logs why it is not."""
+    """Wait until the app is up. In the meantime, the sidecar logs why it is unavailable."""
     while True:
         if sidecar.pool.seen.is_set() and sidecar.pool.ready:
             return
@@ -237,7 +241,9 @@ async def _tell_url(member: join.Member, address: str, *, as_json: bool) -> None
     facts = {"app_id": member.apps[0], "host_id": member.host_id, "urls": member.urls}
     if not member.urls:
         remedy = f"smartgw apps set {app} --label NAME"
-        _log.warning("%s has no hostname; give it one: %s", app, remedy, extra={"copy": remedy})
+        _log.warning(
+            "%s has no hostname; to assign one, run: %s", app, remedy, extra={"copy": remedy}
+        )
         return
     if await asyncio.to_thread(member.is_internal):
         text = "%s is ready. It is internal, so catalogs reach it but %s returns 404"
@@ -245,14 +251,16 @@ async def _tell_url(member: join.Member, address: str, *, as_json: bool) -> None
         facts["urls"] = []
         if not as_json:
             return
-    with suppress(BrokenPipeError):  # whoever does not read it is served all the same
+    with suppress(BrokenPipeError):  # the app is served even if nobody reads the output
         print(json.dumps(facts) if as_json else member.urls[0], flush=True)
 
 
 def _parts(args: argparse.Namespace) -> tuple[HostAgent, Sidecar]:
-    """Return agent and sidecar.
+    """Create the agent and the sidecar.
 
-    Raises OSError for an unreadable file, and ValueError for an invalid one.
+    Raises:
+        OSError: A file cannot be read.
+        ValueError: A file is invalid.
     """
     agent = _agent(args)
     listen: Address = args.listen
@@ -276,9 +284,8 @@ def _parts(args: argparse.Namespace) -> tuple[HostAgent, Sidecar]:
 
 
 def _agent(args: argparse.Namespace) -> HostAgent:
-    """Return the agent.
-
-    Raises OSError for an unreadable file, and ValueError for an invalid one.
+    """Create the agent. Raises OSError for an unreadable file and ValueError for an
+    invalid file.
     """
     key: Path = args.key
     return HostAgent(
@@ -304,18 +311,19 @@ def tls_by(ca: Path) -> ssl.SSLContext:
     try:
         return ssl.create_default_context(cafile=ca)
     except ssl.SSLError:
-        raise ValueError(f"{ca}: holds no certificates in PEM form") from None
+        raise ValueError(f"{ca}: contains no PEM certificates") from None
 
 
 def _complete(args: argparse.Namespace) -> join.Member | None:
-    """Add missing options from a demo or the defaults.
+    """Fill in missing options from a demo or the defaults, exiting on usage errors.
 
-    Return the membership in a demo, or None for a real cluster. Usage errors exit.
+    Returns:
+        The demo host, or None when joining a real cluster.
     """
     missing = [f"--{name} (or {_variable(name)})" for name in _NEEDED if not getattr(args, name)]
     demo = _demo(args) if args.to and (missing or args.demo) else None
     if missing and demo is None:
-        needed = f"needed: {', '.join(missing)}"
+        needed = f"missing required options: {', '.join(missing)}"
         if args.to and args.cluster is None:
             needed = (
                 "no demo is running here (--dir names its folder). To join a real gateway, add "
@@ -324,7 +332,7 @@ def _complete(args: argparse.Namespace) -> join.Member | None:
             )
         elif args.to and (other := join.find()):
             ids = ", ".join(one.cluster_id for one in other.clusters)
-            needed += f"; or name a cluster of the demo: {ids}"
+            needed += f"; or choose one of the demo's clusters: {ids}"
         args.usage_error(needed)
     member = None if demo is None else _join(args, demo)
     if member is None:
@@ -335,9 +343,9 @@ def _complete(args: argparse.Namespace) -> join.Member | None:
 
 
 def _complete_from_environment(args: argparse.Namespace) -> None:
-    """Add missing options from SMARTGW_HOST_* variables and the defaults."""
+    """Fill in missing options from SMARTGW_HOST_* variables and the defaults."""
     if args.url and args.to not in (None, args.url):
-        args.usage_error(f"{args.url} and --to {args.to} are two addresses; give one")
+        args.usage_error(f"{args.url} and --to {args.to} conflict; pass only one app address")
     args.to = args.url or args.to
     for name, _, read, default, _ in _OPTIONS:
         attribute = name.replace("-", "_")
@@ -362,7 +370,9 @@ def _demo(args: argparse.Namespace) -> join.Demo | None:
         return found
     if args.demo is not None:
         ids = ", ".join(one.cluster_id for one in found.clusters)
-        raise CommandError(f"the demo in {args.demo} has no cluster {args.cluster}, but {ids}")
+        raise CommandError(
+            f"the demo in {args.demo} has no cluster {args.cluster}; its clusters are {ids}"
+        )
     return None
 
 
@@ -375,14 +385,14 @@ def _join(args: argparse.Namespace, demo: join.Demo) -> join.Member:
     args.bus = args.bus or demo.bus(member.cluster)
     args.gateway = args.gateway or [f"http://{member.cluster.gateway.address}"]
     if args.listen is None:
-        # Any free port, so that a second app beside this one needs no option.
+        # Use any free port, so that a second app on this machine needs no extra options.
         args.socket = socket.create_server(("127.0.0.1", 0))
         args.listen = Address("http", *args.socket.getsockname())
     return member
 
 
 def _bus_of(cluster_id: str) -> list[str]:
-    """Return the default bus: that of a demo, which may use other ports."""
+    """Return the default NATS URLs, preferring those of a demo, which may use other ports."""
     demo = demo_of(cluster_id)
     cluster = demo and demo.cluster(cluster_id)
     return demo.bus(cluster) if demo and cluster else [_BUS]
@@ -392,13 +402,15 @@ def _complete_addresses(args: argparse.Namespace) -> None:
     if args.announce is None:
         if args.listen.host in ("0.0.0.0", "::"):
             args.usage_error(
-                f"--announce (or {_variable('announce')}) must say how gateways reach"
-                f" this machine, because --listen is {args.listen.authority}, all interfaces"
+                f"--announce (or {_variable('announce')}) must say how gateways reach this "
+                f"machine, because --listen {args.listen.authority} binds all interfaces"
             )
         args.announce = str(args.listen)
     same = (args.to.host, args.to.port) == (args.listen.host, args.listen.port)
     if same and not args.to.socket:
-        args.usage_error("--to and --listen are the same address: the app needs its own")
+        args.usage_error(
+            "--to and --listen are the same address; the app and the sidecar need different ports"
+        )
 
 
 def _variable(name: str) -> str:
@@ -416,7 +428,7 @@ def _app_address(text: str) -> AppAddress:
 
 def _listener(text: str) -> Address:
     if not text.rpartition(":")[2].isdigit():
-        raise ValueError(f"{text[:80]!a} must be host:port, as 0.0.0.0:9000 or [::]:9000")
+        raise ValueError(f"{text[:80]!a} must be host:port, such as 0.0.0.0:9000 or [::]:9000")
     return address(f"http://{text}")
 
 
@@ -446,7 +458,7 @@ def _bus(text: str) -> str:
 
 
 def _text(text: str) -> str:
-    # What is not UTF-8 in a command line is a lone surrogate here, which is not printable.
+    # Invalid UTF-8 in an argument arrives as lone surrogates, which are not printable.
     if not text.isprintable() or len(text.encode()) > TEXT_BYTES:
         raise ValueError(f"{text[:80]!a} must be printable and at most {TEXT_BYTES} bytes")
     return text
@@ -457,7 +469,7 @@ _SWITCHES = (
     ("insecure", "dial gateways on other machines without TLS too; for development"),
     ("http2", "the app speaks HTTP/2, as a gRPC server does"),
 )
-# Name, what stands for its value, how it is read, default, what it is.
+# Each entry is (name, metavar, parser, default, help text).
 _OPTIONS: tuple[tuple[str, str, Callable[[str], object], str | None, str], ...] = (
     ("app", "APP", checked(check_app_id), None, "the id of an app that is served"),
     (

@@ -1,4 +1,4 @@
-"""`smartgw host --tunnel`: a host that dials the gateways, because nobody can dial it (13.1)."""
+"""`smartgw host --tunnel`: runs a host that connects out to the gateways (13.1)."""
 
 import argparse
 import asyncio
@@ -34,17 +34,20 @@ _log = logging.getLogger("smartgw.host")
 
 
 def complete(args: argparse.Namespace) -> None:
-    """Add missing options from the join string. Usage errors exit."""
+    """Fill in missing options from the join string, exiting on usage errors."""
     args.token = None
     if args.join:
         _join(args, args.join)
     missing = [f"--{name}" for name in _NEEDED if not getattr(args, name)]
     if missing:
-        args.usage_error(f"needed with --tunnel: {', '.join(missing)}")
+        args.usage_error(f"--tunnel also requires: {', '.join(missing)}")
     if args.raw:
-        args.usage_error("--raw does not go with --tunnel: requests come as HTTP/2, not as bytes")
+        args.usage_error(
+            "--raw cannot be used with --tunnel, because tunnels carry HTTP/2 requests instead "
+            "of raw bytes"
+        )
     if args.gateway and not args.cluster:
-        args.usage_error("--gateway needs --cluster, to know which writes are this cluster's")
+        args.usage_error("--gateway needs --cluster to determine which writes this cluster owns")
 
 
 def _join(args: argparse.Namespace, joining: JoinString) -> None:
@@ -60,7 +63,7 @@ def _join(args: argparse.Namespace, joining: JoinString) -> None:
     args.cluster = args.cluster or joining.cluster or None
     try:
         args.key = args.key or _default_key(joining, str(args.to))
-        # The first start enrolls the key and the id, and all later starts need both.
+        # The first start enrolls the key and the ID, and later starts must reuse both.
         id_file = args.key.with_name(f"{args.key.name}.id")
         if not args.key.exists():
             keyfile.make_folder(args.key)
@@ -78,10 +81,11 @@ def _join(args: argparse.Namespace, joining: JoinString) -> None:
 
 
 def _default_key(joining: JoinString, upstream: str) -> Path:
-    """Return the key file of a joining host. Raises OSError, keyfile.KeyFileError.
+    """Return the default key file of a joining host. Raises OSError or keyfile.KeyFileError.
 
-    The file is named after what the host serves, so that a new join string finds the same host.
-    A link named after the token finds the file again when the app moves to another port.
+    The file is named after the cluster, apps and upstream, so that a new join string reuses the
+    same host identity. A symlink named after the token still finds the file when the app moves to
+    another port.
     """
     link = state_directory() / f"{joining.token.partition('.')[0]}.seed"
     served = json.dumps([joining.cluster, sorted(joining.apps), joining.prefix, upstream])
@@ -114,22 +118,22 @@ def _print_url(args: argparse.Namespace, url: str) -> None:
 
 
 def run(args: argparse.Namespace) -> int:
-    """Serve until a signal, or until a newer process of this host takes over."""
+    """Serve until a signal arrives or a newer process of this host takes over."""
     try:
         if args.check:
             return asyncio.run(tell(_steps(args), as_json=args.json))
         asyncio.run(_serve(args))
     except OSError as error:
-        raise CommandError(f"{error.filename}: cannot be read ({error.strerror})") from None
+        raise CommandError(f"{error.filename}: cannot read the file ({error.strerror})") from None
     except (ValueError, keyfile.KeyFileError) as error:
         raise CommandError(str(error)) from None
     return 0
 
 
 def _agent(args: argparse.Namespace) -> "TunnelAgent":
-    """Return the agent. Raises OSError, ValueError, keyfile.KeyFileError."""
+    """Create the tunnel agent. Raises OSError, ValueError or keyfile.KeyFileError."""
     try:
-        # Late, for it needs the library of HTTP/2, which other hosts do not have.
+        # Imported lazily, because only tunnel hosts have the HTTP/2 library installed.
         from smartgw_hosts.tunnel.agent import TunnelAgent
     except ModuleNotFoundError as error:
         raise CommandError(f"{error.name} is missing: {install_command('tunnel')}") from None
@@ -166,7 +170,7 @@ async def _serve(args: argparse.Namespace) -> None:
     from smartgw_hosts.tunnel.agent import Superseded
 
     if args.insecure:
-        _log.warning("--insecure: others can read and change what gateways send without TLS")
+        _log.warning("--insecure: tunnel traffic without TLS can be read and modified in transit")
     cancel_on_signal()
     with suppress(asyncio.CancelledError):
         async with agent:
@@ -175,14 +179,14 @@ async def _serve(args: argparse.Namespace) -> None:
             try:
                 await agent.wait()
             except Superseded as superseded:
-                # No failure: started again, it would take the tunnels back.
-                _log.warning("%s, so this one ends", superseded)
+                # Exit successfully, because a restart by a supervisor would take the tunnels back.
+                _log.warning("%s; exiting", superseded)
             finally:
-                _log.info("leaving, then finishing what is in flight")
+                _log.info("shutting down: waiting for in-flight requests to finish")
 
 
 async def _steps(args: argparse.Namespace) -> AsyncGenerator[CheckResult, None]:
-    """Yield the result of each step to a working host. The caller stops after the first failure."""
+    """Yield the result of each check. The caller stops after the first failure."""
     for server in servers_of(args):
         yield await check_app(server, http2=args.http2)
     yield check_key(args)
@@ -192,17 +196,17 @@ async def _steps(args: argparse.Namespace) -> AsyncGenerator[CheckResult, None]:
 
 
 async def _attempt(agent: "TunnelAgent", number: int, url: str) -> CheckResult:
-    """Check whether a gateway takes this host's tunnels."""
+    """Check whether a gateway accepts this host's tunnels."""
     from smartgw_hosts.tunnel.dial import TunnelRefused
 
     try:
         await agent.attempt(number)
     except TunnelRefused as refused:
         if refused.reason == OpeningFault.SUPERSEDED_BOOT:
-            return CheckResult("tunnel", f"{url} accepts this host, which runs already")
-        remedy = refused.remedy or "try again; docs/tunnels.md has all refusals"
-        return CheckResult("tunnel", f"{url} answers {refused}", remedy)
+            return CheckResult("tunnel", f"{url} accepts this host, which is already running")
+        remedy = refused.remedy or "try again, or look up the reason in docs/tunnels.md"
+        return CheckResult("tunnel", f"{url} rejected the tunnel: {refused}", remedy)
     except OSError as error:
-        text = str(error) or "does not answer in time"
-        return CheckResult("tunnel", f"{url}: {text}", "see --tunnel, --pin and HTTPS_PROXY")
+        text = str(error) or "timed out"
+        return CheckResult("tunnel", f"{url}: {text}", "check --tunnel, --pin and HTTPS_PROXY")
     return CheckResult("tunnel", f"{url} accepts this host")
