@@ -93,7 +93,7 @@ class TenantWrites:
             feature=lambda _: SimpleNamespace(
                 known=SimpleNamespace(all=tuple), watcher=lambda: None
             ),
-            watch=SimpleNamespace(report_now=lambda: None),
+            heartbeat=SimpleNamespace(report_now=lambda: None),
         )
         rollouts: Any = SimpleNamespace(hearing=_OneGatewayHearing(GATEWAY, 0.0), lease=None)
         api = ApplyApi(

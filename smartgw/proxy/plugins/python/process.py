@@ -10,6 +10,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, cast
 
+from smartgw.proxy.plugins import python as python_package
 from smartgw.proxy.plugins.python.circuit import SECONDS, Circuit
 from smartgw.proxy.plugins.python.plugin import FAILED, CallPython
 from smartgw.transport.exchange import Exchange
@@ -206,7 +207,8 @@ _LOOK_SECONDS: Final = 1.0
 _LOG_SECONDS: Final = 10.0
 _MAX_RAISING: Final = 1_000
 """Apps of one tenant whose exceptions are counted for one file."""
-_INTERPRETER: Final = Path(__file__).with_name("interpreter.py")
+# When this module is compiled, its own `__file__` is not beside the sources.
+_INTERPRETER: Final = Path(python_package.__file__).with_name("interpreter.py")
 
 _log = RateLimitedLogger(_LOG_SECONDS, logging.getLogger(__name__))
 
