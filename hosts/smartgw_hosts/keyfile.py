@@ -27,7 +27,7 @@ def generate(path: str | Path) -> Identity:
         descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
     except FileExistsError:
         raise KeyFileError(
-            f"{path}: exists, and a key is never overwritten; `smartgw keygen --show {path}` tells "
+            f"{path}: exists, and a key is never overwritten; `smartgw keypairs show {path}` tells "
             "its public key (its entry too, with --host, --app and --cluster); "
             "for a new key move it away or choose another name"
         ) from None
@@ -67,7 +67,7 @@ def load(path: str | Path) -> Identity:
             content = file.read(_MOST_BYTES)
     except OSError as error:
         raise KeyFileError(
-            f"{path}: cannot be read ({error.strerror}); make a key with `smartgw keygen`"
+            f"{path}: cannot be read ({error.strerror}); make a key with `smartgw keypairs create`"
         ) from None
     try:
         return Identity.from_seed(_seed(content.decode("ascii")))
@@ -76,7 +76,7 @@ def load(path: str | Path) -> Identity:
         pass
     raise KeyFileError(
         f"{path}: not a key file (one line, {_PREFIX} and 43 characters of base64url); "
-        "restore it, or make a new key with `smartgw keygen` and enroll that"
+        "restore it, or make a new key with `smartgw keypairs create` and enroll that"
     )
 
 
@@ -87,7 +87,7 @@ def open_at_once(path: str, flags: int) -> int:
 
 def _check_mode(path: str | Path, mode: int) -> None:
     if not stat.S_ISREG(mode):
-        raise KeyFileError(f"{path}: not a file; name the file that `smartgw keygen` made")
+        raise KeyFileError(f"{path}: not a file; name the file that `smartgw keypairs create` made")
     if mode & 0o077:
         raise KeyFileError(
             f"{path}: open to group or others (mode {stat.S_IMODE(mode):04o}); "

@@ -92,8 +92,8 @@ services:
       - --cluster=eu-1
       - --id=shop-1
       - --key=/secrets/shop-1.seed
-      - --bus=nats://bus:4222
-      - --bus-nkey=/secrets/shop-1.nkey
+      - --nats=nats://bus:4222
+      - --nats-nkey=/secrets/shop-1.nkey
       - --json
     healthcheck: { disable: true }
     volumes: ["./secrets:/secrets"]

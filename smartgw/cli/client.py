@@ -28,7 +28,7 @@ from smartgw.cli.credentials import TOKEN_FILE_VARIABLE, TOKEN_VARIABLE, Reached
 from smartgw.cli.errors import CommandError
 from smartgw.cli.operator_proof import NONCE_FIELD
 from smartgw.cli.output import complain, print_result
-from smartgw.cli.parser import JSON, Argument, Command, Handler, argument
+from smartgw.cli.parser import JSON, Argument, Command, Handler, argument, inherited
 from smartgw.cli.suggest import did_you_mean
 
 DEFAULT_ENDPOINT = "127.0.0.1:9080"
@@ -148,10 +148,8 @@ GATEWAY = (
 
 
 def action(text: str, *arguments: Argument, run: Handler | None = None) -> Command:
-    """Build a subcommand that also accepts the gateway options after its name."""
-    # Options given before the subcommand still apply unless they are repeated after it.
-    again = (argument(*flags, **settings, default=argparse.SUPPRESS) for flags, settings in GATEWAY)
-    return Command(help=text, epilog=WHERE, arguments=(*arguments, *again), run=run)
+    """Return an action that calls the API. It also accepts the connection options."""
+    return Command(help=text, epilog=WHERE, arguments=(*arguments, *inherited(*GATEWAY)), run=run)
 
 
 def endpoints(

@@ -133,7 +133,7 @@ def _checked(where: str, token: str) -> str:
     """Validate the token's format and return it. Errors never include the token."""
     if len(token) > MAX_TOKEN or not _TOKEN.fullmatch(token):
         raise CommandError(
-            f"{where}: does not contain a valid token; create one with `smartgw token`"
+            f"{where}: does not contain a valid token; create one with `smartgw dev-tokens create`"
         )
     return token
 

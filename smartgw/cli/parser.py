@@ -43,18 +43,20 @@ class Command(NamedTuple):
     """A command, or one of its actions.
 
     Attributes:
-        help: One line for the list of commands.
         epilog: The explanation and examples at the end of `--help`.
         arguments: The positional arguments and options.
         run: The handler. An action without a handler uses its command's.
         actions: The subcommands. If there is one named "list", it is the default.
+        help: The one-line summary of an action. A command's summary is in `COMMANDS`.
+        defaults: Values for attributes of the parsed arguments that no option sets.
     """
 
-    help: str
     epilog: str
     arguments: Sequence[Argument]
     run: Handler | None = None
     actions: Mapping[str, "Command"] = {}
+    help: str = ""
+    defaults: Mapping[str, Any] = {}
 
 
 def argument(*flags: str, **settings: Any) -> Argument:
@@ -65,7 +67,15 @@ def argument(*flags: str, **settings: Any) -> Argument:
     return flags, settings
 
 
-JSON = argument("--json", action="store_true", help="JSON instead of text")
+JSON = argument("--json", action="store_true", help="print JSON instead of text")
+
+
+def inherited(*arguments: Argument) -> tuple[Argument, ...]:
+    """Return a command's options for one of its actions, so that they work in either position."""
+    # Without SUPPRESS, the action's default would overwrite a value given before the action.
+    return tuple(
+        argument(*flags, **settings, default=argparse.SUPPRESS) for flags, settings in arguments
+    )
 
 
 def checked(check: Callable[[str], T]) -> Callable[[str], T]:
@@ -129,7 +139,7 @@ class Parser(argparse.ArgumentParser):
         super().__init__(*args, **settings)
         self._common = self.add_argument_group("common options")
         self._one_of = defaultdict[str, Any](self.add_mutually_exclusive_group)
-        self.add_argument("-h", "--help", action="help", help="show this help")
+        self.add_argument("-h", "--help", action="help", help="show this help and exit")
 
     def add_argument(self, *flags: str, **settings: Any) -> argparse.Action:
         if flags and flags[-1] in COMMON:

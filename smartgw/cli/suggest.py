@@ -3,7 +3,7 @@
 import difflib
 from collections.abc import Iterable
 
-_SYNONYMS = {"remove": "delete", "rm": "delete", "delete": "remove"}
+_SYNONYMS = {"remove": "delete", "rm": "delete", "add": "create", "make": "create"}
 """Overrides for words whose closest match would mislead, such as `resume` for `remove`."""
 
 

@@ -20,13 +20,15 @@ def _seconds(text: str) -> int:
 
 WAIT = (
     argument("--wait", action="store_true", help="wait for all gateways; fail unless all take it"),
-    argument("--timeout", metavar="SECONDS", type=_seconds, help=f"of --wait (default: {_USUAL})"),
+    argument(
+        "--wait-timeout", metavar="SECONDS", type=_seconds, help=f"of --wait (default: {_USUAL})"
+    ),
 )
 
 
 def patient(args: argparse.Namespace) -> tuple[ApiClient, str]:
     """Return a client whose timeout covers the wait, and the query string for the write."""
-    seconds = args.timeout or (_USUAL if args.wait else 0)
+    seconds = args.wait_timeout or (_USUAL if args.wait else 0)
     return connect(args).with_timeout(TIMEOUT + seconds), f"?wait={seconds}" if seconds else ""
 
 

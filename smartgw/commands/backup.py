@@ -125,7 +125,6 @@ def with_nats(settings: "Settings", action: "Callable[[BucketClient], Awaitable[
 
 
 COMMAND = Command(
-    help="back up the shared state, certificates and usage",
     epilog=EXAMPLES,
     arguments=(
         argument("file", metavar="FILE", type=Path, help="the backup file"),

@@ -4,7 +4,7 @@ import argparse
 from typing import TYPE_CHECKING
 
 from smartgw.cli.output import print_result
-from smartgw.cli.parser import JSON, Command, argument
+from smartgw.cli.parser import JSON, Command, argument, inherited
 from smartgw.commands.backup import CONFIG, load_settings, with_nats
 from smartgw.state.buckets import BucketKind
 
@@ -18,7 +18,7 @@ settings. Some buckets are only created when they are first needed.
 
 examples:
   smartgw buckets --config /etc/smartgw/smartgw.toml
-  smartgw buckets --replicas 3
+  smartgw buckets set --replicas 3
 """
 
 
@@ -48,12 +48,25 @@ def run(args: argparse.Namespace) -> int:
 
 
 COMMAND = Command(
-    help="list the buckets in NATS, or change their replica count",
     epilog=EXAMPLES,
-    arguments=(
-        CONFIG,
-        argument("--replicas", type=int, choices=(1, 3, 5), help="store them on this many servers"),
-        JSON,
-    ),
+    arguments=(CONFIG, JSON),
     run=run,
+    defaults={"replicas": None},
+    actions={
+        "list": Command(help="list the buckets", epilog="", arguments=inherited(CONFIG, JSON)),
+        "set": Command(
+            help="change the replica count of all buckets",
+            epilog="",
+            arguments=(
+                argument(
+                    "--replicas",
+                    type=int,
+                    choices=(1, 3, 5),
+                    required=True,
+                    help="number of NATS servers that store each bucket",
+                ),
+                *inherited(CONFIG, JSON),
+            ),
+        ),
+    },
 )

@@ -1,4 +1,4 @@
-"""`smartgw bundle`: exports, verifies and compares signed state bundles (16.5)."""
+"""`smartgw bundles`: exports, verifies and compares signed state bundles (16.5)."""
 
 import argparse
 import json
@@ -34,11 +34,11 @@ needs no gateway, and neither does diff with two files.
 
 {WHERE}
 examples:
-  smartgw bundle make monday.bundle
-  smartgw bundle make edge-1.bundle --gateway edge-1
-  smartgw bundle check monday.bundle --key ed25519:11qYAYKxCrfVS_7TyWQHOg7hcvPapiMlrwIaaPcHURo
-  smartgw bundle diff monday.bundle              what has changed since
-  smartgw bundle diff monday.bundle friday.bundle
+  smartgw bundles create monday.bundle
+  smartgw bundles create edge-1.bundle --gateway edge-1
+  smartgw bundles check monday.bundle --key ed25519:11qYAYKxCrfVS_7TyWQHOg7hcvPapiMlrwIaaPcHURo
+  smartgw bundles diff monday.bundle              what has changed since
+  smartgw bundles diff monday.bundle friday.bundle
 """
 
 
@@ -67,7 +67,7 @@ def _check(args: argparse.Namespace) -> int:
     load_kinds()
     addressee = Addressee(args.cluster, args.gateway, args.key)
     try:
-        seen = HighestSeen(args.seen, args.seen_version)
+        seen = HighestSeen(args.last_generation, args.last_version)
         taken = TakenBundle().then(_read(args.file), addressee, seen)
         for app_id in sorted(changed_apps(taken.difference)) if args.plugins else ():
             file = missing_plugin(
@@ -183,11 +183,10 @@ _FILE = argument("file", metavar="FILE", type=Path, help="the bundle")
 
 
 COMMAND = Command(
-    help="export the state as one signed file; check and compare such files",
     epilog=EXAMPLES,
     arguments=GATEWAY,
     actions={
-        "make": action(
+        "create": action(
             "write the present state to a file",
             _FILE,
             argument("--gateway", metavar="ID", help="only what this gateway apart gets"),
@@ -206,13 +205,13 @@ COMMAND = Command(
             argument("--cluster", metavar="ID", help="the cluster that it must be for"),
             argument("--gateway", metavar="ID", help="the gateway that it must be for"),
             argument(
-                "--seen",
+                "--last-generation",
                 metavar="N",
                 type=between(0, COUNTS[-1]),
                 default=0,
                 help="the highest generation that the gateway has had",
             ),
-            argument("--seen-version", metavar="VERSION", help="the version of that generation"),
+            argument("--last-version", metavar="VERSION", help="the version of that generation"),
             argument("--plugins", metavar="DIR", type=Path, help="the gateway's plugins.dir"),
             run=_check,
         ),

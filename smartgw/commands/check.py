@@ -75,7 +75,7 @@ def _enrolled(settings: "Settings") -> "tuple[int, tuple[ConfigProblem, ...]]":
     try:
         enrollments = EnrollmentFile(file).current
     except EnrollmentError as error:
-        remedy = "fix the file; `smartgw keygen` prints valid entries"
+        remedy = "fix the file; `smartgw keypairs create` prints valid entries"
         faults = [fault.removeprefix(f"{file}: ") for fault in error.problems]
         return 0, tuple(ConfigProblem(str(file), "", None, fault, remedy) for fault in faults)
     return sum(enrollment.cluster == settings.cluster for enrollment in enrollments), ()
@@ -199,7 +199,7 @@ def _summary(settings: "Settings", hosts: int) -> Iterator[str]:
     if settings.trust.mode == "first-use":
         yield "  trust      FIRST USE: whoever is on the bus can take an app's traffic"
     elif settings.trust.file is None:
-        yield "  trust      the hosts that `smartgw enroll` lists"
+        yield "  trust      the hosts that `smartgw enrollments list` lists"
     else:
         yield f"  trust      {settings.trust.file}: {hosts} enrolled for this cluster"
     yield f"  access log {settings.log.access}"
@@ -214,7 +214,6 @@ def _beside(name: str, values: Iterable[object]) -> Iterator[str]:
 
 
 COMMAND = Command(
-    help="tell what is wrong with a configuration",
     epilog=EXAMPLES,
     arguments=(
         argument(

@@ -69,7 +69,6 @@ def _make(folder: Path) -> None:
 
 
 COMMAND = Command(
-    help="translate the data path and discovery to machine code",
     epilog=EXAMPLES,
     arguments=(
         argument("--check", action="store_true", help="compile nothing; say what is in use"),

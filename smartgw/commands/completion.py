@@ -98,7 +98,6 @@ def _ids(gateways: list[ApiEndpoint], kind: str) -> list[str]:
 
 
 COMMAND = Command(
-    help="complete commands, options and ids by Tab, in bash, zsh and fish",
     epilog=EXAMPLES,
     arguments=(
         argument(

@@ -72,7 +72,6 @@ def _show(
 
 
 COMMAND = Command(
-    help="show what has changed: hosts, problems, reloads, and who changed what",
     epilog=EXAMPLES,
     arguments=(
         argument("--follow", action="store_true", help="go on with new events, until Ctrl-C"),

@@ -1,4 +1,5 @@
-"""`smartgw keygen`: creates the key of a host or of a cluster, and shows its use (12.4, 1.4).
+"""`smartgw keypairs create`: creates the key of a host or of a cluster, and shows its use (12.4,
+1.4).
 
 It never prints the private key.
 """
@@ -10,32 +11,41 @@ from pathlib import Path
 
 from smartgw.cli.errors import CommandError
 from smartgw.cli.output import print_result
-from smartgw.cli.parser import JSON, Command, argument, check_cluster, check_host, checked
+from smartgw.cli.parser import (
+    JSON,
+    Command,
+    argument,
+    check_cluster,
+    check_host,
+    checked,
+    inherited,
+)
 from smartgw_hosts import keyfile
 from smartgw_hosts.protocol.enrollment import enrollment_entry
 from smartgw_hosts.protocol.identity import PublicKey
 from smartgw_hosts.protocol.ids import check_app_id
 
 EXAMPLES = """\
-The file holds the private key: it stays where it is made, readable by its owner only. The public
-key of a host goes into the gateway's enrollment file; with --host, --app and --cluster the entry is
-printed ready to paste. In an app, * stands for any characters. The public key of a cluster goes
-into the list of clusters; with --cluster alone it is printed as it stands there.
+The file contains the private key and is readable only by its owner. Keep it secret.
+
+A host's public key goes into the gateway's enrollment file: pass --host, --app and --cluster to
+print a complete entry. A cluster's public key goes into the cluster directory: pass only --cluster
+to print that entry.
 
 examples:
-  smartgw keygen /etc/smartgw/host.seed
-  smartgw keygen shop-1.seed --host shop-1 --cluster eu-1 --app shop --app 'shop-*'
-  smartgw keygen --show shop-1.seed                  the public key of a file that exists
-  smartgw keygen cluster.seed --cluster eu-1         what all gateways of a cluster share
-  smartgw keygen vault.seed --vault                  seals secrets in the state that gateways share
+  smartgw keypairs create /etc/smartgw/host.seed
+  smartgw keypairs create shop-1.seed --host shop-1 --cluster eu-1 --app shop --app 'shop-*'
+  smartgw keypairs create cluster.seed --cluster eu-1
+  smartgw keypairs create encryption.seed --encryption
+  smartgw keypairs show shop-1.seed
 """
 
 
 def run(args: argparse.Namespace) -> int:
     try:
-        if not args.show:
+        if args.action == "create":
             keyfile.make_folder(args.path)
-        identity = keyfile.load(args.path) if args.show else keyfile.generate(args.path)
+        identity = keyfile.load(args.path) if args.action == "show" else keyfile.generate(args.path)
     except keyfile.KeyFileError as error:
         raise CommandError(str(error)) from None
     key = identity.public_key
@@ -60,7 +70,7 @@ def run(args: argparse.Namespace) -> int:
 def _hint(args: argparse.Namespace, key: PublicKey) -> str:
     """Return instructions for using the key, depending on what it is for."""
     words = (("--host ID", args.host), ("--app APP", args.apps), ("--cluster ID", args.cluster))
-    if args.vault:
+    if args.encryption:
         name = json.dumps(str(args.path.absolute()), ensure_ascii=False)
         return (
             "Copy the file to every gateway that shares the state, and configure it "
@@ -68,12 +78,15 @@ def _hint(args: argparse.Namespace, key: PublicKey) -> str:
         )
     if args.host or args.apps:
         missing = " and ".join(option for option, given in words if not given)
-        return f"With --show and {missing} as well, the host's enrollment entry is printed.\n"
+        return (
+            "To print the host's enrollment entry, run `smartgw keypairs show` and add "
+            f"{missing}.\n"
+        )
     if args.cluster is None:
         path = shlex.quote(str(args.path))
         return (
-            f"For a host:\n  smartgw enroll ID --app APP --key {path}\n"
-            f"For a cluster:\n  smartgw keygen --show {path} --cluster ID\n"
+            f"For a host:\n  smartgw enrollments create ID --app APP --key {path}\n"
+            f"For a cluster:\n  smartgw keypairs show {path} --cluster ID\n"
         )
     return (
         f"In the list of clusters, in the entry of {args.cluster}:\n\n"
@@ -83,31 +96,38 @@ def _hint(args: argparse.Namespace, key: PublicKey) -> str:
     )
 
 
-COMMAND = Command(
-    help="make the key of a host or of a cluster, and print its public key",
-    epilog=EXAMPLES,
-    arguments=(
-        argument(
-            "path",
-            metavar="PATH",
-            type=Path,
-            help="the file, never overwritten; its folder is made",
-        ),
-        argument("--host", metavar="ID", type=checked(check_host), help="the host's id"),
-        argument(
-            "--app",
-            metavar="APP",
-            action="append",
-            dest="apps",
-            type=checked(check_app_id),
-            help="an app id or pattern that the host may serve; may be given again",
-        ),
-        argument("--cluster", metavar="ID", type=checked(check_cluster), help="the cluster's id"),
-        argument(
-            "--vault", action="store_true", help="tell where a key goes that seals shared secrets"
-        ),
-        argument("--show", action="store_true", help="read the file instead of making it"),
-        JSON,
+_ARGUMENTS = (
+    argument("path", metavar="FILE", type=Path, help="private key file"),
+    argument("--host", metavar="ID", type=checked(check_host), help="host ID"),
+    argument(
+        "--app",
+        metavar="APP",
+        action="append",
+        dest="apps",
+        type=checked(check_app_id),
+        help="ID or pattern of an app that the host may serve (repeatable)",
     ),
+    argument("--cluster", metavar="ID", type=checked(check_cluster), help="cluster ID"),
+    argument(
+        "--encryption",
+        action="store_true",
+        help="print the settings for using the key to encrypt secrets in the shared state",
+    ),
+    *inherited(JSON),
+)
+
+COMMAND = Command(
+    epilog=EXAMPLES,
+    arguments=(JSON,),
     run=run,
+    actions={
+        "create": Command(
+            help="create a key file and print its public key",
+            epilog="An existing file is never overwritten. Missing directories are created.",
+            arguments=_ARGUMENTS,
+        ),
+        "show": Command(
+            help="print the public key of an existing key file", epilog="", arguments=_ARGUMENTS
+        ),
+    },
 )

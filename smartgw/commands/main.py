@@ -1,19 +1,20 @@
-"""The `smartgw` entry point: the command table and exit codes (contract 12.4).
+"""The `smartgw` command line: the table of commands and the top-level help (contract 12.4).
 
-Exit codes are 0 for success, 1 for a rejection or failure, and 2 for a usage error. Normally only
-the requested command is imported, but `smartgw --help` imports them all, so keep heavy imports
-inside the handlers.
+Exit codes: 0 success, 1 failure, 2 usage error. Only the requested command's module is imported,
+and `smartgw --help` imports none of them.
 """
 
 import importlib
 import os
 import sys
+import textwrap
 from collections.abc import Collection, Sequence
-from typing import TYPE_CHECKING, Any, cast
+from enum import Enum
+from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
 from smartgw.base.build.extras import install_command
 from smartgw.cli.errors import CommandError
-from smartgw.cli.output import complain
+from smartgw.cli.output import WIDTH, complain
 from smartgw.cli.parser import Command, Handler, Parser
 
 if TYPE_CHECKING:
@@ -21,69 +22,261 @@ if TYPE_CHECKING:
 
     from smartgw.base.settings.core import Settings
 
-# Maps each command to its location, as MODULE (for its `COMMAND`) or MODULE:NAME, and to the
-# package extras that it requires.
+
+class Group(Enum):
+    """A section of `smartgw --help`. The value is its heading."""
+
+    START = "Get started"
+    INSPECT = "Monitor and troubleshoot"
+    DEPLOY = "Deploy configuration"
+    MANAGE = "Manage resources"
+    OPERATE = "Operate clusters"
+    OTHER = "Other commands"
+    HIDDEN = ""
+
+
+class Entry(NamedTuple):
+    """A command's entry in `COMMANDS`.
+
+    Attributes:
+        location: Where the command is declared: MODULE (for its `COMMAND`) or MODULE:NAME.
+        group: Its section in `smartgw --help`. Commands in `Group.OTHER` are listed by name only.
+        summary: A one-line description, without a final period.
+        extras: The package extras that the command needs, separated by commas.
+    """
+
+    location: str
+    group: Group
+    summary: str
+    extras: str = ""
+
+
 COMMANDS = {
-    "serve": ("smartgw.commands.serve", "gateway"),
-    "check": ("smartgw.commands.check", "gateway"),
-    "status": ("smartgw.commands.status", ""),
-    "top": ("smartgw.features.dashboard.cli.top", "terminal"),
-    "host": ("smartgw.commands.host.main", ""),
-    "keygen": ("smartgw.commands.keygen", ""),
-    "demo": ("smartgw.commands.demo.main", "gateway,embedded"),
-    "proxy": ("smartgw.commands.proxy", "gateway,embedded"),
-    "drain": ("smartgw.features.hosts.cli.drain", ""),
-    "owner": ("smartgw.features.clusters.cli", ""),
-    "cluster-keys": ("smartgw.features.tunnels.cli", ""),
-    "apps": ("smartgw.features.apps.cli.apps", ""),
-    "keys": ("smartgw.features.keys.cli.keys", ""),
-    "tenants": ("smartgw.features.tenants.cli.tenants", ""),
-    "secrets": ("smartgw.features.tenants.cli.secrets", ""),
-    "bundle": ("smartgw.commands.bundle", "gateway"),
-    "backup": ("smartgw.commands.backup", "gateway"),
-    "restore": ("smartgw.commands.restore", "gateway"),
-    "buckets": ("smartgw.commands.buckets", "gateway"),
-    "rules": ("smartgw.features.apps.cli.rules", "gateway"),
-    "apply": ("smartgw.features.changes.cli.commands:APPLY", ""),
-    "diff": ("smartgw.features.changes.cli.commands:DIFF", ""),
-    "changes": ("smartgw.features.changes.cli.commands:CHANGES", ""),
-    "rollback": ("smartgw.features.changes.cli.commands:ROLLBACK", ""),
-    "rollout": ("smartgw.features.rollouts.cli", ""),
-    "probe": ("smartgw.features.probes.cli", ""),
-    "gateways": ("smartgw.features.remote.cli", ""),
-    "models": ("smartgw.features.metering.cli.models", ""),
-    "hosts": ("smartgw.features.hosts.cli.hosts", ""),
-    "usage": ("smartgw.features.metering.cli.usage", ""),
-    "events": ("smartgw.commands.events", ""),
-    "page": ("smartgw.features.dashboard.cli.page", ""),
-    "enroll": ("smartgw.commands.host.enroll", ""),
-    "explain": ("smartgw.features.apps.cli.explain", ""),
-    "zones": ("smartgw.features.dns.cli.zones", "gateway"),
-    "domains": ("smartgw.features.domains.cli", ""),
-    "certs": ("smartgw.features.certificates.cli", ""),
-    "dig": ("smartgw.features.dns.cli.dig", ""),
-    "hash": ("smartgw.features.apps.cli.hash", ""),
-    "token": ("smartgw.features.keys.cli.token", "gateway"),
-    "replay": ("smartgw.features.hosts.cli.replay", "gateway"),
-    "worker": ("smartgw.commands.worker", "gateway"),
-    "compile": ("smartgw.commands.compile", "native"),
-    "completion": ("smartgw.commands.completion", "terminal"),
-    "version": ("smartgw.commands.version", ""),
+    "demo": Entry(
+        "smartgw.commands.demo.main",
+        Group.START,
+        "Run a complete local installation to try things out",
+        extras="gateway,embedded",
+    ),
+    "proxy": Entry(
+        "smartgw.commands.proxy",
+        Group.START,
+        "Serve one app on its own domain with automatic HTTPS",
+        extras="gateway,embedded",
+    ),
+    "serve": Entry("smartgw.commands.serve", Group.START, "Run a gateway", extras="gateway"),
+    "host": Entry(
+        "smartgw.commands.host.main", Group.START, "Connect an app on this machine to the gateways"
+    ),
+    "status": Entry(
+        "smartgw.commands.status",
+        Group.INSPECT,
+        "Show current problems and the health of each cluster",
+    ),
+    "explain": Entry(
+        "smartgw.features.apps.cli.explain",
+        Group.INSPECT,
+        "Show how a gateway would handle a request, and why",
+    ),
+    "top": Entry(
+        "smartgw.features.dashboard.cli.top",
+        Group.INSPECT,
+        "Monitor apps, hosts and problems in the terminal",
+        extras="terminal",
+    ),
+    "dashboard": Entry(
+        "smartgw.features.dashboard.cli.page", Group.INSPECT, "Open the web dashboard"
+    ),
+    "events": Entry("smartgw.commands.events", Group.INSPECT, "Show recent events"),
+    "apply": Entry(
+        "smartgw.features.changes.cli.commands:APPLY",
+        Group.DEPLOY,
+        "Apply configuration from files",
+    ),
+    "diff": Entry(
+        "smartgw.features.changes.cli.commands:DIFF",
+        Group.DEPLOY,
+        "Preview the changes that apply would make",
+    ),
+    "history": Entry(
+        "smartgw.features.changes.cli.commands:CHANGES",
+        Group.DEPLOY,
+        "List recent configuration changes",
+    ),
+    "rollback": Entry(
+        "smartgw.features.changes.cli.commands:ROLLBACK",
+        Group.DEPLOY,
+        "Undo a configuration change",
+    ),
+    "rollouts": Entry(
+        "smartgw.features.rollouts.cli", Group.DEPLOY, "Monitor, promote and abort staged rollouts"
+    ),
+    "apps": Entry("smartgw.features.apps.cli.apps", Group.MANAGE, "Manage apps"),
+    "rules": Entry(
+        "smartgw.features.apps.cli.rules",
+        Group.MANAGE,
+        "Manage an app's routes, upstreams and plugins",
+        extras="gateway",
+    ),
+    "domains": Entry("smartgw.features.domains.cli", Group.MANAGE, "Manage custom domains"),
+    "certs": Entry("smartgw.features.certificates.cli", Group.MANAGE, "Manage TLS certificates"),
+    "zones": Entry(
+        "smartgw.features.dns.cli.zones",
+        Group.MANAGE,
+        "Manage DNS zones and records",
+        extras="gateway",
+    ),
+    "models": Entry(
+        "smartgw.features.metering.cli.models", Group.MANAGE, "Manage LLM catalogs and their models"
+    ),
+    "api-keys": Entry(
+        "smartgw.features.keys.cli.keys",
+        Group.MANAGE,
+        "Manage the API keys that clients use to call apps",
+    ),
+    "secrets": Entry(
+        "smartgw.features.tenants.cli.secrets", Group.MANAGE, "Manage the secrets that plugins use"
+    ),
+    "tenants": Entry(
+        "smartgw.features.tenants.cli.tenants", Group.MANAGE, "Manage tenants and their quotas"
+    ),
+    "check": Entry(
+        "smartgw.commands.check",
+        Group.OPERATE,
+        "Validate a gateway's configuration file",
+        extras="gateway",
+    ),
+    "hosts": Entry(
+        "smartgw.features.hosts.cli.hosts", Group.OPERATE, "Show hosts and their health"
+    ),
+    "join-tokens": Entry(
+        "smartgw.commands.host.enroll:JOIN_TOKENS",
+        Group.OPERATE,
+        "Manage the tokens that let new hosts join",
+    ),
+    "gateways": Entry(
+        "smartgw.features.remote.cli", Group.OPERATE, "Show whether each gateway is up to date"
+    ),
+    "drain": Entry(
+        "smartgw.features.hosts.cli.drain", Group.OPERATE, "Take a gateway or host out of service"
+    ),
+    "backup": Entry(
+        "smartgw.commands.backup",
+        Group.OPERATE,
+        "Back up the shared state, certificates and usage",
+        extras="gateway",
+    ),
+    "restore": Entry(
+        "smartgw.commands.restore",
+        Group.OPERATE,
+        "Restore from a backup or a gateway's local copy",
+        extras="gateway",
+    ),
+    "buckets": Entry(
+        "smartgw.commands.buckets",
+        Group.OTHER,
+        "List the NATS buckets and set their replica count",
+        extras="gateway",
+    ),
+    "bundles": Entry(
+        "smartgw.commands.bundle",
+        Group.OTHER,
+        "Create, check and compare signed exports of the state",
+        extras="gateway",
+    ),
+    "cluster-keys": Entry(
+        "smartgw.features.tunnels.cli", Group.OTHER, "Show the progress of a cluster key rotation"
+    ),
+    "compile": Entry(
+        "smartgw.commands.compile",
+        Group.OTHER,
+        "Compile the data path and discovery to native code",
+        extras="native",
+    ),
+    "completion": Entry(
+        "smartgw.commands.completion",
+        Group.OTHER,
+        "Print a shell completion script",
+        extras="terminal",
+    ),
+    "dev-tokens": Entry(
+        "smartgw.features.keys.cli.token",
+        Group.OTHER,
+        "Create signed API tokens for development",
+        extras="gateway",
+    ),
+    "dig": Entry(
+        "smartgw.features.dns.cli.dig",
+        Group.OTHER,
+        "Resolve a DNS name through a gateway's HTTP API",
+    ),
+    "enrollments": Entry(
+        "smartgw.commands.host.enroll",
+        Group.OTHER,
+        "Manage which hosts are allowed to serve which apps",
+    ),
+    "hash-password": Entry(
+        "smartgw.features.apps.cli.hash", Group.OTHER, "Hash a password for the basic_auth plugin"
+    ),
+    "keypairs": Entry(
+        "smartgw.commands.keygen",
+        Group.OTHER,
+        "Create and inspect host, cluster and encryption keys",
+    ),
+    "owner": Entry("smartgw.features.clusters.cli", Group.OTHER, "Show which cluster owns an app"),
+    "probe": Entry(
+        "smartgw.features.probes.cli",
+        Group.OTHER,
+        "Check a hostname's DNS, certificate and gateways",
+    ),
+    "remote-gateways": Entry(
+        "smartgw.features.remote.cli:REMOTE_GATEWAYS", Group.OTHER, "Manage remote gateways"
+    ),
+    "replay": Entry(
+        "smartgw.features.hosts.cli.replay",
+        Group.OTHER,
+        "Replay a recording of host discovery",
+        extras="gateway",
+    ),
+    "undrain": Entry(
+        "smartgw.features.hosts.cli.drain:UNDRAIN",
+        Group.OTHER,
+        "Return a drained gateway or host to service",
+    ),
+    "usage": Entry(
+        "smartgw.features.metering.cli.usage", Group.OTHER, "Report requests, tokens and cost"
+    ),
+    "version": Entry("smartgw.commands.version", Group.OTHER, "Show version and build information"),
+    "worker": Entry(
+        "smartgw.commands.worker", Group.HIDDEN, "Run a worker process (internal)", extras="gateway"
+    ),
 }
 
-DESCRIPTION = "Routes browser traffic by hostname to hosts that announced and proved themselves."
-EXAMPLES = """\
-examples:
-  smartgw demo                           a whole gateway with hosts, to try
-  smartgw proxy --from shop.example.com --to http://127.0.0.1:3000
-                                         one app at its domain, with HTTPS
-  smartgw check --config smartgw.toml    what is wrong with a configuration
-  smartgw serve --config smartgw.toml    run a gateway
-  smartgw status                         what is wrong, and each cluster
-  smartgw COMMAND --help                 more about a command
-
-exit codes: 0 done, 1 refused or failed, 2 wrong usage
+DESCRIPTION = "Smart Gateway is a multi-cluster reverse proxy."
+FOOTER = """\
+Run "smartgw COMMAND --help" for a command's options and examples.
+Exit codes: 0 success, 1 failure, 2 usage error.
 """
+
+
+class _RootParser(Parser):
+    """The top-level parser, whose help groups the commands by task."""
+
+    def format_help(self) -> str:
+        lines = [self.format_usage() + DESCRIPTION]
+        for group in Group:
+            if group is not Group.HIDDEN:
+                lines += ["", f"{group.value}:", *_group_lines(group)]
+        return "\n".join([*lines, "", FOOTER])
+
+
+def _group_lines(group: Group) -> list[str]:
+    names = [name for name, entry in COMMANDS.items() if entry.group is group]
+    if group is not Group.OTHER:
+        return [f"  {name:<13} {COMMANDS[name].summary}" for name in names]
+    return textwrap.wrap(
+        ", ".join(names), WIDTH, initial_indent="  ", subsequent_indent="  ", break_on_hyphens=False
+    )
 
 
 def main(argv: Sequence[str]) -> int:
@@ -124,36 +317,38 @@ def _parser(wanted: str | None) -> Parser:
 
 
 def make_parser(wanted: Collection[str]) -> Parser:
-    """Build the parser with the selected commands' options, or every command's help if none."""
-    parser = Parser("smartgw", description=DESCRIPTION, epilog=EXAMPLES)
-    parser.add_argument("--version", action="store_true", help="show version, source and build")
-    commands = parser.add_subparsers(dest="command", metavar="COMMAND", required=True)
-    for name in COMMANDS:
+    """Return the parser. Only the commands in `wanted` are imported and have their options."""
+    parser = _RootParser("smartgw", description=DESCRIPTION)
+    parser.add_argument("--version", action="store_true", help="show the version and exit")
+    commands = parser.add_subparsers(
+        dest="command", metavar="COMMAND", required=True, parser_class=Parser
+    )
+    for name, entry in COMMANDS.items():
+        # Shell completion offers only the commands that have a help text.
+        listing: dict[str, Any] = {} if entry.group is Group.HIDDEN else {"help": entry.summary}
+        subparser = commands.add_parser(name, description=f"{entry.summary}.", **listing)
         if name in wanted:
-            command = _add(commands, name, _load(name))
-            command.set_defaults(usage_error=command.error, load_config=_load_config)
-        else:
-            commands.add_parser(name, help=None if wanted else _help(name))
+            _configure(subparser, _load(name))
+            subparser.set_defaults(usage_error=subparser.error, load_config=_load_config)
     return parser
 
 
-def _add(parsers: Any, name: str, command: Command, default: Handler | None = None) -> Parser:
-    text = f"{command.help[:1].upper()}{command.help[1:]}."
-    parser: Parser = parsers.add_parser(
-        name, help=command.help, description=text, epilog=command.epilog
-    )
-    parser.set_defaults(run=command.run or default)
+def _configure(parser: Parser, command: Command, default_handler: Handler | None = None) -> None:
+    """Add the arguments, handler and actions of `command` to its parser."""
+    parser.epilog = command.epilog
+    parser.set_defaults(run=command.run or default_handler, **command.defaults)
     for flags, settings in command.arguments:
         parser.add_argument(*flags, **settings)
-    if command.actions:
-        actions = parser.add_subparsers(dest="action", metavar="ACTION")
-        added = {
-            key: _add(actions, key, each, command.run) for key, each in command.actions.items()
-        }
-        actions.required = "list" not in added
-        if not actions.required:
-            parser.set_defaults(action="list", **vars(added["list"].parse_args([])))
-    return parser
+    if not command.actions:
+        return
+    actions = parser.add_subparsers(title="actions", dest="action", metavar="ACTION")
+    for name, action in command.actions.items():
+        description = f"{action.help[:1].upper()}{action.help[1:]}."
+        subparser = actions.add_parser(name, help=action.help, description=description)
+        _configure(subparser, action, command.run)
+    actions.required = "list" not in command.actions
+    if not actions.required:
+        parser.set_defaults(action="list", **vars(actions.choices["list"].parse_args([])))
 
 
 def _load_config(path: "Path | None") -> "Settings":
@@ -164,7 +359,7 @@ def _load_config(path: "Path | None") -> "Settings":
 
 
 def _load(name: str) -> Command:
-    module, _, attribute = COMMANDS[name][0].partition(":")
+    module, _, attribute = COMMANDS[name].location.partition(":")
     return cast(Command, getattr(importlib.import_module(module), attribute or "COMMAND"))
 
 
@@ -179,13 +374,9 @@ def is_installed(name: str) -> bool:
     return True
 
 
-def _help(name: str) -> str:
-    return _load(name).help if is_installed(name) else f"needs the extra [{_extras(name)}]"
-
-
 def _foreign(error: ModuleNotFoundError) -> bool:
     return not (error.name or "smartgw").startswith("smartgw")
 
 
 def _extras(name: str) -> str:
-    return (name in COMMANDS and COMMANDS[name][1]) or "gateway"
+    return (name in COMMANDS and COMMANDS[name].extras) or "gateway"

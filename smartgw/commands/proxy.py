@@ -59,13 +59,13 @@ def run(args: argparse.Namespace) -> int:
         guard = ProcessGuard()
         children: list[Child] = []
         try:
-            ca = None if args.authority_ca is None else args.authority_ca.absolute()
+            ca = None if args.acme_ca is None else args.acme_ca.absolute()
             ports = args.http_port, args.https_port
             files = plan_site(
                 folder,
                 to=str(args.to),
                 ports=ports,
-                authority=args.authority,
+                authority=args.acme_directory,
                 authority_ca=ca,
                 contact=args.email,
             )
@@ -240,7 +240,6 @@ def _email(text: str) -> str:
 
 
 COMMAND = Command(
-    help="serve one app at its domain, with HTTPS, from nothing",
     epilog=EXAMPLES,
     arguments=(
         argument(
@@ -267,13 +266,13 @@ COMMAND = Command(
             help="default: 443",
         ),
         argument(
-            "--authority",
+            "--acme-directory",
             metavar="URL",
             default="letsencrypt",
             help="another authority's ACME directory, or `local` for one of your own",
         ),
         argument(
-            "--authority-ca",
+            "--acme-ca",
             metavar="FILE",
             type=Path,
             help="PEM file with the root of its own HTTPS",

@@ -92,8 +92,8 @@ class SiteFiles:
             "cluster": APP,
             "id": HOST,
             "key": str(self.folder / "host.seed"),
-            "bus": self._bus,
-            "bus-nkey": str(self._bus_seed),
+            "nats": self._bus,
+            "nats-nkey": str(self._bus_seed),
             "gateway": f"http://{self.internal}",
         }
         options = (word for name, value in host.items() for word in (f"--{name}", value))

@@ -173,7 +173,6 @@ def _check_keys(backup: "Backup", settings: "Settings") -> None:
 
 
 COMMAND = Command(
-    help="restore the buckets from a backup or from a gateway's copy",
     epilog=EXAMPLES,
     arguments=(
         argument("file", metavar="FILE", type=Path, nargs="?", help="a file from `smartgw backup`"),

@@ -168,7 +168,6 @@ async def _reload(gateway: "SmartGateway", read: Callable[[], "Settings"]) -> No
 
 
 COMMAND = Command(
-    help="run a gateway",
     epilog=EXAMPLES,
     arguments=(
         argument(

@@ -136,7 +136,7 @@ def head(status: Mapping[str, Any]) -> Iterable[str]:
     readiness = status.get("readiness", {})
     yield from _fact("ready", ["yes" if readiness.get("ready") else f"no: {_missing(readiness)}"])
     if drained := status.get("gateway", {}).get("drained_hosts"):
-        undo = "smartgw drain --host ID --undo"
+        undo = "smartgw undrain --host ID"
         more = f" and {len(drained) - 5} more" if len(drained) > 5 else ""
         yield from _fact("drained", [f"{', '.join(drained[:5])}{more}, by an operator", undo])
     if bus := status.get("bus"):
@@ -290,7 +290,6 @@ def _fact(name: str, facts: Iterable[object]) -> Iterable[str]:
 
 
 COMMAND = Command(
-    help="show what is wrong and what to do, then every cluster and gateway",
     epilog=WHERE,
     arguments=(
         argument("--gateways", action="store_true", help="also each gateway and its parts"),

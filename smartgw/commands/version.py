@@ -56,7 +56,6 @@ def run(args: argparse.Namespace) -> int:
 
 
 COMMAND = Command(
-    help="show version, source and build, and verify the files",
     epilog=EXAMPLES,
     arguments=(
         argument("--verify", action="store_true", help="compare the files with the build record"),

@@ -45,7 +45,6 @@ def run(args: argparse.Namespace) -> int:
 
 
 COMMAND = Command(
-    help="carry traffic for `smartgw serve`, which starts it by itself",
     epilog="Nobody else needs it.",
     arguments=(
         argument("--channel", type=int, required=True, help="descriptor to the parent"),

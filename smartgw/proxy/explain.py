@@ -253,7 +253,7 @@ class Explanation:
         if len(rows) > MAX_ROUTES:
             more = len(rows) - MAX_ROUTES
             self._recorder.step(
-                "has route", f"and {more:,} more matches: smartgw rules {vhost.app_id}"
+                "has route", f"and {more:,} more matches: smartgw rules show {vhost.app_id}"
             )
 
     # ---- the router ----

@@ -50,6 +50,6 @@ STATE_UNREPLICATED = ProblemType(
     severity=Severity.WARNING,
     message="The shared state is kept by {there} NATS servers, not {wanted}.",
     effect="If one more server fails, changes are refused.",
-    next="On a gateway's machine: smartgw buckets --replicas {wanted}",
+    next="On a gateway's machine: smartgw buckets set --replicas {wanted}",
     caused_by=(BUS_DOWN,),
 )

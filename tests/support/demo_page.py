@@ -30,7 +30,7 @@ class DemoHost(Server):
                 self.cluster.cluster_id,
             ),
             *("--host-id", self.host_id, "--key", str(self.key), "--app", self.app),
-            *("--bus", self.cluster.nats.url, "--state", str(self.folder)),
+            *("--nats", self.cluster.nats.url, "--state", str(self.folder)),
         ]
 
     def ready(self) -> bool:

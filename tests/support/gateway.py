@@ -423,7 +423,7 @@ class Sidecar(Server):
         return [
             *(sys.executable, "-m", "smartgw", "host", *self.how),
             *("--cluster", self.cluster.cluster_id, "--host-id", self.host_id),
-            *("--key", str(self.key), "--bus", self.cluster.nats.url),
+            *("--key", str(self.key), "--nats", self.cluster.nats.url),
             *("--listen", f"127.0.0.1:{self.port}", "--to", f"http://127.0.0.1:{self.to_port}"),
             *apps,
         ]

@@ -88,9 +88,11 @@ def workers(gateway: Gateway) -> list[dict[str, Any]]:
     return list(status(gateway)["workers"])
 
 
-def drain(gateway: Gateway, *words: str) -> tuple[int, str]:
+def drain(gateway: Gateway, *words: str, undo: bool = False) -> tuple[int, str]:
     """`smartgw drain` for this gateway: exit code and what it said."""
-    code, output, errors = run("drain", "--endpoint", f"127.0.0.1:{gateway.internal_port}", *words)
+    code, output, errors = run(
+        "undrain" if undo else "drain", "--endpoint", f"127.0.0.1:{gateway.internal_port}", *words
+    )
     return code, output + errors
 
 

@@ -68,8 +68,8 @@ class SidecarWithServers(Sidecar):
 
     def command(self) -> list[str]:
         command = super().command()
-        at = command.index("--bus")
-        command[at : at + 2] = [part for url in self._servers for part in ("--bus", url)]
+        at = command.index("--nats")
+        command[at : at + 2] = [part for url in self._servers for part in ("--nats", url)]
         return command
 
 

@@ -134,7 +134,7 @@ def follow_tour(demo: Demo) -> None:
         ("8080/counter", r'"count": ?1'),
         ("8081/counter", r'"count": ?2'),
         ("smartgw status", r"CLUSTER.*\neast .*1 of 1 ready"),
-        ("smartgw page", r"http://127\.0\.0\.1:\d+/#code="),
+        ("smartgw dashboard", r"http://127\.0\.0\.1:\d+/#code="),
         ("smartgw explain", r"shop"),
         ("/sse", r"data: "),
         ("nobody", r"HTTP/1.1 404 .*unknown_host"),
@@ -145,9 +145,9 @@ def follow_tour(demo: Demo) -> None:
         ("wiki", r'"host_id": ?"laptop"'),
         (".demo/canary.toml", r"in force"),
         ("beta=1", r'"method": ?"GET"'),
-        ("rules shop --remove", r"no rules"),
+        ("rules delete shop", r"no rules"),
         ("smartgw dig", r"NOERROR.*127\.0\.0\.1"),
-        ("domains add", r"shop\.example\.test is served by shop"),
+        ("domains create", r"shop\.example\.test is served by shop"),
         ("Host: shop.example.test", r'"method": ?"GET"'),
         ("chat.header", r"You said: hello there"),
         ("smartgw models", r"mirror=chat:1"),
@@ -180,7 +180,7 @@ def follow_gateway_setup(tmp_path: Path) -> None:
         "SMARTGW_LISTEN__HTTP": f'["127.0.0.1:{terminal.ports["8080"]}"]',
         "SMARTGW_LISTEN__INTERNAL": f"127.0.0.1:{terminal.ports['9080']}",
         "SMARTGW_ENDPOINT": f"127.0.0.1:{terminal.ports['9080']}",
-        "SMARTGW_HOST_BUS": f"nats://127.0.0.1:{terminal.ports['4222']}",
+        "SMARTGW_HOST_NATS": f"nats://127.0.0.1:{terminal.ports['4222']}",
     }
     (tmp_path / "smartgw.toml").write_text(terminal.real(text))
     *typed, ask = shell(page)

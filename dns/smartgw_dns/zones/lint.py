@@ -113,7 +113,7 @@ def _providers(zone: Zone) -> Iterator[Finding]:
             name = text_of(zone.origin)[:-1] or "."
             words = (
                 f"says that {server} serves it, of a DNS provider: to name your own, smartgw zones "
-                f"make {name} --nameserver NAME"
+                f"create {name} --nameserver NAME"
             )
             yield _finding(Advice.PROVIDER, zone.apex, words)
             return

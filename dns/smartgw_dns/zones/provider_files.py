@@ -290,7 +290,8 @@ def _read(text: str, tok: _Tokenizer, origin: bytes, present: Zone | None) -> Zo
         if error.why in (Why.SOA_MISSING, Why.NS_MISSING):
             name = text_of(origin)[:-1]
             message = (
-                f"{message}: make the zone first, smartgw zones make {name} --nameserver NAME, and "
+                f"{message}: make the zone first, smartgw zones create {name} --nameserver NAME, "
+                "and "
                 "import the file again"
             )
         raise MasterRefused(0, message, error.why) from error

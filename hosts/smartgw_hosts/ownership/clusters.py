@@ -317,7 +317,9 @@ def _key(where: str, text: str) -> PublicKey:
     try:
         return PublicKey.parse(text)
     except KeyRefused as error:
-        raise _malformed(f"{where}: {error}; copy it as `smartgw keygen` printed it") from None
+        raise _malformed(
+            f"{where}: {error}; copy it as `smartgw keypairs create` printed it"
+        ) from None
 
 
 def _texts(where: str, value: object, least: int, most: int) -> list[str]:

@@ -174,11 +174,13 @@ def _read(entry: Mapping[str, object]) -> Enrollment:
 
 def _key(value: object) -> PublicKey:
     if not isinstance(value, str):
-        raise ValueError('key: must be a string, "ed25519:..." as `smartgw keygen` prints it')
+        raise ValueError(
+            'key: must be a string, "ed25519:..." as `smartgw keypairs create` prints it'
+        )
     try:
         return PublicKey.parse(value)
     except ValueError as error:
-        raise ValueError(f"key: {error}; copy it as `smartgw keygen` printed it") from None
+        raise ValueError(f"key: {error}; copy it as `smartgw keypairs create` printed it") from None
 
 
 def _apps(value: object) -> tuple[str, ...]:

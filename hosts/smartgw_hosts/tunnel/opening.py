@@ -89,10 +89,10 @@ STATUS: Final = {
 REMEDIES: Final = {
     OpeningFault.WRONG_CLUSTER: "dial a gateway of the host's own cluster",
     OpeningFault.WRONG_ADDRESS: "add the dialed name to tunnels.names at the gateways",
-    OpeningFault.NOT_ENROLLED: "enroll the host with this key: smartgw enroll",
+    OpeningFault.NOT_ENROLLED: "enroll the host with this key: smartgw enrollments create",
     OpeningFault.BAD_SIGNATURE: "use the key file whose public key is enrolled",
-    OpeningFault.TOKEN_OVER: "make a new token: smartgw enroll --token",
-    OpeningFault.EXPIRED_ENROLLMENT: "enroll the host again: smartgw enroll",
+    OpeningFault.TOKEN_OVER: "make a new token: smartgw join-tokens create",
+    OpeningFault.EXPIRED_ENROLLMENT: "enroll the host again: smartgw enrollments create",
     OpeningFault.APP_REFUSED: "allow the app in the host's enrollment",
 }
 """What the operator can do. After other refusals the host dials again, or its protocol is wrong."""

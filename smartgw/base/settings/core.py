@@ -321,8 +321,8 @@ class IssuerConfig(Section):
     jwks_file: Annotated[FilePath | None, FileRule(check=_check_key_set)] = Field(
         default=None,
         examples=["/etc/smartgw/issuer.jwks.json"],
-        description="File with its public keys, a JWK set. `smartgw token "
-        "--keygen` creates one. A change applies within two seconds.",
+        description="File with its public keys, a JWK set. `smartgw dev-tokens "
+        "init` creates one. A change applies within two seconds.",
     )
     jwks_url: KeysUrl | None = Field(
         default=None,
@@ -453,7 +453,7 @@ class DeadlinesConfig(Section):
     response_head: Seconds = Field(
         default=60.0,
         description="Timeout of an app's response head, for all attempts together. An app can have"
-        " its own: `smartgw apps set APP --deadline SECONDS`.",
+        " its own: `smartgw apps set APP --timeout SECONDS`.",
     )
     response_body: Seconds = Field(
         default=60.0,
@@ -588,7 +588,7 @@ class ProxyConfig(Section):
 
 Bucket = Annotated[str, StringConstraints(pattern=r"^([A-Za-z0-9][A-Za-z0-9_-]{0,63})?$")]
 _ENROLLMENT_FILE = FileRule(
-    missing_remedy="create it, an empty one will do; add what `smartgw keygen` prints"
+    missing_remedy="create it, an empty one will do; add what `smartgw keypairs create` prints"
 )
 
 
@@ -596,7 +596,10 @@ def _public_key(value: str) -> str:
     try:
         return PublicKey.parse(value).text
     except ValueError:
-        refuse("is not a public key", "write it as `smartgw gateways add` prints it: ed25519:...")
+        refuse(
+            "is not a public key",
+            "write it as `smartgw remote-gateways create` prints it: ed25519:...",
+        )
 
 
 class TrustConfig(Section):
@@ -636,7 +639,8 @@ class IdentityConfig(Section):
         default=None,
         examples=["/etc/smartgw/cluster.seed"],
         description="File with the seed of the cluster's key, readable by its owner only. Create "
-        "it with `smartgw keygen`. Peers verify this key, and it signs the files in `state.dir`. "
+        "it with `smartgw keypairs create`. Peers verify this key, and it signs the files in "
+        "`state.dir`. "
         "Without it, the gateway creates a key there that no other gateway has.",
     )
 
@@ -692,7 +696,8 @@ class StateConfig(Section):
         default=None,
         validate_default=True,
         examples=["/etc/smartgw/gateway.token"],
-        description="For a gateway apart: file with the token from `smartgw gateways add`, readable"
+        description="For a gateway apart: file with the token from `smartgw remote-gateways "
+        "create`, readable"
         " by its owner only. A new token is used without a restart.",
     )
     cert_file: Annotated[FilePath | None, FileRule(mode=0o640)] = Field(
@@ -719,7 +724,7 @@ class StateConfig(Section):
     def _as_sources_need(cls, value: object, info: ValidationInfo) -> object:
         sources = info.data.get("sources")
         if sources and not value:
-            remedy = "write the settings that `smartgw gateways add` prints"
+            remedy = "write the settings that `smartgw remote-gateways create` prints"
             refuse("is missing, and state.from needs it", remedy)
         if value and sources == ():
             refuse("is for a gateway apart", "write from under [state], or remove this")
@@ -740,7 +745,8 @@ class VaultConfig(Section):
         default=None,
         examples=["/etc/smartgw/vault.seed"],
         description="File with the key that encrypts private keys in the shared state. Create it "
-        "with `smartgw keygen --vault`. It must be the same for all gateways that share "
+        "with `smartgw keypairs create --encryption`. It must be the same for all gateways that "
+        "share "
         "`state.bucket`. By default `identity.seed_file` is used, which is enough for a single "
         "cluster.",
     )
@@ -1219,7 +1225,10 @@ class Settings(Section):
         if listen and listen.links is not None and value.seed_file is None:
             refuse(
                 "needs seed_file, since listen.links speaks TLS by the cluster's key",
-                "run `smartgw keygen cluster.seed` and name the file here, or remove listen.links",
+                (
+                    "run `smartgw keypairs create cluster.seed` and name the file here, or "
+                    "remove listen.links"
+                ),
             )
         return value
 
@@ -1230,7 +1239,8 @@ class Settings(Section):
         if (value.file or value.validators) and identity and identity.seed_file is None:
             refuse(
                 "needs identity.seed_file, by which the other clusters know this one",
-                "run `smartgw keygen cluster.seed`, name the file under [identity], and list its "
+                "run `smartgw keypairs create cluster.seed`, name the file under [identity], and "
+                "list its "
                 "public key in the directory",
             )
         return value

@@ -318,7 +318,7 @@ def _check_seed(path: str, table: Mapping[str, Any]) -> None:
     try:
         keyfile.load(path)
     except keyfile.KeyFileError as error:
-        refuse(str(error), "write the path of a file that `smartgw keygen` made")
+        refuse(str(error), "write the path of a file that `smartgw keypairs create` made")
 
 
 SECRET_FILE = FileRule(mode=0o600)

@@ -255,7 +255,7 @@ def _agent(args: argparse.Namespace, address: str, port: int) -> AbstractAsyncCo
         identity=load(args.key),
         address=f"http://{address}:{port}",
         apps=args.app,
-        bus_servers=args.bus,
+        bus_servers=args.nats,
         version=args.version,
         heartbeat=args.heartbeat,
         gateways=args.gateway,
@@ -309,7 +309,7 @@ def parser() -> argparse.ArgumentParser:
     options.add_argument("--cluster", required=True)
     options.add_argument("--host-id", required=True)
     options.add_argument("--key", required=True, type=Path, help="the host's key file")
-    options.add_argument("--bus", default=[], action="append", help="nats:// URL, repeatable")
+    options.add_argument("--nats", default=[], action="append", help="nats:// URL, repeatable")
     options.add_argument(
         "--tunnel", default=[], action="append", help="a gateway to dial instead, repeatable"
     )

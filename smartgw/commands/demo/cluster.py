@@ -220,7 +220,7 @@ class ClusterLayout:
             # Alternate hosts between versions 1.0 and 2.0.
             "--version",
             f"{1 + self.host_ids.index(host_id) % 2}.0",
-            *(word for url in self._bus(clusters) for word in ("--bus", url)),
+            *(word for url in self._bus(clusters) for word in ("--nats", url)),
             "--gateway",
             f"http://{self.internal}",
             *(word for app_id in (*APPS, CHAT) for word in ("--app", app_id)),

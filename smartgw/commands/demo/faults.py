@@ -1,4 +1,4 @@
-"""`smartgw demo --fault ID`: injects one of ten faults into a running demo (contract 17.6).
+"""`smartgw demo --inject-fault ID`: injects one of ten faults into a running demo (contract 17.6).
 
 The faults are real: they kill or stall processes, occupy ports, and modify records and files.
 """

@@ -59,7 +59,7 @@ keys, configurations, logs and demo.json are in the folder.
 examples:
   smartgw demo
   smartgw demo --clusters 1 --hosts 3 --port 8088
-  smartgw demo --fault bus_down            beside a running demo
+  smartgw demo --inject-fault bus_down            beside a running demo
 """
 
 DOMAIN = "shop.example.test"
@@ -383,8 +383,8 @@ def _ask(
 
 
 def run(args: argparse.Namespace) -> int:
-    if args.fault is not None:
-        return cause(args.fault, args.dir, _where(args))
+    if args.inject_fault is not None:
+        return cause(args.inject_fault, args.dir, _where(args))
     signals = Signals()
     folder = args.dir.absolute()
     with _folder(folder):
@@ -524,7 +524,6 @@ def _add_domain(gateway: ApiEndpoint, app_id: str) -> None:
 
 
 COMMAND = Command(
-    help="run clusters of gateway, bus and hosts on this machine, to try them",
     epilog=EXAMPLES,
     arguments=(
         argument(
@@ -549,7 +548,7 @@ COMMAND = Command(
             "--dir", type=Path, default=Path(".demo"), help="the demo's folder (default: .demo)"
         ),
         argument(
-            "--fault",
+            "--inject-fault",
             choices=sorted(FAULTS),
             metavar="ID",
             help="cause a fault in the running demo until Ctrl-C, to see what `smartgw status` "

@@ -142,11 +142,11 @@ class _Check:
     # ---- a host started for this check ----
 
     async def _of_new_host(self, agent: HostAgent) -> AsyncGenerator[CheckResult, None]:
-        args, bus = self._args, ", ".join(_without_user(url) for url in self._args.bus)
+        args, bus = self._args, ", ".join(_without_user(url) for url in self._args.nats)
         if not await _until(lambda: agent.bus_connected, BUS_SECONDS):
             remedy = "start NATS, or check --nats, --nats-nkey and --nats-ca"
             if "authorization violation" in agent.bus.fault.lower():
-                remedy = _authorization_fix(args.bus_nkey)
+                remedy = _authorization_fix(args.nats_nkey)
             yield CheckResult("bus", agent.bus.fault or f"{bus} is not responding", remedy)
             return
         yield CheckResult("bus", f"connected: {bus}")
@@ -410,7 +410,7 @@ def _has_host(gateway: ApiEndpoint, app: str) -> bool:
 def _authorization_fix(seed_file: Path | None) -> str:
     """Return what to do when NATS rejects the host's credentials."""
     if seed_file is None:
-        return "NATS requires valid credentials: pass the host's NKey seed with --bus-nkey FILE"
+        return "NATS requires valid credentials: pass the host's NKey seed with --nats-nkey FILE"
     return (
         f"add this host's public NKey {user_key(seed_file)} to the users in nats.conf on every "
         "NATS server, then reload the servers"

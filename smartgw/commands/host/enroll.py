@@ -1,4 +1,4 @@
-"""`smartgw enroll`: enrolls and removes hosts (contract 12.4, 1.4)."""
+"""`smartgw enrollments` and `smartgw join-tokens`: authorize hosts (contract 12.4, 1.4)."""
 
 import argparse
 import secrets
@@ -8,7 +8,7 @@ from contextlib import suppress
 from typing import Any
 from urllib.parse import urlsplit
 
-from smartgw.cli.client import GATEWAY, WHERE, ApiClient, ApiEndpoint, ask, connect
+from smartgw.cli.client import GATEWAY, WHERE, ApiClient, ApiEndpoint, action, ask, connect
 from smartgw.cli.errors import CommandError
 from smartgw.cli.output import abbreviate, complain, listing, print_result
 from smartgw.cli.parser import (
@@ -27,47 +27,46 @@ from smartgw_hosts.keyfile import KeyFileError, load
 from smartgw_hosts.ownership.clusters import PATH as CLUSTERS
 from smartgw_hosts.protocol.identity import PublicKey
 
-NEW = "\0"
-"""The value of `--token` without a value, which no token has."""
 TOKEN_SECONDS = 86_400
 MAX_OWNERS_ASKED = 10
 
 
 EXAMPLES = f"""\
-Without HOST, this lists enrollments, tokens and the hosts that joined with them. Entries of
-enrollment files are trusted too, but are not listed.
-Changes apply within two seconds. A host that is removed loses its traffic and its connections.
+An enrollment allows the host with a given public key to serve certain apps. The list also shows
+join tokens and the hosts that used them, but not the entries of enrollment files. Changes apply
+within two seconds. Deleting an enrollment stops the host's traffic and closes its connections.
 
 {WHERE}
 examples:
-  smartgw keygen shop-1.seed                         on the host; prints the public key
-  smartgw enroll shop-1 --key ed25519:... --app shop --app 'shop-*'
-  smartgw enroll
-  smartgw enroll shop-1 --remove
-  smartgw enroll --token --app shop          prints a command that is a whole host elsewhere
-  smartgw enroll join-4f1c9a0b2d3e --token --remove
+  smartgw keypairs create shop-1.seed     on the host; prints the public key
+  smartgw enrollments create shop-1 --key ed25519:... --app shop --app 'shop-*'
+  smartgw enrollments list
+  smartgw enrollments delete shop-1
+"""
+TOKEN_EXAMPLES = f"""\
+A join token lets a new host enroll itself and connect through a tunnel. `create` prints the command
+to run on the host. Deleting a token also removes the hosts that joined with it.
+
+{WHERE}
+examples:
+  smartgw join-tokens create --app shop
+  smartgw join-tokens create --app 'ci-*' --uses 20 --ephemeral
+  smartgw join-tokens list
+  smartgw join-tokens delete join-4f1c9a0b2d3e
 """
 
 
 def run(args: argparse.Namespace) -> int:
-    if args.token == NEW:
-        args.token = None
-        return _token(args)
-    if args.host is None and (args.key or args.apps or args.remove or args.expires):
-        args.usage_error("name the HOST")
-    if args.host is not None and not args.remove and not (args.key and args.apps):
-        args.usage_error("a host is enrolled with --key and --app; --remove ends it")
     api = connect(args, exact=args.host is not None and not args.cluster)
     if args.host is None:
         wanted = {"cluster": args.cluster} if args.cluster else None
         found = api.list_all("/api/v3/enrollments", "enrollments", wanted)
-        tokens = api.list_all("/api/v3/enrollment-tokens", "tokens")["tokens"]
-        found["tokens"] = [token for token in tokens if args.cluster in (None, token["cluster"])]
+        found["tokens"] = _fetch_tokens(api, args.cluster)
         print_result(args, found, _tables(found["enrollments"], found["tokens"]))
-        return api.report_absent("enroll")
+        return api.report_absent("enrollments")
     cluster = args.cluster or _own_cluster(api)
     path = f"/api/v3/enrollments/{cluster}/{args.host}"
-    if args.remove:
+    if args.action == "delete":
         api.delete(path, name=args.host)
         said = {"removed": args.host, "cluster": cluster}
         text = f"host {args.host} of {cluster} is no longer enrolled"
@@ -79,19 +78,30 @@ def run(args: argparse.Namespace) -> int:
     return print_result(args, said, [text])
 
 
+def _fetch_tokens(api: ApiClient, cluster: str | None) -> list[Any]:
+    tokens = api.list_all("/api/v3/enrollment-tokens", "tokens")["tokens"]
+    return [token for token in tokens if cluster in (None, token["cluster"])]
+
+
+def _list_tokens(args: argparse.Namespace) -> int:
+    api = connect(args)
+    tokens = _fetch_tokens(api, args.cluster)
+    hint = "No join tokens. Create one with: smartgw join-tokens create --app APP"
+    print_result(args, {"tokens": tokens}, _tables((), tokens) if tokens else [hint])
+    return api.report_absent("join-tokens")
+
+
 def _token(args: argparse.Namespace) -> int:
     """Make a token and print its join string, or take a token back."""
     api = connect(args, exact=not args.cluster)
     cluster = args.cluster or _own_cluster(api)
     path = f"/api/v3/enrollment-tokens/{cluster}/"
-    if args.remove:
-        if args.host is None:
-            args.usage_error("name the token to take back: smartgw enroll ID --token --remove")
-        api.delete(path + args.host)
-        text = f"token {args.host} of {cluster} is revoked, along with the hosts that it enrolled"
-        return print_result(args, {"removed": args.host, "cluster": cluster}, [text])
-    if args.host is not None or args.key or not args.apps:
-        args.usage_error("a token is made with --token --app APP; its hosts name themselves")
+    if args.action == "delete":
+        api.delete(path + args.token_id)
+        text = (
+            f"token {args.token_id} of {cluster} is revoked, along with the hosts that it enrolled"
+        )
+        return print_result(args, {"removed": args.token_id, "cluster": cluster}, [text])
     token_id, secret = f"join-{secrets.token_hex(6)}", secrets.token_bytes(SECRET_BYTES)
     text = token_text(token_id, secret)
     tomorrow = time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(time.time() + TOKEN_SECONDS))
@@ -115,7 +125,7 @@ def _token(args: argparse.Namespace) -> int:
         )
     if not args.url and is_local_only(url):
         complain(
-            "smartgw enroll",
+            "smartgw join-tokens",
             f"this join string points to {url}, so it works only on the gateway's own machine. "
             "For other machines, set listen.https and hostnames, or listen.links and "
             "tunnels.names (see docs/tunnels.md).",
@@ -160,12 +170,12 @@ def _doubt(gateway: ApiEndpoint, cluster: str, apps: Sequence[str]) -> None:
         ids = [each["id"] for each in directory["clusters"]]
         if cluster not in ids:
             meant = did_you_mean(cluster, ids)
-            complain("smartgw enroll", f"the directory has no cluster {cluster}{meant}")
+            complain("smartgw", f"the directory has no cluster {cluster}{meant}")
         elif directory["affinity"]:
             for app in [app for app in apps if "*" not in app][:MAX_OWNERS_ASKED]:
                 if (owner := ApiClient(gateway).owner_of(app)) not in (None, cluster):
                     complain(
-                        "smartgw enroll",
+                        "smartgw",
                         (
                             f"{owner} owns {app}, so a host in {cluster} is only a fallback for "
                             f"reads; writes need a host with --cluster {owner}"
@@ -219,7 +229,7 @@ def _table(enrollments: Sequence[Mapping[str, Any]]) -> Iterator[str]:
         )
         for each in enrollments
     ]
-    nothing = "no host is enrolled by the API; smartgw enroll HOST --key KEY --app APP"
+    nothing = "no host is enrolled by the API; smartgw enrollments create HOST --key KEY --app APP"
     return listing(("HOST", "CLUSTER", "APPS", "KEY ID", "EXPIRES"), rows, nothing)
 
 
@@ -235,59 +245,93 @@ def _public(key: str) -> str:
         ) from None
 
 
+_HOST = argument("host", metavar="HOST", type=checked(check_host), help="host ID")
+_APPS = argument(
+    "--app",
+    metavar="APP",
+    action="append",
+    dest="apps",
+    required=True,
+    help="ID or pattern of an app that the host may serve (repeatable)",
+)
+_CLUSTER = argument(
+    "--cluster",
+    metavar="ID",
+    type=checked(check_cluster),
+    help="the host's cluster (default: the gateway's cluster)",
+)
+_CLUSTER_FILTER = argument(
+    "--cluster", metavar="ID", type=checked(check_cluster), help="filter by cluster"
+)
+
 COMMAND = Command(
-    help="trust hosts: list enrollments, enroll a host, or end that",
     epilog=EXAMPLES,
-    arguments=(
-        argument("host", metavar="HOST", nargs="?", type=checked(check_host), help="the host's id"),
-        argument(
-            "--key",
-            metavar="KEY",
-            help="its public key, as keygen prints it, or the file that keygen made",
-        ),
-        argument(
-            "--app",
-            metavar="APP",
-            action="append",
-            dest="apps",
-            help="an app id or pattern that it may serve; may be given again",
-        ),
-        argument(
-            "--expires", metavar="TIME", help="when it ends: 2027-01-31T12:00:00Z (default: never)"
-        ),
-        argument(
-            "--cluster",
-            metavar="ID",
-            type=checked(check_cluster),
-            help="the host's cluster (default: the gateway's)",
-        ),
-        argument("--remove", action="store_true", help="trust it no more, or take the token back"),
-        argument(
-            "--uses",
-            metavar="N",
-            type=between(1, MAX_USES),
-            help="hosts of a new token (default: 1)",
-        ),
-        argument("--prefix", metavar="TEXT", help="beginning of the ids of a token's hosts"),
-        argument(
-            "--ephemeral",
-            action="store_true",
-            help="the enrollment of each host of a new token ends 5 minutes after its last tunnel",
-        ),
-        argument(
-            "--url",
-            metavar="URL",
-            type=checked(lambda text: str(address(text))),
-            help="where a token's hosts dial the gateway (default: as its settings say)",
-        ),
-        argument(
-            "--token",
-            metavar="TOKEN",
-            nargs="?",
-            const=NEW,
-            help="without a value: make a token that enrolls hosts; else the token of a service",
-        ),
-        *(one for one in GATEWAY if one[0] != ("--token",)),
-    ),
+    arguments=GATEWAY,
     run=run,
+    defaults={"host": None},
+    actions={
+        "list": action("list enrollments and join tokens", _CLUSTER_FILTER),
+        "create": action(
+            "enroll a host, or replace its enrollment",
+            _HOST,
+            argument(
+                "--key",
+                metavar="KEY",
+                required=True,
+                help="the host's public key (ed25519:...) or the path of its key file",
+            ),
+            _APPS,
+            argument(
+                "--expires",
+                metavar="TIME",
+                help="expiration time, such as 2027-01-31T12:00:00Z (default: never)",
+            ),
+            _CLUSTER,
+        ),
+        "delete": action("delete a host's enrollment", _HOST, _CLUSTER),
+    },
+)
+
+JOIN_TOKENS = Command(
+    epilog=TOKEN_EXAMPLES,
+    arguments=GATEWAY,
+    run=_token,
+    actions={
+        "list": action(
+            "list join tokens and the hosts that used them", _CLUSTER_FILTER, run=_list_tokens
+        ),
+        "create": action(
+            "create a join token and print the command that uses it",
+            _APPS,
+            argument(
+                "--uses",
+                metavar="N",
+                type=between(1, MAX_USES),
+                help="number of hosts that can join with the token (default: 1)",
+            ),
+            argument(
+                "--expires",
+                metavar="TIME",
+                help="expiration time, such as 2027-01-31T12:00:00Z (default: in 24 hours)",
+            ),
+            argument("--prefix", metavar="TEXT", help="prefix for the IDs of the hosts that join"),
+            argument(
+                "--ephemeral",
+                action="store_true",
+                help="delete each host's enrollment 5 minutes after its last tunnel closes",
+            ),
+            argument(
+                "--url",
+                metavar="URL",
+                type=checked(lambda text: str(address(text))),
+                help="gateway URL for hosts to connect to (default: from the gateway's settings)",
+            ),
+            _CLUSTER,
+        ),
+        "delete": action(
+            "delete a join token and the hosts that joined with it",
+            argument("token_id", metavar="ID", type=checked(check_host), help="token ID"),
+            _CLUSTER,
+        ),
+    },
 )

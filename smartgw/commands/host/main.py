@@ -52,19 +52,19 @@ folder (or --app), registered and enrolled, and its URL is printed:
 
 A host of a real cluster is enrolled by its operator:
 
-  1. smartgw keygen shop-1.seed --host shop-1 --cluster eu-1 --app shop
+  1. smartgw keypairs create shop-1.seed --host shop-1 --cluster eu-1 --app shop
      makes the key and prints the entry for the gateways' enrollment file.
   2. Run the app, here on port 3000, and then:
      smartgw host http://127.0.0.1:3000 --app shop --cluster eu-1 --id shop-1 \\
        --key shop-1.seed --listen 0.0.0.0:9000 \\
-       --announce http://10.0.0.5:9000 --bus nats://10.0.0.1:4222
+       --announce http://10.0.0.5:9000 --nats nats://10.0.0.1:4222
   3. The same with --check tries each step in turn, and says what to do about
      the first that fails.
 
 Gateways reach the app through this process: it answers their challenges with
 the host's key and passes all other requests on. The app itself is best
 reachable from this machine only. Every option may stand in the environment:
-SMARTGW_HOST_TO for --to and so on; SMARTGW_HOST_APP, SMARTGW_HOST_BUS and
+SMARTGW_HOST_TO for --to and so on; SMARTGW_HOST_APP, SMARTGW_HOST_NATS and
 SMARTGW_HOST_GATEWAY as a,b,c; SMARTGW_HOST_RAW=1 and SMARTGW_HOST_HTTP2=1.
 
 A host that gateways cannot reach dials them, and opens no port. It needs no bus:
@@ -75,7 +75,7 @@ A host that gateways cannot reach dials them, and opens no port. It needs no bus
 A model at a provider's gets its key from this process, so no gateway has it:
 
   smartgw host https://provider.example --app gpt \\
-    --field-file Authorization=provider.key
+    --header-file Authorization=provider.key
 
 An app that accepts only local names, such as Ollama or Vite, needs
 --host-header localhost. An https app with a self-signed certificate needs
@@ -92,7 +92,7 @@ KEY.boot beside the key remembers the last start.
 """
 
 _log = logging.getLogger("smartgw.host")
-_MANY = ("app", "bus", "gateway", "tunnel", "pin", "deployment", "field-file", "upstream-key")
+_MANY = ("app", "nats", "gateway", "tunnel", "pin", "deployment", "header-file", "upstream-key")
 _NEEDED = ("app", "to", "cluster", "id", "key")
 _BUS = "nats://127.0.0.1:4222"
 _LISTEN = "0.0.0.0:9000"
@@ -128,7 +128,7 @@ def _provider(args: argparse.Namespace) -> Provider | None:
     try:
         provider = Provider(
             args.to,
-            [FieldFile(*field) for field in args.field_file or ()],
+            [FieldFile(*field) for field in args.header_file or ()],
             host_header=args.host_header,
             pinned_keys=args.upstream_key or (),
             ca_file=args.upstream_ca,
@@ -142,7 +142,7 @@ def _provider(args: argparse.Namespace) -> Provider | None:
         reason = f"cannot read {args.upstream_ca} ({error.strerror})"
         raise CommandError(f"--upstream-ca: {reason}") from None
     except ValueError as error:
-        raise CommandError(f"--field-file: {error}") from None
+        raise CommandError(f"--header-file: {error}") from None
     return provider
 
 
@@ -150,7 +150,7 @@ def _validate_upstream_options(args: argparse.Namespace) -> None:
     """Exit with a usage error for a combination of options that cannot be honored."""
     if args.raw or args.http2:
         unsupported = {
-            "--field-file": args.field_file,
+            "--header-file": args.header_file,
             "--host-header": args.host_header,
             "--cache-salt no": args.cache_salt is False,
             "--upstream-check": args.http2 and args.upstream_check,
@@ -169,9 +169,9 @@ def _validate_upstream_options(args: argparse.Namespace) -> None:
         args.usage_error("--upstream-key and --upstream-ca need an app with an https URL")
     # A template counts twice, because its hostname may differ from one deployment to the next.
     servers += [read_app_address(url.replace(ANY, "y")) for _, url in args.deployment or ()]
-    if args.field_file and https and len({(one.scheme, one.host) for one in servers}) > 1:
+    if args.header_file and https and len({(one.scheme, one.host) for one in servers}) > 1:
         args.usage_error(
-            "--field-file applies to every --deployment server, so one provider's key would reach "
+            "--header-file applies to every --deployment server, so one provider's key would reach "
             "another server: run a separate host for each provider"
         )
 
@@ -294,9 +294,9 @@ def _agent(args: argparse.Namespace) -> HostAgent:
         identity=keyfile.load(key),
         address=args.announce,
         apps=args.app,
-        bus_servers=args.bus,
-        nkey_seed=args.bus_nkey.read_text() if args.bus_nkey else None,
-        tls=tls_by(args.bus_ca) if args.bus_ca else None,
+        bus_servers=args.nats,
+        nkey_seed=args.nats_nkey.read_text() if args.nats_nkey else None,
+        tls=tls_by(args.nats_ca) if args.nats_ca else None,
         weight=args.weight,
         region=args.region,
         version=args.app_version,
@@ -327,7 +327,7 @@ def _complete(args: argparse.Namespace) -> join.Member | None:
         if args.to and args.cluster is None:
             needed = (
                 "no demo is running here (--dir names its folder). To join a real gateway, add "
-                "--join with the string from `smartgw enroll --token --app APP`, or pass "
+                "--join with the string from `smartgw join-tokens create --app APP`, or pass "
                 f"{', '.join(missing)}"
             )
         elif args.to and (other := join.find()):
@@ -336,7 +336,7 @@ def _complete(args: argparse.Namespace) -> join.Member | None:
         args.usage_error(needed)
     member = None if demo is None else _join(args, demo)
     if member is None:
-        args.bus = args.bus or _bus_of(args.cluster)
+        args.nats = args.nats or _bus_of(args.cluster)
         args.listen = args.listen or _listener(_LISTEN)
     _complete_addresses(args)
     return member
@@ -382,7 +382,7 @@ def _join(args: argparse.Namespace, demo: join.Demo) -> join.Member:
     args.cluster = member.cluster.cluster_id
     args.id = member.host_id
     args.key = member.key
-    args.bus = args.bus or demo.bus(member.cluster)
+    args.nats = args.nats or demo.bus(member.cluster)
     args.gateway = args.gateway or [f"http://{member.cluster.gateway.address}"]
     if args.listen is None:
         # Use any free port, so that a second app on this machine needs no extra options.
@@ -531,10 +531,10 @@ _OPTIONS: tuple[tuple[str, str, Callable[[str], object], str | None, str], ...] 
         "the cluster's id",
     ),
     ("id", "ID", checked(lambda text: check_id("host id", text)), None, "this host's id"),
-    ("key", "FILE", Path, None, "this host's key, made by `smartgw keygen`"),
-    ("bus", "URL", checked(_bus), None, f"a NATS server (default: {_BUS}, or the demo's)"),
-    ("bus-nkey", "FILE", Path, None, "holds the NKey seed (SU...) that signs in to NATS"),
-    ("bus-ca", "FILE", Path, None, "holds the PEM certificates that NATS servers are checked by"),
+    ("key", "FILE", Path, None, "this host's key, made by `smartgw keypairs create`"),
+    ("nats", "URL", checked(_bus), None, f"a NATS server (default: {_BUS}, or the demo's)"),
+    ("nats-nkey", "FILE", Path, None, "holds the NKey seed (SU...) that signs in to NATS"),
+    ("nats-ca", "FILE", Path, None, "holds the PEM certificates that NATS servers are checked by"),
     (
         "gateway",
         "URL",
@@ -555,7 +555,7 @@ _OPTIONS: tuple[tuple[str, str, Callable[[str], object], str | None, str], ...] 
         "URL",
         checked(lambda text: str(address(text))),
         None,
-        "a gateway to dial, as https://gw.example:8443, instead of --listen and --bus",
+        "a gateway to dial, as https://gw.example:8443, instead of --listen and --nats",
     ),
     (
         "pin",
@@ -570,7 +570,7 @@ _OPTIONS: tuple[tuple[str, str, Callable[[str], object], str | None, str], ...] 
         "STRING",
         checked(read_join),
         None,
-        "what `smartgw enroll --token` printed: gateway, pin and token in one",
+        "what `smartgw join-tokens create` printed: gateway, pin and token in one",
     ),
     (
         "token-file",
@@ -588,7 +588,7 @@ _OPTIONS: tuple[tuple[str, str, Callable[[str], object], str | None, str], ...] 
         "http://model-{id}:8000; calls of others go to --to",
     ),
     (
-        "field-file",
+        "header-file",
         "NAME=FILE",
         checked(read_field),
         None,
@@ -622,7 +622,6 @@ _OPTIONS: tuple[tuple[str, str, Callable[[str], object], str | None, str], ...] 
 
 
 COMMAND = Command(
-    help="make an app on this machine reachable through the gateways",
     epilog=EXAMPLES,
     arguments=(
         argument(

@@ -58,7 +58,8 @@ def _join(args: argparse.Namespace, joining: JoinString) -> None:
     if joining.cluster and args.cluster not in (None, joining.cluster):
         args.usage_error(
             f'the join string is for cluster "{joining.cluster}", not "{args.cluster}"; create '
-            f"one for that cluster with: smartgw enroll --token --cluster {args.cluster} --app APP"
+            f"one for that cluster with: smartgw join-tokens create --cluster {args.cluster} "
+            "--app APP"
         )
     args.cluster = args.cluster or joining.cluster or None
     try:

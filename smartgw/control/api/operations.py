@@ -366,7 +366,7 @@ class AccessGuard:
             caller = self._authenticate_gateway(request)
         elif caller is not None:
             if caller.issuer == READER and request.method not in ("GET", "HEAD"):
-                message = "this page may only read; run: smartgw page --write"
+                message = "this page may only read; run: smartgw dashboard --write"
                 raise ApiError(403, "read_only", message)
         elif self.internal and not fields and NONCE_FIELD in request.headers:
             pass  # a local command is looking for the operator's token, which is not a refusal

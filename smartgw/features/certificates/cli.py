@@ -20,7 +20,7 @@ examples:
   smartgw certs
   smartgw certs show shop.example.com         why there is none, and when the next attempt is
   smartgw certs renew smart-app.example       a new key, at once
-  smartgw certs replace shop.example.com --certificate shop.pem --key shop.key
+  smartgw certs upload shop.example.com --certificate shop.pem --key shop.key
                                               one of your own, at all gateways
   smartgw certs root > root.pem               the root of your own authority
   smartgw certs account                       what CAA records name
@@ -33,7 +33,7 @@ _NAME = argument("name", metavar="HOSTNAME")
 
 def run(args: argparse.Namespace) -> int:
     api = connect(args)
-    if args.action in ("renew", "replace"):
+    if args.action in ("renew", "upload"):
         path = f"{_PATH}/{segment(args.name)}"
         if args.action == "renew":
             api.post(f"{path}/renew")
@@ -118,7 +118,6 @@ def _told(one: Mapping[str, Any]) -> Iterator[str]:
 
 
 COMMAND = Command(
-    help="certificates that the gateways order: list, show, renew, replace, root",
     epilog=EXAMPLES,
     arguments=GATEWAY,
     run=run,
@@ -126,7 +125,7 @@ COMMAND = Command(
         "list": action("all certificates"),
         "show": action("one certificate, and why there is no newer one", _NAME),
         "renew": action("order a new one now", _NAME),
-        "replace": action(
+        "upload": action(
             "have all gateways serve one of your own",
             _NAME,
             argument(

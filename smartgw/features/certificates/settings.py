@@ -189,7 +189,7 @@ class CertsConfig(FeatureSection):
             if valid[name].key_file is None and valid["identity"].seed_file is None:
                 refuse(
                     "is missing, and certs.authorities needs it to keep private keys",
-                    "run `smartgw keygen --vault vault.seed` and name the file here",
+                    "run `smartgw keypairs create --encryption vault.seed` and name the file here",
                     "key_file",
                 )
 

@@ -208,7 +208,6 @@ def _ids(text: str) -> tuple[str, ...]:
 
 
 COMMAND = Command(
-    help="say which cluster owns an app, and what a change of clusters would move",
     epilog=EXAMPLES,
     arguments=(
         argument("apps", metavar="APP", nargs="*", type=_text, help="an app's id"),

@@ -88,14 +88,14 @@ async def answer(request: web.Request, guard: AccessGuard, sign_in: PageSignIn) 
         allow(caller.rights, Right.READ, tenant=None)
         if sign_in.caller(request.headers["Authorization"], time.time()) is not None:
             # Or who has its token once would have one for ever.
-            raise ApiError(403, "read_only", "a page opens no other page; run: smartgw page")
+            raise ApiError(403, "read_only", "a page opens no other page; run: smartgw dashboard")
         code = sign_in.code(time.time(), caller if what == "write" else None)
         return json_response({"code": code, "seconds": CODE_SECONDS})
     # Not in a body: a page of another site cannot send this field without asking first.
     code = request.headers.get("Authorization", "").removeprefix("Bearer ")
     token = sign_in.token(code, time.time())
     if token is None:
-        message = "this link was used before, or is older than 2 minutes; run: smartgw page"
+        message = "this link was used before, or is older than 2 minutes; run: smartgw dashboard"
         raise ApiError(403, "bad_code", message)
     return json_response({"token": token})
 

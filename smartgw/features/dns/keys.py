@@ -44,7 +44,9 @@ from smartgw_dns.zones.zone import NS, RRset, Zone, text_of
 from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
 from smartgw_hosts.tasks import end
 
-_VAULT: Final = "name the same vault.key_file at all gateways (smartgw keygen --vault FILE)"
+_VAULT: Final = (
+    "name the same vault.key_file at all gateways (smartgw keypairs create --encryption FILE)"
+)
 
 
 class ZoneKeys:

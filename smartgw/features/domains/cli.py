@@ -28,12 +28,12 @@ proof. Ctrl-C ends the waiting alone: the gateways go on looking for 7 days.
 
 {WHERE}
 examples:
-  smartgw domains add shop.example.com --app shop
-  smartgw domains add example.com www.example.com --app shop
-  smartgw domains add shop.example.com --app shop --no-wait --json
+  smartgw domains create shop.example.com --app shop
+  smartgw domains create example.com www.example.com --app shop
+  smartgw domains create shop.example.com --app shop --no-wait --json
   smartgw domains check shop.example.com
   smartgw domains show shop.example.com
-  smartgw domains remove shop.example.com
+  smartgw domains delete shop.example.com
 """
 _EVERY: Final = 1.0
 """Seconds between two questions to the gateway, which itself looks every `_LOOK`."""
@@ -62,7 +62,7 @@ def _path(app: str, domain: str) -> str:
 
 def _act(api: ApiClient, args: argparse.Namespace, domain: str) -> dict[str, Any]:
     path = _path(args.app or _app_of(api, domain), domain)
-    if args.action == "remove":
+    if args.action == "delete":
         api.delete(path)
         if not args.json:
             show([f"{domain} is served no more; claimed again it has the same records"])
@@ -114,7 +114,7 @@ def _app_of(api: ApiClient, domain: str) -> str:
     claims = [one for one in _all(api, None) if one["domain"] == name]
     live = [one for one in claims if one["state"] not in ("released", "expired")] or claims
     if not live:
-        raise CommandError(f"no app claims {domain}; smartgw domains add {domain} --app APP")
+        raise CommandError(f"no app claims {domain}; smartgw domains create {domain} --app APP")
     if len(live) > 1:
         apps = ", ".join(one["app_id"] for one in live)
         raise CommandError(f"several apps claim {domain}: {apps}; name one with --app")
@@ -255,18 +255,17 @@ def _list(args: argparse.Namespace) -> int:
     api = connect(args)
     found = list(_all(api, args.app))
     rows = [(one["domain"], one["app_id"], one["state"], one["hint"] or "-") for one in found]
-    nothing = "no app has a domain of its own; smartgw domains add DOMAIN --app APP"
+    nothing = "no app has a domain of its own; smartgw domains create DOMAIN --app APP"
     lines = listing(("DOMAIN", "APP", "STATE", "MISSING"), rows, nothing)
     return print_result(args, {"domains": found}, lines) or api.report_absent("domains")
 
 
 COMMAND = Command(
-    help="tenants' own domains: add, check, show, list, remove",
     epilog=EXAMPLES,
     arguments=GATEWAY,
     run=run,
     actions={
-        "add": action(
+        "create": action(
             "claim domains for an app, and wait until they are served",
             argument("--app", metavar="APP", required=True, help="the app's id"),
             argument(
@@ -281,7 +280,7 @@ COMMAND = Command(
         ),
         "check": action("look at the proof now, and say what is missing", _APP, _DOMAINS),
         "show": action("the records to set, and what was seen", _APP, _DOMAINS),
-        "remove": action("serve them no more", _APP, _DOMAINS),
+        "delete": action("serve them no more", _APP, _DOMAINS),
         "list": action(
             "all domains",
             argument("--app", metavar="APP", help="only those of this app"),

@@ -154,7 +154,7 @@ def shown(record: HostRecord, drained: Collection[str]) -> HostRecord:
     """Return the record for the status, where a healthy drained host is shown as `drained`."""
     if record.host_id not in drained or record.state is not HostState.HEALTHY:
         return record
-    undo = f"smartgw drain --host {record.host_id} --undo"
+    undo = f"smartgw undrain --host {record.host_id}"
     return replace(record, state=HostState.DRAINED, reason=f"by an operator; {undo}", detail="")
 
 

@@ -30,7 +30,7 @@ FIRST_USE = ProblemType(
     severity=Severity.WARNING,
     message="Hosts are trusted on first use, which is for development only.",
     effect="Anyone who reaches the bus can take an app's traffic.",
-    next='Set trust.mode = "enrollment", and enroll the hosts: smartgw enroll',
+    next='Set trust.mode = "enrollment", and enroll the hosts: smartgw enrollments create',
 )
 FORGED_MESSAGES = ProblemType(
     id="forged_messages",
@@ -44,14 +44,14 @@ HOST_DUPLICATE = ProblemType(
     severity=Severity.WARNING,
     message="Two processes are {host}: an older one still runs at {address}.",
     effect="Only the newer one gets requests.",
-    next="Stop the older one, or give it an id and a key of its own: smartgw keygen",
+    next="Stop the older one, or give it an id and a key of its own: smartgw keypairs create",
 )
 HOST_NOT_ENROLLED = ProblemType(
     id="host_not_enrolled",
     severity=Severity.INFO,
     message="The announcement of {hosts} is not trusted: {why}.",
     effect="They get no traffic.",
-    next="If they are yours: smartgw enroll HOST --key KEY --app APP",
+    next="If they are yours: smartgw enrollments create HOST --key KEY --app APP",
 )
 HOST_UNPROVEN = ProblemType(
     id="host_unproven",

@@ -137,7 +137,7 @@ ENROLLMENT_FIELDS: Final = {
             max_length=100,
             json_schema_extra={"pattern": "^(ed25519:[A-Za-z0-9_-]{43}|[0-9A-Fa-f]{64})$"},
             examples=["ed25519:11qYAYKxCrfVS_7TyWQHOg7hcvPapiMlrwIaaPcHURo"],
-            description="Its public key, as `smartgw keygen` prints it.",
+            description="Its public key, as `smartgw keypairs create` prints it.",
         ),
     ],
     "cluster": Id,

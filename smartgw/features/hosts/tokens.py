@@ -152,4 +152,4 @@ def read_join(text: str) -> JoinString:
         )
     except (KeyError, ValueError):
         pass
-    raise ValueError("it is no join string; copy all that `smartgw enroll --token` printed")
+    raise ValueError("it is no join string; copy all that `smartgw join-tokens create` printed")

@@ -110,7 +110,6 @@ def _table(results: Sequence[Mapping[str, Any]]) -> Iterator[str]:
 
 
 COMMAND = Command(
-    help="look from outside at a hostname: DNS, certificate, gateway, generation",
     epilog=EXAMPLES,
     arguments=(
         *GATEWAY,

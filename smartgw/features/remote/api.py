@@ -233,7 +233,8 @@ def signer(gateway: Context) -> Identity:
     """Return the key that signs bundles. Raises ApiError without one."""
     if (identity := own_identity(gateway.settings)) is None:
         message = (
-            "this gateway has no key to sign bundles; run `smartgw keygen cluster.seed`, and name "
+            "this gateway has no key to sign bundles; run `smartgw keypairs create "
+            "cluster.seed`, and name "
             "the file as identity.seed_file at all gateways of the cluster"
         )
         raise ApiError(409, "no_key", message)

@@ -19,17 +19,24 @@ from smartgw.cli.output import beside, duration, listing, print_result
 from smartgw.cli.parser import Argument, Command, argument
 
 EXAMPLES = f"""\
-A generation is the number of a change. Gateways with the same version have the same records in
-force. The exit code is 1 if a gateway refuses a change, is 10 s behind, or is silent for 15 s.
-
-A gateway apart has no access to the state. It gets the records of its tenants as signed bundles.
+Every configuration change has a generation number. Gateways that show the same version have applied
+the same records. The exit code is 1 if a gateway has rejected a change, is 10 seconds behind, or
+has not reported for 15 seconds.
 
 {WHERE}
 examples:
   smartgw gateways
   smartgw gateways --json
-  smartgw gateways add edge-1 --tenant acme
-  smartgw gateways rotate edge-1
+"""
+REMOTE_EXAMPLES = f"""\
+A remote gateway has no access to the shared state. Instead, it downloads its tenants' records as
+signed bundles.
+
+{WHERE}
+examples:
+  smartgw remote-gateways
+  smartgw remote-gateways create edge-1 --tenant acme
+  smartgw remote-gateways rotate edge-1
 """
 
 _REGISTERED = "/api/v3/gateways-apart"
@@ -48,7 +55,7 @@ def _add(args: argparse.Namespace) -> int:
     api = connect(args)
     answer = api.create(_path(args), _named(args))
     if answer.status == 412:
-        remedy = f"for a new token run: smartgw gateways rotate {args.gateway}"
+        remedy = f"for a new token run: smartgw remote-gateways rotate {args.gateway}"
         raise CommandError(f"{args.gateway} is registered already; {remedy}")
     found = done(answer, (201,))
     return print_result(args, found, _settings(found, api.responder))
@@ -117,7 +124,7 @@ def _table(gateways: Sequence[Mapping[str, Any]]) -> Iterator[str]:
         )
         for one in gateways
     ]
-    nothing = "no gateway stands apart; smartgw gateways add ID --tenant TENANT"
+    nothing = "no gateway stands apart; smartgw remote-gateways create ID --tenant TENANT"
     return listing(("GATEWAY", "TENANTS", "CERTIFICATE", "OLD TOKEN UNTIL"), rows, nothing)
 
 
@@ -171,21 +178,27 @@ def _lines(found: Mapping[str, Any]) -> Iterator[str]:
 
 
 COMMAND = Command(
-    help="show which changes each gateway has in force, and what it refuses",
     epilog=EXAMPLES,
     arguments=GATEWAY,
+    actions={"list": action("list gateways and the changes they have applied", run=_list)},
+)
+
+REMOTE_GATEWAYS = Command(
+    epilog=REMOTE_EXAMPLES,
+    arguments=GATEWAY,
     actions={
-        "list": action("the gateways, by their reports", run=_list),
-        "apart": action("the registered gateways apart, whether they run or not", run=_list_remote),
-        "add": action(
-            "register a gateway apart and print its token", *_members(required=True), run=_add
+        "list": action("list registered remote gateways, running or not", run=_list_remote),
+        "create": action(
+            "register a remote gateway and print its token", *_members(required=True), run=_add
         ),
         "set": action(
-            "change the tenants or certificate of a gateway apart",
+            "change a remote gateway's tenants or client certificate",
             *_members(required=False),
             run=_set,
         ),
-        "rotate": action("give a gateway apart another token", _GATEWAY, run=_rotate),
-        "remove": action("give a gateway apart no more bundles", _GATEWAY, run=_remove),
+        "rotate": action("issue a new token for a remote gateway", _GATEWAY, run=_rotate),
+        "delete": action(
+            "delete a remote gateway, so that it gets no more bundles", _GATEWAY, run=_remove
+        ),
     },
 )

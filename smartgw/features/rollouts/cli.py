@@ -1,4 +1,4 @@
-"""`smartgw rollout`: shows rollouts, and starts, promotes or aborts one (contract 16.12)."""
+"""`smartgw rollouts`: shows rollouts, and starts, promotes or aborts one (contract 16.12)."""
 
 import argparse
 import sys
@@ -11,6 +11,7 @@ from smartgw.cli.client import (
     GATEWAY,
     WHERE,
     ApiClient,
+    action,
     connect,
     segment,
 )
@@ -19,20 +20,19 @@ from smartgw.cli.output import beside, duration, listing, plural, print_result, 
 from smartgw.cli.parser import Command, argument, between
 
 EXAMPLES = f"""\
-`smartgw apply FILE --rollout canary` makes a rollout. It pauses after each wave, and rolls back by
-itself if a gateway refuses it or requests go wrong.
+Create a rollout with `smartgw apply FILE --rollout canary`. It pauses after each wave, and rolls
+back automatically if a gateway rejects the change or too many requests fail.
 
-An act waits until the gateways have answered. The exit code is 1 if the rollout has failed. Ctrl-C
-ends the waiting, not the rollout.
+Actions that change a rollout wait for the gateways to respond, and exit with 1 if the rollout has
+failed. Ctrl-C stops waiting but does not stop the rollout.
 
 {WHERE}
 examples:
-  smartgw rollout                  all rollouts, the newest first
-  smartgw rollout r-12             its gateways and its traffic
-  smartgw rollout r-12 promote     tell the next wave
-  smartgw rollout r-12 abort       back to the old rules everywhere
-  smartgw rollout r-12 --watch     wait for its end
-  smartgw rollout r-12 remove eu-1/gw-2
+  smartgw rollouts
+  smartgw rollouts show r-12 --watch
+  smartgw rollouts promote r-12
+  smartgw rollouts abort r-12
+  smartgw rollouts exclude r-12 eu-1/gw-2
 """
 
 ROLLOUT_OPTIONS: Final = (
@@ -71,21 +71,21 @@ Shown = Mapping[str, Any]
 
 def run(args: argparse.Namespace) -> int:
     api = connect(args)
-    if args.id is None:
+    if args.action == "list":
         found = api.get(_PATH)
         return print_result(args, found, _table(found["rollouts"]))
-    if (args.act == "remove") != (args.gone is not None):
-        raise CommandError("only remove names a gateway: smartgw rollout ID remove CLUSTER/GATEWAY")
-    act = args.act if args.gone is None else f"remove?gateway={segment(args.gone)}"
+    act = None if args.action == "show" else args.action
+    if act == "exclude":
+        act = f"remove?gateway={segment(args.gateway)}"
     rollout = _ask(api, args.id, act)
-    waits = args.watch or args.act is not None
+    waits = args.watch or act is not None
     if waits:
         rollout = _follow(api, rollout, to_the_end=args.watch)
     return print_result(
         args,
         rollout,
         _lines(rollout),
-        failed=waits and args.act != "abort" and rollout["state"] in _FAILED,
+        failed=waits and act != "abort" and rollout["state"] in _FAILED,
     )
 
 
@@ -114,7 +114,7 @@ def begin_rollout(args: argparse.Namespace, applied: Shown, described: Iterable[
     if not args.no_start and "start" in rollout["acts"]:
         by_itself = rollout["strategy"]["promote_after"] is not None
         rollout = _ask(api, rollout["id"], "start")
-        rollout = _follow(api, rollout, args.timeout, to_the_end=by_itself)
+        rollout = _follow(api, rollout, args.wait_timeout, to_the_end=by_itself)
     return print_result(
         args, {**applied, "rollout": rollout}, _lines(rollout), failed=rollout["state"] in _FAILED
     )
@@ -141,7 +141,7 @@ def _follow(api: ApiClient, rollout: Shown, most: int | None = None, *, to_the_e
             if most is not None and time.monotonic() > begun + most:
                 raise CommandError(
                     f"stopped waiting after {most} s, but the rollout is still in progress; see: "
-                    f"smartgw rollout {rollout['id']}"
+                    f"smartgw rollouts show {rollout['id']}"
                 )
             answers = [one["answer"] for one in rollout["gateways"] if one["answer"] != "untold"]
             progress.show(f"{_title(rollout)}; {answers.count('acked')} of {len(answers)} acked")
@@ -206,11 +206,10 @@ def _lines(rollout: Shown) -> Iterator[str]:
         yield from listing(heads, rows, "no gateway is left")
     if hidden:
         yield f"Not listed: {plural(hidden, 'gateways')} of the platform."
-    acts = [*rollout["acts"]]
-    if acts:
+    steps = [f"smartgw rollouts {act} {rollout['id']}" for act in rollout["acts"]]
+    if steps:
         silent = (one["gateway"] for one in rollout["gateways"] if one["answer"] == "silent")
-        acts += (f"remove {name}" for name in silent)
-    steps = [f"smartgw rollout {rollout['id']} {act}" for act in acts]
+        steps += (f"smartgw rollouts exclude {rollout['id']} {name}" for name in silent)
     if steps:
         yield from ("", f"Next: {steps[0]}", *(f"  or: {step}" for step in steps[1:]))
     elif rollout["state"] == "complete":
@@ -237,23 +236,27 @@ def _table(rollouts: Sequence[Shown]) -> Iterator[str]:
     return listing(("ROLLOUT", "STATE", "WAVE", "MADE (UTC)", "CHANGES"), rows, nothing)
 
 
+_ROLLOUT = (
+    argument("id", metavar="ID", help="rollout ID"),
+    argument("--watch", action="store_true", help="wait until the rollout ends or stops"),
+)
+
 COMMAND = Command(
-    help="show changes on their way through the gateways; promote or abort one",
     epilog=EXAMPLES,
-    arguments=(
-        *GATEWAY,
-        argument("id", metavar="ID", nargs="?", help="the rollout (default: list all)"),
-        argument(
-            "act",
-            metavar="ACT",
-            nargs="?",
-            choices=("start", "approve", "promote", "retry", "abort", "remove"),
-            help="start, approve, promote, retry, abort or remove",
-        ),
-        argument(
-            "gone", metavar="GATEWAY", nargs="?", help="to remove: one that will not come back"
-        ),
-        argument("--watch", action="store_true", help="wait until it is over, or has stopped"),
-    ),
+    arguments=GATEWAY,
     run=run,
+    actions={
+        "list": action("list rollouts, newest first"),
+        "show": action("show a rollout's gateways and traffic", *_ROLLOUT),
+        "approve": action("approve a rollout that requires approval", *_ROLLOUT),
+        "start": action("start a pending rollout", *_ROLLOUT),
+        "promote": action("advance a rollout to its next wave", *_ROLLOUT),
+        "retry": action("retry a stopped rollout", *_ROLLOUT),
+        "abort": action("abort a rollout and restore the previous configuration", *_ROLLOUT),
+        "exclude": action(
+            "continue a rollout without a gateway that is permanently gone",
+            *_ROLLOUT,
+            argument("gateway", metavar="CLUSTER/GATEWAY", help="gateway to exclude"),
+        ),
+    },
 )

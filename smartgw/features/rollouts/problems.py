@@ -7,5 +7,5 @@ ROLLOUT_STUCK = ProblemType(
     severity=Severity.WARNING,
     message="The rollout {rollout} cannot go on: {why}.",
     effect="Some callers keep its rules, and its records cannot be changed.",
-    next="smartgw rollout {rollout}",
+    next="smartgw rollouts show {rollout}",
 )

@@ -133,7 +133,7 @@ class Hearing:
         return (
             f"{new.requests:,} of the {needed:,} requests needed for automatic promotion "
             f"(min_requests) have tried the new rules in wave {rollout.progress.wave}; wait for "
-            f"more traffic, or promote it manually with: smartgw rollout {rollout.id} promote"
+            f"more traffic, or promote it manually with: smartgw rollouts promote {rollout.id}"
         )
 
     def remote_gateways(self) -> dict[str, Collection[str]]:

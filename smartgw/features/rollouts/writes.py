@@ -230,6 +230,6 @@ def _pointed_at(desired: Desired, change: StateChange) -> Iterator[str]:
 def _in_rollout(key: str, rollout_id: str) -> ChangeRefused:
     message = (
         f"{subject_of(key)}: pinned by the rollout {rollout_id}; "
-        f"wait for its end, or run: smartgw rollout {rollout_id} abort"
+        f"wait for its end, or run: smartgw rollouts abort {rollout_id}"
     )
     return ChangeRefused("in_rollout", message, {"rollout": rollout_id})

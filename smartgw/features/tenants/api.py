@@ -202,7 +202,8 @@ class SecretsApi(Endpoints, tag="tenants"):
     def _vault(self) -> Vault:
         if (vault := make_vault(self._gateway.settings)) is None:
             message = (
-                "this gateway has no key to encrypt secrets; run `smartgw keygen --vault "
+                "this gateway has no key to encrypt secrets; run `smartgw keypairs create "
+                "--encryption "
                 "vault.seed`, and name the file as vault.key_file at all gateways"
             )
             raise ApiError(409, "no_key", message)

@@ -419,7 +419,7 @@ def check_hostnames(desired: Desired, app: App, tenant: Tenant, most: int) -> No
     """Raise NotEntitled if an app gets a hostname without a proof, and has more than `most`."""
     had = (get_app(desired, app.app_id) or App(app.app_id)).hostnames
     if len(app.hostnames) > most and {*app.hostnames}.difference(had):
-        remedy = "prove a domain with: smartgw domains add"
+        remedy = "prove a domain with: smartgw domains create"
         raise NotEntitled(tenant, f"may have {most} hostnames an app; {remedy}")
 
 

@@ -70,7 +70,6 @@ def _lines(report: Mapping[str, Any]) -> Iterator[str]:
 
 
 COMMAND = Command(
-    help="show the cluster's keys, and which tunnel hosts have not stored them",
     epilog=EXAMPLES,
     arguments=GATEWAY,
     run=run,

@@ -67,7 +67,8 @@ class BasicAuthPlugin(Plugin):
             if not is_name and not is_hash(hashed):
                 users.refuse(
                     name,
-                    "must be a hash from `smartgw hash`, or a bcrypt hash (`htpasswd -nB`) with a "
+                    "must be a hash from `smartgw hash-password`, or a bcrypt hash (`htpasswd "
+                    "-nB`) with a "
                     f"cost of 4 to {MAX_BCRYPT_COST}",
                 )
             if ":" in name or not name:

@@ -264,25 +264,25 @@ def test_a_report_speaks_for_its_own_gateway_only(platform: Platform) -> None:
 
 def test_commands(platform: Platform, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     """16.5, 16.9: a bundle is made, checked and compared; the docs' program finds its version."""
-    assert smartgw(platform, "gateways", "add", "edge-9", "--tenant", "acme") == 0
+    assert smartgw(platform, "remote-gateways", "create", "edge-9", "--tenant", "acme") == 0
     settings = tomllib.loads(capsys.readouterr().out.partition("settings:")[2])
     assert settings["state"]["keys"] == [SIGNER.public_key.text]
-    assert smartgw(platform, "gateways", "add", "edge-9", "--tenant", "acme") == 1
+    assert smartgw(platform, "remote-gateways", "create", "edge-9", "--tenant", "acme") == 1
     whole, part = tmp_path / "whole", tmp_path / "part"
     for line, shown in (
-        ("gateways set edge-9 --tenant acme --tenant gamma", "acme, gamma"),
-        ("gateways rotate edge-9", "sgwa_"),
+        ("remote-gateways set edge-9 --tenant acme --tenant gamma", "acme, gamma"),
+        ("remote-gateways rotate edge-9", "sgwa_"),
         ("gateways", "edge-9 is registered to stand apart, and does not report"),
-        ("gateways apart", "edge-9"),
-        (f"bundle make {whole}", "tenants     all"),
-        (f"bundle make {part} --gateway edge-9", "apps 1"),
-        (f"bundle check {whole} --key {SIGNER.public_key.text}", "signed by this key"),
-        (f"bundle check {whole}", "NOT checked"),
-        (f"bundle diff {whole} --exit-code", "0 differences"),
-        (f"bundle diff {whole} {part}", "- app hidden"),
+        ("remote-gateways list", "edge-9"),
+        (f"bundles create {whole}", "tenants     all"),
+        (f"bundles create {part} --gateway edge-9", "apps 1"),
+        (f"bundles check {whole} --key {SIGNER.public_key.text}", "signed by this key"),
+        (f"bundles check {whole}", "NOT checked"),
+        (f"bundles diff {whole} --exit-code", "0 differences"),
+        (f"bundles diff {whole} {part}", "- app hidden"),
         ("apps set shop --limit 99999", "shop"),
-        (f"bundle diff {part}", "~ app shop limit: 99999"),
-        ("gateways remove edge-9", "removed"),
+        (f"bundles diff {part}", "~ app shop limit: 99999"),
+        ("remote-gateways delete edge-9", "removed"),
     ):
         assert smartgw(platform, *line.split()) == 0
         assert " ".join(shown.split()) in " ".join(capsys.readouterr().out.split())

@@ -116,11 +116,11 @@ def test_a_rotated_key_has_two_texts(cluster: Cluster, gateway: Gateway) -> None
 
 
 def test_a_leaked_key_is_revoked_by_its_text(cluster: Cluster, gateway: Gateway) -> None:
-    """14.5: `smartgw keys` prints a text that opens the app, and takes it for the id."""
+    """14.5: `smartgw api-keys` prints a text that opens the app, and takes it for the id."""
     host, at = closed(cluster, gateway, "keys"), f"--endpoint=127.0.0.1:{gateway.internal_port}"
-    key = run("keys", "create", "--app", host.app, at)[1].split()[0]
+    key = run("api-keys", "create", "--app", host.app, at)[1].split()[0]
     assert ask(gateway, host, f"X-Api-Key: {key}").status == 200
-    assert run("keys", "revoke", key, at)[0] == 0
+    assert run("api-keys", "revoke", key, at)[0] == 0
     assert told(ask(gateway, host, f"X-Api-Key: {key}")) == (401, "credential_revoked")
 
 

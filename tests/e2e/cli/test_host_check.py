@@ -47,7 +47,7 @@ class Given:
             "--id": self.host_id,
             "--key": str(self.key),
             "--listen": f"127.0.0.1:{self.port}",
-            "--bus": cluster.nats.url,
+            "--nats": cluster.nats.url,
         }
 
     def argv(self, **changes: str) -> list[str]:
@@ -85,9 +85,9 @@ def test_the_first_that_fails_has_a_remedy(
     other = Upstream(serve)
     for step, changes, said in (
         ("app", {"to": f"http://{nowhere}"}, "start the app"),
-        ("key", {"key": str(tmp_path / "none.seed")}, "smartgw keygen"),
+        ("key", {"key": str(tmp_path / "none.seed")}, "smartgw keypairs create"),
         ("port", {"listen": f"127.0.0.1:{other.port}"}, "end what listens there"),
-        ("bus", {"bus": f"nats://{nowhere}"}, "start the bus"),
+        ("bus", {"nats": f"nats://{nowhere}"}, "start the bus"),
     ):
         code, steps, text = check(capsys, given.argv(**changes))
         assert (code, steps) == (1, STEPS[: STEPS.index(step) + 1])
@@ -107,7 +107,7 @@ def test_a_rejected_nkey_is_printed(
     public = user_key(seed)
     nats = Nats(f"authorization {{ users = [{{ nkey: {other} }}] }}").start()
     try:
-        code, steps, text = check(capsys, [*given.argv(bus=nats.url), "--bus-nkey", str(seed)])
+        code, steps, text = check(capsys, [*given.argv(nats=nats.url), "--nats-nkey", str(seed)])
     finally:
         nats.stop()
     assert (code, steps[-1]) == (1, "bus")
@@ -135,7 +135,7 @@ def test_a_bus_that_permits_nothing(given: Given, capsys: pytest.CaptureFixture[
     deny = 'authorization { users: [{user: a, password: b, permissions: {publish: "other"}}] }'
     with Nats(deny) as nats:
         url = nats.url.replace("//", "//a:b@")
-        code, steps, text = check(capsys, given.argv(bus=url))
+        code, steps, text = check(capsys, given.argv(nats=url))
     assert (code, steps[-1]) == (1, "announced")
     assert f"publish to smartgw.c1.host.{given.host_id}.>" in text
     assert "a:b" not in text

@@ -127,7 +127,7 @@ def test_a_check_says_what_is_wrong(
     assert main([*argv, "--id", "unchecked"]) == 1
     output = capsys.readouterr().out
     assert "403 not_enrolled: no such host is enrolled with this key" in output
-    assert "enroll the host with this key: smartgw enroll" in output
+    assert "enroll the host with this key: smartgw enrollments create" in output
 
 
 def test_one_string_is_a_whole_host(
@@ -136,9 +136,9 @@ def test_one_string_is_a_whole_host(
     """13.5: it enrolls one host, for good. Taking the token back ends that host's tunnels."""
     hostname = f"joined.{BASE_DOMAIN}"
     at = ("--endpoint", f"127.0.0.1:{place.gateway.internal_port}", "--json")
-    assert main(["enroll", "--token", "--app", "joined", *at]) == 0
+    assert main(["join-tokens", "create", "--app", "joined", *at]) == 0
     made = json.loads(capsys.readouterr().out)
-    assert main(["enroll", "--token", "--app", "joined", *at[:2]]) == 0
+    assert main(["join-tokens", "create", "--app", "joined", *at[:2]]) == 0
     command = capsys.readouterr().out.partition("\n\n")[0]
     # A shell takes the command as it is printed, in two lines.
     shell = f"smartgw() {{ printf '%s\\n' \"$@\"; }}; {command}"
@@ -152,7 +152,7 @@ def test_one_string_is_a_whole_host(
         assert any("token_over" in line for line in process.stderr)
     with host(*argv, XDG_STATE_HOME=str(tmp_path / "first")):
         wait_until(lambda: place.serves(hostname))
-        assert main(["enroll", made["token_id"], "--token", "--remove", *at]) == 0
+        assert main(["join-tokens", "delete", made["token_id"], *at]) == 0
         wait_until(lambda: not place.serves(hostname))
 
 
@@ -170,7 +170,9 @@ def smartgw(place: Place, capsys: pytest.CaptureFixture[str], *argv: str) -> str
 
 
 def join_string(place: Place, capsys: pytest.CaptureFixture[str], *options: str) -> str:
-    return str(json.loads(smartgw(place, capsys, "enroll", "--token", *options, "--json"))["join"])
+    return str(
+        json.loads(smartgw(place, capsys, "join-tokens", "create", *options, "--json"))["join"]
+    )
 
 
 def test_a_joining_host_registers_its_app_and_prints_the_url(
@@ -187,10 +189,10 @@ def test_a_joining_host_registers_its_app_and_prints_the_url(
     status, body = place.gateway.internal("/api/v3/apps/printed")
     assert status == 200
     assert json.loads(body)["limit"] is None
-    tokens = json.loads(smartgw(place, capsys, "enroll", "--json"))["tokens"]
+    tokens = json.loads(smartgw(place, capsys, "enrollments", "list", "--json"))["tokens"]
     (host_id,) = (one for token in tokens if token["apps"] == ["printed"] for one in token["hosts"])
     assert host_id.startswith(label_of(socket.gethostname().partition(".")[0]))
-    assert host_id in smartgw(place, capsys, "enroll")
+    assert host_id in smartgw(place, capsys, "enrollments")
 
 
 def test_a_host_never_joins_another_cluster_than_it_was_given(
@@ -198,9 +200,9 @@ def test_a_host_never_joins_another_cluster_than_it_was_given(
 ) -> None:
     """13.5: every way to mix up two clusters ends in an error that says so."""
     endpoint = ("--endpoint", f"127.0.0.1:{place.gateway.internal_port}")
-    assert main(["enroll", "--token", "--app", "a", "--cluster", "north", *endpoint]) == 1
+    assert main(["join-tokens", "create", "--app", "a", "--cluster", "north", *endpoint]) == 1
     assert "--url" in capsys.readouterr().err
-    assert "north" not in smartgw(place, capsys, "enroll")
+    assert "north" not in smartgw(place, capsys, "enrollments")
     argv = ["host", place.app.address, "--key", str(tmp_path / "a.seed"), "--check", "--join"]
     with pytest.raises(SystemExit):
         main([*argv, join_string(place, capsys, "--app", "a"), "--cluster", "north"])

@@ -119,7 +119,7 @@ def test_hosts_and_explain_cover_the_other_cluster(installation: Installation, r
     federation, east, west = installation.federation, installation.east2, installation.west
     host = federation.host("west", federation.app("west"))
     shows(run, east, "hosts", name(east), name(west), f"{host.host_id} healthy")
-    shows(run, east, f"hosts {host.host_id}", "state healthy", host.app)
+    shows(run, east, f"hosts show {host.host_id}", "state healthy", host.app)
     shows(run, east, f"explain {host.host_id}", f"west: host {host.host_id} is healthy")
     shows(run, east, f"explain {host.hostname}", "west: served by a host here", host.host_id)
     refused = installation.east1.ask(federation.hostname(federation.app("east")))
@@ -156,7 +156,7 @@ def test_a_drain_holds_at_every_gateway(installation: Installation, run: Run) ->
     assert [gateway.ask(host.hostname).status for gateway in (east1, east2)] == [503, 503]
     assert not host.upstream.requests
 
-    shows(run, east2, "drain --host host-50 --undo", "back in use in cluster east")
+    shows(run, east2, "undrain --host host-50", "back in use in cluster east")
     for gateway in (east1, east2):
         wait_until(lambda gateway=gateway: gateway.ask(host.hostname).status == 200)  # type: ignore[misc]
 

@@ -127,7 +127,7 @@ def test_what_was_decided_about_the_app_stays(
     assert set(MEMBERS) == set(AppWrite.model_fields)
     name = name_owned_by("east", "decided")
     there = ["--dir", str(demo.folder), "--json"]
-    decided = ["--sticky", "cookie", "--deadline", "300", "--labels", "tier=gold"]
+    decided = ["--sticky", "cookie", "--timeout", "300", "--labels", "tier=gold"]
     assert main(["apps", "set", name, *decided, *there]) == 0
     before = json.loads(capsys.readouterr().out)
     with OwnApp(name) as app, host(tmp_path, app.url, "--app", name, *of(demo)) as running:
@@ -192,7 +192,7 @@ def test_by_hand_beside_a_demo_it_finds_the_demos_bus(demo: Demo, tmp_path: Path
     """
     name = name_owned_by("north", "hand")
     (tmp_path / ".demo").symlink_to(demo.folder)
-    main(["keygen", str(tmp_path / "h.seed")])
+    main(["keypairs", "create", str(tmp_path / "h.seed")])
     given = ["--app", name, "--cluster", "north", "--id", "by-hand", "--key", "h.seed"]
     listen = ["--listen", f"127.0.0.1:{free_port()}"]
     file = demo.folder / "north-enrollment.toml"

@@ -86,7 +86,7 @@ def _around(text: str) -> set[str]:
 def test_an_earlier_moment(recorded: tuple[Gateway, Path, list[Host]]) -> None:
     """1.9: Any recorded moment can be shown, by line and by time."""
     _, path, (_, leaves, _) = recorded
-    code, out, _ = replay(path, "--follow", leaves.host_id, "--json")
+    code, out, _ = replay(path, "--history", leaves.host_id, "--json")
     assert code == 0
     steps = [json.loads(line) for line in out.splitlines()]
     assert [step["after"] for step in steps] == ["provisional", "healthy", "unhealthy"]
@@ -103,7 +103,7 @@ def test_an_earlier_moment(recorded: tuple[Gateway, Path, list[Host]]) -> None:
 def test_why(recorded: tuple[Gateway, Path, list[Host]]) -> None:
     """1.9: Each transition of a host is shown with the input that caused it."""
     _, path, (stays, leaves, fails) = recorded
-    code, out, _ = replay(path, "--follow", leaves.host_id)
+    code, out, _ = replay(path, "--history", leaves.host_id)
     assert code == 0
     # What does not fit in a line goes on in the next, further in than any line begins.
     announced, verified, left = re.sub(r"\n {9,}", " ", out).splitlines()
@@ -113,8 +113,8 @@ def test_why(recorded: tuple[Gateway, Path, list[Host]]) -> None:
     assert "[verdict of challenge " in verified
     assert "-> unhealthy (left)" in left
     assert f"{leaves.host_id}.leave]" in left
-    assert "verification: unreachable" in replay(path, "--follow", fails.host_id)[1]
-    assert "unhealthy (left)" not in replay(path, "--follow", stays.host_id)[1]
+    assert "verification: unreachable" in replay(path, "--history", fails.host_id)[1]
+    assert "unhealthy (left)" not in replay(path, "--history", stays.host_id)[1]
 
 
 def test_for_people(recorded: tuple[Gateway, Path, list[Host]]) -> None:
@@ -150,11 +150,11 @@ def test_what_cannot_be_replayed(
     assert replay(tmp_path / "none")[0] == 1
     code, _, err = replay(path, "--at", "1000000000")
     assert (code, err) == (1, f"smartgw replay: {path}: begins later\n"), "there is no older file"
-    code, _, err = replay(path, "--follow", "nobody")
+    code, _, err = replay(path, "--history", "nobody")
     known = ", ".join(sorted(host.host_id for host in recorded[2]))
     assert code == 1
     assert f"no host nobody in this recording; hosts: {known}" in err
-    code, _, err = replay(path, "--follow", f"{recorded[2][0].host_id}x")
+    code, _, err = replay(path, "--history", f"{recorded[2][0].host_id}x")
     assert "in this recording; did you mean host-" in err
     code, _, err = replay(path, "--at", "2026")
     assert code == 2
@@ -171,5 +171,5 @@ def test_a_message_that_was_ignored_is_told(recorded: tuple[Gateway, Path, list[
     subject, payload = stays.message(MessageKind.HEARTBEAT)
     cluster.bus.publish(subject, payload)
     cluster.bus.publish(subject, payload)
-    wait_until(lambda: "ignored (replayed: sequence" in replay(path, "--follow", stays.host_id)[1])
+    wait_until(lambda: "ignored (replayed: sequence" in replay(path, "--history", stays.host_id)[1])
     assert gateway.state(stays.host_id) == "healthy"

@@ -1,4 +1,4 @@
-"""`smartgw rules APP --try FILE --log LOG` on the access log of a real gateway."""
+"""`smartgw rules test APP FILE --log LOG` on the access log of a real gateway."""
 
 from __future__ import annotations
 
@@ -61,8 +61,8 @@ def test_a_trial_names_what_goes_elsewhere(
         host = plugged.app(BEFORE)
         first = run(plugged, host, "first")
         (tmp_path / "after.json").write_text(json.dumps(AFTER))
-        files = ("--try", str(tmp_path / "after.json"), "--log", str(plugged.log))
-        assert main.main(["rules", host.app, *files, "--json"]) == 0
+        files = (str(tmp_path / "after.json"), "--log", str(plugged.log))
+        assert main.main(["rules", "test", host.app, *files, "--json"]) == 0
         told = json.loads(capsys.readouterr().out)
         plugged.put(host.app, "/rules", AFTER)
         second = run(plugged, host, "second")
@@ -81,6 +81,6 @@ def test_a_trial_names_what_goes_elsewhere(
 def test_the_order_names_the_plugins(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     """15.8: a closed path does not look as if the hosts served it."""
     (tmp_path / "after.json").write_text(json.dumps(AFTER))
-    assert main.main(["rules", "shop", "--try", str(tmp_path / "after.json")]) == 0
+    assert main.main(["rules", "test", "shop", str(tmp_path / "after.json")]) == 0
     (line,) = [line for line in capsys.readouterr().out.splitlines() if " docs " in line]
     assert line.split()[-2:] == ["respond", "hosts"]

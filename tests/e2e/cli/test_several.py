@@ -15,7 +15,7 @@ ASKING = (
         "status",
         "status --gateways --hosts --apps",
         "hosts",
-        "hosts --state healthy",
+        "hosts list --state healthy",
         "apps",
         "apps show shop",
         "owner shop blog",
@@ -62,4 +62,4 @@ def test_all_and_all_but_one(
         # A change is made, by whoever is there: who reads the exit code must not make it again.
         assert smartgw("apps suspend shop")[0] == 0
         unknown = f"no host {gone['id']}-1 is known to the gateways that answer\n"
-        assert smartgw(f"hosts {gone['id']}-1")[2].endswith(unknown)
+        assert smartgw(f"hosts show {gone['id']}-1")[2].endswith(unknown)

@@ -56,7 +56,7 @@ async def test_by_keys_alone(gateway: Gateway, make_host: MakeHost) -> None:
         await until(lambda: f"smartgw drain --host {hosts[0].host_id}" in about())
         await pilot.press("enter")
         await until(lambda: bool(printed))
-        assert printed == [("hosts", hosts[0].host_id)]
+        assert printed == [("hosts", "show", hosts[0].host_id)]
         assert isinstance(top.screen, Sheet)
         await pilot.press("escape", "q")
 

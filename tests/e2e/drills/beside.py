@@ -130,7 +130,7 @@ class Beside:
 
     def state(self, host_id: str) -> str:
         """Return the state of a host as its gateway tells it; empty for an unknown one."""
-        told = json.loads(self.smartgw("hosts", host_id, "--json").stdout)
+        told = json.loads(self.smartgw("hosts", "show", host_id, "--json").stdout)
         return "".join(host["state"] for one in told["gateways"] for host in one["hosts"])
 
     def trust(self, network: str) -> None:

@@ -210,9 +210,22 @@ def with_sdk(stage: Stage, app: str, host_id: str) -> Program:
     cluster = beside.clusters[owner(app, list(beside.clusters))]
     key = beside.folder / f"{host_id}.seed"
     of = ("--cluster", cluster["id"])
-    made = [sys.executable, "-m", "smartgw", "keygen", str(key), "--host", host_id, "--app", app]
+    made = [
+        sys.executable,
+        "-m",
+        "smartgw",
+        "keypairs",
+        "create",
+        str(key),
+        "--host",
+        host_id,
+        "--app",
+        app,
+    ]
     subprocess.run([*made, *of], check=True, stdout=subprocess.DEVNULL)
-    beside.smartgw("enroll", host_id, "--app", app, "--key", str(key), *of).check_returncode()
+    beside.smartgw(
+        "enrollments", "create", host_id, "--app", app, "--key", str(key), *of
+    ).check_returncode()
     beside.smartgw("apps", "set", app, "--limit", "6000").check_returncode()
     variables = {
         "CLUSTER": cluster["id"],

@@ -87,7 +87,7 @@ def operate(beside: Beside, *words: str) -> str:
 
 
 def join_by_tunnel(beside: Beside, server: ModelServer) -> None:
-    printed = operate(beside, "enroll", "--token", "--app", "tunnel", "--app", "both")
+    printed = operate(beside, "join-tokens", "create", "--app", "tunnel", "--app", "both")
     join = re.search(r"--join=\S+", printed)
     assert join is not None, printed
     command = [sys.executable, "-m", "smartgw", "host", f"http://127.0.0.1:{server.port}/v1"]
@@ -191,7 +191,7 @@ def run(beside: Beside, rounds: int) -> str:
         budget=dict.fromkeys(("app", "caller"), 1_000_000_000),
     )
     operate(beside, "apps", "set", CATALOG, "--callers", "keys")
-    key = operate(beside, "keys", "create", "--app", CATALOG).split()[0]
+    key = operate(beside, "api-keys", "create", "--app", CATALOG).split()[0]
 
     cluster = beside.facts["clusters"][0]
     command = [sys.executable, str(DATA_DIR / "models/load.py"), f"http://{cluster['http']}/v1"]

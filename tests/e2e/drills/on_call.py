@@ -1,8 +1,9 @@
 """The ten faults of 17.6 in a demo: `python -m tests.e2e.drills.on_call [ID ...] [--others N]`.
 
-Each is caused by `smartgw demo --fault`, and those of 17.7 by `tests.e2e.drills.other_faults`.
-Every gateway that still answers must name the cause in its first line, and nothing else, and forget
-it after the repair. What counts as too late is stated beside each fault.
+Each is caused by `smartgw demo --inject-fault`, and those of 17.7 by
+`tests.e2e.drills.other_faults`. Every gateway that still answers must name the cause in its first
+line, and nothing else, and forget it after the repair. What counts as too late is stated beside
+each fault.
 """
 
 import argparse
@@ -88,7 +89,16 @@ def caused(fault: str, demo: Demo) -> Iterator[None]:
         with OTHERS[fault](BrokenDemo(demo.folder, demo.facts())):
             yield
         return
-    command = [sys.executable, "-m", "smartgw", "demo", "--fault", fault, "--dir", str(demo.folder)]
+    command = [
+        sys.executable,
+        "-m",
+        "smartgw",
+        "demo",
+        "--inject-fault",
+        fault,
+        "--dir",
+        str(demo.folder),
+    ]
     causing = subprocess.Popen(command, stdout=subprocess.PIPE, text=True)
     try:
         assert causing.stdout is not None

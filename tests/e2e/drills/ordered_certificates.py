@@ -337,9 +337,9 @@ def test_a_certificate_is_there_before_its_traffic(
     (tmp_path / "site.key").write_bytes(key)
     files = ["--certificate", str(tmp_path / "site.pem"), "--key", str(tmp_path / "site.key")]
     where = ["--endpoint", f"127.0.0.1:{site.gateways[0].internal_port}"]
-    assert main.main(["certs", "replace", "other.example.com", *files, *where]) == 1
+    assert main.main(["certs", "upload", "other.example.com", *files, *where]) == 1
     assert "it is not for other.example.com" in capsys.readouterr().err
-    assert main.main(["certs", "replace", name, *files, *where]) == 0
+    assert main.main(["certs", "upload", name, *files, *where]) == 0
     site.app(name)
     context = ssl.create_default_context(cadata=authority.root.decode())
     for port in site.ports:

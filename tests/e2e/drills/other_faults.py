@@ -58,7 +58,7 @@ def _smartgw(demo: BrokenDemo, *words: str) -> None:
 @contextmanager
 def _host(demo: BrokenDemo, host_id: str, key: str, *start: str) -> Iterator[None]:
     """Run one more host of the app. `key`: a file in the demo's folder."""
-    bus = [part for one in demo.clusters for part in ("--bus", f"nats://{one['nats']}")]
+    bus = [part for one in demo.clusters for part in ("--nats", f"nats://{one['nats']}")]
     argv = [
         *(start or SMARTGW),
         *("host", f"http://{demo.owner['internal']}", "--app", demo.app["app_id"]),
@@ -101,7 +101,7 @@ def _clock_skew(demo: BrokenDemo) -> Iterator[None]:
     name = "late-1"
     seed_file(demo.folder / f"{name}.seed", name)
     words = ("--key", str(demo.folder / f"{name}.seed"), "--app", demo.app["app_id"])
-    _smartgw(demo, "enroll", name, "--cluster", demo.owner["id"], *words)
+    _smartgw(demo, "enrollments", "create", name, "--cluster", demo.owner["id"], *words)
     with _host(demo, name, f"{name}.seed", sys.executable, "-c", _LATE):
         yield
 

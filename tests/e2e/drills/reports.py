@@ -217,7 +217,7 @@ def exposed(beside: Beside) -> tuple[object, object]:
 def unquoted_text(beside: Beside) -> tuple[object, object]:
     """P08: a text with blanks is one string, or is refused with how to quote it."""
     text = "v=spf1 include:_spf.example.net ~all"
-    beside.smartgw("zones", "make", "spf.example", "--nameserver", "ns1.example.net.")
+    beside.smartgw("zones", "create", "spf.example", "--nameserver", "ns1.example.net.")
     done = beside.smartgw("zones", "set", "spf.example", "@", "TXT", text)
     if done.returncode:
         return "quote" in done.stderr.lower() or done.stderr[-200:], True

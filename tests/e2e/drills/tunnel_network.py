@@ -102,7 +102,7 @@ class DemoApp(Server):
         self._command = [
             *(*before, sys.executable, "-m", "smartgw.commands.demo.app", "--app", app),
             *("--cluster", cluster.cluster_id, "--host-id", host_id, "--key", str(key)),
-            *("--bus", cluster.nats.url, "--state", str(self.folder), "--port", str(self.port)),
+            *("--nats", cluster.nats.url, "--state", str(self.folder), "--port", str(self.port)),
         ]
 
     def command(self) -> list[str]:

@@ -74,7 +74,7 @@ class DemoHost(Server):
         self._command = [
             *(python, "-Pm", module, f"--cluster={cluster.cluster_id}"),
             *(f"--host-id={self._id}", f"--key={seed_file(self.folder / 'seed', self._id)}"),
-            *(f"--bus={cluster.nats.url}", f"--state={counters}", "--heartbeat=1"),
+            *(f"--nats={cluster.nats.url}", f"--state={counters}", "--heartbeat=1"),
             *(f"--app={app}" for app in APPS),
         ]
 

@@ -64,9 +64,9 @@ streams.map(signal => signal.aborted);
 
 
 def link_to(gateway: Gateway, *options: str) -> str:
-    """Return what `smartgw page` prints."""
+    """Return what `smartgw dashboard` prints."""
     address = f"127.0.0.1:{gateway.internal_port}"
-    return run("page", "--endpoint", address, *options)[1].strip()
+    return run("dashboard", "--endpoint", address, *options)[1].strip()
 
 
 @asynccontextmanager

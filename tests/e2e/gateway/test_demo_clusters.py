@@ -116,8 +116,18 @@ def test_the_command_line_finds_the_clusters(demo: Demo) -> None:
 def test_enroll_doubts_a_cluster(demo: Demo, cluster: str, warning: str, tmp_path: Path) -> None:
     """4.2, 12.4: a host outside the owner answers GET and never sees a POST."""
     key = str(tmp_path / "host.seed")
-    assert run("keygen", key)[0] == 0
-    words = ("enroll", "shop-9", "--app=shop", "--app=shop-*", "--key", key, "--cluster", cluster)
+    assert run("keypairs", "create", key)[0] == 0
+    words = (
+        "enrollments",
+        "create",
+        "shop-9",
+        "--app=shop",
+        "--app=shop-*",
+        "--key",
+        key,
+        "--cluster",
+        cluster,
+    )
     code, _, errors = run(*words, "--dir", str(demo.folder))
     assert (code, len(errors.splitlines())) == (0, bool(warning))
     assert warning in errors

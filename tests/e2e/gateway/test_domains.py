@@ -201,7 +201,7 @@ def test_the_commands(
     gateway = cluster.gateways[0]
     monkeypatch.setenv("SMARTGW_ENDPOINT", f"127.0.0.1:{gateway.internal_port}")
     domain = "cli.example.com"
-    assert main(["domains", "add", domain, "--app", "shop", "--no-wait"]) == 0
+    assert main(["domains", "create", domain, "--app", "shop", "--no-wait"]) == 0
     said = capsys.readouterr().out
     claim = call(cluster, path_of("shop", domain))
     wanted = expected(claim, "cname")
@@ -210,7 +210,7 @@ def test_the_commands(
     assert main(["domains", "show", domain]) == 0
     assert expected(claim, "txt")["value"] in capsys.readouterr().out
     # A zone has no CNAME, so its traffic comes by a record besides.
-    assert main(["domains", "add", "example.com", "--app", "shop", "--no-wait"]) == 0
+    assert main(["domains", "create", "example.com", "--app", "shop", "--no-wait"]) == 0
     target = call(cluster, path_of("shop", "example.com"))["target"]
     assert f"Name   @\n    Value  {target}.\n" in capsys.readouterr().out
     assert main(["status", "--gateways"]) == 0
@@ -218,9 +218,9 @@ def test_the_commands(
     record(cluster, wanted)
     assert main(["domains", "check", domain]) == 0
     assert f"{domain} is served by shop" in capsys.readouterr().out
-    assert main(["domains", "add", domain, "--app", "shop"]) == 0
+    assert main(["domains", "create", domain, "--app", "shop"]) == 0
     assert f"{domain} is served by shop" in capsys.readouterr().out
     assert main(["domains"]) == 0
     assert domain in capsys.readouterr().out
-    assert main(["domains", "remove", domain]) == 0
+    assert main(["domains", "delete", domain]) == 0
     wait_until(lambda: served(cluster, domain) == {404})

@@ -75,7 +75,7 @@ def test_a_key_rotation_loses_no_request(
         return json.loads(capsys.readouterr().out)
 
     def join_string(app_id: str) -> str:
-        return str(smartgw("enroll", "--token", "--app", app_id)["join"])
+        return str(smartgw("join-tokens", "create", "--app", app_id)["join"])
 
     def pending(*listed: str) -> dict[str, str] | None:
         (report,) = smartgw("cluster-keys")["gateways"]

@@ -53,8 +53,8 @@ class Machine:
 
     def proxy(self, folder: Path, *options: str) -> contextlib.AbstractContextManager[Program]:
         """Run the command; `folder` is where it may have temporary files."""
-        authority = ["--authority", self.pebble.directory]
-        authority += ["--authority-ca", str(self.pebble.ca_file)]
+        authority = ["--acme-directory", self.pebble.directory]
+        authority += ["--acme-ca", str(self.pebble.ca_file)]
         ports = ["--http-port", str(self.http), "--https-port", str(self.https)]
         site = [*SMARTGW, "proxy", "--from", NAME, "--to", self.app.address]
         return self.run([*site, *ports, *authority, *options], folder)

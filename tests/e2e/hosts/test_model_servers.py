@@ -52,7 +52,7 @@ def test_the_remaining_server_gets_all_calls(
     with closing(Upstream(model_server)) as stable, closing(Upstream(model_server)) as canary:
         servers = {"stable": stable, "canary": canary}
         options = ["--deployment", f"canary={canary.address}/v1"]
-        options += ["--field-file", f"Authorization={tmp_path / 'key'}"]
+        options += ["--header-file", f"Authorization={tmp_path / 'key'}"]
         host: Server
         if kind == "sidecar":
             host = Sidecar(cluster, host_id, [app], stable.port, raw=False)

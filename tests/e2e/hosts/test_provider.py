@@ -61,12 +61,12 @@ def test_the_host_puts_the_key_in(metered: Metered, tmp_path: Path, dials: bool)
     hostname = f"{app}.{BASE_DOMAIN}"
     metered.put(app, protocol="llm")
     key.write_text("sk-first\n")
-    way = ["--cluster", "c1", "--bus", cluster.nats.url, "--listen", f"127.0.0.1:{free_port()}"]
+    way = ["--cluster", "c1", "--nats", cluster.nats.url, "--listen", f"127.0.0.1:{free_port()}"]
     with ExitStack() as stack:
         far = stack.enter_context(closing(provider(tmp_path)))
         command = [
             *(sys.executable, "-m", "smartgw", "host", "--to", f"https://localhost:{far.port}"),
-            *("--field-file", f"Authorization={key}", "--app", app, "--id", host_id),
+            *("--header-file", f"Authorization={key}", "--app", app, "--id", host_id),
             *("--key", str(seed_file(tmp_path / "host.seed", host_id))),
             *(["--tunnel", f"http://127.0.0.1:{gateway.port}"] if dials else way),
         ]

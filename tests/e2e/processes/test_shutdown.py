@@ -209,7 +209,7 @@ def test_drain_and_undo(ending: Cluster, workers: int) -> None:
         wait_until(lambda: refuses(gateway))
         wait_until(lambda: status(gateway)["gateway"]["phase"] == "drained")
         assert gateway.running
-        code, said = drain(gateway, "--undo", "--json")
+        code, said = drain(gateway, "--json", undo=True)
         assert (code, json.loads(said)) == (0, {"phase": "serving"})
         wait_until(lambda: not refuses(gateway))
         answer = gateway.ask(hostname)
@@ -247,11 +247,11 @@ def test_drain_of_a_host(ending: Cluster, connect: Connect) -> None:
         told = ask(ApiEndpoint(f"127.0.0.1:{gateway.internal_port}"))
         hosts = json.loads(gateway.internal("/api/v3/hosts")[1])["hosts"]
         shown = [*head(told), *hosts_table(hosts, len(hosts)), *apps_table(told)]
-        undo = f"smartgw drain --host {host.host_id} --undo"
+        undo = f"smartgw undrain --host {host.host_id}"
         assert any(line.endswith(f"by an operator; {undo}") for line in shown)
         assert any(line.startswith(f"drained   {host.host_id}") for line in shown)
         assert any(line.endswith("drained 1") for line in shown), "its app has no other host"
-        assert drain(gateway, "--host", host.host_id, "--undo")[0] == 0
+        assert drain(gateway, "--host", host.host_id, undo=True)[0] == 0
         wait_until(lambda: gateway.ask(hostname).status == 200)
         code, said = drain(gateway, "--host", "nobody")
         assert code == 1

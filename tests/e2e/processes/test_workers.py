@@ -158,7 +158,7 @@ def test_no_worker_starts_in_a_drain(several: Cluster) -> None:
                 os.kill(pid, signal.SIGKILL)  # the command took so long that one had begun
         time.sleep(2.5)
         assert _starting(gateway) == [stays]
-        assert drain(gateway, "--undo")[0] == 0
+        assert drain(gateway, undo=True)[0] == 0
         wait_until(lambda: len(serving(gateway)) == 2)
     finally:
         gateway.stop()

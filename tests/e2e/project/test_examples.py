@@ -79,7 +79,9 @@ class Site:
         """Give a new app the rules in a section of docs/apps.md."""
         app = self._cluster.new_app()
         self._run("apps", "set", app)
-        self._run("rules", app, self._save("rules.toml", code_block("apps.md", heading, "toml")))
+        self._run(
+            "rules", "set", app, self._save("rules.toml", code_block("apps.md", heading, "toml"))
+        )
         self.host = self._cluster.host(each(stand_in), app)
         self.hostname = self.host.hostname
 
@@ -118,7 +120,7 @@ class Site:
 
     def _run(self, *words: str) -> None:
         endpoint = f"127.0.0.1:{self._gateway.internal_port}"
-        assert main.main([*words, "--wait", "--timeout", "60", "--endpoint", endpoint]) == 0
+        assert main.main([*words, "--wait", "--wait-timeout", "60", "--endpoint", endpoint]) == 0
 
     def _save(self, filename: str, rules: str) -> str:
         for port in {int(port) for port in SERVICE_ADDRESS.findall(rules)}:

@@ -577,4 +577,4 @@ def test_the_cli_sets_priorities_settings_and_statuses(
     assert models.route(hostname) == (200, ["a", "b"])
     body = models.received[-1][1]
     assert (body["model"], body["max_tokens"]) == ("org/big:70b", 7)
-    assert main(["models", "remove", "by-cli", "m"]) == 0
+    assert main(["models", "delete", "by-cli", "m"]) == 0

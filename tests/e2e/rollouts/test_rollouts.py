@@ -246,10 +246,10 @@ def test_the_commands(pair: Pair, app: str, tmp_path: Path) -> None:
 
     out = smartgw("apply", str(file), "--rollout", "canary")
     rollout_id = out.split()[-2]
-    assert f"Next: smartgw rollout {rollout_id} promote" in out
-    assert rollout_id in smartgw("rollout")
-    assert "rolled back" in smartgw("rollout", rollout_id, "abort")
-    assert "aborted by" in smartgw("rollout", rollout_id, "--watch", code=1)
+    assert f"Next: smartgw rollouts promote {rollout_id}" in out
+    assert rollout_id in smartgw("rollouts")
+    assert "rolled back" in smartgw("rollouts", "abort", rollout_id)
+    assert "aborted by" in smartgw("rollouts", "show", rollout_id, "--watch", code=1)
     # The aborted one does not hold the next one up (Argo Rollouts 2048).
     automatic = ("--rollout", "staged", "--promote-after", "0", "--min-requests", "5")
     with ThreadPoolExecutor(1) as pool:
@@ -273,11 +273,20 @@ def test_an_untried_wave_is_not_promoted(pair: Pair, app: str, tmp_path: Path) -
     rollout = Rolling(pair[0], {"strategy": "canary", "promote_after": 0}, rules={app: NOWHERE})
     why = rollout.reach("paused", "start")["why"]
     assert why.startswith("0 of the 200 requests")
-    assert why.endswith(f"smartgw rollout {rollout.id} promote")
+    assert why.endswith(f"smartgw rollouts promote {rollout.id}")
     wait_until(lambda: all(why in str(call(gateway, "GET", "problems")) for gateway in pair))
-    assert "0 of the 200 requests" in run("rollout", rollout.id, *endpoint)[1]
+    assert "0 of the 200 requests" in run("rollouts", "show", rollout.id, *endpoint)[1]
     assert rollout.shown()["state"] == "paused"
-    command = (sys.executable, "-m", "smartgw", "rollout", rollout.id, "--watch", *endpoint)
+    command = (
+        sys.executable,
+        "-m",
+        "smartgw",
+        "rollouts",
+        "show",
+        rollout.id,
+        "--watch",
+        *endpoint,
+    )
     with subprocess.Popen(command, stderr=subprocess.PIPE, text=True) as watching:
         try:
             assert watching.stderr is not None
@@ -294,7 +303,7 @@ def test_an_untried_wave_is_not_promoted(pair: Pair, app: str, tmp_path: Path) -
             return call(pair[0], "GET", "rollouts")["rollouts"][0]
 
         wait_until(lambda: newest()["state"] == "paused", 60)
-        assert run("rollout", newest()["id"], "promote", *endpoint)[0] == 0
+        assert run("rollouts", "promote", newest()["id"], *endpoint)[0] == 0
     assert applying.result()[0] == 0
     assert served(pair, app) == [{"404"}, {"404"}]
 
@@ -302,7 +311,9 @@ def test_an_untried_wave_is_not_promoted(pair: Pair, app: str, tmp_path: Path) -
 async def test_the_page_promotes_and_aborts(pair: Pair, app: str, chromium: Chromium) -> None:
     """16.1: the page shows a rollout as it goes, and does what the command does."""
     rollout = Rolling(pair[0], {"waves": [{"gateways": 1}, *HALF["waves"]]}, rules={app: NOWHERE})
-    link = run("page", "--write", "--endpoint", f"127.0.0.1:{pair[0].internal_port}")[1].strip()
+    link = run("dashboard", "--write", "--endpoint", f"127.0.0.1:{pair[0].internal_port}")[
+        1
+    ].strip()
     async with chromium.page("about:blank") as page:
 
         async def click(text: str) -> None:

@@ -109,7 +109,9 @@ def test_a_tenant_does_not_see_the_names_of_the_platforms_gateways(
     assert platform.done("PUT", "apps/quiet?wait=30", {}, token)["acked"] == ["platform/1"]
     change = {"rules": {"quiet": marked("new")}, "rollout": "canary"}
     rollout_id = platform.done("POST", "changes", change, token)["rollout"]["id"]
-    assert main(["rollout", rollout_id, "start", "--endpoint", platform.url, "--token", token]) == 0
+    assert (
+        main(["rollouts", "start", rollout_id, "--endpoint", platform.url, "--token", token]) == 0
+    )
     out = capsys.readouterr().out
     assert "Not listed: 1 gateway of the platform." in out
     assert "no gateway is left" not in out
@@ -155,6 +157,6 @@ def test_it_completes_without_a_removed_gateway() -> None:
         rollout.act("start")
         wait_until(lambda: "silent" in str(rollout.shown()["gateways"]))
         assert rollout.act("remove?gateway=c1/typo") == "not_in_rollout"
-        command = ["rollout", rollout.id, "remove", name_of(other)]
+        command = ["rollouts", "exclude", rollout.id, name_of(other)]
         assert main([*command, "--endpoint", own.url, "--token", issuing.token()]) == 0
         assert rollout.shown()["state"] == "complete"

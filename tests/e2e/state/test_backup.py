@@ -268,7 +268,7 @@ def test_a_restore_without_the_encryption_key_is_refused(
 def test_the_gateways_user_may_list_every_bucket(
     site: Installation, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    assert site.run("buckets", "--replicas", "1") == 0
+    assert site.run("buckets", "set", "--replicas", "1") == 0
     assert capsys.readouterr().out.count("\n") == 4
-    assert site.run("buckets", "--replicas", "3") == 1
+    assert site.run("buckets", "set", "--replicas", "3") == 1
     assert "lower --replicas" in " ".join(capsys.readouterr().err.split())

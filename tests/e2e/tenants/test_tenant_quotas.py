@@ -67,7 +67,7 @@ def test_the_operator_sets_a_quota_and_the_tenant_reads_it(
     platform.done("PUT", "secrets/a", {"value": "v"}, bearer)
     assert platform.call("PUT", "secrets/b", {"value": "v"}, bearer).status == 403
     capsys.readouterr()
-    assert smartgw("tenants quotas cli", bearer) == 0
+    assert smartgw("tenants show cli", bearer) == 0
     rows = [line.split()[:3] for line in capsys.readouterr().out.splitlines()]
     assert ["secrets", "1", "1"] in rows
     assert ["writes_per_minute", "3", "600"] in rows
@@ -176,5 +176,5 @@ def test_commands_explain_an_app_of_another_tenant(
 
     platform.done("PUT", "apps/owned", {"tenant": "owner"})
     assert "taken by another tenant" in smartgw("apps set owned", token(tenants=["late"]))
-    assert "Warning" in smartgw("keys create --app owned", token())
-    assert "Warning" not in smartgw("keys create --app owned --tenant owner", token())
+    assert "Warning" in smartgw("api-keys create --app owned", token())
+    assert "Warning" not in smartgw("api-keys create --app owned --tenant owner", token())

@@ -302,7 +302,7 @@ def test_the_record_of_a_tenant_bounds_it(platform: Platform) -> None:
     assert smartgw(platform, "tenants set small --apps 1") == smartgw(platform, "tenants") == 0
     assert platform.done("GET", "tenants/small")["routes"] == 1
     platform.done("PUT", "apps/s2", small | {"state": "suspended"})
-    assert smartgw(platform, "tenants remove small") == 1
+    assert smartgw(platform, "tenants delete small") == 1
 
 
 def test_refused_rules_leave_no_parts(platform: Platform) -> None:
@@ -363,8 +363,8 @@ def test_a_secret_reaches_the_app_and_nothing_else(
     ]
     assert written[0]["etag"] == written[1]["etag"]
     assert platform.gateway.ask(host.hostname).body == b"Bearer hush-2"
-    assert smartgw(platform, "secrets remove stripe --tenant acme") == 1
-    assert smartgw(platform, "secrets remove stripe --tenant beta") == 0
+    assert smartgw(platform, "secrets delete stripe --tenant acme") == 1
+    assert smartgw(platform, "secrets delete stripe --tenant beta") == 0
     reads = (path, "secrets", "changes", "bundle", "events", f"explain?host={host.hostname}")
     seen = [
         *(platform.done("GET", one) for one in reads),
@@ -390,7 +390,7 @@ def test_secrets_follow_a_new_key_of_the_vault(platform: Platform) -> None:
         platform.cluster, vault={"key_file": new, "second_key_file": platform.vault["key_file"]}
     )
     platform.cluster.wait_healthy(host)
-    assert smartgw(other, "secrets reseal") == 0
+    assert smartgw(other, "secrets reencrypt") == 0
     other.done("PUT", "apps/after?wait=30", {})
     asked = (host.hostname, "/", "GET", "Authorization: Basic YTpi")
     assert [one.gateway.ask(*asked).status for one in (other, platform)] == [200, 503]

@@ -22,13 +22,24 @@ def smartgw(*argv: str, without: tuple[str, ...] = ()) -> subprocess.CompletedPr
     )
 
 
-def test_help_lists_every_command() -> None:
-    """12.4: `smartgw --help` names each command with what it does, and examples."""
-    done = smartgw("--help")
-    assert done.returncode == 0
-    for name in main.COMMANDS:
-        assert f"\n    {name}" in done.stdout
-    assert "examples:" in done.stdout
+def test_help_lists_public_commands_in_50_lines(monkeypatch: pytest.MonkeyPatch) -> None:
+    """12.4: `smartgw --help` groups all public commands by task, and imports none of them."""
+    monkeypatch.setenv("COLUMNS", "80")
+    modules = tuple(entry.location.partition(":")[0] for entry in main.COMMANDS.values())
+    result = smartgw("--help", without=modules)
+    assert result.returncode == 0
+    lines = result.stdout.splitlines()
+    assert len(lines) <= 50
+    assert max(map(len, lines)) <= 80
+    sections = dict(re.findall(r"^(\w.*):\n((?:  .*\n)+)", result.stdout, re.MULTILINE))
+    assert next(iter(sections)) == "Get started"
+    for name, entry in main.COMMANDS.items():
+        if entry.group is main.Group.HIDDEN:
+            assert name not in result.stdout
+        elif entry.group is main.Group.OTHER:
+            assert name in sections[entry.group.value].replace(",", "").split()
+        else:
+            assert f"  {name:<13} {entry.summary}\n" in sections[entry.group.value]
 
 
 @pytest.mark.parametrize("name", main.COMMANDS)
@@ -40,7 +51,7 @@ def test_each_command_has_help(name: str, capsys: pytest.CaptureFixture[str]) ->
     assert "--json" in capsys.readouterr().out
 
 
-@pytest.mark.parametrize("argv", [[], ["nothing"], ["check", "--nothing"], ["keygen"]])
+@pytest.mark.parametrize("argv", [[], ["nothing"], ["check", "--nothing"], ["keypairs", "create"]])
 def test_wrong_usage_is_2(argv: list[str], capsys: pytest.CaptureFixture[str]) -> None:
     """12.4: exit code 2 for wrong usage, said on stderr."""
     with pytest.raises(SystemExit) as ended:
@@ -62,11 +73,15 @@ def test_a_bare_install_has_the_commands_without_an_extra(tmp_path: Path) -> Non
     """11.5: the sidecar and the clients of the API need nothing beyond the light SDK."""
     light = {"nats", "nkeys", "nacl", "cffi", "_cffi_backend", "smartgw", *sys.stdlib_module_names}
     bare = tuple(packages_distributions().keys() - light)
-    done = smartgw("--help", without=bare)
-    lacking = re.findall(r"(\w+)\s+needs the extra", done.stdout)
+    program = (
+        f"import sys; sys.modules.update(dict.fromkeys({bare!r}));"
+        "from smartgw.commands.main import COMMANDS, is_installed;"
+        "print(*(name for name in COMMANDS if not is_installed(name)))"
+    )
+    lacking = subprocess.check_output([sys.executable, "-c", program], text=True).split()
     assert "demo" in lacking
-    assert [name for name in lacking if not main.COMMANDS[name][1]] == []
-    assert smartgw("keygen", str(tmp_path / "a.seed"), without=bare).returncode == 0
+    assert [name for name in lacking if not main.COMMANDS[name].extras] == []
+    assert smartgw("keypairs", "create", str(tmp_path / "a.seed"), without=bare).returncode == 0
 
 
 def test_version() -> None:

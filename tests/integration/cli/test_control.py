@@ -160,8 +160,8 @@ async def test_an_app_is_registered_changed_and_forgotten(run: Run) -> None:
     code, out, _ = await run("apps", "--json", "show", "shop")
     app = json.loads(out)
     assert (app["origins"], app["limit"], app["label"]) == ([], None, "store")
-    await run("apps", "set", "shop", "--deadline", "300", "--gap", "20")
-    await run("apps", "set", "shop", "--gap", "default")
+    await run("apps", "set", "shop", "--timeout", "300", "--idle-timeout", "20")
+    await run("apps", "set", "shop", "--idle-timeout", "default")
     code, out, _ = await run("apps", "show", "shop")
     assert "deadlines  head=300\n" in out
     for words, shown in (
@@ -228,16 +228,16 @@ async def test_refusals_are_in_the_gateways_words(run: Run, gateway: Gateway) ->
         ("apps", "burn", "shop"),
         ("apps", "set"),
         ("apps", "set", "shop", "--limit", "0"),
-        ("apps", "set", "shop", "--deadline", "3601"),
+        ("apps", "set", "shop", "--timeout", "3601"),
         ("apps", "set", "shop", "--sticky", "header"),
         ("apps", "set", "shop", "--sticky", "cookie:"),
         ("apps", "set", "shop", "--labels", "x"),
         ("apps", "set", "shop", "--state", "gone"),
-        ("enroll", "h1"),
-        ("enroll", "--remove"),
-        ("enroll", "a.b", "--remove"),
-        ("token", "x", "--ttl", "soon"),
-        ("token", "x", "--role", "admin"),
+        ("enrollments", "create", "h1"),
+        ("enrollments", "delete"),
+        ("enrollments", "delete", "a.b"),
+        ("dev-tokens", "create", "x", "--ttl", "soon"),
+        ("dev-tokens", "create", "x", "--role", "admin"),
     ],
 )
 async def test_wrong_usage(run: Run, words: tuple[str, ...]) -> None:
@@ -246,7 +246,7 @@ async def test_wrong_usage(run: Run, words: tuple[str, ...]) -> None:
     assert (code, err.startswith("usage: ")) == (2, True)
 
 
-@pytest.mark.parametrize("command", ["apps", "hosts", "enroll", "explain", "token"])
+@pytest.mark.parametrize("command", ["apps", "hosts", "enrollments", "explain", "dev-tokens"])
 async def test_help_teaches(run: Run, command: str) -> None:
     """12.4: --help has examples that the command line takes."""
     code, out, _ = await run(command, "--help")
@@ -255,14 +255,14 @@ async def test_help_teaches(run: Run, command: str) -> None:
 
 async def test_nobody_there(run: Run) -> None:
     """12.4: exit code 1 for failed, and what to do."""
-    for command in ("apps", "hosts", "enroll"):
+    for command in ("apps", "hosts", "enrollments"):
         code, _, err = await run(command, "--endpoint", "127.0.0.1:1")
         assert (code, "no gateway answers at 127.0.0.1:1" in err) == (1, True)
 
 
 async def test_who_may_not_is_told_what_to_do(run: Run, tmp_path: Path) -> None:
     """12.4: a token that does not count is told with a remedy, and not shown."""
-    for command in ("apps", "hosts", "enroll", "status", "drain"):
+    for command in ("apps", "hosts", "enrollments", "status", "drain"):
         code, _, err = await run(command, "--token", "a.b.c")
         assert (code, "--token-file" in err, "a.b.c" in err) == (1, True, False)
 
@@ -277,17 +277,17 @@ async def test_who_may_not_is_told_what_to_do(run: Run, tmp_path: Path) -> None:
         ("apps delete shpo", "no app shpo is there; did you mean shop?"),
         ("apps suspend shpo", "no app shpo is registered; did you mean shop?"),
         ("apps retire zebra", "no app zebra is registered; smartgw apps set zebra"),
-        ("hosts ship-1", "no host ship-1 is known; did you mean shop-1?"),
-        ("hosts zebra", "no host zebra is known"),
+        ("hosts show ship-1", "no host ship-1 is known; did you mean shop-1?"),
+        ("hosts show zebra", "no host zebra is known"),
         ("drain --host shop1", "no host shop1 is known; did you mean shop-1?"),
-        ("enroll shop-11 --remove", "no enrollment shop-11 is there; did you mean shop-1?"),
+        ("enrollments delete shop-11", "no enrollment shop-11 is there; did you mean shop-1?"),
     ],
 )
 async def test_the_nearest_name_is_told(run: Run, gateway: Gateway, words: str, said: str) -> None:
     """12.4: a mistyped app or host is answered with the nearest one, wherever it is named."""
     gateway.all_hosts = [FakeHost("shop-1"), FakeHost("blog-1")]
     await run("apps", "set", "shop")
-    await run("enroll", "shop-1", "--key", KEY, "--app", "shop")
+    await run("enrollments", "create", "shop-1", "--key", KEY, "--app", "shop")
     command = words.partition(" ")[0]
     assert await run(*words.split()) == (1, "", f"smartgw {command}: {said}\n")
 
@@ -300,30 +300,34 @@ async def test_hosts_are_shown_with_their_reasons(run: Run) -> None:
     code, out, _ = await run("hosts")
     assert code == 0
     assert [line.split()[0] for line in out.splitlines()] == ["HOST", "h2", "h1"]
-    code, out, _ = await run("hosts", "--state", "unhealthy", "--json")
+    code, out, _ = await run("hosts", "list", "--state", "unhealthy", "--json")
     (found,) = json.loads(out)["gateways"]
     assert [host["reason"] for host in found["hosts"]] == ["left"]
-    code, out, _ = await run("hosts", "h2")
+    code, out, _ = await run("hosts", "show", "h2")
     assert "reason           left\n" in out
-    assert (await run("hosts", "h3"))[0] == 1
+    assert (await run("hosts", "show", "h3"))[0] == 1
 
 
 async def test_a_host_is_enrolled_and_removed(run: Run) -> None:
     """1.4, 12.4: who may host what, in the gateway's own cluster by default."""
-    assert (await run("enroll"))[1].startswith("no host is enrolled")
-    code, out, _ = await run("enroll", "shop-1", "--key", KEY, "--app", "shop", "--app", "shop-*")
+    assert (await run("enrollments"))[1].startswith("no host is enrolled")
+    code, out, _ = await run(
+        "enrollments", "create", "shop-1", "--key", KEY, "--app", "shop", "--app", "shop-*"
+    )
     assert (code, out) == (0, "host shop-1 of east may serve shop, shop-*\n")
-    await run("enroll", "shop-2", "--key", KEY, "--app", "a", "--cluster", "west", "--json")
-    code, out, _ = await run("enroll")
+    await run(
+        "enrollments", "create", "shop-2", "--key", KEY, "--app", "a", "--cluster", "west", "--json"
+    )
+    code, out, _ = await run("enrollments")
     assert [line.split()[:2] for line in out.splitlines()[1:]] == [
         ["shop-1", "east"],
         ["shop-2", "west"],
     ]
-    code, out, _ = await run("enroll", "shop-1", "--remove")
+    code, out, _ = await run("enrollments", "delete", "shop-1")
     assert (code, out) == (0, "host shop-1 of east is trusted no more\n")
-    code, out, _ = await run("enroll", "--cluster", "east", "--json")
+    code, out, _ = await run("enrollments", "list", "--cluster", "east", "--json")
     assert json.loads(out)["enrollments"] == []
-    code, _, err = await run("enroll", "shop-3", "--key", "ed25519:x", "--app", "a")
+    code, _, err = await run("enrollments", "create", "shop-3", "--key", "ed25519:x", "--app", "a")
     assert (code, "/key: public key" in err) == (1, True)
 
 
@@ -348,8 +352,8 @@ async def test_what_went_wrong_is_shown_with_the_app(run: Run, gateway: Gateway)
         "g1 h1 2 1 10 ms",
     ]
     assert lines[-1].endswith("500 app_error h1 4be1-2a")
-    assert (await run("hosts", "h1"))[1].splitlines()[-1].endswith("  4be1-2a")
-    assert "4be1-2a" not in (await run("hosts", "h2"))[1]
+    assert (await run("hosts", "show", "h1"))[1].splitlines()[-1].endswith("  4be1-2a")
+    assert "4be1-2a" not in (await run("hosts", "show", "h2"))[1]
 
 
 # ---- explain ----
@@ -504,9 +508,11 @@ async def test_nobody_carries_traffic(run: Run, gateway: Gateway) -> None:
 
 
 async def test_an_issuer_of_ones_own(run: Run, tmp_path: Path) -> None:
-    """12.4, 10.2: `smartgw token` makes an issuer's key and its key set, and tokens that count."""
+    """12.4, 10.2: `smartgw dev-tokens create` makes an issuer's key and its key set, and tokens
+    that count.
+    """
     key = tmp_path / "issuer.seed"
-    code, out, _ = await run("token", str(key), "--keygen")
+    code, out, _ = await run("dev-tokens", "init", str(key))
     assert (code, "[[auth.issuer]]" in out) == (0, True)
     assert stat.S_IMODE(key.stat().st_mode) == 0o600
     issuer = {
@@ -517,26 +523,28 @@ async def test_an_issuer_of_ones_own(run: Run, tmp_path: Path) -> None:
     credentials = Credentials(AuthConfig.model_validate({"issuer": [issuer]}), Operator())
     credentials.start()
     try:
-        _, token, _ = await run("token", str(key), "--sub", "deploy")
+        _, token, _ = await run("dev-tokens", "create", str(key), "--sub", "deploy")
         caller = await credentials.service([f"Bearer {token.strip()}"], internal=False)
         assert caller is not None
         assert (caller.role, caller.subject) == ("service", "deploy")
-        _, out, _ = await run("token", str(key), "--role", "session", "--sid", "s", "--json")
+        _, out, _ = await run(
+            "dev-tokens", "create", str(key), "--role", "session", "--sid", "s", "--json"
+        )
         field = f"Bearer {json.loads(out)['token']}"
         caller = await credentials.caller([field])
         assert caller is not None
         assert (caller.role, caller.session_id) == ("session", "s")
         for words in (("--ttl", "-60"), ("--audience", "x"), ("--issuer", "x")):
-            _, token, _ = await run("token", str(key), *words)
+            _, token, _ = await run("dev-tokens", "create", str(key), *words)
             assert await credentials.caller([f"Bearer {token.strip()}"]) is None
     finally:
         await credentials.stop()
     seed = key.read_text()
-    code, _, err = await run("token", str(key), "--keygen")
+    code, _, err = await run("dev-tokens", "init", str(key))
     assert (code, "never overwritten" in err, key.read_text()) == (1, True, seed)
 
 
 async def test_a_key_file_that_is_none(run: Run, tmp_path: Path) -> None:
     """12.4: the error says how to make one."""
-    code, _, err = await run("token", str(tmp_path / "none"))
-    assert (code, "--keygen" in err) == (1, True)
+    code, _, err = await run("dev-tokens", "create", str(tmp_path / "none"))
+    assert (code, "dev-tokens init" in err) == (1, True)

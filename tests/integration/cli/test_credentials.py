@@ -91,7 +91,7 @@ def plant(folder: Path, *addresses: str, token: object = OWN) -> Path:
 
 COMMANDS = [
     *(["status"], ["hosts"], ["apps"], ["owner", "shop"], ["explain", "shop.example"], ["zones"]),
-    *(["dig", "shop.example"], ["enroll"], ["drain"], ["apps", "suspend", "shop"]),
+    *(["dig", "shop.example"], ["enrollments"], ["drain"], ["apps", "suspend", "shop"]),
 ]
 
 

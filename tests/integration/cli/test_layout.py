@@ -51,7 +51,7 @@ def test_a_table_for_people() -> None:
     that addresses and commands can still be copied.
     """
     address = "http://gateway-17.internal.example:9000"
-    why = "by an operator; smartgw drain --host shop-1 --undo"
+    why = "by an operator; smartgw undrain --host shop-1"
     apps = "shop, blog, accounts, orders, search"
     rows = [("HOST", "ADDRESS", "APPS", "REASON"), ("shop-1", address, apps, why)]
     assert list(table([*rows, ("shop-2", address, "shop", "verified")])) == [

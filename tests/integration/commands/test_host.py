@@ -62,7 +62,7 @@ async def test_a_host_from_start_to_end(tmp_path: Path, raw: bool) -> None:
             "SMARTGW_HOST_TO": app.address,
             "SMARTGW_HOST_LISTEN": f"127.0.0.1:{port}",
             "SMARTGW_HOST_CLUSTER": "c1",
-            "SMARTGW_HOST_BUS": f"{nats.url}, nats://127.0.0.1:1",
+            "SMARTGW_HOST_NATS": f"{nats.url}, nats://127.0.0.1:1",
             "SMARTGW_HOST_WEIGHT": "7",
             "SMARTGW_HOST_APP": "not-this",
             "SMARTGW_HOST_RAW": "1" if raw else "no",
@@ -104,7 +104,7 @@ def test_without_a_bus_it_still_serves(tmp_path: Path) -> None:
     app = Upstream(serve)
     port = free_port()
     argv = ["--app", "shop", "--to", app.address, "--listen", f"127.0.0.1:{port}", "--cluster"]
-    argv += ["c1", "--id", "h1", "--key", str(key), "--bus", f"nats://127.0.0.1:{free_port()}"]
+    argv += ["c1", "--id", "h1", "--key", str(key), "--nats", f"nats://127.0.0.1:{free_port()}"]
     with host(*argv) as process:
         with connect(port) as client:
             client.send(b"GET / HTTP/1.1\r\nHost: shop\r\n\r\n")
@@ -129,7 +129,7 @@ RIGHT = {
     [
         ({"--app": None}, "--app (or SMARTGW_HOST_APP)"),
         ({"--key": None}, "--key (or SMARTGW_HOST_KEY)"),
-        ({"--field-file": "Authorization"}, "a header field and a file"),
+        ({"--header-file": "Authorization"}, "a header field and a file"),
         ({"--to": "localhost:3000"}, "did you mean http://localhost:3000?"),
         ({"--to": "3000"}, "did you mean http://127.0.0.1:3000?"),
         ({"--listen": ":9000"}, "argument --listen"),
@@ -139,9 +139,9 @@ RIGHT = {
         ({"--cluster": "a.b"}, "argument --cluster"),
         ({"--id": "a b"}, "argument --id"),
         ({"--weight": "0"}, "from 1 to 1000"),
-        ({"--bus": "http://x"}, "argument --bus: a NATS server: expected nats://host:port"),
-        ({"--bus": "nats://u:hush@h:99999"}, "argument --bus: a NATS server: expected"),
-        ({"--bus": ""}, "argument --bus: a NATS server: expected"),
+        ({"--nats": "http://x"}, "argument --nats: a NATS server: expected nats://host:port"),
+        ({"--nats": "nats://u:hush@h:99999"}, "argument --nats: a NATS server: expected"),
+        ({"--nats": ""}, "argument --nats: a NATS server: expected"),
         ({"--region": "a\nb"}, "argument --region: 'a\\nb' must be printable"),
         ({"--region": "\udc80"}, "argument --region: '\\udc80' must be printable"),
         ({"--app-version": "1" * 65}, "at most 64 bytes"),
@@ -190,8 +190,8 @@ def test_what_cannot_be_done_is_one_line(
     if wrong == "not a key":
         key.write_text("seed")
     options |= {
-        "nkey": {"--bus-nkey": str(other)},
-        "ca": {"--bus-ca": str(other)},
+        "nkey": {"--nats-nkey": str(other)},
+        "ca": {"--nats-ca": str(other)},
     }.get(wrong, {})
     app = Upstream(serve)
     if wrong == "port":

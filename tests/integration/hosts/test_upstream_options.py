@@ -292,9 +292,9 @@ def test_check_tests_every_named_server(capsys: pytest.CaptureFixture[str]) -> N
         ("http://a:1 --upstream-check /x --http2", "cannot be used with --http2"),
         ("http://a:1 --upstream-ca ca.pem", "https URL"),
         ("https://a --upstream-key abc", "sha256//"),
-        ("https://a --field-file A=key --deployment b=https://b", "separate host"),
-        ("https://a --field-file A=key --deployment b=http://a", "separate host"),
-        ("https://x --field-file A=key --deployment https://{id}", "separate host"),
+        ("https://a --header-file A=key --deployment b=https://b", "separate host"),
+        ("https://a --header-file A=key --deployment b=http://a", "separate host"),
+        ("https://x --header-file A=key --deployment https://{id}", "separate host"),
     ],
 )
 def test_options_that_cannot_be_honored_are_rejected(

@@ -26,8 +26,8 @@ OVERLOADED = described(PartFault(GATEWAY_OVERLOADED, {"late": 90}), GATEWAY)
     ("facts", "missing", "degraded"),
     [
         ({}, [], []),
-        ({"phase": Phase.UNREADY}, ["drain: draining by an operator; smartgw drain --undo"], []),
-        ({"phase": Phase.DRAINED}, ["drain: drained by an operator; smartgw drain --undo"], []),
+        ({"phase": Phase.UNREADY}, ["drain: draining by an operator; smartgw undrain"], []),
+        ({"phase": Phase.DRAINED}, ["drain: drained by an operator; smartgw undrain"], []),
         ({"phase": Phase.LEAVING, "ending": True}, ["drain: draining for the gateway"], []),
         ({"connected": False}, [], []),
         ({"connected": False, "known": False}, ["table", "bus: not connected"], []),

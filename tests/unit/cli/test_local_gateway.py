@@ -53,7 +53,8 @@ def test_running_gateways(publish: Publish) -> None:
 
 
 @pytest.mark.parametrize(
-    "command", ["drain", "cluster-keys", "enroll shop-1 --remove", "enroll --token --app shop"]
+    "command",
+    ["drain", "cluster-keys", "enrollments delete shop-1", "join-tokens create --app shop"],
 )
 def test_commands_about_one_cluster_do_not_pick_a_gateway(
     publish: Publish,

@@ -72,10 +72,10 @@ def test_examples_can_be_copied() -> None:
         ("apps suspned shop", "there is no action suspned; did you mean suspend?"),
         ("apps remove shop", "there is no action remove; did you mean delete?"),
         ("zones exprot x", "there is no action exprot; did you mean export?"),
-        ("hosts --stat healthy --endpont x", "arguments: --endpont; did you mean --endpoint?"),
+        ("hosts list --stat healthy --endpont x", "arguments: --endpont; did you mean --endpoint?"),
         ("apps set shop --orgins x", "; did you mean --origins?"),
-        ("hosts --state unhelthy", "drained; did you mean unhealthy?"),
-        ("hosts shop-1 shop-2", "unrecognized arguments: shop-2"),
+        ("hosts list --state unhelthy", "drained; did you mean unhealthy?"),
+        ("hosts show shop-1 shop-2", "unrecognized arguments: shop-2"),
     ],
 )
 def test_what_is_mistyped(words: str, said: str) -> None:

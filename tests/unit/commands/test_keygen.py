@@ -1,4 +1,4 @@
-"""12.4: `smartgw keygen` makes a host's key and the entry that enrolls it."""
+"""12.4: `smartgw keypairs create` makes a host's key and the entry that enrolls it."""
 
 import json
 import stat
@@ -16,7 +16,7 @@ from smartgw_hosts.protocol import enrollment
 def test_makes_a_private_file(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     """12.4: the seed file is for its owner only, and never printed."""
     path = tmp_path / "host.seed"
-    assert main.main(["keygen", str(path)]) == 0
+    assert main.main(["keypairs", "create", str(path)]) == 0
     out = capsys.readouterr().out
     key = keyfile.load(path).public_key
     assert stat.S_IMODE(path.stat().st_mode) == 0o600
@@ -30,7 +30,7 @@ def test_the_key_of_a_vault_is_ready_to_name(
 ) -> None:
     """9.4, 12.4: the lines of the configuration are printed as they stand there."""
     path = tmp_path / "vault.seed"
-    assert main.main(["keygen", "--vault", str(path)]) == 0
+    assert main.main(["keypairs", "create", "--encryption", str(path)]) == 0
     lines = capsys.readouterr().out.partition("[vault]")[2]
     assert tomllib.loads(lines) == {"key_file": str(path)}
 
@@ -38,10 +38,10 @@ def test_the_key_of_a_vault_is_ready_to_name(
 def test_makes_the_folder(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     """12.4: the folder of the file is made, for its owner only; one that is there is left alone."""
     path = tmp_path / "host" / "keys" / "a.seed"
-    assert main.main(["keygen", str(path)]) == 0
+    assert main.main(["keypairs", "create", str(path)]) == 0
     assert stat.S_IMODE(path.parent.stat().st_mode) == 0o700
     path.parent.chmod(0o750)
-    assert main.main(["keygen", str(path.with_name("b.seed"))]) == 0
+    assert main.main(["keypairs", "create", str(path.with_name("b.seed"))]) == 0
     assert stat.S_IMODE(path.parent.stat().st_mode) == 0o750
 
 
@@ -51,7 +51,7 @@ def test_a_folder_that_cannot_be_made(
 ) -> None:
     """12.4: where a file has the folder's place, that is told in one line, exit code 1."""
     (tmp_path / "file").touch()
-    assert main.main(["keygen", f"{tmp_path}/file/{below}host.seed"]) == 1
+    assert main.main(["keypairs", "create", f"{tmp_path}/file/{below}host.seed"]) == 1
     told = capsys.readouterr().err
     assert "cannot be made a folder" in told
     assert told.count("\n") == 1
@@ -61,7 +61,7 @@ def test_never_overwrites(tmp_path: Path, capsys: pytest.CaptureFixture[str]) ->
     """12.4: an existing file is refused with one line, exit code 1, and left as it is."""
     path = tmp_path / "host.seed"
     path.write_text("precious")
-    assert main.main(["keygen", str(path)]) == 1
+    assert main.main(["keypairs", "create", str(path)]) == 1
     assert path.read_text() == "precious"
     assert capsys.readouterr().err.count("\n") == 1
 
@@ -72,7 +72,7 @@ def test_enrollment_entry_is_ready_to_paste(
     """1.4: what is printed is an entry that the enrollment list accepts, for any app id."""
     path = tmp_path / "host.seed"
     entry = ["--host", "shop-1", "--cluster", "eu-1", "--app", 'sh"op\\', "--app", "bü-*😀"]
-    assert main.main(["keygen", str(path), *entry]) == 0
+    assert main.main(["keypairs", "create", str(path), *entry]) == 0
     printed = capsys.readouterr().out
     [found] = enrollment.parse(printed[printed.index("[[host]]") :])
     assert (found.host_id, found.cluster) == ("shop-1", "eu-1")
@@ -85,7 +85,7 @@ def test_the_key_of_a_cluster_is_told_where_it_goes(
 ) -> None:
     """12.4: what is printed for a cluster is what its gateways and the list of clusters take."""
     path = tmp_path / "cluster.seed"
-    assert main.main(["keygen", str(path), "--cluster", "eu-1"]) == 0
+    assert main.main(["keypairs", "create", str(path), "--cluster", "eu-1"]) == 0
     printed = capsys.readouterr().out
     keys = json.loads("{" + next(line for line in printed.splitlines() if '"keys"' in line) + "}")
     entry = {"id": "eu-1", "gateways": ["https://gw.example"], "state": "active", **keys}
@@ -99,26 +99,26 @@ def test_the_key_of_a_cluster_is_told_where_it_goes(
 @pytest.mark.parametrize(
     ("given", "told"),
     [
-        ([], ["smartgw enroll ID --app APP --key ", "a.seed --cluster ID\n"]),
-        (["--host", "h"], ["--show and --app APP and --cluster ID as well"]),
-        (["--app", "a", "--cluster", "c"], ["--show and --host ID as well"]),
+        ([], ["smartgw enrollments create ID --app APP --key ", "a.seed --cluster ID\n"]),
+        (["--host", "h"], ["keypairs show` and add --app APP and --cluster ID."]),
+        (["--app", "a", "--cluster", "c"], ["keypairs show` and add --host ID."]),
     ],
 )
 def test_the_hint_is_for_what_is_made(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], given: list[str], told: list[str]
 ) -> None:
     """12.4: what is missing for an entry is named, and where nothing is told, what there is."""
-    assert main.main(["keygen", str(tmp_path / "a.seed"), *given]) == 0
+    assert main.main(["keypairs", "create", str(tmp_path / "a.seed"), *given]) == 0
     printed = capsys.readouterr().out
     assert [text in printed for text in told] == [True] * len(told)
 
 
 def test_json_and_show(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    """12.4: --json everywhere; --show tells an existing file's public key again."""
+    """12.4: --json everywhere; `show` prints an existing file's public key again."""
     path = tmp_path / "host.seed"
-    assert main.main(["keygen", "--json", str(path)]) == 0
+    assert main.main(["keypairs", "create", "--json", str(path)]) == 0
     made = json.loads(capsys.readouterr().out)
-    assert main.main(["keygen", "--json", "--show", str(path)]) == 0
+    assert main.main(["keypairs", "show", "--json", str(path)]) == 0
     assert json.loads(capsys.readouterr().out) == made
     assert made["public_key"] == keyfile.load(path).public_key.text
 
@@ -129,7 +129,7 @@ def test_wrong_ids_make_no_key(
 ) -> None:
     """12.4: wrong usage is 2, and leaves no file behind."""
     with pytest.raises(SystemExit) as ended:
-        main.main(["keygen", str(tmp_path / "host.seed"), *option])
+        main.main(["keypairs", "create", str(tmp_path / "host.seed"), *option])
     assert ended.value.code == 2
     assert option[0] in capsys.readouterr().err
     assert not list(tmp_path.iterdir())

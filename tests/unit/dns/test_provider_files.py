@@ -151,7 +151,7 @@ def test_what_may_mean_two_things_is_refused(records: str, line: int, told: str)
 def test_a_file_without_soa_or_servers_keeps_those_of_the_zone() -> None:
     """8.6: an export of records alone is imported into a zone that was made."""
     told = str(refused("a 60 A 192.0.2.1\n"))
-    assert "smartgw zones make example.org --nameserver NAME, and import the file again" in told
+    assert "smartgw zones create example.org --nameserver NAME, and import the file again" in told
     for head in HEAD.splitlines()[:2], HEAD.splitlines()[:1]:
         text = "\n".join([*head, "a 60 A 192.0.2.1", ""])
         made = provider_files.read(text, ORIGIN, PRESENT)
@@ -163,7 +163,7 @@ def test_the_servers_of_a_provider_are_advised_of() -> None:
     zone = read((FOLDER / "cloudflare.txt").read_text())
     found = next(lint(zone))
     assert found.advice is Advice.PROVIDER
-    assert found.message.endswith("smartgw zones make example.org --nameserver NAME")
+    assert found.message.endswith("smartgw zones create example.org --nameserver NAME")
     assert all(one.advice is not Advice.PROVIDER for one in lint(PRESENT))
 
 

@@ -16,7 +16,7 @@ def _write(path: Path, content: bytes, mode: int = 0o600) -> Path:
 
 
 def test_what_is_generated_is_loaded(tmp_path: Path) -> None:
-    """12.4: `keygen` makes a key that only its owner can read, whatever the umask."""
+    """12.4: `keypairs create` makes a key that only its owner can read, whatever the umask."""
     path = tmp_path / "host.key"
     before = os.umask(0)
     try:
@@ -31,13 +31,15 @@ def test_what_is_generated_is_loaded(tmp_path: Path) -> None:
 
 
 def test_a_key_is_never_overwritten(tmp_path: Path) -> None:
-    """12.4: a second `keygen` at the same place is refused, through a symbolic link too."""
+    """12.4: a second `keypairs create` at the same place is refused, through a symbolic
+    link too.
+    """
     path = tmp_path / "host.key"
     made = generate(path)
     link = tmp_path / "link"
     link.symlink_to(tmp_path / "nowhere")
     for there in (path, link):
-        with pytest.raises(KeyFileError, match=r"never overwritten; .* --show"):
+        with pytest.raises(KeyFileError, match=r"never overwritten; .* keypairs show"):
             generate(there)
     assert load(path).public_key == made.public_key
     assert not (tmp_path / "nowhere").exists()
@@ -47,7 +49,7 @@ def test_a_directory_that_is_not_there(tmp_path: Path) -> None:
     """11.5: an error says what was wrong and what would be right."""
     with pytest.raises(KeyFileError, match="cannot be created"):
         generate(tmp_path / "no" / "host.key")
-    with pytest.raises(KeyFileError, match=r"cannot be read.*smartgw keygen"):
+    with pytest.raises(KeyFileError, match=r"cannot be read.*smartgw keypairs create"):
         load(tmp_path / "no" / "host.key")
 
 

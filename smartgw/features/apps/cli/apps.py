@@ -38,7 +38,7 @@ examples:
   smartgw apps
   smartgw apps set shop --origins https://www.example.com --limit 1200
   smartgw apps set shop --hostnames shop.example.com www.shop.example.com
-  smartgw apps set reports --deadline 300
+  smartgw apps set reports --timeout 300
   smartgw apps set chat --sticky cookie
   smartgw apps set chat --callers keys role:invoker@https://id.example
   smartgw apps set chat --protocol llm --llm-output 1024 --llm-weights output=4
@@ -132,7 +132,7 @@ def _rules(app_id: str, answer: ApiAnswer) -> Iterator[str]:
     """Yield a line with the app's route count, if any. Older gateways don't report routes."""
     if answer.status == 200 and (found := done(answer))["found"]:
         routes = plural(found["found"], "routes")
-        yield from beside(f"{'rules':<10} ", f"{routes}: smartgw rules {app_id}")
+        yield from beside(f"{'rules':<10} ", f"{routes}: smartgw rules show {app_id}")
 
 
 def _caller_text(value: str | Mapping[str, str]) -> str:
@@ -190,7 +190,6 @@ _APP = argument("app", metavar="APP", help="the app's id")
 
 
 COMMAND = Command(
-    help="register apps; suspend, retire, list and change them",
     epilog=EXAMPLES,
     arguments=GATEWAY,
     run=run,

@@ -340,7 +340,6 @@ def _request(name: str, request: Mapping[str, Any]) -> Iterator[str]:
 
 
 COMMAND = Command(
-    help="say what a gateway would do with a request, and why",
     epilog=EXAMPLES,
     arguments=(
         argument("host", metavar="URL|ID", help="a URL, a hostname, or an id"),

@@ -1,4 +1,4 @@
-"""`smartgw hash`: prints a password hash for the `basic_auth` plugin (15.13)."""
+"""`smartgw hash-password`: prints a password hash for the `basic_auth` plugin (15.13)."""
 
 import argparse
 import getpass
@@ -14,8 +14,8 @@ Asks for the password, or reads it from a pipe. Only its hash goes into the rule
 {"basic_auth": {"users": {"anna": "$scrypt$..."}}}
 
 examples:
-  smartgw hash
-  pass show door | smartgw hash
+  smartgw hash-password
+  pass show door | smartgw hash-password
 """
 
 
@@ -35,7 +35,6 @@ def run(args: argparse.Namespace) -> int:
 
 
 COMMAND = Command(
-    help="print the hash of a password, for the plugin basic_auth",
     epilog=EXAMPLES,
     arguments=(JSON,),
     run=run,

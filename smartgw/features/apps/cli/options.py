@@ -231,14 +231,14 @@ OPTIONS: Final = (
     ),
     Option(
         "deadlines.head",
-        flag="--deadline",
+        flag="--timeout",
         metavar="SECONDS",
         type=partial(_limit, maximum=3_600),
         help='to the answer\'s head, or "default"',
     ),
     Option(
         "deadlines.gap",
-        flag="--gap",
+        flag="--idle-timeout",
         metavar="SECONDS",
         type=partial(_limit, maximum=3_600),
         help='between parts of an answer, or "default"',

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 from smartgw.base.source_lines import SourceLines
-from smartgw.cli.client import GATEWAY, WHERE, ApiClient, done, segment
+from smartgw.cli.client import GATEWAY, WHERE, ApiClient, action, done, segment
 from smartgw.cli.errors import CommandError
 from smartgw.cli.files import read_source
 from smartgw.cli.output import listing, plural, print_result
@@ -21,21 +21,23 @@ if TYPE_CHECKING:
 
 
 EXAMPLES = f"""\
-Without FILE, all matches of the app are printed in their order: the first that fits a request wins.
-With FILE, its rules replace those of the app, at every gateway within two seconds. It is JSON, or
-TOML if its name ends in .toml; - reads JSON from stdin. It can be a file for smartgw apply, of
-which only rules.APP is used, or contain just the app's rules.
+`show` prints an app's route matches in evaluation order; the first match wins. `set` replaces the
+app's rules on every gateway within two seconds.
 
---try changes nothing. With --log it lists the requests of an access log that would go elsewhere. A
-log has no headers, cookies or queries, so it may not tell all.
+FILE is TOML if its name ends in .toml, and JSON otherwise; use - to read JSON from stdin. It
+contains either just the app's rules or a document for `smartgw apply`, in which case only
+rules.APP is used.
+
+`test` changes nothing. With --log, it lists the logged requests that the new rules would route
+differently. Access logs omit headers, cookies and queries, so some results may be inconclusive.
 
 {WHERE}
 examples:
-  smartgw rules shop
-  smartgw rules shop rules.toml
-  smartgw rules shop --try rules.toml --log /var/log/smartgw/access.log
-  smartgw rules shop --json > rules.json
-  smartgw rules shop --remove
+  smartgw rules show shop
+  smartgw rules show shop --json > rules.json
+  smartgw rules test shop rules.toml --log /var/log/smartgw/access.log
+  smartgw rules set shop rules.toml
+  smartgw rules delete shop
 """
 _SECTIONS: Final = frozenset(
     (
@@ -57,21 +59,17 @@ _MAX_ROWS: Final = 50
 
 
 def run(args: argparse.Namespace) -> int:
-    if len([each for each in (args.file, args.trial, args.remove) if each]) > 1:
-        args.usage_error("specify only one of FILE, --try and --remove")
-    if args.log and not args.trial:
-        args.usage_error("--log requires --try FILE")
-    if args.trial:
-        return _try(args, _table(args.app, _RulesFile(args.trial, args.app)))
+    if args.action == "test":
+        return _try(args, _table(args.app, _RulesFile(args.file, args.app)))
     api, query = patient(args)
     path = f"/api/v3/apps/{segment(args.app)}/rules"
-    if args.remove:
+    if args.action == "delete":
         answer = api.request("DELETE", path + query)
         answers = None if answer.status == 404 else done(answer, (200, 204))
         return conclude(
             args, {"removed": args.app, **(answers or {})}, [f"{args.app} has no rules"]
         )
-    if args.file:
+    if args.action == "set":
         file = _RulesFile(args.file, args.app)
         body = json.dumps(file.rules, default=str).encode()
         answer = api.request(
@@ -231,17 +229,25 @@ def _replay(
     return elsewhere, unsure, total
 
 
+_APP = argument("app", metavar="APP", help="app ID")
+_FILE = argument("file", metavar="FILE", help="JSON or TOML file with the rules, or - for stdin")
+
 COMMAND = Command(
-    help="where an app's requests go: routes, upstreams, plugins",
     epilog=EXAMPLES,
-    arguments=(
-        argument("app", metavar="APP", help="the app's id"),
-        argument("file", metavar="FILE", nargs="?", help="the rules to put in force"),
-        argument("--try", metavar="FILE", dest="trial", help="say what these rules would change"),
-        argument("--log", metavar="FILE", type=Path, help="the access log that --try looks at"),
-        argument("--remove", action="store_true", help="remove all rules of the app"),
-        *WAIT,
-        *GATEWAY,
-    ),
+    arguments=GATEWAY,
     run=run,
+    defaults={"wait": False, "wait_timeout": None},
+    actions={
+        "show": action("show an app's rules in evaluation order", _APP),
+        "set": action("replace an app's rules", _APP, _FILE, *WAIT),
+        "test": action(
+            "validate a rules file and preview its effect",
+            _APP,
+            _FILE,
+            argument(
+                "--log", metavar="FILE", type=Path, help="access log to replay against the rules"
+            ),
+        ),
+        "delete": action("delete all of an app's rules", _APP, *WAIT),
+    },
 )

@@ -75,15 +75,15 @@ the records before and after each.
 
 {WHERE}
 examples:
-  smartgw changes
-  smartgw changes shop --last 100
+  smartgw history
+  smartgw history shop --limit 100
 """
 
 
 def _changes(args: argparse.Namespace) -> int:
-    if not 1 <= args.last <= 1000:
-        args.usage_error("--last must be between 1 and 1000")
-    query = urlencode({"match": args.match, "limit": args.last})
+    if not 1 <= args.limit <= 1000:
+        args.usage_error("--limit must be between 1 and 1000")
+    query = urlencode({"match": args.match, "limit": args.limit})
     found = connect(args).get(f"/api/v3/changes?{query}")
     rows = [
         (
@@ -94,14 +94,14 @@ def _changes(args: argparse.Namespace) -> int:
         )
         for one in found["changes"]
     ]
-    lines = [*listing(("GENERATION", "TIME", "AUTHOR", "WHAT"), rows, "no changes", args.last)]
+    lines = [*listing(("GENERATION", "TIME", "AUTHOR", "WHAT"), rows, "no changes", args.limit)]
     if earlier := found["found"] - len(rows):
-        lines.append(f"and {earlier} earlier; use --last {found['found']} to show all")
+        lines.append(f"and {earlier} earlier; use --limit {found['found']} to show all")
     return print_result(args, found, lines)
 
 
 ROLLBACK_EXAMPLES = f"""\
-The records of that one change become what they were before it. Other changes stay. smartgw changes
+The records of that one change become what they were before it. Other changes stay. smartgw history
 lists the generations. Changes of apps, rules, plugins, enrollments, domains and tenants can be
 undone.
 
@@ -132,12 +132,11 @@ def _rollback(args: argparse.Namespace) -> int:
     if answer.detail("reason") == "changed_since":
         raise CommandError(f"{answer.error}; preview the result with --force --dry-run")
     if answer.detail("reason") == "unknown_change":
-        raise CommandError(f"{answer.error}; to list recent changes, run: smartgw changes")
+        raise CommandError(f"{answer.error}; to list recent changes, run: smartgw history")
     return _report(args, done(answer))
 
 
 APPLY = Command(
-    help="apply the apps, rules, domains, zones and tenants in some files",
     epilog=APPLY_EXAMPLES,
     arguments=(FILES, NOTE, *PRUNING, *WAIT, *ROLLOUT_OPTIONS, *GATEWAY),
     run=_apply,
@@ -145,7 +144,6 @@ APPLY = Command(
 
 
 DIFF = Command(
-    help="show what smartgw apply would change",
     epilog=DIFF_EXAMPLES,
     arguments=(
         FILES,
@@ -160,13 +158,12 @@ DIFF = Command(
 
 
 CHANGES = Command(
-    help="list the last changes, with their generations and authors",
     epilog=CHANGES_EXAMPLES,
     arguments=(
         argument(
             "match", metavar="TEXT", nargs="?", default="", help="only changes with this text"
         ),
-        argument("--last", metavar="N", type=int, default=20, help="how many (default: 20)"),
+        argument("--limit", metavar="N", type=int, default=20, help="how many (default: 20)"),
         *GATEWAY,
     ),
     run=_changes,
@@ -174,7 +171,6 @@ CHANGES = Command(
 
 
 ROLLBACK = Command(
-    help="undo a change",
     epilog=ROLLBACK_EXAMPLES,
     arguments=(
         argument("generation", metavar="GENERATION", type=int, help="the number of the change"),

@@ -1,4 +1,4 @@
-"""`smartgw page`: opens the operators' page (contract 17.18)."""
+"""`smartgw dashboard`: opens the operators' page (contract 17.18)."""
 
 import argparse
 import json
@@ -13,13 +13,13 @@ It prints a link, and opens it where there is a browser. The link works once, wi
 page then stays signed in for 12 hours. It can only read, unless --write lets it do what you may.
 
 From elsewhere, take the internal listener along, and run the command over there:
-  ssh -L 9080:127.0.0.1:9080 gw-1 smartgw page --wait
+  ssh -L 9080:127.0.0.1:9080 gw-1 smartgw dashboard --wait
 
 {WHERE}
 examples:
-  smartgw page
-  smartgw page --write
-  smartgw page --endpoint 10.0.0.7:9080
+  smartgw dashboard
+  smartgw dashboard --write
+  smartgw dashboard --endpoint 10.0.0.7:9080
 """
 
 
@@ -48,7 +48,6 @@ def _has_browser() -> bool:
 
 
 COMMAND = Command(
-    help="open the page with what is wrong, hosts, apps, domains and events",
     epilog=EXAMPLES,
     arguments=(
         argument("--write", action="store_true", help="with buttons for changes, in your name"),

@@ -57,7 +57,6 @@ def _printed(words: Sequence[str], args: argparse.Namespace) -> str:
 
 
 COMMAND = Command(
-    help="show problems, apps, hosts and events live, on the whole terminal",
     epilog=EXAMPLES,
     arguments=GATEWAY,
     run=run,

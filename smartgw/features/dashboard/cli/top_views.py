@@ -160,15 +160,15 @@ def _hosts(told: Sequence[Answers]) -> Iterator[ViewRow]:
         for host in one[HOSTS.path]["hosts"]:
             host_id, state = host["host_id"], host["state"]
             reason = host["reason"] + (f" ({host['detail']})" if host["detail"] else "")
-            undo = ["--undo"] if state == "drained" else []
+            verb = "undrain" if state == "drained" else "drain"
             yield ViewRow(
                 key=f"{cluster} {host_id}",
                 wrong=state not in ("healthy", "drained"),
                 cells=(host_id, cluster, state, Lasting(host["since_seconds"]), reason),
                 text=f"{host_id} at {host['address']} serves "
                 f"{', '.join(host['apps']) or 'no app'}: {state}, {reason}",
-                more=("hosts", host_id),
-                change=_command("drain", "--host", host_id, *undo, *there),
+                more=("hosts", "show", host_id),
+                change=_command(verb, "--host", host_id, *there),
             )
 
 
@@ -221,7 +221,7 @@ def _domains(told: Sequence[Answers]) -> Iterator[ViewRow]:
                 cells=(one["domain"], one["app_id"], state, one["hint"]),
                 text=f"{one['domain']} of {one['app_id']} is {state}. {one['hint']}",
                 more=("domains", "show", one["domain"]),
-                change=_command("domains", "check" if wrong else "remove", one["domain"]),
+                change=_command("domains", "check" if wrong else "delete", one["domain"]),
             )
 
 

@@ -47,7 +47,7 @@ export function drain(host) {
   return action(
     `${undo ? "Use" : "Drain"} ${host.host_id}`,
     undo ? "All gateways send it requests again." : "It gets no new callers from any gateway until you undo this.",
-    `smartgw drain --host ${host.host_id}${undo ? " --undo" : ""}`,
+    `smartgw ${undo ? "undrain" : "drain"} --host ${host.host_id}`,
     "POST", "drain", { host: host.host_id, undo },
   );
 }
@@ -76,6 +76,6 @@ const ACTS = {
 
 // With the wave that is shown, so that two people who promote together tell one wave.
 export const steer = ({ id, wave }, act) => action(
-  `${ACTS[act][0]} ${id}`, ACTS[act][1], `smartgw rollout ${id} ${act}`,
+  `${ACTS[act][0]} ${id}`, ACTS[act][1], `smartgw rollouts ${act} ${id}`,
   "POST", `rollouts/${encodeURIComponent(id)}/${act}${act === "promote" ? `?wave=${wave}` : ""}`,
 );

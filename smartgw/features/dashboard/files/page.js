@@ -43,7 +43,7 @@ function draw() {
 
 const invitation = () => html`<h2>${signedOut}</h2>
   <p>Run this on the gateway's machine, and open the link that it prints:</p>
-  <p><code>smartgw page</code></p>`;
+  <p><code>smartgw dashboard</code></p>`;
 
 function content() {
   const [title, paths, view, drawsErrors] = viewed();

@@ -151,7 +151,7 @@ const TUNNELS = [
 ];
 
 function host(one, requests, events, { present }) {
-  const enroll = `smartgw enroll ${one.host_id} --key ${one.key}${one.apps.map(id => ` --app ${id}`).join("")}`;
+  const enroll = `smartgw enrollments create ${one.host_id} --key ${one.key}${one.apps.map(id => ` --app ${id}`).join("")}`;
   return html`<h2>${one.host_id}</h2>
     ${about(present, "host", one.host_id)}
     ${facts([

@@ -94,7 +94,6 @@ def _type(number: int) -> str:
 
 
 COMMAND = Command(
-    help="ask a gateway about a name in the DNS, as a session would",
     epilog=EXAMPLES,
     arguments=(
         *GATEWAY,

@@ -20,7 +20,7 @@ ACTIONS = {
             help="offer the DS at once: for a new zone, which no resolver has cached",
         ),
     ),
-    "roll": action(
+    "rotate-key": action(
         "replace the key of a signed zone",
         _ZONE,
         argument(
@@ -33,7 +33,8 @@ ACTIONS = {
         "stop signing a zone, once its DS has left the parent",
         _ZONE,
         argument(
-            "--when-safe",
+            "--graceful",
+            dest="when_safe",
             action="store_true",
             help="ask the parent to remove the DS, and stop signing by itself after that",
         ),
@@ -45,7 +46,7 @@ ACTIONS = {
 }
 _CALLS = {
     "sign": ("PUT", "dnssec"),
-    "roll": ("POST", "dnssec/roll"),
+    "rotate-key": ("POST", "dnssec/roll"),
     "unsign": ("DELETE", "dnssec"),
     "check": ("GET", "check"),
 }
@@ -81,7 +82,7 @@ def advised(answer: ApiAnswer, zone: str) -> ApiAnswer:
     if answer.detail("reason") in ("ds_present", "ds_expected", "parent_unknown"):
         raise CommandError(
             f"{answer.error}\n"
-            f"  to stop signing safely: smartgw zones unsign {zone} --when-safe\n"
+            f"  to stop signing safely: smartgw zones unsign {zone} --graceful\n"
             "  or add --force, and resolvers that have a DS fail for the whole zone"
         )
     return answer

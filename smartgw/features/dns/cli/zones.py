@@ -36,7 +36,7 @@ the zone itself.
 {WHERE}
 examples:
   smartgw zones
-  smartgw zones make example.com --nameserver ns1.example.net. --nameserver ns2.example.net.
+  smartgw zones create example.com --nameserver ns1.example.net. --nameserver ns2.example.net.
   smartgw zones set example.com www A 192.0.2.10 192.0.2.11 --ttl 60
   smartgw zones set example.com @ TXT '"v=spf1 -all"' --dry-run
   smartgw zones show example.com --name www
@@ -85,7 +85,7 @@ def run(args: argparse.Namespace) -> int:
 def _write(api: ApiClient, args: argparse.Namespace) -> ApiAnswer:
     path, query = _path(args.zone), _query(args)
     match args.action:
-        case "make":
+        case "create":
             body: dict[str, object] = {"nameservers": [_dotted(name) for name in args.nameservers]}
             if args.contact:
                 body["contact"] = args.contact
@@ -117,7 +117,7 @@ def _table(zones: Sequence[Mapping[str, Any]]) -> Iterator[str]:
     if any(zone.get("dnssec", "unsigned") != "unsigned" for zone in zones):
         columns["DNSSEC"] = "dnssec"
     rows = [[str(zone[member]) for member in columns.values()] for zone in zones]
-    nothing = "no zone is there; smartgw zones make ZONE --nameserver NAME"
+    nothing = "no zone is there; smartgw zones create ZONE --nameserver NAME"
     yield from listing([*columns], rows, nothing)
     copies = [(zone["zone"], one) for zone in zones for one in zone.get("secondaries", ())]
     if copies:
@@ -318,7 +318,6 @@ def _query(args: argparse.Namespace) -> str:
 
 
 COMMAND = Command(
-    help="zones of the DNS: list, show, import, set, delete, sign, check",
     epilog=EXAMPLES,
     arguments=GATEWAY,
     run=run,
@@ -330,7 +329,7 @@ COMMAND = Command(
             argument("--name", help="only those at this name"),
             argument("--type", help="only those of this type"),
         ),
-        "make": action(
+        "create": action(
             "make a zone, or say who serves it",
             _DRY_RUN,
             _ZONE,

@@ -8,18 +8,20 @@ from smartgw.cli.output import print_result
 from smartgw.cli.parser import Command, argument
 
 EXAMPLES = f"""\
-A drained gateway says that it is not ready, waits processes.unready_wait, accepts nobody any
-more and ends what is open within processes.drain (streams: drain_streams), like one that is told
-to end; but it goes on running, and --undo has it serve again. A restart ends its drain.
+A drained gateway fails its readiness check, waits for processes.shutdown_delay, and stops accepting
+connections. Open requests get processes.drain_timeout to finish, and streams get
+processes.stream_drain_timeout. The process keeps running and stays drained until you run `smartgw
+undrain` or restart it.
 
-A drained host gets no new requests from any gateway, and its requests in flight continue. The host
-may be in any cluster. It stays drained until --undo, even if it or a gateway restarts.
+A drained host gets no new requests from any gateway, but its in-flight requests continue. The host
+can be in any cluster. It stays drained until you undrain it, even if it or a gateway restarts.
 
 {WHERE}
 examples:
   smartgw drain --endpoint 127.0.0.1:9080
-  smartgw drain --undo
+  smartgw undrain --endpoint 127.0.0.1:9080
   smartgw drain --host shop-1
+  smartgw undrain --host shop-1
 """
 HOST_TIMEOUT = 20.0
 """Seconds to find the host, store its drain, and wait for all gateways to confirm."""
@@ -55,16 +57,13 @@ def _drain_host(api: ApiClient, args: argparse.Namespace) -> int:
     return print_result(args, answer, lines)
 
 
-COMMAND = Command(
-    help="take a gateway, or one host, out of use and back",
-    epilog=EXAMPLES,
-    arguments=(
-        *GATEWAY,
-        argument("--host", metavar="HOST", help="a host instead of the gateway"),
-        argument(
-            "--cluster", metavar="ID", help="the host's cluster, if several have that host id"
-        ),
-        argument("--undo", action="store_true", help="back into use"),
+_ARGUMENTS = (
+    *GATEWAY,
+    argument("--host", metavar="HOST", help="act on this host instead of the gateway"),
+    argument(
+        "--cluster", metavar="ID", help="the host's cluster, if its ID exists in several clusters"
     ),
-    run=run,
 )
+
+COMMAND = Command(epilog=EXAMPLES, arguments=_ARGUMENTS, run=run, defaults={"undo": False})
+UNDRAIN = Command(epilog=EXAMPLES, arguments=_ARGUMENTS, run=run, defaults={"undo": True})

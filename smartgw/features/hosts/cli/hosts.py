@@ -10,6 +10,7 @@ from smartgw.cli.client import (
     WHERE,
     ApiClient,
     ApiEndpoint,
+    action,
     ask,
     ask_each,
     done,
@@ -26,14 +27,13 @@ from smartgw.cli.traffic import wrong_requests, wrong_table
 from smartgw_hosts.registry.records import HostState
 
 EXAMPLES = f"""\
-Shows the hosts of all clusters, as one gateway of each cluster sees them. With HOST, shows all
-details of that host.
+Shows the hosts of all clusters, as reported by one gateway in each cluster.
 
 {WHERE}
 examples:
   smartgw hosts
-  smartgw hosts --state unhealthy
-  smartgw hosts shop-1
+  smartgw hosts list --state unhealthy
+  smartgw hosts show shop-1
   smartgw hosts --json
 """
 
@@ -108,17 +108,23 @@ def _tunnel(tunnel: Mapping[str, Any]) -> str:
 
 
 COMMAND = Command(
-    help="show the hosts, their states and why",
     epilog=EXAMPLES,
-    arguments=(
-        argument("host", metavar="HOST", nargs="?", help="one host's id"),
-        argument(
-            "--state",
-            metavar="STATE",
-            choices=[str(state) for state in HostState],
-            help=f"only hosts in this state: {', '.join(HostState)}",
-        ),
-        *GATEWAY,
-    ),
+    arguments=GATEWAY,
     run=run,
+    defaults={"host": None},
+    actions={
+        "list": action(
+            "list hosts and their states",
+            argument(
+                "--state",
+                metavar="STATE",
+                choices=[str(state) for state in HostState],
+                help=f"filter by state: {', '.join(HostState)}",
+            ),
+        ),
+        "show": action(
+            "show a host's details and recent errors",
+            argument("host", metavar="HOST", help="host ID"),
+        ),
+    },
 )

@@ -27,7 +27,7 @@ be replayed by itself. The end of the file is shown, or the moment that is named
 examples:
   smartgw replay discovery.jsonl
   smartgw replay discovery.jsonl --at 2027-01-31T12:00:00Z --host shop-1
-  smartgw replay discovery.jsonl --follow shop-1       every change of one host, and its cause
+  smartgw replay discovery.jsonl --history shop-1       every change of one host, and its cause
 """
 
 MAX_NAMED = 20
@@ -44,12 +44,12 @@ def run(args: argparse.Namespace) -> int:
     try:
         with args.file.open("rb") as file:
             for entry in _until(file, args):
-                before = player.pool.record(args.follow) if args.follow else None
+                before = player.pool.record(args.history) if args.history else None
                 actions = player.play(entry)
-                if args.follow:
-                    after = player.pool.record(args.follow)
+                if args.history:
+                    after = player.pool.record(args.history)
                     refused = [a for a in actions if isinstance(a, Ignored)]
-                    why = next((a for a in refused if a.host_id == args.follow), None)
+                    why = next((a for a in refused if a.host_id == args.history), None)
                     if why is not None or _changed(before, after):
                         _tell(entry, before, after, why, args)
                         told = True
@@ -65,15 +65,15 @@ def run(args: argparse.Namespace) -> int:
         where = "begins later" if args.at is not None else "holds no whole line"
         older = args.file.with_name(f"{args.file.name}.1")
         raise CommandError(f"{args.file}: {where}" + f"; look into {older}" * older.exists())
-    if args.follow:
+    if args.history:
         # A recording begins with the hosts that were known then.
         seen.update(record.host_id for record in player.pool.records())
-        if not told and args.follow not in seen:
+        if not told and args.history not in seen:
             hosts = sorted(seen)
             more = f" and {len(hosts) - MAX_NAMED} more" * (len(hosts) > MAX_NAMED)
             named = f"; hosts: {', '.join(hosts[:MAX_NAMED]) or 'none'}{more}"
-            meant = did_you_mean(args.follow, hosts)
-            raise CommandError(f"no host {args.follow} in this recording{meant or named}")
+            meant = did_you_mean(args.history, hosts)
+            raise CommandError(f"no host {args.history} in this recording{meant or named}")
         return 0
     return _show(player, last, args)
 
@@ -211,7 +211,6 @@ def _line(text: str) -> int:
 
 
 COMMAND = Command(
-    help="show from a recording what a gateway knew of its hosts, and why",
     epilog=EXAMPLES,
     arguments=(
         argument("file", metavar="FILE", type=Path, help="what discovery.record named"),
@@ -223,7 +222,10 @@ COMMAND = Command(
         ),
         argument("--host", metavar="ID", help="this host only", one_of="what"),
         argument(
-            "--follow", metavar="ID", help="each change of this host, with its cause", one_of="what"
+            "--history",
+            metavar="ID",
+            help="each change of this host, with its cause",
+            one_of="what",
         ),
         argument("--json", action="store_true", help="JSON, as the API shows hosts"),
     ),

@@ -1,4 +1,4 @@
-"""`smartgw keys`: makes, lists, changes, rotates and revokes API keys (14.5)."""
+"""`smartgw api-keys`: makes, lists, changes, rotates and revokes API keys (14.5)."""
 
 import argparse
 from collections.abc import Iterator, Mapping, Sequence
@@ -25,11 +25,11 @@ shown once, when it is made. What is changed is in force at every gateway within
 
 {WHERE}
 examples:
-  smartgw keys create --app chat
-  smartgw keys create --app 'team-*' --scope 'GET /v1/*' --expires 2027-01-31T12:00:00Z
-  smartgw keys
-  smartgw keys rotate k3v9x0q2m7ab --overlap 3600
-  smartgw keys revoke k3v9x0q2m7ab
+  smartgw api-keys create --app chat
+  smartgw api-keys create --app 'team-*' --scope 'GET /v1/*' --expires 2027-01-31T12:00:00Z
+  smartgw api-keys
+  smartgw api-keys rotate k3v9x0q2m7ab --overlap 3600
+  smartgw api-keys revoke k3v9x0q2m7ab
 """
 
 MEMBERS: Final = (
@@ -49,7 +49,7 @@ _PATH: Final = "/api/v3/keys"
 def _list(args: argparse.Namespace) -> int:
     api = connect(args)
     found = api.list_all(_PATH, "keys")
-    return print_list(args, found, _table(found["keys"])) or api.report_absent("keys")
+    return print_list(args, found, _table(found["keys"])) or api.report_absent("api-keys")
 
 
 def _show(args: argparse.Namespace) -> int:
@@ -137,7 +137,7 @@ def _table(keys: Sequence[Mapping[str, Any]]) -> Iterator[str]:
         )
         for key in keys
     ]
-    nothing = "there is no API key; smartgw keys create --app APP"
+    nothing = "there is no API key; smartgw api-keys create --app APP"
     return listing(("KEY", "APPS", "SCOPES", "ENDS"), rows, nothing)
 
 
@@ -172,7 +172,6 @@ def _opens(**apps: Any) -> tuple[Any, ...]:
 
 
 COMMAND = Command(
-    help="make API keys for callers of apps; list, change, rotate and revoke them",
     epilog=EXAMPLES,
     arguments=GATEWAY,
     actions={

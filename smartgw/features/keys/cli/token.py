@@ -1,4 +1,6 @@
-"""`smartgw token`: creates tokens and their keys, for development (contract 12.4, 10.2)."""
+"""`smartgw dev-tokens create`: creates tokens and their keys, for development (contract 12.4,
+10.2).
+"""
 
 import argparse
 import json
@@ -9,23 +11,23 @@ from typing import Any
 from smartgw.base.rights import Right, ServiceRights
 from smartgw.cli.errors import CommandError
 from smartgw.cli.output import print_result
-from smartgw.cli.parser import JSON, Command, argument
+from smartgw.cli.parser import JSON, Command, argument, inherited
 from smartgw_hosts import keyfile
 from smartgw_hosts.protocol.identity import PublicKey
 
 MAX_TTL = 366 * 86_400
 EXAMPLES = """\
-The key file makes tokens, so it stays secret; the key set beside it, FILE.jwks.json, has the
-public key and is what a gateway reads. With --keygen both are made, and the lines of the
-configuration are printed. In production tokens come from your identity provider.
+`init` creates a signing key in FILE and its public key set in FILE.jwks.json, and prints the
+settings that make a gateway trust it. Keep FILE secret, because anyone who has it can create
+tokens. In production, tokens come from your identity provider.
 
 examples:
-  smartgw token issuer.seed --keygen
-  smartgw token issuer.seed --role service --sub deploy --ttl 3600
-  smartgw token issuer.seed --role session --sub ann --sid s-1
-  smartgw token issuer.seed --tenant acme --may read --may write
-  SMARTGW_TOKEN=$(smartgw token issuer.seed) smartgw apps
-  smartgw token issuer.seed --ttl -60          one that has expired, to see it refused
+  smartgw dev-tokens init issuer.seed
+  smartgw dev-tokens create issuer.seed --role service --sub deploy --ttl 3600
+  smartgw dev-tokens create issuer.seed --role session --sub ann --sid s-1
+  smartgw dev-tokens create issuer.seed --tenant acme --permission read --permission write
+  smartgw dev-tokens create issuer.seed --ttl -60     an already expired token
+  SMARTGW_TOKEN=$(smartgw dev-tokens create issuer.seed) smartgw apps
 """
 
 
@@ -34,10 +36,10 @@ def run(args: argparse.Namespace) -> int:
 
     issuer, audience = args.issuer or ISSUER, args.audience or AUDIENCE
     try:
-        identity = keyfile.generate(args.path) if args.keygen else keyfile.load(args.path)
+        identity = keyfile.generate(args.path) if args.action == "init" else keyfile.load(args.path)
     except keyfile.KeyFileError as error:
         raise CommandError(_of_an_issuer(str(error), args.path)) from None
-    if args.keygen:
+    if args.action == "init":
         return _made(args, identity.public_key, issuer, audience)
     now = time.time()
     token = mint(
@@ -50,7 +52,7 @@ def run(args: argparse.Namespace) -> int:
         audience=audience,
         session_id=args.sid,
         rights=ServiceRights(
-            args.tenant and frozenset(args.tenant), frozenset(map(Right, args.may or Right))
+            args.tenant and frozenset(args.tenant), frozenset(map(Right, args.permission or Right))
         ),
     )
     facts = {"role": args.role, "issuer": issuer, "subject": args.sub}
@@ -86,7 +88,7 @@ def _of_an_issuer(text: str, path: Path) -> str:
     place = text.find(", and a key is never overwritten")
     if place >= 0:
         return f"{text[:place]}, and a key is never overwritten; choose another name"
-    return text.replace("`smartgw keygen`", f"`smartgw token {path} --keygen`").replace(
+    return text.replace("`smartgw keypairs create`", f"`smartgw dev-tokens init {path}`").replace(
         " and enroll that", ""
     )
 
@@ -107,49 +109,59 @@ def _ttl(text: str) -> int:
     return seconds
 
 
-COMMAND = Command(
-    help="make tokens for the API, for development",
-    epilog=EXAMPLES,
-    arguments=(
-        argument("path", metavar="FILE", type=Path, help="the issuer's key file"),
-        argument(
-            "--keygen", action="store_true", help="make the file and its key set; never overwrites"
-        ),
-        argument(
-            "--role",
-            choices=("service", "session"),
-            default="service",
-            help="what the caller is (default: service)",
-        ),
-        argument(
-            "--sub",
-            metavar="NAME",
-            default="developer",
-            type=_name,
-            help="who (default: developer)",
-        ),
-        argument("--sid", metavar="ID", type=_name, help="the session's id"),
-        argument(
-            "--tenant",
-            metavar="ID",
-            action="append",
-            help="only for this tenant's things; may be given again",
-        ),
-        argument(
-            "--may",
-            metavar="RIGHT",
-            action="append",
-            choices=[right.value for right in Right],
-            help=f"only this right: {', '.join(Right)}; may be given again",
-        ),
-        argument(
-            "--ttl", metavar="SECONDS", default=3600, type=_ttl, help="how long it counts (3600)"
-        ),
-        argument(
-            "--issuer", metavar="NAME", type=_name, help="its `iss` (default: smartgw-development)"
-        ),
-        argument("--audience", metavar="NAME", type=_name, help="its `aud` (default: smartgw)"),
-        JSON,
+_ISSUER_ARGUMENTS = (
+    argument("path", metavar="FILE", type=Path, help="the issuer's private key file"),
+    argument(
+        "--issuer", metavar="NAME", type=_name, help="`iss` claim (default: smartgw-development)"
     ),
+    argument("--audience", metavar="NAME", type=_name, help="`aud` claim (default: smartgw)"),
+    *inherited(JSON),
+)
+_TOKEN_ARGUMENTS = (
+    argument(
+        "--role",
+        choices=("service", "session"),
+        default="service",
+        help="the caller's role (default: service)",
+    ),
+    argument(
+        "--sub",
+        metavar="NAME",
+        default="developer",
+        type=_name,
+        help="`sub` claim, which identifies the caller (default: developer)",
+    ),
+    argument("--sid", metavar="ID", type=_name, help="session ID"),
+    argument(
+        "--tenant",
+        metavar="ID",
+        action="append",
+        help="restrict the token to this tenant (repeatable)",
+    ),
+    argument(
+        "--permission",
+        metavar="NAME",
+        action="append",
+        choices=[right.value for right in Right],
+        help=f"restrict the token to this permission: {', '.join(Right)} (repeatable)",
+    ),
+    argument(
+        "--ttl", metavar="SECONDS", default=3600, type=_ttl, help="token lifetime (default: 3600)"
+    ),
+)
+
+COMMAND = Command(
+    epilog=EXAMPLES,
+    arguments=(JSON,),
     run=run,
+    actions={
+        "init": Command(
+            help="create a signing key and its public key set",
+            epilog="An existing key is never overwritten.",
+            arguments=_ISSUER_ARGUMENTS,
+        ),
+        "create": Command(
+            help="print a new token", epilog="", arguments=(*_ISSUER_ARGUMENTS, *_TOKEN_ARGUMENTS)
+        ),
+    },
 )

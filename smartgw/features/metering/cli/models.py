@@ -47,7 +47,7 @@ examples:
   smartgw models set acme llama-3 --fallback-on 500,502
   smartgw models set acme llama-3 --default yes
   smartgw models set acme llama-3 --price input=0.15 output=0.60
-  smartgw models remove acme llama-3
+  smartgw models delete acme llama-3
 """
 
 _SHARED_CACHE = (
@@ -66,7 +66,7 @@ def run(args: argparse.Namespace) -> int:
         catalog = dict(app.get("catalog") or {"models": {}, "default": None})
         models = catalog["models"] = dict(catalog["models"])
         fallback_on = catalog["fallback_on"] = dict(catalog.get("fallback_on", {}))
-        if args.action == "remove":
+        if args.action == "delete":
             fallback_on.pop(args.model, None)
             if models.pop(args.model, None) is None:
                 raise CommandError(f"{args.app} has no model {args.model}; smartgw models")
@@ -216,7 +216,6 @@ _MODEL = argument("model", metavar="MODEL", help="the model's name, as clients w
 
 
 COMMAND = Command(
-    help="serve models by name: list, add and remove them",
     epilog=EXAMPLES,
     arguments=GATEWAY,
     run=run,
@@ -253,6 +252,6 @@ COMMAND = Command(
                 help="price of a million input, cached and output tokens; without values, no price",
             ),
         ),
-        "remove": action("forget a model", _APP, _MODEL),
+        "delete": action("forget a model", _APP, _MODEL),
     },
 )

@@ -82,7 +82,6 @@ def _cell(column: str, value: str | float | None) -> str:
 
 
 COMMAND = Command(
-    help="report calls, tokens and cost by day, caller and model",
     epilog=EXAMPLES,
     arguments=(
         argument("--app", default="", help="only this app"),

@@ -21,7 +21,7 @@ examples:
   smartgw secrets set stripe --tenant acme
   pass show stripe | smartgw secrets set stripe
   smartgw secrets
-  smartgw secrets remove stripe --tenant acme
+  smartgw secrets delete stripe --tenant acme
 """
 
 _PATH: Final = "/api/v3/secrets"
@@ -31,7 +31,7 @@ def _list(args: argparse.Namespace) -> int:
     """List the secrets. For `reseal`, encrypt each of them again first."""
     api = connect(args)
     found = api.list_all(_PATH, "secrets")
-    for one in found["secrets"] if args.action == "reseal" else ():
+    for one in found["secrets"] if args.action == "reencrypt" else ():
         query = _query(one["tenant"], platform=one["tenant"] is None)
         one.update(api.post(f"{_PATH}/{one['name']}/reseal?{query}"))
     return print_list(args, found, _table(found["secrets"]))
@@ -77,13 +77,12 @@ _SECRET = (
 
 
 COMMAND = Command(
-    help="store secrets that plugins use by name",
     epilog=EXAMPLES,
     arguments=GATEWAY,
     actions={
         "list": action("the names of the secrets", run=_list),
         "set": action("store a secret, or replace its value", *_SECRET, run=_set),
-        "remove": action("delete a secret that no rules name", *_SECRET, run=_remove),
-        "reseal": action("encrypt all secrets with the vault's present key", run=_list),
+        "delete": action("delete a secret that no rules name", *_SECRET, run=_remove),
+        "reencrypt": action("encrypt all secrets with the vault's present key", run=_list),
     },
 )

@@ -29,7 +29,7 @@ examples:
   smartgw tenants set acme --apps 10 --routes 50 --plugins headers,limit
   smartgw tenants set acme --networks 10.20.0.0/16
   smartgw tenants set acme --quota checked_urls=500 --quota api_keys=default
-  smartgw tenants quotas acme
+  smartgw tenants show acme
   smartgw tenants suspend acme
   smartgw tenants
 """
@@ -102,7 +102,7 @@ def _table(tenants: Sequence[Mapping[str, Any]]) -> Iterator[str]:
         )
         for one in tenants
     ]
-    nothing = "All tenants have the default quotas. See: smartgw tenants quotas TENANT"
+    nothing = "All tenants have the default quotas. See: smartgw tenants show TENANT"
     return listing(
         ("TENANT", "APPS", "ROUTES", "HOSTNAMES", "PLUGINS", "NETWORKS", "QUOTAS"), rows, nothing
     )
@@ -159,13 +159,12 @@ _KEPT: Final = {"default": argparse.SUPPRESS}
 
 
 COMMAND = Command(
-    help="show and set the quotas of tenants; suspend and resume them",
     epilog=EXAMPLES,
     arguments=GATEWAY,
     run=run,
     actions={
         "list": action("list the tenants that have custom limits or were suspended", run=_list),
-        "quotas": action("show a tenant's quotas and usage", _TENANT, run=_quotas),
+        "show": action("show a tenant's quotas and usage", _TENANT, run=_quotas),
         "set": action(
             "change a tenant's limits; omitted options keep their values",
             _TENANT,
@@ -196,7 +195,7 @@ COMMAND = Command(
                 metavar="NAME=N",
                 type=_quota,
                 action="append",
-                help="set a quota that `tenants quotas` lists, or NAME=default; repeatable",
+                help="set a quota that `tenants show` lists, or NAME=default; repeatable",
             ),
             argument(
                 "--plugins",
@@ -215,6 +214,6 @@ COMMAND = Command(
         ),
         "suspend": action("stop serving all apps of a tenant, and refuse its writes", _TENANT),
         "resume": action("undo the suspension of a tenant", _TENANT),
-        "remove": action("delete the record of a tenant that has no apps", _TENANT, run=_remove),
+        "delete": action("delete the record of a tenant that has no apps", _TENANT, run=_remove),
     },
 )

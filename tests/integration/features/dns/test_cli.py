@@ -30,8 +30,8 @@ ns1 A 192.0.2.53
 async def test_a_zone_is_made_filled_shown_and_deleted(run: Run) -> None:
     """12.4: `smartgw zones` reads and writes zones."""
     code, out, _ = await run("zones")
-    assert (code, out) == (0, "no zone is there; smartgw zones make ZONE --nameserver NAME\n")
-    code, out, _ = await run("zones", "make", "example.com", "-n", "ns1.example.net")
+    assert (code, out) == (0, "no zone is there; smartgw zones create ZONE --nameserver NAME\n")
+    code, out, _ = await run("zones", "create", "example.com", "-n", "ns1.example.net")
     assert code == 0
     assert out.startswith("example.com. is at serial ")
     assert "  + example.com. 3600 NS ns1.example.net.\n" in out
@@ -130,7 +130,7 @@ async def test_an_export_of_records_alone_is_imported(run: Run, tmp_path: Path) 
 
 async def test_a_text_with_blanks_is_one_string(run: Run) -> None:
     """8.6: readers join strings without blanks (RFC 7208 3.3), so it is not cut at them."""
-    await run("zones", "make", "example.org", "--nameserver", "ns1.example.net.")
+    await run("zones", "create", "example.org", "--nameserver", "ns1.example.net.")
     for text in ("v=spf1 include:_spf.example.net ~all", "x" * 300):
         assert (await run("zones", "set", "example.org", "@", "TXT", text))[0] == 0
         _, out, _ = await run("zones", "show", "example.org", "--type", "TXT", "--json")
@@ -219,8 +219,8 @@ def test_which_zone_a_file_is_of(name: str, text: str, zone: str) -> None:
 @pytest.mark.parametrize(
     "words",
     [
-        ("make", "", "-n", "ns1.example.com."),
-        ("make", "example.com", "-n", ""),
+        ("create", "", "-n", "ns1.example.com."),
+        ("create", "example.com", "-n", ""),
         ("delete", ""),
         ("set", "", "@", "A", "192.0.2.1"),
         ("show", "example.com", "--name", ""),

@@ -46,7 +46,7 @@ async def zones(run: Run) -> Run:
         assert found == code, out + err
         return " ".join((out + err).split())
 
-    for line in ("make z -n ns.z", "make a.z -n ns.z", "set z a NS ns.z."):
+    for line in ("create z -n ns.z", "create a.z -n ns.z", "set z a NS ns.z."):
         await zones(line)
     return zones
 
@@ -73,18 +73,18 @@ async def test_a_parent_of_ours_needs_nobody(zones: Run, gateway: FakeGateway) -
     await zones("export z -o parent")
     await reach("anchored")
     assert "is so already" in await zones("import parent")
-    assert "none has begun" in await zones("roll a.z --force", 1)
+    assert "none has begun" in await zones("rotate-key a.z --force", 1)
     assert "anchored" in await zones("list")
     for line in ("unsign a.z", "delete a.z", "delete a.z --dry-run"):
-        assert "--when-safe" in await zones(line, 1)
-    new = json.loads(await zones("roll a.z --json"))["keys"][1]
-    assert "has not ended" in await zones("roll a.z", 1)
+        assert "--graceful" in await zones(line, 1)
+    new = json.loads(await zones("rotate-key a.z --json"))["keys"][1]
+    assert "has not ended" in await zones("rotate-key a.z", 1)
     await reach("anchored")
     assert await zones("show z --type DS") == f"a.z. 300 DS {new['ds']}"
     await zones("delete z a DS")
     await until(lambda: not keys.lacks_ds(CHILD))
     assert f"this gateway {new['key_tag']} ok" in await zones("check a.z", 1)
-    await zones("unsign a.z --when-safe")
+    await zones("unsign a.z --graceful")
     assert "CDS 0 0 0 00" in await zones("export a.z --signed")
     await reach(None)
     assert await zones("show z --type DS") == "no such records"
@@ -110,11 +110,11 @@ async def test_a_registrar_gets_the_ds_in_time(
 
 async def test_no_write_breaks_a_signed_zone(zones: Run) -> None:
     """8.11: nor a zone of ours below it. An import keeps the keys."""
-    await zones("make b.a.z -n ns.z")
+    await zones("create b.a.z -n ns.z")
     assert "zones set a.z. b.a.z. NS ns.z." in await zones("sign a.z", 1)
     await zones("set a.z. b.a.z. NS ns.z.")
     await zones("sign a.z --force")
-    for line in ("delete a.z b NS", "make c.a.z -n ns.z"):
+    for line in ("delete a.z b NS", "create c.a.z -n ns.z"):
         assert "has to delegate" in await zones(line, 1)
     assert "too long" in await zones("set a.z x TXT x --ttl 9999999 --dry-run", 1)
     await zones("export a.z --signed -o signed")

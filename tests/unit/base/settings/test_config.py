@@ -149,7 +149,7 @@ BROKEN: list[tuple[str, dict[str, Any], str, str, str]] = [
     ("same port as links", {"listen": {"links": "[::]:9080"}},
      "listen.internal", "taken by listen.links", "another port"),
     ("links without a key", {"listen": {"links": "0.0.0.0:8443"}}, "identity", "needs seed_file",
-     "smartgw keygen"),
+     "smartgw keypairs create"),
     ("twice", {"base_domains": ["a.example", "a.example"]}, "base_domains", "stands there twice",
      "write it once"),
     ("single label", {"base_domains": ["com"]}, "base_domains", "single label", "smart-app.com"),

@@ -82,9 +82,9 @@ def test_a_fault_has_its_pointer(entry: object, at: str) -> None:
 
 
 def test_a_hash(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
-    """15.13: `smartgw hash` and the plugin agree."""
+    """15.13: `smartgw hash-password` and the plugin agree."""
     monkeypatch.setattr("sys.stdin", io.StringIO("sésame\n"))
-    assert main.main(["hash"]) == 0
+    assert main.main(["hash-password"]) == 0
     hashed = capsys.readouterr().out.strip()
     assert matches("sésame".encode(), hashed)
     assert not matches(b"sesame", hashed)

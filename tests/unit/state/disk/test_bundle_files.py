@@ -1,4 +1,4 @@
-"""`smartgw bundle check` on the case files. `tests.support.cases.bundles` gives them to real
+"""`smartgw bundles check` on the case files. `tests.support.cases.bundles` gives them to real
 gateways.
 """
 
@@ -26,9 +26,15 @@ def test_the_first_fault_is_the_reason(
     case: dict[str, Any], capsys: pytest.CaptureFixture[str]
 ) -> None:
     """16.6: the checks and their order."""
-    names = ("key", "cluster", "gateway", "seen", "seen_version")
-    options = [f"--{n.replace('_', '-')}={v}" for n, v in (TOLD | case).items() if n in names]
-    code = main(["bundle", "check", str(FOLDER / case["file"]), "--json", *options])
+    flags = {
+        "key": "--key",
+        "cluster": "--cluster",
+        "gateway": "--gateway",
+        "seen": "--last-generation",
+        "seen_version": "--last-version",
+    }
+    options = [f"{flags[name]}={value}" for name, value in (TOLD | case).items() if name in flags]
+    code = main(["bundles", "check", str(FOLDER / case["file"]), "--json", *options])
     assert json.loads(capsys.readouterr().out)["reason"] == case["reason"]
     assert code == (case["verdict"] == "nack")
 
@@ -40,7 +46,7 @@ def test_a_missing_plugin_and_a_length_too_large(
     records = App("shop"), RulesHead("shop", b'{"plugins":[{"python":{"file":"a.py"}}]}')
     desired = Desired().after({key_of(record): record for record in records})[0]
     data, file = bundle_of(desired, BundleScope("c", "g", ALL_TENANTS), 1.0, SIGNER), tmp_path / "b"
-    check = ["bundle", "check", str(file), "--plugins", str(tmp_path)]
+    check = ["bundles", "check", str(file), "--plugins", str(tmp_path)]
     file.write_bytes(data)
     assert (
         main(check),
