@@ -1,5 +1,5 @@
-# Three alerts are enough, because the gateways judge themselves. `smartgw status` and the page name
-# the subject, the cause and the next step.
+# Three alerts are enough because each gateway detects its own problems. `smartgw status` and the
+# dashboard show what is affected, the cause and the next step.
 groups:
   - name: smartgw
     rules:
@@ -8,19 +8,19 @@ groups:
         for: 1m
         labels: { severity: page }
         annotations:
-          summary: "{{ $labels.cluster }}: {{ $labels.id }}. Clients get errors or wrong answers."
+          summary: "{{ $labels.cluster }}: {{ $labels.id }}. Clients are getting errors or incorrect responses."
           runbook: "docs/runbooks.md#{{ $labels.id }}"
       - alert: SmartGatewayWarning
         expr: max by (cluster, id) (smartgw_problems{severity="warning"}) > 0
         for: 30m
         labels: { severity: ticket }
         annotations:
-          summary: "{{ $labels.cluster }}: {{ $labels.id }}. One more fault may lead to errors."
+          summary: "{{ $labels.cluster }}: {{ $labels.id }}. Another failure may cause client errors."
           runbook: "docs/runbooks.md#{{ $labels.id }}"
-      - alert: SmartGatewaySilent
+      - alert: SmartGatewayDown
         expr: up{job="smartgw"} == 0
         for: 1m
         labels: { severity: page }
         annotations:
-          summary: "{{ $labels.instance }} of {{ $labels.cluster }} cannot be scraped."
-          runbook: "docs/runbooks.md#gateway_silent"
+          summary: "{{ $labels.instance }} in {{ $labels.cluster }} cannot be scraped."
+          runbook: "docs/runbooks.md#gateway_not_reporting"

@@ -4,14 +4,14 @@ evaluation_interval: 30s
 tests:
   - interval: 30s
     input_series:
-      # Both gateways of a cluster see the same problem: one alert.
-      - series: 'smartgw_problems{cluster="eu-1",instance="a",id="bus_down",severity="critical"}'
+      # Two gateways in a cluster report the same problem, which fires a single alert.
+      - series: 'smartgw_problems{cluster="eu-1",instance="a",id="nats_down",severity="critical"}'
         values: 0 1x20 0x200
-      - series: 'smartgw_problems{cluster="eu-1",instance="b",id="bus_down",severity="critical"}'
+      - series: 'smartgw_problems{cluster="eu-1",instance="b",id="nats_down",severity="critical"}'
         values: 0 1x20 0x200
       - series: 'smartgw_problems{cluster="eu-1",instance="a",id="app_slow",severity="warning"}'
         values: 1x200
-      - series: 'smartgw_problems{cluster="eu-1",instance="a",id="first_use",severity="info"}'
+      - series: 'smartgw_problems{cluster="eu-1",instance="a",id="trust_on_first_use",severity="info"}'
         values: 1x200
       - series: 'up{job="smartgw",cluster="eu-1",instance="b"}'
         values: 1x9 0x200
@@ -21,10 +21,10 @@ tests:
       - eval_time: 2m
         alertname: SmartGatewayCritical
         exp_alerts:
-          - exp_labels: { cluster: eu-1, id: bus_down, severity: page }
+          - exp_labels: { cluster: eu-1, id: nats_down, severity: page }
             exp_annotations:
-              summary: "eu-1: bus_down. Clients get errors or wrong answers."
-              runbook: docs/runbooks.md#bus_down
+              summary: "eu-1: nats_down. Clients are getting errors or incorrect responses."
+              runbook: docs/runbooks.md#nats_down
       - eval_time: 12m
         alertname: SmartGatewayCritical
       - eval_time: 29m
@@ -34,12 +34,12 @@ tests:
         exp_alerts:
           - exp_labels: { cluster: eu-1, id: app_slow, severity: ticket }
             exp_annotations:
-              summary: "eu-1: app_slow. One more fault may lead to errors."
+              summary: "eu-1: app_slow. Another failure may cause client errors."
               runbook: docs/runbooks.md#app_slow
       - eval_time: 7m
-        alertname: SmartGatewaySilent
+        alertname: SmartGatewayDown
         exp_alerts:
           - exp_labels: { cluster: eu-1, instance: b, job: smartgw, severity: page }
             exp_annotations:
-              summary: b of eu-1 cannot be scraped.
-              runbook: docs/runbooks.md#gateway_silent
+              summary: b in eu-1 cannot be scraped.
+              runbook: docs/runbooks.md#gateway_not_reporting

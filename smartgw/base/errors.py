@@ -32,8 +32,8 @@ class Reason(StrEnum):
 
     BAD_REQUEST = "bad_request"
     BAD_HOSTNAME = "bad_hostname"
-    TARGET_TOO_LONG = "target_too_long"
-    HEAD_TOO_LARGE = "head_too_large"
+    URI_TOO_LONG = "uri_too_long"
+    HEADERS_TOO_LARGE = "headers_too_large"
     EXPECTATION_FAILED = "expectation_failed"
     VERSION_NOT_SUPPORTED = "version_not_supported"
     METHOD_NOT_ALLOWED = "method_not_allowed"
@@ -42,31 +42,31 @@ class Reason(StrEnum):
     HTTPS_REQUIRED = "https_required"
     MISDIRECTED = "misdirected"
     UNKNOWN_HOST = "unknown_host"
-    NO_SCOPE = "no_scope"
+    APP_NOT_SPECIFIED = "app_not_specified"
     RESERVED_PATH = "reserved_path"
     NO_ROUTE = "no_route"
-    NO_METHOD = "no_method"
+    ROUTE_METHOD_NOT_ALLOWED = "route_method_not_allowed"
     AMBIGUOUS_PATH = "ambiguous_path"
-    ADDRESS_REFUSED = "address_refused"
+    IP_DENIED = "ip_denied"
     PASSWORD_REQUIRED = "password_required"
     UNAUTHORIZED = "unauthorized"
     CREDENTIAL_EXPIRED = "credential_expired"
     CREDENTIAL_REVOKED = "credential_revoked"
     NOT_ALLOWED = "not_allowed"
     ISSUER_UNAVAILABLE = "issuer_unavailable"
-    ACCESS_UNKNOWN = "access_unknown"
+    ACCESS_POLICY_STALE = "access_policy_stale"
     UNKNOWN_OPERATION = "unknown_operation"
-    BAD_CALL = "bad_call"
+    INVALID_REQUEST_BODY = "invalid_request_body"
     MODEL_NOT_FOUND = "model_not_found"
     RESPONSE_NOT_FOUND = "response_not_found"
     RESPONSE_UNAVAILABLE = "response_unavailable"
-    COMPRESSED_CALL = "compressed_call"
+    COMPRESSED_BODY = "compressed_body"
     OVER_BUDGET = "over_budget"
-    COUNTERS_UNAVAILABLE = "counters_unavailable"
+    REDIS_UNAVAILABLE = "redis_unavailable"
     BODY_TOO_LARGE = "body_too_large"
     AUTH_UNAVAILABLE = "auth_unavailable"
     PLUGIN_FAILED = "plugin_failed"
-    PLUGIN_HEAD_TOO_LARGE = "plugin_head_too_large"
+    PLUGIN_HEADERS_TOO_LARGE = "plugin_headers_too_large"
     RATE_LIMITED = "rate_limited"
     LOOP_DETECTED = "loop_detected"
     APP_SUSPENDED = "app_suspended"
@@ -77,19 +77,19 @@ class Reason(StrEnum):
     OVERLOADED = "overloaded"
     SATURATED = "saturated"
     UPSTREAM_REFUSED = "upstream_refused"
-    UPSTREAM_UNPROVEN = "upstream_unproven"
+    UPSTREAM_UNVERIFIED = "upstream_unverified"
     UPSTREAM_RESET = "upstream_reset"
     UPSTREAM_MALFORMED = "upstream_malformed"
     UPGRADE_FAILED = "upgrade_failed"
     CONNECT_TIMEOUT = "connect_timeout"
     UPSTREAM_TIMEOUT = "upstream_timeout"
-    UPSTREAM_SILENT = "upstream_silent"
+    UPSTREAM_UNRESPONSIVE = "upstream_unresponsive"
     PEER_UNREACHABLE = "peer_unreachable"
     PEER_RESET = "peer_reset"
     PEER_MALFORMED = "peer_malformed"
     PEER_TIMEOUT = "peer_timeout"
-    PEER_SILENT = "peer_silent"
-    OWNER_UNCLEAR = "owner_unclear"
+    PEER_UNRESPONSIVE = "peer_unresponsive"
+    OWNER_MISMATCH = "owner_mismatch"
     FORWARD_REFUSED = "forward_refused"
     INTERNAL_ERROR = "internal_error"
 
@@ -136,7 +136,7 @@ ANSWERS: dict[Reason, ErrorAnswer] = {
         text="The Host header is missing or invalid.",
         close=True,
     ),
-    Reason.TARGET_TOO_LONG: ErrorAnswer(
+    Reason.URI_TOO_LONG: ErrorAnswer(
         status=414,
         phrase="URI Too Long",
         fault=_D,
@@ -144,7 +144,7 @@ ANSWERS: dict[Reason, ErrorAnswer] = {
         text="The request URL is too long.",
         close=True,
     ),
-    Reason.HEAD_TOO_LARGE: ErrorAnswer(
+    Reason.HEADERS_TOO_LARGE: ErrorAnswer(
         status=431,
         phrase="Request Header Fields Too Large",
         fault=_D,
@@ -218,7 +218,7 @@ ANSWERS: dict[Reason, ErrorAnswer] = {
         error="destination_not_found",
         text="No app is configured for this hostname; check the spelling.",
     ),
-    Reason.NO_SCOPE: ErrorAnswer(
+    Reason.APP_NOT_SPECIFIED: ErrorAnswer(
         status=400,
         phrase="Bad Request",
         fault=_D,
@@ -239,7 +239,7 @@ ANSWERS: dict[Reason, ErrorAnswer] = {
         error="destination_not_found",
         text="No route matches this request.",
     ),
-    Reason.NO_METHOD: ErrorAnswer(
+    Reason.ROUTE_METHOD_NOT_ALLOWED: ErrorAnswer(
         status=405,
         phrase="Method Not Allowed",
         fault=_D,
@@ -253,7 +253,7 @@ ANSWERS: dict[Reason, ErrorAnswer] = {
         error="http_request_error",
         text="The request path is ambiguous; send a normalized path.",
     ),
-    Reason.ADDRESS_REFUSED: ErrorAnswer(
+    Reason.IP_DENIED: ErrorAnswer(
         status=403,
         phrase="Forbidden",
         fault=_D,
@@ -302,7 +302,7 @@ ANSWERS: dict[Reason, ErrorAnswer] = {
         error="proxy_internal_error",
         text="The token cannot be verified because the issuer's signing keys are unavailable.",
     ),
-    Reason.ACCESS_UNKNOWN: ErrorAnswer(
+    Reason.ACCESS_POLICY_STALE: ErrorAnswer(
         status=503,
         phrase="Service Unavailable",
         fault=_I,
@@ -316,7 +316,7 @@ ANSWERS: dict[Reason, ErrorAnswer] = {
         error="destination_not_found",
         text="This app does not support the requested operation.",
     ),
-    Reason.BAD_CALL: ErrorAnswer(
+    Reason.INVALID_REQUEST_BODY: ErrorAnswer(
         status=400,
         phrase="Bad Request",
         fault=_D,
@@ -345,7 +345,7 @@ ANSWERS: dict[Reason, ErrorAnswer] = {
         text="The host that stores this response is unavailable. Try again later, or send the "
         "whole conversation as input without previous_response_id.",
     ),
-    Reason.COMPRESSED_CALL: ErrorAnswer(
+    Reason.COMPRESSED_BODY: ErrorAnswer(
         status=415,
         phrase="Unsupported Media Type",
         fault=_D,
@@ -359,7 +359,7 @@ ANSWERS: dict[Reason, ErrorAnswer] = {
         error="http_request_denied",
         text="The request exceeds the entire budget; shorten the prompt or lower the output limit.",
     ),
-    Reason.COUNTERS_UNAVAILABLE: ErrorAnswer(
+    Reason.REDIS_UNAVAILABLE: ErrorAnswer(
         status=503,
         phrase="Service Unavailable",
         fault=_I,
@@ -387,7 +387,7 @@ ANSWERS: dict[Reason, ErrorAnswer] = {
         error="proxy_internal_error",
         text="A plugin failed while processing this request.",
     ),
-    Reason.PLUGIN_HEAD_TOO_LARGE: ErrorAnswer(
+    Reason.PLUGIN_HEADERS_TOO_LARGE: ErrorAnswer(
         status=503,
         phrase="Service Unavailable",
         fault=_I,
@@ -464,7 +464,7 @@ ANSWERS: dict[Reason, ErrorAnswer] = {
         error="connection_refused",
         text="The app's host cannot be reached.",
     ),
-    Reason.UPSTREAM_UNPROVEN: ErrorAnswer(
+    Reason.UPSTREAM_UNVERIFIED: ErrorAnswer(
         status=502,
         phrase="Bad Gateway",
         fault=_U,
@@ -506,7 +506,7 @@ ANSWERS: dict[Reason, ErrorAnswer] = {
         error="http_response_timeout",
         text="The app did not respond in time.",
     ),
-    Reason.UPSTREAM_SILENT: ErrorAnswer(
+    Reason.UPSTREAM_UNRESPONSIVE: ErrorAnswer(
         status=504,
         phrase="Gateway Timeout",
         fault=_U,
@@ -541,7 +541,7 @@ ANSWERS: dict[Reason, ErrorAnswer] = {
         error="http_response_timeout",
         text="The app's owner cluster did not respond in time.",
     ),
-    Reason.PEER_SILENT: ErrorAnswer(
+    Reason.PEER_UNRESPONSIVE: ErrorAnswer(
         status=504,
         phrase="Gateway Timeout",
         fault=_P,
@@ -549,7 +549,7 @@ ANSWERS: dict[Reason, ErrorAnswer] = {
         text="The app's owner cluster stopped responding.",
     ),
     # The host that rejected the request did not process it (contract 4.8).
-    Reason.OWNER_UNCLEAR: ErrorAnswer(
+    Reason.OWNER_MISMATCH: ErrorAnswer(
         status=503,
         phrase="Service Unavailable",
         fault=_P,
@@ -575,9 +575,9 @@ ANSWERS: dict[Reason, ErrorAnswer] = {
 
 REFUSED_MESSAGE: dict[int, Reason] = {
     400: Reason.BAD_REQUEST,
-    414: Reason.TARGET_TOO_LONG,
+    414: Reason.URI_TOO_LONG,
     417: Reason.EXPECTATION_FAILED,
-    431: Reason.HEAD_TOO_LARGE,
+    431: Reason.HEADERS_TOO_LARGE,
     505: Reason.VERSION_NOT_SUPPORTED,
 }
 """Maps the status of a message that the HTTP parser rejected to the error reason."""
@@ -642,10 +642,10 @@ def members_of_models(
 
 _KINDS = {401: "authentication_error", 403: "permission_error", 429: "rate_limit_error"}
 _LLM_TEXTS = {
-    Reason.BAD_CALL: "Invalid request.",
+    Reason.INVALID_REQUEST_BODY: "Invalid request.",
     Reason.BODY_TOO_LARGE: "The request body is too large.",
-    Reason.COMPRESSED_CALL: "Compressed requests are not supported.",
-    Reason.COUNTERS_UNAVAILABLE: "Token budgets cannot be checked right now; retry shortly.",
+    Reason.COMPRESSED_BODY: "Compressed requests are not supported.",
+    Reason.REDIS_UNAVAILABLE: "Token budgets cannot be checked right now; retry shortly.",
     Reason.MODEL_NOT_FOUND: "The model does not exist, or you do not have access to it.",
     Reason.NO_UPSTREAM: "No server is available for this model.",
     Reason.NOT_ALLOWED: "Permission denied.",

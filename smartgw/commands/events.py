@@ -57,7 +57,7 @@ def _show(
         for event in gateway.get("events", ()):
             last[gateway["endpoint"]] = event["number"]
             # Each gateway also reports changes made through other gateways, so skip duplicates.
-            if len(gateways) == 1 or event["kind"] != "elsewhere":
+            if len(gateways) == 1 or event["kind"] != "replicated_change":
                 events.append({**event, "gateway": gateway["endpoint"]})
     for event in sorted(events, key=lambda event: str(event["time"])):
         if as_json:

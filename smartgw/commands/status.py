@@ -164,7 +164,7 @@ def head(status: Mapping[str, Any]) -> Iterable[str]:
         }
         facts = [plural(traffic[key], word) for key, word in words.items() if key in traffic]
         yield from _fact("traffic", [*facts, *_counts(traffic.get("by_status", {}))])
-        if own := _counts(traffic.get("own_errors", {})):
+        if own := _counts(traffic.get("gateway_errors", {})):
             yield from _fact("errors", own)
     tunnels = status.get("tunnels", {})
     if any(tunnels.values()):

@@ -174,7 +174,9 @@ class Explanation:
 
     def _admit(self, exchange: Exchange) -> bool:
         assert exchange.vhost is not None
-        reason = self._filters.bars(exchange.vhost, exchange.tenant, self._proxy.counters.in_flight)
+        reason = self._filters.bars(
+            exchange.vhost, exchange.tenant, self._proxy.counters.requests_in_flight
+        )
         if reason is None:
             self._recorder.step("admit", "the gateway is not overloaded")
         else:
@@ -186,7 +188,7 @@ class Explanation:
         reason = self._filters.choose(exchange)
         if reason is not None:
             self._recorder.refuse("route", reason, exchange.detail)
-        if reason in (Reason.NO_ROUTE, Reason.NO_METHOD):
+        if reason in (Reason.NO_ROUTE, Reason.ROUTE_METHOD_NOT_ALLOWED):
             self._list_routes(exchange.vhost)
         return reason is None
 

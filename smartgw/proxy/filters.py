@@ -255,7 +255,7 @@ class Filters:
         named = snapshot.lookup(exchange.hostname) if self.understand(exchange) else None
         found = edge.scoped(exchange.request, named, snapshot)
         if found is None:
-            return Reason.NO_SCOPE if snapshot.complete else Reason.NOT_READY
+            return Reason.APP_NOT_SPECIFIED if snapshot.complete else Reason.NOT_READY
         vhost, exchange.request = found
         return self._enter(exchange, vhost)
 
@@ -329,12 +329,12 @@ class Filters:
             return FilterAction.ANSWER
         vhost = exchange.vhost
         assert vhost is not None
-        reason = self.bars(vhost, exchange.tenant, self._counters.in_flight - 1)
+        reason = self.bars(vhost, exchange.tenant, self._counters.requests_in_flight - 1)
         if reason is None:
             self._in_flight.add(exchange.tenant, vhost.app_id)
             exchange.admitted = True
         elif reason is Reason.OVERLOADED:
-            others = self._counters.in_flight - 1
+            others = self._counters.requests_in_flight - 1
             exchange.reached = self._reached_limit(vhost, exchange.tenant, others)
         elif reason is Reason.NOT_READY:
             exchange.detail = "The app's record cannot be read by this version of the gateway."
@@ -371,7 +371,7 @@ class Filters:
         upgraded = self._handler.upgraded.get(tenant, 0)
         held = self._in_flight.of_tenant(tenant) + upgraded
         # `relays` leaves out connections that are closing, which `upgraded` still counts.
-        active = others + max(counters.relays, upgraded)
+        active = others + max(counters.upgraded_connections, upgraded)
         upstreams = min(active, counters.upstream_connections + pools.dialing)
         # With HTTP/2, many requests share one client connection.
         clients = min(active, counters.connections)

@@ -73,7 +73,7 @@ _SECTION_SAMPLES: Final = 8
 _NO_RESPONSE: Final = frozenset(
     (
         Reason.UPSTREAM_TIMEOUT.value,
-        Reason.UPSTREAM_SILENT.value,
+        Reason.UPSTREAM_UNRESPONSIVE.value,
         Reason.UPSTREAM_RESET.value,
         Reason.UPSTREAM_MALFORMED.value,
     )

@@ -56,7 +56,7 @@ _OF_PROBES: Final = frozenset((Reason.RESERVED_PATH, Reason.UNKNOWN_HOST, Reason
 """What a probe would be refused with (16.18). An outdated gateway may not know its hostname."""
 _HOST_UNREACHABLE: Final = NO_HOST - {Reason.SATURATED} | {
     Reason.PEER_UNREACHABLE,
-    Reason.OWNER_UNCLEAR,
+    Reason.OWNER_MISMATCH,
 }
 """Reasons which mean that the host of a pinned call cannot be reached (13.25)."""
 _PROBE_LINES: Final = (b"Content-Type: application/json", b"Cache-Control: no-store")
@@ -123,7 +123,7 @@ class Proxy(ExchangeHandler):
     # ---- a request comes ----
 
     def accept(self, exchange: Exchange) -> None:
-        self.counters.in_flight += 1
+        self.counters.requests_in_flight += 1
         self._filter(exchange, 0)
 
     def _filter(self, exchange: Exchange, number: int) -> None:
@@ -185,7 +185,7 @@ class Proxy(ExchangeHandler):
         self.refuse(exchange, reason)
 
     def turn_away(self, exchange: Exchange, reason: Reason, detail: str) -> None:
-        self.counters.in_flight += 1
+        self.counters.requests_in_flight += 1
         if exchange.request.method:
             self.filters.identify(exchange)
             self.filters.understand(exchange)
@@ -478,7 +478,7 @@ class Proxy(ExchangeHandler):
             if exchange.subprotocol and headers.first_value(head.lines, SUBPROTOCOLS) is None:
                 # Browsers take an answer that chooses none for a refusal.
                 head.lines.append(b"Sec-WebSocket-Protocol: " + exchange.subprotocol)
-            self.counters.upgrades += 1
+            self.counters.websocket_upgrades += 1
             exchange.downstream.upgrade(exchange, head, stream)
             self.settle(exchange)
 
@@ -636,15 +636,15 @@ class Proxy(ExchangeHandler):
 
     def _count(self, exchange: Exchange, duration: float) -> None:
         counters = self.counters
-        counters.in_flight -= 1
+        counters.requests_in_flight -= 1
         counters.requests[exchange.status // 100] += 1
         counters.duration.observe(duration)
-        counters.received += exchange.received
-        counters.sent += exchange.sent_bytes
+        counters.request_body_bytes += exchange.received
+        counters.response_body_bytes += exchange.sent_bytes
         if exchange.side is not None:
             exchange.side.count(exchange.side.keys, exchange.status, exchange.reason)
         if exchange.reason is not None:
-            counters.own_errors[exchange.reason] += 1
+            counters.gateway_errors[exchange.reason] += 1
             counters.refused[exchange.status // 100] += 1
 
     # ---- errors of our own code ----

@@ -148,9 +148,9 @@ class Router:
             self.failover.budget(vhost.app_id).count(exchange.started)
         if mark is not None:
             # A forwarded request is served in this cluster, within its remaining time (5.3).
-            self._counters.forwards_received[mark.kind] += 1
+            self._counters.peer_requests_received[mark.kind] += 1
             if view.epoch != mark.epoch:
-                self._counters.epochs_differed += 1
+                self._counters.directory_epoch_mismatches += 1
             exchange.wait_for(mark.remaining_ms / 1000)
             if vhost.app_id != mark.app_id:
                 # The app that the client called is charged, and another app's hosts serve it.
@@ -247,7 +247,7 @@ class Router:
                 assert attempt is not None
                 peer = None if self.peers is None else self.peers.link(attempt.cluster)
                 if peer is not None:
-                    self._counters.forwards[exchange.forward] += 1
+                    self._counters.peer_requests_sent[exchange.forward] += 1
                     self._assign(exchange, peer.for_app(exchange.app_id, exchange.request))
                     return
                 reason = Reason.UPSTREAM_REFUSED
@@ -472,7 +472,7 @@ class Router:
         attempts = exchange.track_attempts()
         attempts.tried = attempts.tried_and(pool)
         attempts.failure = attempts.failure or reason
-        self._counters.attempts_failed += 1
+        self._counters.upstream_attempt_failures += 1
 
     def not_begun(self, exchange: Exchange) -> None:
         """Retry a request that the host has certainly not processed (RFC 9113 8.7).
@@ -575,7 +575,7 @@ class Router:
             exchange.mark is not None or self._has_next_cluster(exchange, now)
         ):
             pool.failed(exchange.app_id)
-            self.failed(exchange, Reason.UPSTREAM_SILENT)
+            self.failed(exchange, Reason.UPSTREAM_UNRESPONSIVE)
 
     def _poll_for_host(self, exchange: Exchange) -> None:
         # Another cluster may have got the request in the meantime.
@@ -652,7 +652,7 @@ class Router:
             if limit is not None and plan.attempt is not None:
                 exchange.detail = f"in cluster {plan.attempt.cluster}, {limit.detail}"
         if report.other_epoch:
-            self._counters.epochs_differed += 1
+            self._counters.directory_epoch_mismatches += 1
         if reason is None:
             outcome = Outcome.FAILED if head.status >= 500 else Outcome.ANSWERED
             if plan.then(outcome) is not NextAction.NEXT or exchange.began:
@@ -699,7 +699,7 @@ class Router:
             if siblings is not None and self.may_retry(exchange, Failure.UNPROCESSED):
                 self.resend(exchange, siblings)
                 return True
-        silent = reason is Reason.UPSTREAM_SILENT
+        silent = reason is Reason.UPSTREAM_UNRESPONSIVE
         if self._has_next_upstream(exchange) and (
             reason in NOBODY
             or (silent and self.take_retry(exchange, Failure.SILENT, exchange.app_id))
@@ -710,13 +710,13 @@ class Router:
 
     def _misplaced(self, exchange: Exchange) -> None:
         """Handle a refusal by a local host because another cluster owns the app (contract 4.8)."""
-        self._counters.misplaced += 1
+        self._counters.misdirected_writes += 1
         allowed = self.may_retry(exchange, Failure.NOT_SERVED)
         _refund_attempt(exchange)
         self.cancel_attempt(exchange)
         plan = self._failover_plan(exchange) if allowed else None
         if plan is None:
-            self._handler.give_up(exchange, Reason.OWNER_UNCLEAR)
+            self._handler.give_up(exchange, Reason.OWNER_MISMATCH)
             return
         if self.ask_for_clusters is not None:
             self.ask_for_clusters()
@@ -735,7 +735,7 @@ class Router:
         elif polls_left:
             self._poll_later(exchange, self._poll_for_owner, polls_left - 1)
         else:
-            self._handler.give_up(exchange, Reason.OWNER_UNCLEAR)
+            self._handler.give_up(exchange, Reason.OWNER_MISMATCH)
 
     def remember(self, exchange: Exchange, status: int, lines: list[bytes]) -> None:
         """Add the sticky session headers to a host's response (contract 3.7).
@@ -776,7 +776,7 @@ class Router:
         return self.may_retry(exchange, Failure.NOT_SERVED)
 
     def _pass_on(self, exchange: Exchange) -> None:
-        self._counters.passed_on += 1
+        self._counters.upstream_fallbacks += 1
         self.leave_upstream(exchange)
 
     def leave_upstream(self, exchange: Exchange) -> None:
@@ -893,7 +893,7 @@ class Router:
             return
         if plan.end(outcome, self._loop.time(), spoke=peer_replied):
             assert plan.attempt is not None
-            self._counters.peers_set_aside += 1
+            self._counters.peer_circuit_opens += 1
             _log.warning("cluster %s keeps failing and is set aside", plan.attempt.cluster)
 
 

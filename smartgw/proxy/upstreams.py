@@ -45,7 +45,7 @@ def prepare(exchange: Exchange, routed: Routed) -> Reason | None:
     else:
         route = found.route
         if route.strip_path and routed.target is None and not _announce_prefix(exchange, routed):
-            return Reason.HEAD_TOO_LARGE
+            return Reason.HEADERS_TOO_LARGE
         routed.target = target_of(exchange, routed)
         if len(route.to) == 1:
             routed.left = [route.to[0][0]]

@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterable, Iterator
 
 from smartgw.base.settings.core import Settings
 from smartgw.base.telemetry.problem import PartFault, Subject, SubjectKind
-from smartgw.state.problems import BUCKET_LOST, BUS_DOWN
+from smartgw.state.problems import BUCKET_LOST, NATS_DOWN
 from smartgw_hosts.bus.client import Bus
 
 _RECOVERY_SECONDS = 15.0
@@ -40,8 +40,8 @@ def outage(bus: Bus, hosts: int) -> Iterator[PartFault]:
     refused = all("refused" in fault or "Connect call failed" in fault for fault in faults)
     why = "refused" if refused else "; ".join(sorted(faults))
     facts = {"why": why, "addresses": ", ".join(addresses), "hosts": hosts}
-    subject = Subject(SubjectKind.BUS, ", ".join(sorted(addresses)))
-    yield PartFault(BUS_DOWN, facts, subject)
+    subject = Subject(SubjectKind.NATS, ", ".join(sorted(addresses)))
+    yield PartFault(NATS_DOWN, facts, subject)
 
 
 def bucket_faults(bus: Bus, faults: Iterable[PartFault]) -> Iterable[PartFault]:

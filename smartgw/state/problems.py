@@ -2,8 +2,8 @@
 
 from smartgw.base.telemetry.problem import ProblemType, Severity
 
-BUS_DOWN = ProblemType(
-    id="bus_down",
+NATS_DOWN = ProblemType(
+    id="nats_down",
     severity=Severity.CRITICAL,
     message="The bus is down: no connection to {addresses} ({why}).",
     effect="{hosts} known hosts serve on. New hosts and changes wait.",
@@ -23,8 +23,8 @@ DISK_FULL = ProblemType(
     effect="Nothing fails now. After a restart without the bus, the gateway would know less.",
     next="On the machine of {gateway}, see whether the disk is full: df -h",
 )
-NAMES_CONTESTED = ProblemType(
-    id="names_contested",
+HOSTNAME_CONFLICT = ProblemType(
+    id="hostname_conflict",
     severity=Severity.WARNING,
     message="{count} names are claimed by more than one app.",
     effect="The first app has them. The others are not served there.",
@@ -36,7 +36,7 @@ STATE_DOWN = ProblemType(
     message="The shared state cannot be followed: {why}.",
     effect="{effect}",
     next="{next}",
-    caused_by=(BUS_DOWN,),
+    caused_by=(NATS_DOWN,),
 )
 STATE_UNREADABLE = ProblemType(
     id="state_unreadable",
@@ -51,5 +51,5 @@ STATE_UNREPLICATED = ProblemType(
     message="The shared state is kept by {there} NATS servers, not {wanted}.",
     effect="If one more server fails, changes are refused.",
     next="On a gateway's machine: smartgw buckets set --replicas {wanted}",
-    caused_by=(BUS_DOWN,),
+    caused_by=(NATS_DOWN,),
 )

@@ -130,18 +130,30 @@ class FollowedState(ABC):
     def families(self) -> Iterable[Family]:
         """Return the metrics."""
         desired, counters, age = self.source.desired, self.source.counters, self.source.age
-        yield gauge("smartgw_state_records", "Records in force.", len(desired.records))
         yield gauge(
-            "smartgw_state_skipped", "Records that this version cannot read.", desired.skipped
+            "smartgw_state_records", "Records in the applied shared state.", len(desired.records)
         )
         yield gauge(
-            "smartgw_state_revision", "Revision of the last write in force.", desired.revision
+            "smartgw_state_unreadable_records",
+            "Shared state records that this version cannot read.",
+            desired.skipped,
         )
         yield gauge(
-            "smartgw_state_followed", "1 while the bucket is followed.", int(self.source.live)
+            "smartgw_state_revision",
+            "Revision of the last applied write to the shared state.",
+            desired.revision,
+        )
+        yield gauge(
+            "smartgw_state_watch_up",
+            "Whether the watch on the shared state bucket is active (1) or not (0).",
+            int(self.source.live),
         )
         if age is not None:
-            yield gauge("smartgw_state_age_seconds", "Maximum age of the shared state.", age)
+            yield gauge(
+                "smartgw_state_age_seconds",
+                "Upper bound on how stale the local copy of the shared state is.",
+                age,
+            )
         for name, text in _COUNTED.items():
             yield counter(f"smartgw_state_{name}_total", text, counters[name])
 
@@ -249,13 +261,13 @@ _NO_HOST = {
     "next": "Start nats-server with -js, or set trust.file.",
 }
 _COUNTED = {
-    "changes": "Applied changes of the shared state.",
-    "sweeps": "Full reads of the bucket.",
-    "healed": "Missed changes that a full read has found.",
-    "gaps": "Lost messages of the bucket.",
-    "writes": "Writes stored for this gateway.",
-    "conflicts": "Writes refused because of a concurrent one.",
-    "unavailable": "Writes that were not stored, or may not have been.",
+    "changes": "Shared state changes applied.",
+    "resyncs": "Full reads of the shared state bucket.",
+    "missed_changes": "Changes that the watch missed and a resync recovered.",
+    "watch_gaps": "Gaps detected in the watch on the shared state bucket.",
+    "writes": "Shared state writes committed by this gateway.",
+    "conflicts": "Shared state writes rejected because of a concurrent write.",
+    "write_failures": "Shared state writes that failed or whose result is unknown.",
 }
 
 

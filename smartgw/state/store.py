@@ -44,7 +44,12 @@ from smartgw.state.interface import (
 from smartgw.state.jetstream import JetStreamError
 from smartgw.state.keyvalue import AnswerLost, BusRequests, KeyValue
 from smartgw.state.kinds import Record, all_kinds, claims_of, encode, key_of, kind_at, subject_of
-from smartgw.state.problems import NAMES_CONTESTED, STATE_DOWN, STATE_UNREADABLE, STATE_UNREPLICATED
+from smartgw.state.problems import (
+    HOSTNAME_CONFLICT,
+    STATE_DOWN,
+    STATE_UNREADABLE,
+    STATE_UNREPLICATED,
+)
 from smartgw.state.tenant_queue import TenantQueue
 from smartgw.state.view import TURN, OnChange, StateCache
 from smartgw.state.watcher import BucketFollower, Lost, bucket_lost
@@ -129,7 +134,7 @@ class Store:
         self._turns: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
         self._tenants = TenantQueue()
         self._write_fault = ""
-        self._counters = dict.fromkeys(("writes", "conflicts", "unavailable"), 0)
+        self._counters = dict.fromkeys(("writes", "conflicts", "write_failures"), 0)
 
     def restore(self, desired: Desired, at: float) -> None:
         """Apply a state from disk, saved `at` Unix seconds. Call it before `start`."""
@@ -219,7 +224,7 @@ class Store:
             facts = {"count": desired.skipped, "records": some + more}
             yield PartFault(STATE_UNREADABLE, facts)
         if desired.contested:
-            yield PartFault(NAMES_CONTESTED, {"count": desired.contested})
+            yield PartFault(HOSTNAME_CONFLICT, {"count": desired.contested})
         if bucket is not None and bucket.replicas < self._replicas:
             facts = {"there": bucket.replicas, "wanted": self._replicas, "bucket": self._name}
             yield PartFault(STATE_UNREPLICATED, facts)
@@ -282,7 +287,7 @@ class Store:
             self._counters["conflicts"] += 1
             raise
         except (StateUnavailable, TimeoutError, Lost, BusAway, JetStreamError) as error:
-            self._counters["unavailable"] += 1
+            self._counters["write_failures"] += 1
             reason = str(error) or f"not within {LONGEST:g} s"
             # The follower reports a lost bucket, and stops doing so once it is restored.
             self._write_fault = "" if self._follower.needs_restore else reason

@@ -60,7 +60,7 @@ class StateCache:
         self.desired = Desired()
         self.loaded = False
         self.news = asyncio.Event()
-        self.counters: dict[str, int] = dict.fromkeys(("changes", "healed"), 0)
+        self.counters: dict[str, int] = dict.fromkeys(("changes", "missed_changes"), 0)
         self._on_change = on_change
         self._on_loaded = on_loaded
         self._behind = behind
@@ -174,7 +174,7 @@ class StateCache:
         if self.replaced:
             return  # in force as a whole, at its end
         if swept and entry.revision <= self._told and not gone:
-            self.counters["healed"] += 1
+            self.counters["missed_changes"] += 1
             self._log(logging.WARNING, "healed", "state: a change that was missed was found")
         if self._flushing is None:
             self._since = time.monotonic()
@@ -194,7 +194,7 @@ class StateCache:
         for key in missed:
             self._draft.forget(key, sweep)
         if not sweep.replace:
-            self.counters["healed"] += len(missed)
+            self.counters["missed_changes"] += len(missed)
         self._bucket = sweep.bucket
         # The last write may be a deletion that has expired.
         self._told = self._revision = max(self._revision, sweep.floor)

@@ -69,7 +69,7 @@ class BucketLost(Lost):
 
 def bucket_lost(bucket: str, why: str, effect: str) -> PartFault:
     """Return the problem of a bucket that has to be restored."""
-    subject = Subject(SubjectKind.BUS, bucket)
+    subject = Subject(SubjectKind.NATS, bucket)
     return PartFault(BUCKET_LOST, {"why": why, "effect": effect}, subject)
 
 
@@ -210,7 +210,7 @@ class BucketFollower:
         self.fault = "the bucket has not been read yet"
         self.lost_at: float | None = None
         self.bucket: Bucket | None = None
-        self.counters: dict[str, int] = dict.fromkeys(("sessions", "sweeps", "gaps"), 0)
+        self.counters: dict[str, int] = dict.fromkeys(("sessions", "resyncs", "watch_gaps"), 0)
         bus.follow(f"{self._inbox}.*", self._delivered, 2 * FIRST_WINDOW)
 
     @property
@@ -384,7 +384,7 @@ class BucketFollower:
             self._sweep = None
             self._taker.abandon()
             raise
-        self.counters["sweeps"] += 1
+        self.counters["resyncs"] += 1
         if sweep.rewound:
             _log.warning("state: the bucket %s went back to an earlier state", self._name)
             await self._read_all(replace=True)
@@ -452,7 +452,7 @@ class BucketFollower:
         else:
             fault = str(error)
         if isinstance(error, Gap):
-            self.counters["gaps"] += 1
+            self.counters["watch_gaps"] += 1
         if not self.fault:
             self.lost_at = time.monotonic()
         self.fault = fault

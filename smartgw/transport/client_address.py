@@ -240,9 +240,9 @@ class ForwardVerifier:
             value=asked, ring=ring, link_nonce=nonce, now_ms=self._now_ms(), kept=kept
         )
         if isinstance(answer, TokenFault):
-            self._counters.links_refused[answer] += 1
+            self._counters.peer_connections_rejected[answer] += 1
             return None
-        self._counters.links_accepted += 1
+        self._counters.peer_connections_accepted += 1
         return LinkEnd(answer[0], nonce), answer[1]
 
     def judge(self, link: LinkEnd | None, request: RequestHead, sent: bytes) -> ForwardToken | None:
@@ -252,9 +252,9 @@ class ForwardVerifier:
         """
         found: ForwardToken | TokenFault
         if link is None or self.ring is None:
-            found = TokenFault.NO_LINK
+            found = TokenFault.NO_PEER_CONNECTION
         elif _COMMA in sent:
-            found = TokenFault.SEVERAL
+            found = TokenFault.MULTIPLE_TOKENS
         else:
             found = verify(
                 value=sent,
@@ -267,11 +267,11 @@ class ForwardVerifier:
                 now_ms=self._now_ms(),
             )
         if isinstance(found, TokenFault):
-            self._counters.marks_refused[found] += 1
+            self._counters.forward_tokens_rejected[found] += 1
             return None
         assert link is not None
         link.counter = found.counter
-        self._counters.marks += 1
+        self._counters.forward_tokens_accepted += 1
         return found
 
     def _now_ms(self) -> int:

@@ -148,12 +148,12 @@ def run(pace: Pace, folder: Path, guard: ProcessGuard, cores: Cores) -> Cost:
     def grown(name: str) -> float:
         return after[name] - before[name]
 
-    requests = grown("smartgw_store_checks_total")
+    requests = grown("smartgw_redis_checks_total")
     return Cost(
         memory=memory,
         shared=_row(rows, "smartgw_valkey") - _row(rows, "smartgw") + memory,
         store=used / requests * 1e6,
-        trips=grown("smartgw_store_trips_total") / requests,
+        trips=grown("smartgw_redis_round_trips_total") / requests,
     )
 
 

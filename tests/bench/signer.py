@@ -191,7 +191,7 @@ class Crowd:
         """Announce all and wait until the gateway routes to all. Raises RuntimeError."""
         healthy, announced, progress = 0, 0, time.monotonic()
         # The gateway listens for clients before it listens to the bus.
-        while not await self._metric("smartgw_bus_connected"):  # noqa: ASYNC110
+        while not await self._metric("smartgw_nats_connected"):  # noqa: ASYNC110
             await asyncio.sleep(0.1)
         while healthy < len(self._identities):
             most = min(healthy + AT_ONCE, len(self._identities))

@@ -764,7 +764,7 @@ class AccessConfig(Section):
     stale: Seconds = Field(
         default=86_400.0,
         description="Seconds without the shared state after which such apps get 503 "
-        "`access_unknown`. Until then the last known keys and rules count.",
+        "`access_policy_stale`. Until then the last known keys and rules count.",
     )
 
 

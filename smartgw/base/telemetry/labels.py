@@ -13,12 +13,12 @@ class TokenKind(StrEnum):
 class TokenFault(StrEnum):
     """Why a forward token was rejected (contract 4.5)."""
 
-    SEVERAL = "several"
-    NO_LINK = "no_link"
+    MULTIPLE_TOKENS = "multiple_tokens"
+    NO_PEER_CONNECTION = "no_peer_connection"
     MALFORMED = "malformed"
     UNKNOWN_KEY = "unknown_key"
-    BAD_TAG = "bad_tag"
-    OTHER_AUDIENCE = "other_audience"
+    BAD_MAC = "bad_mac"
+    WRONG_AUDIENCE = "wrong_audience"
     STALE = "stale"
     REPLAYED = "replayed"
 

@@ -17,9 +17,9 @@ class RequestOutcome(StrEnum):
     """The app responded with a 5xx status."""
     CLIENT_ERROR = "client_error"
     UNAUTHORIZED = "unauthorized"
-    UNKNOWN = "unknown"
+    NOT_FOUND = "not_found"
     """The hostname or the model is unknown."""
-    LIMITED = "limited"
+    RATE_LIMITED = "rate_limited"
     """The caller exceeded its rate limit or budget."""
     SHED = "shed"
     """The gateway or the hosts are overloaded."""
@@ -28,7 +28,7 @@ class RequestOutcome(StrEnum):
     TIMED_OUT = "timed_out"
     CANCELLED = "cancelled"
     """The client disconnected or stopped reading the response."""
-    OFF = "off"
+    DISABLED = "disabled"
     NOT_READY = "not_ready"
     """The gateway lacks the data that it needs to handle the request."""
 
@@ -37,43 +37,43 @@ _REASONS: Final = {
     RequestOutcome.CLIENT_ERROR: (
         Reason.BAD_REQUEST,
         Reason.BAD_HOSTNAME,
-        Reason.TARGET_TOO_LONG,
-        Reason.HEAD_TOO_LARGE,
+        Reason.URI_TOO_LONG,
+        Reason.HEADERS_TOO_LARGE,
         Reason.EXPECTATION_FAILED,
         Reason.VERSION_NOT_SUPPORTED,
         Reason.METHOD_NOT_ALLOWED,
         Reason.REQUEST_TIMEOUT,
         Reason.MISDIRECTED,
-        Reason.NO_SCOPE,
+        Reason.APP_NOT_SPECIFIED,
         Reason.RESERVED_PATH,
         Reason.NO_ROUTE,
-        Reason.NO_METHOD,
+        Reason.ROUTE_METHOD_NOT_ALLOWED,
         Reason.AMBIGUOUS_PATH,
         Reason.BODY_TOO_LARGE,
-        Reason.BAD_CALL,
+        Reason.INVALID_REQUEST_BODY,
         Reason.OVER_BUDGET,
         Reason.UNKNOWN_OPERATION,
-        Reason.COMPRESSED_CALL,
+        Reason.COMPRESSED_BODY,
     ),
     RequestOutcome.UNAUTHORIZED: (
         Reason.UNAUTHORIZED,
         Reason.CREDENTIAL_EXPIRED,
         Reason.CREDENTIAL_REVOKED,
         Reason.NOT_ALLOWED,
-        Reason.ADDRESS_REFUSED,
+        Reason.IP_DENIED,
         Reason.PASSWORD_REQUIRED,
     ),
-    RequestOutcome.UNKNOWN: (
+    RequestOutcome.NOT_FOUND: (
         Reason.UNKNOWN_HOST,
         Reason.MODEL_NOT_FOUND,
         Reason.RESPONSE_NOT_FOUND,
     ),
-    RequestOutcome.LIMITED: (Reason.RATE_LIMITED,),
+    RequestOutcome.RATE_LIMITED: (Reason.RATE_LIMITED,),
     RequestOutcome.SHED: (Reason.OVERLOADED, Reason.SATURATED),
     RequestOutcome.NO_CAPACITY: (Reason.NO_UPSTREAM, Reason.RESPONSE_UNAVAILABLE),
     RequestOutcome.FAILED: (
         Reason.UPSTREAM_REFUSED,
-        Reason.UPSTREAM_UNPROVEN,
+        Reason.UPSTREAM_UNVERIFIED,
         Reason.UPSTREAM_RESET,
         Reason.UPSTREAM_MALFORMED,
         Reason.UPGRADE_FAILED,
@@ -81,28 +81,28 @@ _REASONS: Final = {
         Reason.PEER_UNREACHABLE,
         Reason.PEER_RESET,
         Reason.PEER_MALFORMED,
-        Reason.OWNER_UNCLEAR,
+        Reason.OWNER_MISMATCH,
         Reason.FORWARD_REFUSED,
         Reason.LOOP_DETECTED,
         Reason.AUTH_UNAVAILABLE,
         Reason.PLUGIN_FAILED,
         Reason.INTERNAL_ERROR,
-        Reason.PLUGIN_HEAD_TOO_LARGE,
+        Reason.PLUGIN_HEADERS_TOO_LARGE,
     ),
     RequestOutcome.TIMED_OUT: (
         Reason.CONNECT_TIMEOUT,
         Reason.UPSTREAM_TIMEOUT,
-        Reason.UPSTREAM_SILENT,
+        Reason.UPSTREAM_UNRESPONSIVE,
         Reason.PEER_TIMEOUT,
-        Reason.PEER_SILENT,
+        Reason.PEER_UNRESPONSIVE,
     ),
     RequestOutcome.CANCELLED: (Reason.CLIENT_STALLED,),
-    RequestOutcome.OFF: (Reason.APP_SUSPENDED, Reason.APP_RETIRED),
+    RequestOutcome.DISABLED: (Reason.APP_SUSPENDED, Reason.APP_RETIRED),
     RequestOutcome.NOT_READY: (
         Reason.NOT_READY,
-        Reason.COUNTERS_UNAVAILABLE,
+        Reason.REDIS_UNAVAILABLE,
         Reason.ISSUER_UNAVAILABLE,
-        Reason.ACCESS_UNKNOWN,
+        Reason.ACCESS_POLICY_STALE,
     ),
     RequestOutcome.SERVED: (Reason.HTTPS_REQUIRED,),
 }
@@ -125,7 +125,7 @@ def outcome_of(status: int, reason: str | None) -> RequestOutcome:
 def totals(counters: "Counters") -> dict[str, int]:
     """Return the number of finished requests by outcome."""
     found = dict.fromkeys(map(str, RequestOutcome), 0)
-    for reason, count in counters.own_errors.items():
+    for reason, count in counters.gateway_errors.items():
         found[OF_REASON[reason]] += count
     for digit, (count, refused) in enumerate(zip(counters.requests, counters.refused, strict=True)):
         found[outcome_of(100 * digit, None)] += count - refused

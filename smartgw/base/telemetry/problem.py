@@ -36,15 +36,15 @@ class SubjectKind(StrEnum):
     """Common kinds of subjects. A feature may use any other string."""
 
     APP = "app"
-    BUS = "bus"
+    NATS = "nats"
     CLUSTER = "cluster"
     DOMAIN = "domain"
     GATEWAY = "gateway"
     HOST = "host"
-    STORE = "store"
+    REDIS = "redis"
 
 
-OF_THE_GATEWAY: Final = frozenset({SubjectKind.GATEWAY, SubjectKind.BUS, SubjectKind.STORE})
+OF_THE_GATEWAY: Final = frozenset({SubjectKind.GATEWAY, SubjectKind.NATS, SubjectKind.REDIS})
 """Subjects that the unauthenticated `/readyz` may reveal: never apps, domains or clients (17.1)."""
 _OF_ALL_APPS: Final = OF_THE_GATEWAY | {SubjectKind.CLUSTER}
 

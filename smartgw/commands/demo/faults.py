@@ -99,12 +99,12 @@ def _text(folder: Path) -> str:
 # ---- the faults ----
 
 
-def _bus_down(demo: BrokenDemo) -> AbstractContextManager[None]:
+def _nats_down(demo: BrokenDemo) -> AbstractContextManager[None]:
     """Kill the NATS servers."""
     return demo.without(*(cluster["pids"]["nats"] for cluster in demo.clusters))
 
 
-def _limiter_down(demo: BrokenDemo) -> AbstractContextManager[None]:
+def _redis_down(demo: BrokenDemo) -> AbstractContextManager[None]:
     """Kill one cluster's Valkey server."""
     return demo.without(demo.first["pids"]["valkey"])
 
@@ -116,7 +116,7 @@ def _cluster_unreachable(demo: BrokenDemo) -> AbstractContextManager[None]:
 
 
 @contextmanager
-def _host_unproven(demo: BrokenDemo) -> Iterator[None]:
+def _host_unverified(demo: BrokenDemo) -> Iterator[None]:
     """Kill a host and let another program take over its port."""
     host, pid = list(demo.owner["pids"]["hosts"].items())[-1]
     address = str(demo.call("GET", f"/api/v3/hosts/{host}", at=demo.owner)["address"])
@@ -152,7 +152,7 @@ def _listen(port: int) -> ThreadingHTTPServer:
 
 
 @contextmanager
-def _clients_limited(demo: BrokenDemo) -> Iterator[None]:
+def _clients_rate_limited(demo: BrokenDemo) -> Iterator[None]:
     """Send more requests from one address than its limit allows."""
     refused = threading.Event()
     with contextlib.ExitStack() as stack:
@@ -253,7 +253,7 @@ def _certificate_expiring(demo: BrokenDemo) -> Iterator[None]:
 
 
 @contextmanager
-def _domain_unproven(demo: BrokenDemo) -> Iterator[None]:
+def _domain_unverified(demo: BrokenDemo) -> Iterator[None]:
     """Claim a domain, but publish its TXT record under the wrong name."""
     domain = "www.example.test"
     claim = f"/api/v3/apps/{demo.app['app_id']}/domains/{domain}"
@@ -291,13 +291,13 @@ def _hostname_shadowed(demo: BrokenDemo) -> Iterator[None]:
 
 
 FAULTS: Final[Mapping[str, Callable[[BrokenDemo], AbstractContextManager[None]]]] = {
-    "bus_down": _bus_down,
-    "host_unproven": _host_unproven,
+    "nats_down": _nats_down,
+    "host_unverified": _host_unverified,
     "cluster_unreachable": _cluster_unreachable,
-    "limiter_down": _limiter_down,
-    "clients_limited": _clients_limited,
+    "redis_down": _redis_down,
+    "clients_rate_limited": _clients_rate_limited,
     "certificate_expiring": _certificate_expiring,
-    "domain_unproven": _domain_unproven,
+    "domain_unverified": _domain_unverified,
     "app_slow": _app_slow,
     "config_rejected": _config_rejected,
     "hostname_shadowed": _hostname_shadowed,

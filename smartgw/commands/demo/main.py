@@ -59,7 +59,7 @@ keys, configurations, logs and demo.json are in the folder.
 examples:
   smartgw demo
   smartgw demo --clusters 1 --hosts 3 --port 8088
-  smartgw demo --inject-fault bus_down            beside a running demo
+  smartgw demo --inject-fault nats_down            beside a running demo
 """
 
 DOMAIN = "shop.example.test"
@@ -165,7 +165,7 @@ class Running:
             False if the gateway does not accept writes yet.
         """
         cluster = self.clusters[0]
-        if not _is_set(cluster, b"smartgw_state_followed"):
+        if not _is_set(cluster, b"smartgw_state_watch_up"):
             return False
         gateway = ApiEndpoint(cluster.internal, self.tokens["service"])
         enrolled = {"key": fresh_key(cluster.seed(LAPTOP)).text, "apps": [LAPTOP_APP]}
@@ -301,7 +301,7 @@ def _is_set(cluster: ClusterLayout, gauge: bytes) -> bool:
 
 def _listens(cluster: ClusterLayout) -> bool:
     """Return whether the gateway is connected to NATS."""
-    return _is_set(cluster, b"smartgw_bus_connected")
+    return _is_set(cluster, b"smartgw_nats_connected")
 
 
 def _ready(cluster: ClusterLayout) -> bool:

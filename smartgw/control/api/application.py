@@ -168,13 +168,13 @@ def _no_foreign_page(host: str, origins: Callable[[], Collection[str]]) -> Middl
             if name not in named and not is_address(name):
                 raise ApiError(
                     403,
-                    "foreign_host",
+                    "host_not_allowed",
                     "use an IP address or localhost to reach the internal listener",
                 )
         own = {f"http://{value.lower()}" for value in hosts}
         if {*request.headers.getall("Origin", ())} - own - {*origins()}:
             message = "the internal listener does not accept cross-origin requests"
-            raise ApiError(403, "foreign_origin", message)
+            raise ApiError(403, "origin_not_allowed", message)
         return await handler(request)
 
     return no_foreign_page

@@ -119,7 +119,7 @@ class Metering:
         else:
             message = "nobody can say now how much of your budgets is used; nothing was answered"
             fields = {"Retry-After": "1"}
-            raise ApiError(503, "counters_unavailable", message, fields=fields)
+            raise ApiError(503, "redis_unavailable", message, fields=fields)
 
     async def note(self, request: web.Request) -> None:
         """Charge one unit for a request without a question. Raises ApiError with 429."""

@@ -118,7 +118,7 @@ class ListedEvent(Model):
 
     number: int = Field(examples=[1766534400000], description="It rises with each event.")
     time: Time
-    kind: Literal["change", "clusters", "elsewhere", "gateway", "host", "problem"]
+    kind: Literal["change", "clusters", "replicated_change", "gateway", "host", "problem"]
     text: str = Field(examples=["shop-1, shop-2: healthy (verified)"])
 
 
@@ -539,18 +539,20 @@ class Observed(Endpoints, tag="health"):
     def _common_families(self) -> Iterable[Family]:
         readiness = self._gateway.readiness.check()
         yield metrics.gauge(
-            "smartgw_ready", "1 when the gateway is ready for traffic.", int(readiness.ready)
+            "smartgw_ready",
+            "Whether the gateway is ready for traffic (1) or not (0).",
+            int(readiness.ready),
         )
         usage = resource.getrusage(resource.RUSAGE_SELF)
         yield Family(
             "process_cpu_seconds_total",
-            "CPU time of this process, user and system.",
+            "User and system CPU time used by this process.",
             "counter",
             {(): usage.ru_utime + usage.ru_stime},
         )
         yield metrics.gauge(
             "process_max_resident_memory_bytes",
-            "Largest resident memory of this process.",
+            "Peak resident memory of this process.",
             usage.ru_maxrss * 1024,
         )
         present = (
@@ -562,7 +564,7 @@ class Observed(Endpoints, tag="health"):
         counts.update((problem.id, problem.severity) for problem in present)
         yield Family(
             "smartgw_problems",
-            "Present problems of this gateway.",
+            "Active problems on this gateway.",
             "gauge",
             {
                 (("id", kind), ("severity", severity.value)): count
@@ -570,15 +572,19 @@ class Observed(Endpoints, tag="health"):
             },
         )
         yield metrics.by_label(
-            "smartgw_api_refused_total",
-            "Credentials that the API refused.",
+            "smartgw_api_auth_failures_total",
+            "API requests whose credentials were rejected.",
             "reason",
             {reason.value: count for reason, count in self._gateway.credentials.refused.items()},
         )
         yield metrics.counter(
-            "smartgw_audit_lines_total", "Lines written.", self._gateway.audit.written
+            "smartgw_audit_log_lines_total", "Audit log lines written.", self._gateway.audit.written
         )
-        yield metrics.counter("smartgw_audit_lost_total", "Lines lost.", self._gateway.audit.lost)
+        yield metrics.counter(
+            "smartgw_audit_log_dropped_total",
+            "Audit log lines that could not be written.",
+            self._gateway.audit.lost,
+        )
 
 
 class ProblemsApi(Endpoints, tag="gateway"):

@@ -99,7 +99,7 @@ class ChangeLog:
         """Record a change that was made at another gateway. `size` is that of its message."""
         self._keep(change, size)
         what = f"{change.action} by {change.author} at {change.gateway}"
-        self.events.note(EventKind.ELSEWHERE, change.subject, what)
+        self.events.note(EventKind.REPLICATED_CHANGE, change.subject, what)
 
     def add_past(self, changes: Sequence[ReportedChange]) -> None:
         """Add those of some earlier changes that were not heard of."""

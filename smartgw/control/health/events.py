@@ -12,11 +12,11 @@ SHOWN: Final = 5
 
 
 class EventKind(StrEnum):
-    """What has changed. `elsewhere`: a change that was made at another gateway."""
+    """What has changed. `replicated_change`: a change that was made at another gateway."""
 
     CHANGE = "change"
     CLUSTERS = "clusters"
-    ELSEWHERE = "elsewhere"
+    REPLICATED_CHANGE = "replicated_change"
     GATEWAY = "gateway"
     HOST = "host"
     PROBLEM = "problem"

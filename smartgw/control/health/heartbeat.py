@@ -19,7 +19,7 @@ from smartgw.base.telemetry.problem import (
     urgency,
 )
 from smartgw.control.health.history import Course
-from smartgw.control.health.problems import GATEWAY_OUTDATED, GATEWAY_SILENT
+from smartgw.control.health.problems import GATEWAY_NOT_REPORTING, GATEWAY_OUTDATED
 from smartgw.state.disk.bundle import BundleScope
 from smartgw_hosts.protocol.identity import SIGNATURE_BYTES, Identity, PublicKey
 from smartgw_hosts.protocol.ids import check_id
@@ -459,7 +459,7 @@ class ReportBook:
                 "left": "" if report.tenants else _left(report.cluster, serving[report.cluster]),
             }
             subject = gateway_subject(report.cluster, report.gateway)
-            yield PartFault(GATEWAY_SILENT, facts, subject)
+            yield PartFault(GATEWAY_NOT_REPORTING, facts, subject)
 
 
 def _left(cluster: str, gateways: int) -> str:

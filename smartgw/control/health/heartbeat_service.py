@@ -23,7 +23,7 @@ from smartgw.control.health.heartbeat import (
     signed,
     subject_of,
 )
-from smartgw.control.health.problems import REPORTS_REFUSED
+from smartgw.control.health.problems import REPORTS_DENIED
 from smartgw.control.health.queries import GatewayQueries
 from smartgw.routing.clusters.view import ClusterView
 from smartgw_hosts.bus.client import Bus
@@ -144,7 +144,7 @@ class Heartbeat:
         # A connection keeps its last fault, but every refused report counts as a new error.
         lasting = self._errors.rise(bus.counters["errors"], now) or not bus.connected
         if lasting and "permissions violation" in bus.fault:
-            yield PartFault(REPORTS_REFUSED, {"why": bus.fault})
+            yield PartFault(REPORTS_DENIED, {"why": bus.fault})
         if bus.connected:
             yield from self.book.silent(now, bus.back_at or 0.0, self._settings.cluster)
             yield from self.book.outdated(now)

@@ -24,7 +24,7 @@ from smartgw.control.health.traffic import TrafficWatch
 from smartgw_hosts.tasks import end
 
 CHECK_SECONDS: Final = 1.0
-_LOGGED_ELSEWHERE: Final = (EventKind.PROBLEM, EventKind.CHANGE, EventKind.ELSEWHERE)
+_LOGGED_ELSEWHERE: Final = (EventKind.PROBLEM, EventKind.CHANGE, EventKind.REPLICATED_CHANGE)
 """Events that have a line of their own in the log or in the audit log."""
 
 _log = logging.getLogger(__name__)

@@ -147,7 +147,7 @@ def server_fault(server: ServerStatus) -> PartFault:
         why = f"is unreachable: {server.detail}"
         step = "Check the network to its machine, and run there: systemctl status nats-server"
     facts = {"server": label, "why": why, "next": step}
-    return PartFault(NATS_DEGRADED, facts, Subject(SubjectKind.BUS, server.name))
+    return PartFault(NATS_DEGRADED, facts, Subject(SubjectKind.NATS, server.name))
 
 
 def replica_faults(buckets: Iterable[BucketStatus]) -> Iterator[tuple[str, PartFault]]:
@@ -163,4 +163,4 @@ def replica_faults(buckets: Iterable[BucketStatus]) -> Iterator[tuple[str, PartF
             "why": f"has no current replica of {', '.join(names)}",
             "next": "Check that it is running, has free disk space and reaches the other servers.",
         }
-        yield server, PartFault(NATS_DEGRADED, facts, Subject(SubjectKind.BUS, server))
+        yield server, PartFault(NATS_DEGRADED, facts, Subject(SubjectKind.NATS, server))

@@ -162,7 +162,7 @@ class NatsMonitor:
             name = _display_name(bus.server_name, address)
             error = "" if bus.connected else "no connection"
             self._servers = evaluate_servers([Observation(name, address, error)])
-            return  # the only server's failure is reported as bus_down
+            return  # the only server's failure is reported as nats_down
         # After a full outage, the monitor's connections need a moment to return, too.
         earlier = self._server_failures if bus.connected else {}
         self._server_failures = {

@@ -3,9 +3,9 @@
 from smartgw.base.telemetry.problem import ProblemType, Severity
 from smartgw.state.problems import (
     BUCKET_LOST,
-    BUS_DOWN,
     DISK_FULL,
-    NAMES_CONTESTED,
+    HOSTNAME_CONFLICT,
+    NATS_DOWN,
     STATE_DOWN,
     STATE_UNREADABLE,
     STATE_UNREPLICATED,
@@ -43,15 +43,15 @@ APP_SUSPENDED = ProblemType(
     effect="Its clients get 503.",
     next="smartgw events shows who suspended it. To serve it: smartgw apps resume {app}",
 )
-CHANGE_REFUSED = ProblemType(
-    id="change_refused",
+CHANGE_REJECTED = ProblemType(
+    id="change_rejected",
     severity=Severity.WARNING,
     message="{gateway} refuses generation {generation}: {reason}.",
     effect="{effect}",
     next="{next} To undo the change: smartgw rollback {generation}",
 )
-CLIENTS_LIMITED = ProblemType(
-    id="clients_limited",
+CLIENTS_RATE_LIMITED = ProblemType(
+    id="clients_rate_limited",
     severity=Severity.INFO,
     message="{app} refused {refused:,} of {requests:,} requests of the last minute; {client} sent "
     "{share} % of them{limit}.",
@@ -72,13 +72,13 @@ GATEWAY_OUTDATED = ProblemType(
     effect="It does not know the last changes of apps, limits and zones.",
     next="Its log says why. If it does not: systemctl try-restart 'smartgw@*' there.",
 )
-GATEWAY_SILENT = ProblemType(
-    id="gateway_silent",
+GATEWAY_NOT_REPORTING = ProblemType(
+    id="gateway_not_reporting",
     severity=Severity.WARNING,
     message="{gateway} of {cluster} has not reported for {seconds} s.",
     effect="Its clients may get no answer.{left}",
     next="On its machine: systemctl status 'smartgw@*'",
-    caused_by=(BUS_DOWN,),
+    caused_by=(NATS_DOWN,),
     symptom=True,
 )
 HOST_FAILING = ProblemType(
@@ -95,8 +95,8 @@ ISSUER_DOWN = ProblemType(
     effect="{effect}",
     next="Make the issuer's key set readable again.",
 )
-LIMITER_DOWN = ProblemType(
-    id="limiter_down",
+REDIS_DOWN = ProblemType(
+    id="redis_down",
     severity=Severity.WARNING,
     message="The store of the rate limits is down: {why}.",
     effect="{processes} count alone, so clients may send more. {effect}",
@@ -122,7 +122,7 @@ NATS_DEGRADED = ProblemType(
     message="NATS server {server} {why}.",
     effect="NATS has lost redundancy. Hosts that answer their challenges keep serving.",
     next="{next}",
-    caused_by=(BUS_DOWN,),
+    caused_by=(NATS_DOWN,),
 )
 PLUGIN_FAILING = ProblemType(
     id="plugin_failing",
@@ -138,15 +138,15 @@ PORTS_EXHAUSTED = ProblemType(
     effect="Requests wait for a connection, or get 503.",
     next="On the machine of {gateway}, see what has them: ss -s",
 )
-REPORTS_REFUSED = ProblemType(
-    id="reports_refused",
+REPORTS_DENIED = ProblemType(
+    id="reports_denied",
     severity=Severity.WARNING,
     message="The bus does not let {gateway} exchange reports with other gateways: {why}.",
     effect="Problems of other gateways may be missing here, and those of this one elsewhere.",
     next="Allow its NATS user the two subjects that end in .report, as in infra/nats/nats.conf.",
 )
-RESTART_NEEDED = ProblemType(
-    id="restart_needed",
+RESTART_REQUIRED = ProblemType(
+    id="restart_required",
     severity=Severity.INFO,
     message="{gateway} needs a restart for changed settings: {settings}.",
     effect="The old values stay in force.",
@@ -165,25 +165,25 @@ CORE_PROBLEMS = (
     APP_SLOW,
     APP_SUSPENDED,
     BUCKET_LOST,
-    BUS_DOWN,
-    CHANGE_REFUSED,
-    CLIENTS_LIMITED,
+    NATS_DOWN,
+    CHANGE_REJECTED,
+    CLIENTS_RATE_LIMITED,
     CONFIG_REJECTED,
     DISK_FULL,
     GATEWAY_OUTDATED,
     GATEWAY_OVERLOADED,
-    GATEWAY_SILENT,
+    GATEWAY_NOT_REPORTING,
     HOST_FAILING,
     ISSUER_DOWN,
-    LIMITER_DOWN,
+    REDIS_DOWN,
     LIMIT_REACHED,
     LOGS_DROPPED,
-    NAMES_CONTESTED,
+    HOSTNAME_CONFLICT,
     NATS_DEGRADED,
     PLUGIN_FAILING,
     PORTS_EXHAUSTED,
-    REPORTS_REFUSED,
-    RESTART_NEEDED,
+    REPORTS_DENIED,
+    RESTART_REQUIRED,
     STATE_DOWN,
     STATE_UNREADABLE,
     STATE_UNREPLICATED,

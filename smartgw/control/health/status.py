@@ -103,20 +103,20 @@ def _sections(context: Context, counters: Counters) -> dict[str, Any]:
         },
         "traffic": {
             "requests": sum(counters.requests),
-            "in_flight": counters.in_flight,
+            "in_flight": counters.requests_in_flight,
             "connections": counters.connections,
             "upstream_connections": counters.upstream_connections,
             "by_status": {f"{n}xx": count for n, count in enumerate(counters.requests) if n},
-            "own_errors": {
-                reason.value: count for reason, count in counters.own_errors.items() if count
+            "gateway_errors": {
+                reason.value: count for reason, count in counters.gateway_errors.items() if count
             },
         },
         "limits": {
-            "limited": dict(counters.limited),
-            "callers": counters.limit_callers,
-            "squeezed": counters.limit_squeezed,
-            "alone": counters.limit_alone,
-            "meter_unavailable": counters.meter_unavailable,
+            "limited": dict(counters.rate_limited_requests),
+            "callers": counters.rate_limit_callers,
+            "squeezed": counters.rate_limit_overflows,
+            "alone": counters.rate_limit_local_fallbacks,
+            "budget_check_failures": counters.budget_check_failures,
         },
         "access_log": {"written": written, "dropped": dropped},
     }
@@ -142,41 +142,66 @@ def _families(context: Context) -> Iterable[Family]:
     counters = context.data_plane.counters()
     yield by_label(
         "smartgw_requests_total",
-        "Finished requests by class of status; 0xx: the client disconnected.",
-        "class",
+        "Completed requests by status class. 0xx means that the client disconnected before a response.",
+        "status_class",
         {f"{n}xx": count for n, count in enumerate(counters.requests)},
     )
     yield by_label(
-        "smartgw_outcomes_total", "Finished requests by outcome.", "outcome", totals(counters)
+        "smartgw_request_outcomes_total",
+        "Completed requests by outcome.",
+        "outcome",
+        totals(counters),
     )
     yield Family(
         "smartgw_request_duration_seconds",
-        "Time from the end of the request head to the last byte of the response.",
+        "Time from receiving the request headers to sending the last byte of the response.",
         "histogram",
         {(): counters.duration},
     )
     for field in fields(Counters):
-        if field.metadata:
+        if "help" in field.metadata:
             yield _declared(field.name, field.metadata, getattr(counters, field.name))
     yield by_label(
-        "smartgw_links_total",
-        "Connections between gateways, by the side that opened them.",
-        "opened_by",
-        {"us": counters.links_opened, "peer": counters.links_accepted},
+        "smartgw_peer_connections_total",
+        "Connections established with gateways in other clusters, by direction.",
+        "direction",
+        {
+            "outbound": counters.peer_connections_opened,
+            "inbound": counters.peer_connections_accepted,
+        },
     )
-    yield gauge("smartgw_bus_connected", "1 while the bus is connected.", int(bus.connected))
-    yield counter(
-        "smartgw_bus_messages_total", "Messages received from the bus.", bus.counters["messages"]
+    yield gauge(
+        "smartgw_redis_up",
+        "0 if any process has lost its connection to Redis, otherwise 1.",
+        int(not counters.redis_disconnected),
+    )
+    yield gauge(
+        "smartgw_nats_connected",
+        "Whether the gateway is connected to NATS (1) or not (0).",
+        int(bus.connected),
     )
     yield counter(
-        "smartgw_bus_drops_total",
-        "Messages dropped because the queue was full.",
+        "smartgw_nats_messages_received_total",
+        "Messages received from NATS.",
+        bus.counters["messages"],
+    )
+    yield counter(
+        "smartgw_nats_messages_dropped_total",
+        "NATS messages dropped because the queue was full.",
         bus.counters["drops"],
     )
-    yield gauge("smartgw_tasks", "asyncio tasks of the control process.", len(asyncio.all_tasks()))
+    yield gauge(
+        "smartgw_asyncio_tasks",
+        "Number of asyncio tasks in the control process.",
+        len(asyncio.all_tasks()),
+    )
     written, dropped = context.data_plane.log_lines()
-    yield counter("smartgw_access_log_lines_total", "Lines written.", written)
-    yield counter("smartgw_access_log_dropped_total", "Lines lost.", dropped)
+    yield counter("smartgw_access_log_lines_total", "Access log lines written.", written)
+    yield counter(
+        "smartgw_access_log_dropped_total",
+        "Access log lines dropped because they could not be written in time.",
+        dropped,
+    )
     if workers := context.data_plane.slots:
         yield from _worker_families(workers)
 
@@ -195,22 +220,26 @@ def _declared(name: str, spec: Mapping[str, str], value: Any) -> Family:
 
 def _worker_families(workers: Sequence[WorkerSlot]) -> Iterable[Family]:
     """Yield the metrics of each worker slot. Slots have fixed numbers, processes do not."""
-    yield gauge("smartgw_workers", "Workers that serve.", sum(w.serving.is_set() for w in workers))
+    yield gauge(
+        "smartgw_workers",
+        "Worker processes that are serving traffic.",
+        sum(w.serving.is_set() for w in workers),
+    )
     yield by_label(
         "smartgw_worker_restarts_total",
-        "Workers that died.",
+        "Worker restarts after an unexpected exit.",
         "worker",
         {str(worker.number): worker.restarts.count for worker in workers},
     )
     yield by_label(
         "smartgw_worker_cpu_seconds_total",
-        "CPU time of the workers, user and system.",
+        "User and system CPU time used by each worker.",
         "worker",
         {str(worker.number): worker.cpu for worker in workers},
     )
     yield by_label(
         name="smartgw_worker_resident_memory_bytes",
-        help="Memory of the workers.",
+        help="Resident memory of each worker.",
         label="worker",
         values={str(worker.number): worker.memory for worker in workers},
         kind="gauge",

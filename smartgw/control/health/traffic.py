@@ -17,7 +17,7 @@ from smartgw.control.health.problems import (
     APP_FAILING,
     APP_SLOW,
     APP_SUSPENDED,
-    CLIENTS_LIMITED,
+    CLIENTS_RATE_LIMITED,
     HOST_FAILING,
     PLUGIN_FAILING,
 )
@@ -333,7 +333,7 @@ def _limited(app_id: str, clients: Mapping[str, int], requests: int, limit: int)
     severity = Severity.INFO if share >= 50 else Severity.WARNING
     subject = Subject(SubjectKind.APP, app_id)
     return PartFault(
-        type=CLIENTS_LIMITED,
+        type=CLIENTS_RATE_LIMITED,
         facts=facts,
         subject=subject,
         severity=severity,

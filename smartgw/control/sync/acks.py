@@ -114,7 +114,7 @@ def check_readable(desired: Desired, change: StateChange, reports: Reports) -> N
                 f"the version of {', '.join(older[:10])} is too old to read this "
                 f"({subject_of(key)}); upgrade or stop it first"
             )
-            raise ChangeRefused("older_gateway", message, {"gateways": older})
+            raise ChangeRefused("gateway_too_old", message, {"gateways": older})
 
 
 def check_not_lost(desired: Desired, change: StateChange, reports: Reports, bucket: str) -> None:

@@ -24,7 +24,7 @@ from smartgw.base.settings.core import Settings
 from smartgw.base.telemetry.problem import PartFault, Severity
 from smartgw.base.vault import Vault, make_vault, sealed_by
 from smartgw.control.health.heartbeat import MAX_REFUSALS, ReportedRefusal, StateReport
-from smartgw.control.health.problems import CHANGE_REFUSED, GATEWAY_OUTDATED
+from smartgw.control.health.problems import CHANGE_REJECTED, GATEWAY_OUTDATED
 from smartgw.control.sync.nacks import JudgedChange, NackReason, Refusals
 from smartgw.state.desired import Desired, Skipped, StateDifference
 from smartgw.state.disk.bundle import Form
@@ -283,7 +283,7 @@ class Acceptance:
                 "effect": "On this gateway, requests to apps that use the secret get 503.",
                 "next": "Give the gateways of all clusters the same vault.key_file.",
             }
-            yield PartFault(CHANGE_REFUSED, facts, severity=Severity.CRITICAL)
+            yield PartFault(CHANGE_REJECTED, facts, severity=Severity.CRITICAL)
         elif refused := [one for one in self._refusals.refused if one.former]:
             facts = {
                 "generation": refused[-1].generations[-1],
@@ -291,7 +291,7 @@ class Acceptance:
                 "effect": "It serves the apps of that change as before, unlike other gateways.",
                 "next": "smartgw gateways says why.",
             }
-            yield PartFault(CHANGE_REFUSED, facts)
+            yield PartFault(CHANGE_REJECTED, facts)
         if report is not None and since is not None and time.monotonic() > since + LATE_SECONDS:
             facts = {
                 "cluster": settings.cluster,

@@ -22,7 +22,7 @@ from smartgw.base.settings.core import Settings
 from smartgw.base.telemetry.counters import Counters
 from smartgw.base.telemetry.problem import PartFault, Severity, Subject, SubjectKind
 from smartgw.control.health.capacity import Rising
-from smartgw.control.health.problems import LIMITER_DOWN
+from smartgw.control.health.problems import REDIS_DOWN
 from smartgw_hosts.tasks import end
 
 _log = logging.getLogger(__name__)
@@ -235,10 +235,10 @@ class CounterStore:
         """Yield what is wrong now. `counters` are those of all processes."""
         # Beside the workers there is the control process, which charges at the API.
         processes = 1 if self._workers == 1 else self._workers + 1
-        away, why, remedy = counters.store_away, f"{self._where} does not answer", _RESTART
+        away, why, remedy = counters.redis_disconnected, f"{self._where} does not answer", _RESTART
         if self._missing:
             away, why, remedy = self._workers, "there is none for several workers", _REMEDY
-        rejected = self._rejected.rise(counters.meter_unavailable, time.monotonic())
+        rejected = self._rejected.rise(counters.budget_check_failures, time.monotonic())
         if away:
             effect = "Requests with a budget, such as DNS queries of sessions, would get 503."
             if rejected:
@@ -249,10 +249,10 @@ class CounterStore:
                 "processes": f"{away} of {processes} processes",
                 "next": remedy.format(where=self._where),
             }
-            subject = Subject(SubjectKind.STORE, self._where)
+            subject = Subject(SubjectKind.REDIS, self._where)
             severity = Severity.CRITICAL if rejected else Severity.WARNING
             yield PartFault(
-                type=LIMITER_DOWN,
+                type=REDIS_DOWN,
                 facts=facts,
                 subject=subject,
                 severity=severity,
@@ -265,8 +265,8 @@ class CounterStore:
             "kind": self._kind,
             "servers": self._servers,
             "pid": None if self._own is None else self._own.pid,
-            "away": counters.store_away,
-            "checks": counters.store_checks,
-            "round_trips": counters.store_trips,
-            "faults": {fault.value: n for fault, n in counters.store_faults.items() if n},
+            "away": counters.redis_disconnected,
+            "checks": counters.redis_checks,
+            "round_trips": counters.redis_round_trips,
+            "faults": {fault.value: n for fault, n in counters.redis_errors.items() if n},
         }

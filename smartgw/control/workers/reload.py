@@ -10,7 +10,7 @@ from pydantic import BaseModel
 from smartgw.base.settings.core import Settings
 from smartgw.base.settings.values import RESTART
 from smartgw.base.telemetry.problem import PartFault
-from smartgw.control.health.problems import CONFIG_REJECTED, RESTART_NEEDED
+from smartgw.control.health.problems import CONFIG_REJECTED, RESTART_REQUIRED
 
 
 def fixed_settings(model: type[BaseModel]) -> Iterator[tuple[str, ...]]:
@@ -66,4 +66,4 @@ class Reloads:
             loaded = f"{datetime.fromtimestamp(self._loaded_at, UTC):%Y-%m-%d %H:%M} UTC"
             yield PartFault(CONFIG_REJECTED, {"loaded": loaded, "why": why})
         elif self._kept:
-            yield PartFault(RESTART_NEEDED, {"settings": ", ".join(self._kept)})
+            yield PartFault(RESTART_REQUIRED, {"settings": ", ".join(self._kept)})

@@ -37,7 +37,9 @@ SECTION_SECONDS: Final = 600.0
 _MAX_PATHS: Final = 16
 _MAX_LATER: Final = 3
 
-ROUTING_ERRORS: Final = frozenset((Reason.NO_ROUTE, Reason.NO_METHOD, Reason.AMBIGUOUS_PATH))
+ROUTING_ERRORS: Final = frozenset(
+    (Reason.NO_ROUTE, Reason.ROUTE_METHOD_NOT_ALLOWED, Reason.AMBIGUOUS_PATH)
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -290,7 +292,7 @@ def _fault(
     return PartFault(CHANGE_FAILING, facts, subject, requests=failed)
 
 
-_TIMEOUTS: Final = frozenset((Reason.UPSTREAM_TIMEOUT, Reason.UPSTREAM_SILENT))
+_TIMEOUTS: Final = frozenset((Reason.UPSTREAM_TIMEOUT, Reason.UPSTREAM_UNRESPONSIVE))
 _BY_TERMS: Final = frozenset(
     (
         Reason.UNAUTHORIZED,
@@ -299,8 +301,8 @@ _BY_TERMS: Final = frozenset(
         Reason.UNKNOWN_HOST,
         Reason.UNKNOWN_OPERATION,
         Reason.MODEL_NOT_FOUND,
-        Reason.BAD_CALL,
-        Reason.COMPRESSED_CALL,
+        Reason.INVALID_REQUEST_BODY,
+        Reason.COMPRESSED_BODY,
         Reason.BODY_TOO_LARGE,
         Reason.OVER_BUDGET,
         Reason.RATE_LIMITED,
@@ -310,14 +312,14 @@ _BY_RULES: Final = frozenset(
     (
         *ROUTING_ERRORS,
         *_TIMEOUTS,
-        Reason.ADDRESS_REFUSED,
+        Reason.IP_DENIED,
         Reason.PASSWORD_REQUIRED,
         Reason.UNAUTHORIZED,
         Reason.NOT_ALLOWED,
         Reason.BODY_TOO_LARGE,
         Reason.AUTH_UNAVAILABLE,
         Reason.PLUGIN_FAILED,
-        Reason.PLUGIN_HEAD_TOO_LARGE,
+        Reason.PLUGIN_HEADERS_TOO_LARGE,
         Reason.LOOP_DETECTED,
         Reason.NO_UPSTREAM,
         Reason.UNRESOLVED_UPSTREAM,

@@ -12,7 +12,9 @@ from smartgw.routing.rules.paths import PathPattern, segments_of
 from smartgw.routing.rules.table import Missing, RouteTable
 
 _AGENT: Final = b"user-agent"
-_ROUTELESS: Final = frozenset((Reason.NO_ROUTE, Reason.NO_METHOD, Reason.AMBIGUOUS_PATH))
+_ROUTELESS: Final = frozenset(
+    (Reason.NO_ROUTE, Reason.ROUTE_METHOD_NOT_ALLOWED, Reason.AMBIGUOUS_PATH)
+)
 
 
 def past_outcome(line: Mapping[str, Any]) -> str | None:

@@ -124,7 +124,7 @@ class CertificateControl(Endpoints, tag="certificates"):
         orders = self._certificates()
         if orders is None:
             message = "no CA is configured; set certs.authorities in the configuration"
-            raise ApiError(404, "no_authority", message)
+            raise ApiError(404, "acme_not_configured", message)
         return orders
 
     @endpoint(
@@ -174,7 +174,7 @@ class CertificateControl(Endpoints, tag="certificates"):
             known = await self._orders().runner.renew(name)
         except Conflict:
             message = f"a certificate for {name} is already being ordered; check again in a minute"
-            raise ApiError(409, "being_ordered", message) from None
+            raise ApiError(409, "order_in_progress", message) from None
         except StateUnavailable as error:
             raise not_stored(error) from None
         if not known:

@@ -127,14 +127,14 @@ class Overview:
         left = self.seconds_left(now)
         yield Family(
             "smartgw_certificates",
-            "Certificates of the gateways by state.",
+            "Gateway certificates by state.",
             "gauge",
             {(("state", state.value),): self._counts[state] for state in CertificateState},
         )
         if left is not None:
             yield gauge(
-                "smartgw_certificate_seconds_left",
-                "Seconds until the first certificate expires.",
+                "smartgw_certificate_expiry_seconds",
+                "Seconds until the earliest certificate expiration.",
                 left,
             )
 

@@ -267,27 +267,27 @@ class DirectoryFollower:
         modes = {mode.value: int(mode is self.view.mode) for mode in Mode}
         yield by_label(
             name="smartgw_directory_mode",
-            help="1 for the directory's mode.",
+            help="Current mode of the cluster directory: 1 for the active mode, 0 for the others.",
             label="mode",
             values=modes,
             kind="gauge",
         )
         yield by_label(
-            "smartgw_directory_modes_total",
-            "How often the directory changed to a mode.",
+            "smartgw_directory_mode_transitions_total",
+            "Times that the cluster directory entered each mode.",
             "mode",
             {mode.value: count for mode, count in self._entered.items()},
         )
         directory = self._directory
         refused = dict.fromkeys(FAULTS, 0) if directory is None else directory.counters
         yield by_label(
-            "smartgw_directory_refused_total",
-            "Reads of a source without a valid list.",
+            "smartgw_directory_errors_total",
+            "Cluster directory fetches that did not return a valid cluster list.",
             "reason",
             {reason.value: count for reason, count in refused.items()},
         )
         changes = 0 if directory is None else directory.changes
-        yield counter("smartgw_directory_changes_total", "New lists of clusters.", changes)
+        yield counter("smartgw_directory_changes_total", "Updates to the cluster list.", changes)
         clusters = 0 if self.view.clusters is None else len(self.view.clusters.voters)
         yield gauge("smartgw_clusters", "Clusters that are active or draining.", clusters)
 

@@ -42,7 +42,7 @@ class ClusterMonitor:
     def _totals(self) -> tuple[int, int]:
         """Return how many requests failed because of peers, and how many failed over."""
         counters = self._context.data_plane.counters()
-        own = counters.own_errors.items()
+        own = counters.gateway_errors.items()
         return sum(count for reason, count in own if reason.startswith("peer_")), counters.failovers
 
     def _fault(self, cluster: str, outage: _Outage) -> PartFault:

@@ -96,7 +96,7 @@ async def answer(request: web.Request, guard: AccessGuard, sign_in: PageSignIn) 
     token = sign_in.token(code, time.time())
     if token is None:
         message = "this link was used before, or is older than 2 minutes; run: smartgw dashboard"
-        raise ApiError(403, "bad_code", message)
+        raise ApiError(403, "invalid_login_code", message)
     return json_response({"token": token})
 
 
@@ -450,7 +450,9 @@ class LiveStreams(Endpoints, tag="gateway"):
             raise ApiError(400, "bad_parameter", message, parameter="of")
         if self._open >= MAX_STREAMS or self._ending.is_set():
             why = "the gateway ends" if self._ending.is_set() else f"{MAX_STREAMS} pages are open"
-            raise ApiError(503, "no_stream", f"{why}; ask again", fields={"Retry-After": "5"})
+            raise ApiError(
+                503, "stream_unavailable", f"{why}; ask again", fields={"Retry-After": "5"}
+            )
         # A proxy in front would collect the events.
         fields = {"Content-Type": "text/event-stream", "X-Accel-Buffering": "no"}
         response = web.StreamResponse(headers=fields)

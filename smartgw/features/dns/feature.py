@@ -14,7 +14,7 @@ from smartgw.features.dns.api.resolve import Resolve
 from smartgw.features.dns.api.zones import ZonesApi
 from smartgw.features.dns.problems import (
     DS_MISMATCH,
-    GATEWAY_CLOCK,
+    GATEWAY_CLOCK_SKEW,
     HOSTNAME_SHADOWED,
     SECONDARY_LAGGING,
     SIGNATURES_EXPIRING,
@@ -56,7 +56,7 @@ class DnsFeature(Feature):
 
     problems = (
         DS_MISMATCH,
-        GATEWAY_CLOCK,
+        GATEWAY_CLOCK_SKEW,
         HOSTNAME_SHADOWED,
         SECONDARY_LAGGING,
         SIGNATURES_EXPIRING,

@@ -218,11 +218,15 @@ class ZoneKeys:
     def _new_key(self, version: Version) -> ZoneKey:
         vault, head = self._vault, version.record
         if vault is None:
-            raise UnsafeStep("no_vault", f"this gateway cannot seal a private key; {_VAULT}")
+            raise UnsafeStep(
+                "no_encryption_key", f"this gateway cannot seal a private key; {_VAULT}"
+            )
         if locked := sorted(
             name for name, ids in self._others().items() if vault.key_id not in ids
         ):
-            raise UnsafeStep("no_vault", f"{locked[0]} could not read the private key; {_VAULT}")
+            raise UnsafeStep(
+                "no_encryption_key", f"{locked[0]} could not read the private key; {_VAULT}"
+            )
         # Resolvers try only a few keys with one tag.
         taken = {key_tag(key.dnskey) for key in head.signing.keys} if head.signing else set()
         dnskey, private = generate()
@@ -235,7 +239,7 @@ class ZoneKeys:
         now, bus_time = self.wall(), self._store.durable.bus_time
         if bus_time is not None and abs(now - bus_time) > steps.CLOCK_TOLERANCE:
             raise UnsafeStep(
-                "wrong_clock",
+                "clock_skew",
                 f"it is {steps.utc_text(now)} at this gateway, but {steps.utc_text(bus_time)} at "
                 "the bus; set the clocks",
             )

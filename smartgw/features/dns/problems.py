@@ -9,8 +9,8 @@ DS_MISMATCH = ProblemType(
     effect="Validating resolvers fail for all names there.",
     next="Give the registrar the DS that this shows: smartgw zones check {zone}",
 )
-GATEWAY_CLOCK = ProblemType(
-    id="gateway_clock",
+GATEWAY_CLOCK_SKEW = ProblemType(
+    id="gateway_clock_skew",
     severity=Severity.WARNING,
     message="The clock of this gateway is {minutes} minutes {side} that of the bus.",
     effect="It renews no DNS signatures, and secondaries may refuse it.",

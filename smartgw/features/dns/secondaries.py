@@ -174,15 +174,17 @@ class Secondaries:
         """Yield the metrics."""
         yield by_label(
             "smartgw_dns_transfers_total",
-            "Zone transfers, and refused queries with a TSIG key.",
+            "Zone transfers and rejected TSIG-signed queries, by outcome.",
             "outcome",
             self.primary.counts,
         )
         sent = sum(one.sent for one in self._notifiers)
-        yield counter("smartgw_dns_notifies_total", "NOTIFY messages to secondaries.", sent)
+        yield counter(
+            "smartgw_dns_notifies_total", "NOTIFY messages sent to DNS secondaries.", sent
+        )
         yield gauge(
             "smartgw_dns_secondary_lag_seconds",
-            "Time for which the slowest secondary lacks a change.",
+            "Replication lag of the slowest DNS secondary.",
             max((one.lag for one in self._notifiers), default=0.0),
         )
 

@@ -24,7 +24,7 @@ from smartgw.base.telemetry.problem import PartFault
 from smartgw.base.vault import make_vault
 from smartgw.control.health.heartbeat import DnsReport, GatewayReport
 from smartgw.features.dns.catalog import Zones
-from smartgw.features.dns.problems import GATEWAY_CLOCK, ZONE_REJECTED, ZONES_LOADING
+from smartgw.features.dns.problems import GATEWAY_CLOCK_SKEW, ZONE_REJECTED, ZONES_LOADING
 from smartgw.features.dns.settings import DnsConfig
 from smartgw.features.dns.store import ZoneStore
 from smartgw.state.desired import Desired
@@ -231,7 +231,7 @@ class Nameserver:
                 "minutes": round(abs(ahead) / 60),
                 "side": "behind" if ahead < 0 else "ahead of",
             }
-            yield PartFault(GATEWAY_CLOCK, facts)
+            yield PartFault(GATEWAY_CLOCK_SKEW, facts)
 
     def status(self) -> dict[str, Any]:
         """Return the section of the status."""
@@ -254,18 +254,20 @@ class Nameserver:
     def families(self) -> Iterable[Family]:
         """Return the metrics."""
         zones = self.zones
-        yield gauge("smartgw_dns_zones", "Zones in force.", zones.count)
-        yield gauge("smartgw_dns_records", "Records of all zones in force.", zones.records)
+        yield gauge("smartgw_dns_zones", "Active DNS zones.", zones.count)
+        yield gauge("smartgw_dns_records", "DNS records in all active zones.", zones.records)
         yield gauge(
-            "smartgw_dns_zone_faults",
-            "Zones whose newest version is invalid.",
+            "smartgw_dns_invalid_zones",
+            "DNS zones whose latest version is invalid.",
             len(zones.faults),
         )
         signed = () if self._upkeep is None else self._upkeep.zones.values()
-        yield gauge("smartgw_dns_signed_zones", "Signed zones in force.", len(signed))
         yield gauge(
-            "smartgw_dns_signature_seconds_left",
-            "Time until the first signature ends; infinite without a signed zone.",
+            "smartgw_dns_signed_zones", "Active DNS zones that are signed with DNSSEC.", len(signed)
+        )
+        yield gauge(
+            "smartgw_dns_signature_expiry_seconds",
+            "Seconds until the earliest DNSSEC signature expiration, or +Inf if no zone is signed.",
             min((zone.signer.validity[1] for zone in signed), default=math.inf) - time.time(),
         )
         if self.secondaries is not None:
@@ -273,19 +275,26 @@ class Nameserver:
         if self._server is not None:
             yield from _wire_families(self._server)
             limited = self.responder.rates.limited
-            yield counter("smartgw_dns_limited_total", "Answers above dns.rate.", limited)
             yield counter(
-                "smartgw_dns_unread_total",
-                "Unusual packets dropped for lack of time.",
+                "smartgw_dns_rate_limited_total",
+                "DNS responses that exceeded the response rate limit.",
+                limited,
+            )
+            yield counter(
+                "smartgw_dns_queries_dropped_total",
+                "Unusual DNS packets dropped because the time budget for parsing them was used up.",
                 self.responder.unread,
             )
         yield by_label(
-            "smartgw_dns_resolved_total", "Questions answered by the API.", "role", self.resolved
+            "smartgw_dns_api_queries_total",
+            "DNS queries resolved through the HTTP API.",
+            "role",
+            self.resolved,
         )
         if self.forwarder is not None:
             yield by_label(
                 "smartgw_dns_forwarded_total",
-                "Queries forwarded to other resolvers.",
+                "DNS queries forwarded to upstream resolvers.",
                 "outcome",
                 self.forwarder.counts,
             )
@@ -294,13 +303,17 @@ class Nameserver:
 def _wire_families(server: Server) -> Iterable[Family]:
     counts = server.counts
     queries = {"udp": counts.queries_udp, "tcp": counts.queries_tcp}
-    yield by_label("smartgw_dns_queries_total", "Received packets.", "transport", queries)
+    yield by_label("smartgw_dns_queries_total", "DNS queries received.", "transport", queries)
     answers = {"udp": counts.answered_udp, "tcp": counts.answered_tcp}
-    yield by_label("smartgw_dns_answers_total", "Sent packets.", "transport", answers)
-    yield counter("smartgw_dns_unsent_total", "Answers that could not be sent.", counts.unsent)
-    yield gauge("smartgw_dns_connections", "Open TCP connections.", len(server.connections))
+    yield by_label("smartgw_dns_responses_total", "DNS responses sent.", "transport", answers)
     yield counter(
-        "smartgw_dns_turned_away_total", "TCP connections above a limit.", counts.turned_away
+        "smartgw_dns_send_errors_total", "DNS responses that could not be sent.", counts.unsent
+    )
+    yield gauge("smartgw_dns_connections", "Open DNS TCP connections.", len(server.connections))
+    yield counter(
+        "smartgw_dns_connections_rejected_total",
+        "DNS TCP connections rejected because of a connection limit.",
+        counts.turned_away,
     )
 
 

@@ -350,7 +350,7 @@ class Domains(Endpoints, tag="domains"):
         if wait > 0:
             raise ApiError(
                 429,
-                "checked_just_now",
+                "checked_too_recently",
                 f"{domain} was looked at a moment ago; ask again in {ceil(wait)} s",
                 fields={"Retry-After": str(ceil(wait))},
             )

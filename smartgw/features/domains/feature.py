@@ -12,7 +12,7 @@ from smartgw.control.feature import Feature, PathParameter
 from smartgw.features.apps.feature import AppsFeature
 from smartgw.features.dns.feature import DnsFeature
 from smartgw.features.domains.api import Domains
-from smartgw.features.domains.problems import DOMAIN_UNPROVEN
+from smartgw.features.domains.problems import DOMAIN_UNVERIFIED
 from smartgw.features.domains.records import DOMAINS, KINDS, PROBERS
 from smartgw.features.domains.settings import DomainsConfig
 from smartgw.state.desired import Desired, StateDifference
@@ -36,7 +36,7 @@ class DomainsFeature(Feature):
     )
     kinds = KINDS
 
-    problems = (DOMAIN_UNPROVEN,)
+    problems = (DOMAIN_UNVERIFIED,)
 
     def __init__(self, context: Context) -> None:
         super().__init__(context)

@@ -27,7 +27,7 @@ from smartgw.features.domains import hints, lifecycle
 from smartgw.features.domains.lifecycle import ClaimState, Life
 from smartgw.features.domains.names import proven_at
 from smartgw.features.domains.prober import ProofProber, Seen
-from smartgw.features.domains.problems import DOMAIN_UNPROVEN
+from smartgw.features.domains.problems import DOMAIN_UNVERIFIED
 from smartgw.features.domains.proofs import DomainProof, ProofFault, ProofVerdict, verdict_of
 from smartgw.features.domains.public_suffixes import is_public_suffix, registered
 from smartgw.features.domains.records import (
@@ -157,7 +157,7 @@ class DomainWatcher:
             why, _, remedy = hints.hint(looks[0].finding, looks[0].proof, records).partition(": ")
             facts = {"domain": claim.domain, "app": claim.app_id, "why": why}
             facts["next"] = remedy[:1].upper() + remedy[1:]
-            yield PartFault(DOMAIN_UNPROVEN, facts, Subject(SubjectKind.DOMAIN, claim.domain))
+            yield PartFault(DOMAIN_UNVERIFIED, facts, Subject(SubjectKind.DOMAIN, claim.domain))
 
     @property
     def quorum(self) -> int:

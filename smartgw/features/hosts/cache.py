@@ -15,7 +15,7 @@ from typing import Any, Final
 from smartgw.base.settings.core import Settings
 from smartgw.base.telemetry.problem import PartFault
 from smartgw.control.health.problems import GATEWAY_OVERLOADED
-from smartgw.features.hosts.problems import HOSTS_RESTORED
+from smartgw.features.hosts.problems import HOSTS_FROM_CACHE
 from smartgw.features.hosts.recording import Recording
 from smartgw.state.disk.bundle import COUNTS, Form, malformed
 from smartgw.state.disk.folder import FileNames, KeptFolder, SnapshotWriter, Stamp, check, stamp_of
@@ -235,7 +235,7 @@ class LastGood(SnapshotWriter[Contents]):
         """Yield a fault if the hosts are still those from the file."""
         if self.restored is not None and not self._whole():
             age = max(0.0, self._wall() - self.restored.time)
-            yield PartFault(HOSTS_RESTORED, {"age": round(age)})
+            yield PartFault(HOSTS_FROM_CACHE, {"age": round(age)})
 
     def faults(self) -> Iterator[PartFault]:
         """Yield what is wrong now."""

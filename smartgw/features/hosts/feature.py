@@ -22,16 +22,16 @@ from smartgw.features.hosts.known_hosts import KnownHosts, host_update, pool_set
 from smartgw.features.hosts.monitor import HostWatch
 from smartgw.features.hosts.problems import (
     APP_DOWN,
-    CLOCK_SKEW,
     ENROLLMENT_REJECTED,
-    FIRST_USE,
     FORGED_MESSAGES,
+    HEARTBEATS_MISSING,
+    HOST_CLOCK_SKEW,
     HOST_DUPLICATE,
     HOST_NOT_ENROLLED,
-    HOST_UNPROVEN,
-    HOSTS_LOST,
-    HOSTS_RESTORED,
-    HOSTS_UNHEARD,
+    HOST_UNVERIFIED,
+    HOSTS_FROM_CACHE,
+    HOSTS_UNREACHABLE,
+    TRUST_ON_FIRST_USE,
 )
 from smartgw.features.hosts.records import DRAINS, KINDS, HostDrain
 from smartgw.features.hosts.status import discovery_families, host_sections, hosts_by_state
@@ -66,16 +66,16 @@ class HostsFeature(Feature):
 
     problems = (
         APP_DOWN,
-        CLOCK_SKEW,
+        HOST_CLOCK_SKEW,
         ENROLLMENT_REJECTED,
-        FIRST_USE,
+        TRUST_ON_FIRST_USE,
         FORGED_MESSAGES,
-        HOSTS_LOST,
-        HOSTS_RESTORED,
-        HOSTS_UNHEARD,
+        HOSTS_UNREACHABLE,
+        HOSTS_FROM_CACHE,
+        HEARTBEATS_MISSING,
         HOST_DUPLICATE,
         HOST_NOT_ENROLLED,
-        HOST_UNPROVEN,
+        HOST_UNVERIFIED,
     )
 
     tunnel_address: Callable[[str], tuple[str | None, tuple[str, ...]]]
@@ -153,9 +153,9 @@ class HostsFeature(Feature):
         context = self.context
         yield from outage(context.bus, self.monitor.healthy)
         if unheard := self.state.pool.unheard():
-            yield PartFault(HOSTS_UNHEARD, {"hosts": named(unheard)})
+            yield PartFault(HEARTBEATS_MISSING, {"hosts": named(unheard)})
         if context.settings.trust.mode == "first-use":
-            yield PartFault(FIRST_USE)
+            yield PartFault(TRUST_ON_FIRST_USE)
         if self.trust is not None:
             yield from self.trust.faults()
         yield from self.state.faults()
@@ -205,8 +205,8 @@ class HostsFeature(Feature):
     def metrics(self) -> Iterable[Family]:
         yield hosts_by_state(self.known.all())
         yield by_label(
-            "smartgw_discovery_refused_total",
-            "Refused messages of the bus.",
+            "smartgw_discovery_messages_rejected_total",
+            "Host discovery messages that were rejected.",
             "reason",
             self._refused(),
         )

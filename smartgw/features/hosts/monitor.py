@@ -16,11 +16,11 @@ from smartgw.base.telemetry.traffic_counts import add_up
 from smartgw.control.health.events import SHOWN, EventKind, EventLog, named
 from smartgw.features.hosts.problems import (
     APP_DOWN,
-    CLOCK_SKEW,
+    HOST_CLOCK_SKEW,
     HOST_DUPLICATE,
     HOST_NOT_ENROLLED,
-    HOST_UNPROVEN,
-    HOSTS_LOST,
+    HOST_UNVERIFIED,
+    HOSTS_UNREACHABLE,
 )
 from smartgw_hosts.protocol.addresses import parse_address
 from smartgw_hosts.protocol.challenge import Proof
@@ -179,7 +179,7 @@ class HostWatch:
                 by_reason[_class_of(record.reason)].append(record)
         if skewed:
             facts = {"hosts": _names(skewed), "why": skewed[0].detail}
-            yield PartFault(CLOCK_SKEW, facts, self._subject)
+            yield PartFault(HOST_CLOCK_SKEW, facts, self._subject)
         explained: set[str] = set()
         for some in _in_steps(chain.from_iterable(map(self._apps_of, wrong))):
             explained.update(some)
@@ -263,7 +263,7 @@ class HostWatch:
                     "why": f"it answered with {host.detail}" if host.detail else what,
                 }
                 subject = Subject(SubjectKind.HOST, host.host_id)
-                yield PartFault(HOST_UNPROVEN, facts, subject, severity, apps=apps)
+                yield PartFault(HOST_UNVERIFIED, facts, subject, severity, apps=apps)
                 continue
             reasons = sorted({one.reason.removeprefix(_VERIFICATION) for one in group})
             addresses = sorted(one.address.partition("://")[2] for one in group if one.address)
@@ -278,7 +278,7 @@ class HostWatch:
                 "why": ", ".join(reasons),
                 "next": _APP_FIXES.get(reason, _HOST_FIX),
             }
-            yield PartFault(HOSTS_LOST, facts, self._subject, severity, apps=apps)
+            yield PartFault(HOSTS_UNREACHABLE, facts, self._subject, severity, apps=apps)
 
     def _no_effect(self, apps: set[str]) -> str:
         first = next(iter(apps), "")

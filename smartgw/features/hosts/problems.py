@@ -1,7 +1,7 @@
 """Problems of hosts and their discovery."""
 
 from smartgw.base.telemetry.problem import ProblemType, Severity
-from smartgw.state.problems import BUS_DOWN
+from smartgw.state.problems import NATS_DOWN
 
 APP_DOWN = ProblemType(
     id="app_down",
@@ -11,8 +11,8 @@ APP_DOWN = ProblemType(
     next="{next}",
     symptom=True,
 )
-CLOCK_SKEW = ProblemType(
-    id="clock_skew",
+HOST_CLOCK_SKEW = ProblemType(
+    id="host_clock_skew",
     severity=Severity.WARNING,
     message="The clock of {hosts} is wrong: {why}.",
     effect="Their messages are ignored, so they get no traffic.",
@@ -25,8 +25,8 @@ ENROLLMENT_REJECTED = ProblemType(
     effect="The previous list stays in force. New hosts are not trusted.",
     next="A corrected file is read within 2 s. See its errors: smartgw check --config FILE",
 )
-FIRST_USE = ProblemType(
-    id="first_use",
+TRUST_ON_FIRST_USE = ProblemType(
+    id="trust_on_first_use",
     severity=Severity.WARNING,
     message="Hosts are trusted on first use, which is for development only.",
     effect="Anyone who reaches the bus can take an app's traffic.",
@@ -53,32 +53,32 @@ HOST_NOT_ENROLLED = ProblemType(
     effect="They get no traffic.",
     next="If they are yours: smartgw enrollments create HOST --key KEY --app APP",
 )
-HOST_UNPROVEN = ProblemType(
-    id="host_unproven",
+HOST_UNVERIFIED = ProblemType(
+    id="host_unverified",
     severity=Severity.WARNING,
     message="{host} did not prove its key: {address} is not the host ({why}).",
     effect="{effect}",
     next="On its machine, find the program at this port: ss -ltnp 'sport = :{port}'",
 )
-HOSTS_LOST = ProblemType(
-    id="hosts_lost",
+HOSTS_UNREACHABLE = ProblemType(
+    id="hosts_unreachable",
     severity=Severity.WARNING,
     message="{lost} of {all} hosts of {cluster} are lost: {hosts} ({why}).",
     effect="{effect}",
     next="On their machines{at}: {next}",
 )
-HOSTS_RESTORED = ProblemType(
-    id="hosts_restored",
+HOSTS_FROM_CACHE = ProblemType(
+    id="hosts_from_cache",
     severity=Severity.INFO,
     message="The hosts are those from {age} s ago, before the restart.",
     effect="They serve after a new proof. New hosts are unknown until the bus answers.",
     next="Wait for the bus.",
 )
-HOSTS_UNHEARD = ProblemType(
-    id="hosts_unheard",
+HEARTBEATS_MISSING = ProblemType(
+    id="heartbeats_missing",
     severity=Severity.WARNING,
     message="Heartbeats from {hosts} are not reaching {gateway} while NATS is degraded.",
     effect="These hosts keep serving as long as they answer their challenges.",
     next="Restore the NATS servers and the network between them. smartgw status lists them.",
-    caused_by=(BUS_DOWN,),
+    caused_by=(NATS_DOWN,),
 )

@@ -47,16 +47,26 @@ def discovery_families(discovery: Discovery, now: float) -> Iterator[Family]:
     """Yield the metrics of host verification and of the event loop's lag."""
     counts = discovery.counters
     lag = discovery.lag
-    yield counter("smartgw_proofs_total", "Verifications of hosts.", counts["proofs"])
     yield counter(
-        "smartgw_proofs_failed_total", "Failed verifications of hosts.", counts["proofs_failed"]
+        "smartgw_host_verifications_total", "Host identity verifications.", counts["proofs"]
     )
-    yield counter("smartgw_stalls_total", "How often this process was suspended.", counts["stalls"])
+    yield counter(
+        "smartgw_host_verification_failures_total",
+        "Host identity verifications that failed.",
+        counts["proofs_failed"],
+    )
+    yield counter(
+        "smartgw_process_stalls_total",
+        "Times that this process was detected to have been paused.",
+        counts["stalls"],
+    )
     yield gauge(
-        "smartgw_loop_lag_seconds",
-        "Largest delay of the event loop in the last 10 s.",
+        "smartgw_event_loop_lag_seconds",
+        "Maximum event loop lag in the last 10 seconds.",
         lag.recent(now),
     )
     yield gauge(
-        "smartgw_loop_lag_max_seconds", "Largest delay of the event loop since the start.", lag.most
+        "smartgw_event_loop_lag_max_seconds",
+        "Maximum event loop lag since the process started.",
+        lag.most,
     )

@@ -162,9 +162,9 @@ class GoneGateway(Model):
 
 
 _ACTS: Final = {
-    "approve": "The caller counts once. Its author gets 409 `own_change`.",
+    "approve": "The caller counts once. Its author gets 409 `self_approval`.",
     "start": "Tells the first wave. Without enough approvals this is 409 `not_approved`.",
-    "promote": "Tells the next wave. Unless the rollout is paused, this is 409 `wave_open`.",
+    "promote": "Tells the next wave. Unless the rollout is paused, this is 409 `wave_in_progress`.",
     "retry": "Asks the failed gateways again. Unless it has stopped, this is 409 `not_stopped`.",
     "abort": "All gateways go back to the old rules, and the change is dropped.",
 }
@@ -182,7 +182,7 @@ def _operation(act: str) -> Operation:
         "POST",
         f"/api/v3/rollouts/{{rollout_id}}/{act}",
         f"{act.capitalize()} a rollout",
-        f"{_ACTS[act]} After its end, each act is 409 `over`.",
+        f"{_ACTS[act]} After its end, each act is 409 `rollout_finished`.",
         "changes",
         Access.SERVICE,
         (_SHOWN, _MISSING, _REFUSED, _AWAY),
@@ -311,7 +311,7 @@ class RolloutsApi(Endpoints, tag="changes"):
         def do(machine: RolloutMachine, rollout: Rollout) -> None:
             machine.act(act, call.service.subject, rollout.author)
             if call.query is not None and call.query.wave not in (0, rollout.progress.wave):
-                raise ActRefused("wave_open", f"wave {rollout.progress.wave} was told last")
+                raise ActRefused("wave_in_progress", f"wave {rollout.progress.wave} was told last")
 
         return await self._steer(call, act, do)
 
@@ -329,7 +329,7 @@ class RolloutsApi(Endpoints, tag="changes"):
         """Let a rollout go on without a gateway that is gone.
 
         It must have been silent for 60 s, or for `answer_within` if that is less: else 409
-        `not_silent`. If it returns, it belongs to the last wave.
+        `gateway_still_reporting`. If it returns, it belongs to the last wave.
         """
 
         def do(machine: RolloutMachine, rollout: Rollout) -> None:

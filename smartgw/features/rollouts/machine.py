@@ -61,7 +61,7 @@ class RolloutMachine:
         """Do one of `ACTS`. Raises ActRefused. A second start or abort changes nothing."""
         state = self.progress.state
         if state.over:
-            raise ActRefused("over", f"the rollout is over: {state}")
+            raise ActRefused("rollout_finished", f"the rollout is over: {state}")
         match act, state:
             case "approve", _:
                 self._approve(by, author)
@@ -70,7 +70,9 @@ class RolloutMachine:
             case "promote", RolloutState.PAUSED:
                 self._tell_next()
             case "promote", _:
-                raise ActRefused("wave_open", f"only a paused rollout goes on; this is {state}")
+                raise ActRefused(
+                    "wave_in_progress", f"only a paused rollout goes on; this is {state}"
+                )
             case "retry", RolloutState.STOPPED:
                 self._set(why="")
                 self._tell(RolloutState.RUNNING, self._failed(self.progress.members))
@@ -81,7 +83,7 @@ class RolloutMachine:
 
     def _approve(self, by: str, author: str) -> None:
         if by == author:
-            raise ActRefused("own_change", "somebody else than its author must approve a change")
+            raise ActRefused("self_approval", "somebody else than its author must approve a change")
         approvers = tuple(dict.fromkeys((*self.progress.approved_by, by)))
         self._set(approved_by=approvers[:_MAX_APPROVERS])
 

@@ -144,13 +144,13 @@ class Hearing:
         """Take an operator's word that a silent gateway is gone. Raises ActRefused."""
         progress, least = rollout.progress, min(SILENT, rollout.strategy.answer_within)
         if progress.state.over:
-            raise ActRefused("over", f"the rollout is over: {progress.state}")
+            raise ActRefused("rollout_finished", f"the rollout is over: {progress.state}")
         if gateway not in progress.members:
             message = f"the rollout has no gateway {gateway!a}; write cluster/gateway"
             raise ActRefused("not_in_rollout", message)
         if self._quiet(gateway, now) < least:
             message = f"{gateway} has not been silent for {least:g} s; drain it if it runs"
-            raise ActRefused("not_silent", message)
+            raise ActRefused("gateway_still_reporting", message)
         machine.leave(gateway)
 
     def _quiet(self, gateway: str, now: float) -> float:

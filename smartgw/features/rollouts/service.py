@@ -415,7 +415,9 @@ class Rollouts:
         """Yield the metric of the rollouts under way."""
         states = Counter(one.progress.state for one in self._known.values())
         counts = {state.value: states[state] for state in RolloutState if not state.over}
-        yield by_label("smartgw_rollouts", "Rollouts under way.", "state", counts, kind="gauge")
+        yield by_label(
+            "smartgw_rollouts", "Rollouts in progress, by state.", "state", counts, kind="gauge"
+        )
 
     def _check_required(self, desired: Desired, change: StateChange) -> None:
         check_required(

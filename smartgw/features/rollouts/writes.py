@@ -91,7 +91,7 @@ def check_order(desired: Desired, facts: StateChange, rest: StateChange) -> None
                 f"{subject_of(key)} would let more callers in at once, under its old rules; "
                 "keep its state, callers and exposure here, and change them after the rollout"
             )
-            raise ChangeRefused("would_open", message)
+            raise ChangeRefused("would_expose_app", message)
 
 
 def check_later_facts(desired: Desired, rollout_id: str, pinned: Pinned) -> None:
@@ -109,7 +109,9 @@ def check_later_facts(desired: Desired, rollout_id: str, pinned: Pinned) -> None
         moves_names = any(pinned.names.get(name, key) != key for name in app.claims)
         loses_names = moves_names and app.state is AppState.SUSPENDED
         if loses_names or (record is None and with_facts(None, app)):
-            raise ChangeRefused("would_open", f"{subject_of(key)} was suspended or closed since")
+            raise ChangeRefused(
+                "would_expose_app", f"{subject_of(key)} was suspended or closed since"
+            )
 
 
 def pending_changes(desired: Desired, tenant: str) -> Iterator[StateChange]:

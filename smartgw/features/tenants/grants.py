@@ -232,7 +232,7 @@ def _check_new_grants(before: Desired, after: Desired, app_id: str, *, is_writte
             f'of "{deployed}", which is outside its tenant. Remove rewrite, strip_path and python '
             "from the rules before you add this deployment."
         )
-        raise ChangeRefused("would_open", message)
+        raise ChangeRefused("would_expose_app", message)
 
 
 def _shared(app_id: str, action: str) -> NotAllowed:

@@ -105,9 +105,13 @@ class TunnelsFeature(Feature):
         return {
             "tunnels": {
                 "open": counters.tunnels,
-                "ended": {str(why): count for why, count in counters.tunnel_ends.items() if count},
+                "ended": {
+                    str(why): count for why, count in counters.tunnels_closed.items() if count
+                },
                 "refused": {
-                    str(why): count for why, count in counters.openings_refused.items() if count
+                    str(why): count
+                    for why, count in counters.tunnel_handshakes_rejected.items()
+                    if count
                 },
             }
         }

@@ -233,7 +233,7 @@ _MAX_FIELDS: Final = 512
 _MAX_OPENED: Final = 8_192
 _ANY: Final = AppTerms(keys=True, sessions=True)
 """The terms behind the plugin `consumers`, which decides who of them may pass."""
-_STALE: Final = CallerRefusal(Reason.ACCESS_UNKNOWN)
+_STALE: Final = CallerRefusal(Reason.ACCESS_POLICY_STALE)
 _OUT_OF_SCOPE: Final = CallerRefusal(
     Reason.NOT_ALLOWED, "the key does not allow this method and path"
 )
@@ -311,7 +311,7 @@ class Authenticator:
             return self._told(exchange, self._hold(exchange, terms))
         if terms is None or not terms.asks:
             if terms is not None and self.stale and terms.closed:
-                return Reason.ACCESS_UNKNOWN
+                return Reason.ACCESS_POLICY_STALE
             if not requires_caller(exchange.routed):
                 self._keep_ours(exchange)
                 return None

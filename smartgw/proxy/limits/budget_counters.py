@@ -81,7 +81,7 @@ class BudgetCounters(SharedCounters):
             False if Redis is down rather than slow, or too many checks wait.
         """
         breaker = self._limits.breaker
-        is_down = not breaker.closed and breaker.fault not in (None, StoreFault.LATE)
+        is_down = not breaker.closed and breaker.fault not in (None, StoreFault.TIMEOUT)
         if self._connection is None and is_down:
             return False
         charge = _Charge(checks, then, context, tenant, self._loop.time() + self._budget)
@@ -169,7 +169,7 @@ class BudgetCounters(SharedCounters):
         self._lost.set()
         if connection is not None:
             connection.on_lost = None
-            if fault is StoreFault.LATE:
+            if fault is StoreFault.TIMEOUT:
                 self._retire(connection, batch)
                 return
             connection.close()
@@ -198,7 +198,7 @@ class BudgetCounters(SharedCounters):
     def _record(self, fault: StoreFault | None) -> None:
         # Whether Redis is up is reported by the connection of the rate limits.
         if fault is not None and self._limits.breaker.closed:
-            self._counters.store_faults[fault] += 1
+            self._counters.redis_errors[fault] += 1
 
     def _look_at_clock(self, told: int) -> None:
         """Do nothing, because a late answer would look like a clock that was set."""

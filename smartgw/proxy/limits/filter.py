@@ -93,7 +93,7 @@ class Meter:
 
     def retract_refusal(self) -> None:
         """Do not count the last refusal, because its call is charged again for fewer units."""
-        self._counters.limited["metered"] -= 1
+        self._counters.rate_limited_requests["metered"] -= 1
 
     @property
     def now(self) -> int:
@@ -122,9 +122,9 @@ class Meter:
 
     def _count(self, wait: int) -> None:
         if wait == BROKEN:
-            self._counters.meter_unavailable += 1
+            self._counters.budget_check_failures += 1
         elif wait:
-            self._counters.limited["metered"] += 1
+            self._counters.rate_limited_requests["metered"] += 1
 
 
 def check_of(budget: Budget, prefix: str, taken: int = 0) -> Check:
@@ -256,8 +256,8 @@ class Limits:
 
     def _tidy(self) -> None:
         self._tables.tidy(_ns() // 1000)
-        self._counters.limit_callers = len(self._tables)
-        self._counters.limit_squeezed = self._tables.squeezed
+        self._counters.rate_limit_callers = len(self._tables)
+        self._counters.rate_limit_overflows = self._tables.squeezed
         self._timer = asyncio.get_running_loop().call_later(_TIDY_SECONDS, self._tidy)
 
     # ---- what the filters call ----
@@ -321,7 +321,7 @@ class Limits:
             if exchange.charged:
                 self._refund(exchange)
         elif exchange.wait:
-            self._counters.limited[OWN.name] += 1
+            self._counters.rate_limited_requests[OWN.name] += 1
             return Reason.RATE_LIMITED
         if caller is not None:
             # It tells the numbers of the windows that it has charged itself.
@@ -408,7 +408,7 @@ class Limits:
             # The API refuses it for all that is used up, not for the address alone.
             exchange.wait = 0
             return None
-        self._counters.limited[place.kind.name] += 1
+        self._counters.rate_limited_requests[place.kind.name] += 1
         return Reason.RATE_LIMITED
 
     def _has_credentials(self, exchange: Exchange) -> bool:
@@ -435,7 +435,7 @@ class Limits:
         check = self._check(place, units)
         if store.ask((check,), self._told, (exchange, place, units), exchange.tenant):
             return FilterAction.WAIT
-        self._counters.limit_alone += 1
+        self._counters.rate_limit_local_fallbacks += 1
         return self._alone(exchange, place, units, now)
 
     def _known_full(
@@ -483,7 +483,7 @@ class Limits:
         now = _ns() // 1000
         reason: Reason | None = None
         if wait == BROKEN:
-            self._counters.limit_alone += 1
+            self._counters.rate_limit_local_fallbacks += 1
             reason = self._alone(exchange, place, units, now)
         elif wait:
             used, reset = results

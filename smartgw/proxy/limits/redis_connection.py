@@ -23,8 +23,8 @@ ERRORS: Final = {
     "READONLY": StoreFault.READONLY,
     "MASTERDOWN": StoreFault.READONLY,
     "NOREPLICAS": StoreFault.READONLY,
-    "OOM": StoreFault.MEMORY,
-    "MISCONF": StoreFault.MEMORY,
+    "OOM": StoreFault.OUT_OF_MEMORY,
+    "MISCONF": StoreFault.OUT_OF_MEMORY,
     "MOVED": StoreFault.MOVED,
     "ASK": StoreFault.MOVED,
     "TRYAGAIN": StoreFault.MOVED,
@@ -45,7 +45,7 @@ def fault_of(error: str) -> StoreFault:
         fault = ERRORS.get(word.lstrip("-"))
         if fault is not None:
             return fault
-    return StoreFault.ANSWER
+    return StoreFault.BAD_REPLY
 
 
 class StoreBreaker:
@@ -146,16 +146,16 @@ class StoreConnection(asyncio.Protocol):
             reader.feed(data)
             while (answer := reader.gets()) is not False:
                 if not waiting:
-                    self.close(StoreFault.ANSWER)
+                    self.close(StoreFault.BAD_REPLY)
                     return
                 waiting.popleft()(answer)
                 if self.lost is not None:
                     return
         except hiredis.ProtocolError:
-            self.close(StoreFault.ANSWER)
+            self.close(StoreFault.BAD_REPLY)
             return
         if reader.len() > _MOST_BYTES:
-            self.close(StoreFault.ANSWER)
+            self.close(StoreFault.BAD_REPLY)
 
     def connection_lost(self, exc: Exception | None) -> None:
         self.close(StoreFault.CLOSED)

@@ -153,7 +153,7 @@ def _address(told: list[object], asked: StoreAddress) -> StoreAddress:
                 return StoreAddress(host.decode("ascii") or asked.host, int(port))
             except ValueError:
                 pass
-    raise StoreError(StoreFault.ANSWER, f"{asked}: tells an address that is none")
+    raise StoreError(StoreFault.BAD_REPLY, f"{asked}: tells an address that is none")
 
 
 async def _sign_in(places: Places, address: StoreAddress, database: int) -> StoreConnection:
@@ -186,7 +186,7 @@ async def _open(places: Places, address: StoreAddress) -> StoreConnection:
     except ssl.SSLError as error:
         raise StoreError(StoreFault.TLS, f"{address}: {error.reason or error}") from None
     except socket.gaierror as error:
-        raise StoreError(StoreFault.NAME, f"{address}: {error.strerror}") from None
+        raise StoreError(StoreFault.DNS, f"{address}: {error.strerror}") from None
     except OSError as error:
         if text := exhausted(error):
             raise StoreError(StoreFault.NOT_TRIED, f"{address}: {text}") from None

@@ -192,15 +192,15 @@ class SharedCounters:
         """Pass the results of a call to its checks."""
         if not is_valid_answer(batch, answer):
             self._under_way = batch
-            self._fail(StoreFault.ANSWER)
+            self._fail(StoreFault.BAD_REPLY)
             return
-        self._counters.store_trips += 1
+        self._counters.redis_round_trips += 1
         self.now = answer[0]
         self._look_at_clock(self.now)
         place = 1
         for checks, then, context, _, _ in batch:
             end = place + 1 + 2 * len(checks)
-            self._counters.store_checks += len(checks)
+            self._counters.redis_checks += len(checks)
             self._call(then, context, answer[place], answer[place + 1 : end])
             place = end
         if self._queue and not self._flush_is_due:
@@ -219,7 +219,7 @@ class SharedCounters:
         """Check the store's clock. If it jumped forward, all windows are empty."""
         offset = told - round(self._loop.time() * SECOND)
         if self._offset is not None and abs(offset - self._offset) > _STEP:
-            self._counters.store_faults[StoreFault.CLOCK] += 1
+            self._counters.redis_errors[StoreFault.CLOCK_JUMP] += 1
             self.breaker.doubt(self._loop.time())
         self._offset = offset
 
@@ -236,7 +236,7 @@ class SharedCounters:
         elif now < self._due + GRACE:
             self._timer = self._loop.call_later(GRACE, self._look)
         else:
-            self._fail(StoreFault.LATE)
+            self._fail(StoreFault.TIMEOUT)
 
     def _fail(self, fault: StoreFault) -> None:
         """Open the breaker.
@@ -260,8 +260,8 @@ class SharedCounters:
     def _record(self, fault: StoreFault | None) -> None:
         """Update the metrics after a fault, or after the breaker has closed."""
         if fault is not None:
-            self._counters.store_faults[fault] += 1
-        self._counters.store_away = int(not self.breaker.closed)
+            self._counters.redis_errors[fault] += 1
+        self._counters.redis_disconnected = int(not self.breaker.closed)
 
     # ---- the store's life ----
 
@@ -277,7 +277,7 @@ class SharedCounters:
                     connection.close()
                     raise
             except TimeoutError:
-                delay = self._not_there(StoreFault.LATE, "no answer in time")
+                delay = self._not_there(StoreFault.TIMEOUT, "no answer in time")
             except StoreError as error:
                 delay = self._not_there(error.fault, str(error))
             else:
@@ -296,7 +296,7 @@ class SharedCounters:
         async with asyncio.timeout(self._budget + GRACE):
             answer = await connection.call(*words([((trial,), ignore_answer, None, 0.0, "")]))
         if not isinstance(answer, list) or len(answer) != 4 or answer[1] != 0:
-            raise StoreError(StoreFault.ANSWER, "a trial is answered by something else")
+            raise StoreError(StoreFault.BAD_REPLY, "a trial is answered by something else")
 
     def _not_there(self, fault: StoreFault, text: str) -> float:
         if self.breaker.fault is not fault:

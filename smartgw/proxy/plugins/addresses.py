@@ -27,4 +27,4 @@ class AddressesPlugin(Plugin):
         allowed = self._networks.find(exchange.client)
         if self._others if allowed is None else allowed:
             return None
-        return PluginRefusal(Reason.ADDRESS_REFUSED)
+        return PluginRefusal(Reason.IP_DENIED)

@@ -320,7 +320,7 @@ def _grew(before: list[bytes], after: list[bytes]) -> bool:
 
 def _too_large(plugin: Plugin, message: str, excess: str) -> PluginRefusal:
     detail = f"The plugin {plugin.name} grew the {message} head beyond {excess}."
-    return PluginRefusal(Reason.PLUGIN_HEAD_TOO_LARGE, detail)
+    return PluginRefusal(Reason.PLUGIN_HEADERS_TOO_LARGE, detail)
 
 
 def _told_clients(refusal: PluginRefusal) -> str:

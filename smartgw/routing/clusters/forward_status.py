@@ -18,6 +18,17 @@ _FAILURE = (502, 503, 504)
 4.7)."""
 # A reason of a later version than ours.
 _UNKNOWN = {503: Reason.NO_UPSTREAM, 504: Reason.UPSTREAM_TIMEOUT}
+# Gateways of the previous version parse the header, so it keeps their names for these reasons.
+_WIRE_NAMES = {
+    Reason.ACCESS_POLICY_STALE: "access_unknown",
+    Reason.OWNER_MISMATCH: "owner_unclear",
+    Reason.PEER_UNRESPONSIVE: "peer_silent",
+    Reason.PLUGIN_HEADERS_TOO_LARGE: "plugin_head_too_large",
+    Reason.REDIS_UNAVAILABLE: "counters_unavailable",
+    Reason.UPSTREAM_UNRESPONSIVE: "upstream_silent",
+    Reason.UPSTREAM_UNVERIFIED: "upstream_unproven",
+}
+_REASONS_BY_WIRE_NAME = {name.encode(): reason for reason, name in _WIRE_NAMES.items()}
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,7 +70,8 @@ def line(
     parts = []
     # A catalog reports full hosts as 429.
     if reason is not None and (status in _FAILURE or reason is Reason.SATURATED):
-        parts.append(b"failed=%b; sent=%b" % (reason.value.encode(), sent))
+        name = _WIRE_NAMES.get(reason, reason.value)
+        parts.append(b"failed=%b; sent=%b" % (name.encode(), sent))
     elif declined and reason is None:
         parts.append(b"declined")
     if other_epoch is not None:
@@ -81,7 +93,7 @@ def parse(value: bytes | None, status: int) -> ForwardStatus:
     failed = None
     if name is not None:
         try:
-            failed = Reason(name.decode())
+            failed = _REASONS_BY_WIRE_NAME.get(name) or Reason(name.decode())
         except ValueError:
             failed = _UNKNOWN.get(status, Reason.UPSTREAM_REFUSED)
     return ForwardStatus(failed, sent or b"", epoch is not None, declined is not None)

@@ -331,7 +331,7 @@ def verify(
         now_ms: Unix time in ms.
     """
     if len(nonce) != NONCE_BYTES:
-        return TokenFault.NO_LINK
+        return TokenFault.NO_PEER_CONNECTION
     raw = _decoded(value)
     if raw is None:
         return TokenFault.MALFORMED
@@ -341,14 +341,14 @@ def verify(
         return TokenFault.UNKNOWN_KEY
     good = key.mark_tag(_joined(method, authority, target, nonce) + fields)
     if not _are_equal(good, tag):
-        return TokenFault.BAD_TAG
+        return TokenFault.BAD_MAC
     time_ms, remaining_ms, counter = _unpack_numbers(fields, _NUMBERS_AT)
     template = _template(fields[:_NUMBERS_AT] + fields[_WHO_AT:])
     if template is None:
         # Its tag was good: a gateway made it, of this version or another.
         return TokenFault.MALFORMED
     if template.audience != keys.cluster:
-        return TokenFault.OTHER_AUDIENCE
+        return TokenFault.WRONG_AUDIENCE
     if abs(now_ms - time_ms) > MAX_AGE_MS:
         return TokenFault.STALE
     if counter <= last_counter:

@@ -84,7 +84,7 @@ def accept(
     if key is None:
         return TokenFault.UNKNOWN_KEY
     if not key.proves_link(nonce, b"", tag):
-        return TokenFault.BAD_TAG
+        return TokenFault.BAD_MAC
     told = _TOLD.pack(link_nonce, now_ms, max(1, min(int(kept), _MOST_KEPT)))
     proof = key.link_tag(nonce, told)
     return key.sender, _encoded(bytes((_VERSION,)) + key.key_id + told + proof)
@@ -102,7 +102,7 @@ def finish(value: bytes, ring: Keyring, peer: str, nonce: bytes) -> Handshake | 
     if key is None:
         return TokenFault.UNKNOWN_KEY
     if not key.proves_link(nonce, _TOLD.pack(link_nonce, time_ms, kept), tag):
-        return TokenFault.BAD_TAG
+        return TokenFault.BAD_MAC
     return Handshake(key, link_nonce, time_ms, kept)
 
 

@@ -188,7 +188,7 @@ class RouteTable:
         lines: Sequence[bytes],
         client: str = "",
     ) -> FoundRoute | Missing:
-        """Return the route of a request, or why it has none: HEAD_TOO_LARGE for too much work.
+        """Return the route of a request, or why it has none: HEADERS_TOO_LARGE for too much work.
 
         Args:
             hostname: in lower case, without a port.
@@ -204,7 +204,7 @@ class RouteTable:
         try:
             return self._find(path, asked)
         except TooManyLooksError:
-            return Missing(Reason.HEAD_TOO_LARGE)
+            return Missing(Reason.HEADERS_TOO_LARGE)
 
     def _find(self, path: bytes, asked: _Asked) -> FoundRoute | Missing:
         method, plain = asked.method, is_plain(path)
@@ -222,7 +222,7 @@ class RouteTable:
         row = asked.first(fitting)
         if row is None:
             if asked.allow:
-                return Missing(Reason.NO_METHOD, tuple(sorted(asked.allow)))
+                return Missing(Reason.ROUTE_METHOD_NOT_ALLOWED, tuple(sorted(asked.allow)))
             return Missing(Reason.NO_ROUTE)
         if self._guarded and ways is not None and self._evades(row, ways, asked, fitting):
             return Missing(Reason.AMBIGUOUS_PATH)

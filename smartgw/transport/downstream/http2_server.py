@@ -262,7 +262,7 @@ class Http2Connection(Http2ServerSession["Http2Stream"]):
             self._lose_streams()
 
     def count_flood(self) -> None:
-        self.handler.counters.floods += 1
+        self.handler.counters.http2_floods += 1
 
     # ---- called by the listener ----
 

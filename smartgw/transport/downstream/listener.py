@@ -166,7 +166,7 @@ class Listener(Timing):
         held = self._by_holder.get(holder, 0)
         fair = held < self._per_address and may_have_more(self._in_all, len(self._open), held)
         if not self.has_place() or not (fair or connection.client_address.trusted):
-            counters.connections_refused += 1
+            counters.connections_rejected += 1
             counters.capacity_rejected[self.refusing_limit(connection.client_address)] += 1
             return False
         self._by_holder[holder] = held + 1
@@ -211,14 +211,14 @@ class Listener(Timing):
         if exchange.tenant:
             add_up(self.handler.upgraded, exchange.tenant, 1)
             relay.on_released = partial(add_up, self.handler.upgraded, exchange.tenant, -1)
-        self.handler.counters.relays += 1
+        self.handler.counters.upgraded_connections += 1
         self.relays.add(relay)
         self.watch.discard(connection)
         return relay
 
     def _relay_ended(self, relay: Relay) -> None:
         self.relays.discard(relay)
-        self.handler.counters.relays -= 1
+        self.handler.counters.upgraded_connections -= 1
 
     def dismiss(self, connection: ClientConnection) -> None:
         """Remove a closed connection from the count. Unknown connections are ignored."""

@@ -137,7 +137,7 @@ class ProxyPreface(asyncio.Protocol):
             self._listening.watch.add(self)
         else:
             # An untrusted sender could claim any address. No HTTP request exists yet to respond to.
-            self._listening.handler.counters.connections_refused += 1
+            self._listening.handler.counters.connections_rejected += 1
             self.transport.abort()
 
     def data_received(self, data: bytes) -> None:
@@ -145,7 +145,7 @@ class ProxyPreface(asyncio.Protocol):
         try:
             header = read(data)
         except ProxyHeaderRefused:
-            self._listening.handler.counters.connections_refused += 1
+            self._listening.handler.counters.connections_rejected += 1
             self.transport.abort()
             return
         if header is None:

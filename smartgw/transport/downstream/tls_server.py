@@ -42,12 +42,12 @@ class Handshakes:
     def begin(self, connection: "TlsTransport") -> None:
         """Add a new connection, possibly evicting another."""
         if not self._listening.has_place():
-            self._counters.connections_refused += 1
+            self._counters.connections_rejected += 1
             self._counters.capacity_rejected[self._listening.refusing_limit()] += 1
             connection.transport.abort()
             return
         if crowd := self._crowd(connection.holder):
-            self.fail(next(iter(crowd)), HandshakeFault.CROWDED)
+            self.fail(next(iter(crowd)), HandshakeFault.OVERLOADED)
         self._unfinished[connection] = None
         self._by_holder.setdefault(connection.holder, {})[connection] = None
         self._prefaces.add(connection.transport)
@@ -74,12 +74,12 @@ class Handshakes:
     def count(self, connection: "TlsTransport", fault: HandshakeFault) -> None:
         """Remove and count a connection whose handshake failed. Further calls do nothing."""
         if connection in self._unfinished:
-            self._counters.handshakes_failed[fault] += 1
+            self._counters.tls_handshake_failures[fault] += 1
             self.leave(connection)
 
     def finish(self, connection: "TlsTransport") -> None:
         """Remove a connection after its handshake, so that HTTP can begin."""
-        self._counters.handshakes += 1
+        self._counters.tls_handshakes += 1
         self._listening.turns.credit(connection.holder)
         self._listening.turns.credit(connection.holder + _ANSWERED)
         self.leave(connection)

@@ -293,7 +293,7 @@ class Http2Client(Http2ClientSession["ClientStream"]):
         return GrowingWindow(self._growth, tenant, self._first_window)
 
     def count_flood(self) -> None:
-        self.handler.counters.floods += 1
+        self.handler.counters.http2_floods += 1
 
     def begin(self, stream: "ClientStream", fields: OutgoingFields, done: bool) -> int:
         """Send a request head. Return the number of its stream."""

@@ -417,7 +417,7 @@ class PeerPool(ExchangePool):
         if gate.failing:
             gate.failing = ""
             _log.info("%s of cluster %s is there again", gate.gateway.url, self.cluster_id)
-        self.pools.handler.counters.links_opened += 1
+        self.pools.handler.counters.peer_connections_opened += 1
         opening, keep = connection.marking, self.pools.idle
         if isinstance(opening, PeerOpening):
             keep = min(keep, opening.kept)
@@ -434,7 +434,7 @@ class PeerPool(ExchangePool):
             self.turn_away(ANSWER_FOR[verdict.reason], moving=refused_as_elsewhere(verdict))
 
     def count_failure(self, verdict: Verdict) -> None:
-        self.pools.handler.counters.link_failures[verdict.reason] += 1
+        self.pools.handler.counters.peer_connection_failures[verdict.reason] += 1
 
     # ---- gateways that fail ----
 

@@ -41,14 +41,14 @@ _PAUSE_SECONDS = 0.2
 _MOVE_AGAIN_SECONDS = 1.0
 
 ANSWER_FOR = {
-    Proof.REFUSED: Reason.UPSTREAM_UNPROVEN,
+    Proof.REFUSED: Reason.UPSTREAM_UNVERIFIED,
     Proof.TIMEOUT: Reason.CONNECT_TIMEOUT,
     Proof.UNREACHABLE: Reason.UPSTREAM_REFUSED,
-    Proof.ADDRESS_REFUSED: Reason.UPSTREAM_UNPROVEN,
-    Proof.BAD_STATUS: Reason.UPSTREAM_UNPROVEN,
-    Proof.BAD_ANSWER: Reason.UPSTREAM_UNPROVEN,
-    Proof.BAD_SIGNATURE: Reason.UPSTREAM_UNPROVEN,
-    Proof.NO_KEEPALIVE: Reason.UPSTREAM_UNPROVEN,
+    Proof.ADDRESS_REFUSED: Reason.UPSTREAM_UNVERIFIED,
+    Proof.BAD_STATUS: Reason.UPSTREAM_UNVERIFIED,
+    Proof.BAD_ANSWER: Reason.UPSTREAM_UNVERIFIED,
+    Proof.BAD_SIGNATURE: Reason.UPSTREAM_UNVERIFIED,
+    Proof.NO_KEEPALIVE: Reason.UPSTREAM_UNVERIFIED,
     Proof.NOT_TRIED: Reason.OVERLOADED,
 }
 
@@ -590,7 +590,7 @@ class HostPool(ExchangePool):
         return failed
 
     def count_failure(self, verdict: Verdict) -> None:
-        self.pools.handler.counters.upstream_failures += 1
+        self.pools.handler.counters.upstream_connection_failures += 1
 
     def doubt(self, endpoint: PoolEndpoint, why: str) -> None:
         if self.avoid():

@@ -37,7 +37,7 @@ for url in urls:
     heard = studio.audio.transcriptions.create(model="whisper", file=SOUND)
     tell("upload", int(heard.text) > 400_000)
     for client, model, error, code in (
-        (models, 3, openai.BadRequestError, "bad_call"),
+        (models, 3, openai.BadRequestError, "invalid_request_body"),
         (client_of(url, "chat"), "parrot", openai.AuthenticationError, "unauthorized"),
         (models, "whisper", openai.NotFoundError, "model_not_found"),
         (studio, "gone", openai.InternalServerError, "no_capacity"),

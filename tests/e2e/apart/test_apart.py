@@ -242,7 +242,7 @@ def test_a_report_speaks_for_its_own_gateway_only(platform: Platform) -> None:
     assert (platform.row("liar")["cluster"], platform.row("liar")["tenants"]) == ("c1", ["evil"])
     platform.done("POST", "keys", {"apps": ["*"], "tenant": "beta"})
     held = platform.call("POST", "keys", {"apps": ["*"]}, issuing.token(tenants=["evil"]))
-    assert held.outcome == (409, "older_gateway")
+    assert held.outcome == (409, "gateway_too_old")
     platform.done("POST", "keys", {"apps": ["*"], "tenant": "evil"})
     platform.done("PUT", "tenants/evil", {"apps": 1})
     platform.done("PUT", "apps/evil", {"tenant": "evil", "exposure": "internal"})

@@ -153,8 +153,8 @@ def test_a_flood_of_strangers_gets_no_further_than_the_data_path(
 
 def refused_credentials(gateway: Gateway) -> float:
     """How many calls without a credential that counts the API has looked at."""
-    return metric(gateway, 'smartgw_api_refused_total{reason="missing"}') + metric(
-        gateway, 'smartgw_api_refused_total{reason="malformed"}'
+    return metric(gateway, 'smartgw_api_auth_failures_total{reason="missing"}') + metric(
+        gateway, 'smartgw_api_auth_failures_total{reason="malformed"}'
     )
 
 
@@ -242,7 +242,7 @@ def test_nothing_is_given_away_while_the_counters_are_away(
         for turn in range(2):
             answer = session.ask(turn)
             assert answer.status == 503
-            assert json.loads(answer.body)["error"]["reason"] == "counters_unavailable"
+            assert json.loads(answer.body)["error"]["reason"] == "redis_unavailable"
             assert b"192.0.2.1" not in answer.body
             assert stranger.ask(turn).status == 401
             assert stranger.ask(turn, "/api/v3/discovery/hosts").status == 200

@@ -74,7 +74,7 @@ def service(gateways: list[Gateway]) -> Iterator[Service]:
 def skipped(gateway: Gateway) -> int:
     """How many records a gateway cannot read."""
     text = gateway.internal("/metrics")[1].decode()
-    return int(text.partition("\nsmartgw_state_skipped ")[2].split("\n")[0])
+    return int(text.partition("\nsmartgw_state_unreadable_records ")[2].split("\n")[0])
 
 
 def spoil(cluster: Cluster, key: str, value: bytes) -> None:
@@ -120,7 +120,7 @@ def test_what_cannot_be_read_is_deleted(cluster: Cluster, service: Service, name
             cluster.host(app=thing)
             wait_until(lambda path=path: service.call("GET", path).status == 404)  # type: ignore[misc]
             refused = service.call("DELETE", path)
-            assert (refused.status, reason(refused)) == (409, "would_open")
+            assert (refused.status, reason(refused)) == (409, "would_expose_app")
             assert put(service, kind, thing).status == 201
         assert service.call("DELETE", path, None).status in (200, 204)
         assert service.call("GET", path).status == 404

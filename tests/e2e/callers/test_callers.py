@@ -264,7 +264,7 @@ def test_what_is_closed_never_opens(cluster: Cluster, gateway: Gateway) -> None:
     assert gateway.known(host.host_id)["open_port"] == [host.app]
     path = f"/api/v3/apps/{host.app}"
     status, body = gateway.internal(path, "DELETE")
-    assert (status, json.loads(body)["error"]["reason"]) == (409, "would_open")
+    assert (status, json.loads(body)["error"]["reason"]) == (409, "would_expose_app")
     name = f"$KV.smartgw.apps.{host.app.encode().hex()}"
     cluster.bus.publish(name, b'{"v":99,"callers":["keys"]}')
     wait_until(lambda: told(ask(gateway, host)) == (503, "not_ready"), what="closed")
@@ -283,7 +283,7 @@ def test_closed_apps_end_when_nobody_knows_who_may_call(tmp_path: Path) -> None:
         field = f"X-Api-Key: {key}"
         assert ask(gateway, host, field).status == 200
         nats.kill()
-        wait_until(lambda: told(ask(gateway, host, field)) == (503, "access_unknown"))
+        wait_until(lambda: told(ask(gateway, host, field)) == (503, "access_policy_stale"))
         assert ask(gateway, plain).status == 200
         nats.start()
         wait_until(lambda: ask(gateway, host, field).status == 200, what="healed")

@@ -60,7 +60,9 @@ def test_a_key_is_one_in_all_clusters(three: Federation) -> None:
         assert gateway.ask(hostname).status == 401
         said = gateway.ask(hostname, "/", "GET", f"X-Api-Key: {key}")
         assert said.body == f'key;id="{key_id}"'.encode()
-    forwarded = [three.metric(one, 'smartgw_forwards_total{kind="affinity"}') for one in IDS]
+    forwarded = [
+        three.metric(one, 'smartgw_peer_requests_sent_total{kind="affinity"}') for one in IDS
+    ]
     assert sum(count > 0 for count in forwarded) == 2
     field = f"X-Api-Key: {key}\r\n\r\n"
     clients = [gateway.downstream() for gateway in three.gateways.values()]

@@ -96,7 +96,7 @@ def test_nothing_cascades(both: list[Gateway]) -> None:
     ):
         assert (error["reason"], error["uses"][0]["by"]) == ("in_use", "rules of app front")
     apply(both[1], delete=["apps/back", "rules/front"], apps={"front": {"callers": ["keys"]}})
-    assert apply(both[1], 409, delete=["apps/front"])["reason"] == "would_open"
+    assert apply(both[1], 409, delete=["apps/front"])["reason"] == "would_expose_app"
 
 
 def test_an_app_and_its_rules_go_as_one(both: list[Gateway]) -> None:
@@ -178,7 +178,7 @@ def test_a_refusal_is_seen_everywhere(both: list[Gateway], folder: Path, run: Ru
     assert apply(both[0], apps={"c": {}})["acked"] == BOTH
     code, text = run("gateways")
     assert (code, "no file geo.py" in text) == (1, True)
-    assert "change_refused" in str(call(both[1], "GET", "/readyz")["degraded"])
+    assert "change_rejected" in str(call(both[1], "GET", "/readyz")["degraded"])
     assert b'smartgw_gateway_degraded{reporter="c1/gw-1"} 1' in both[0].internal("/metrics")[1]
     lines = map(json.loads, (folder / "gw-0/audit.log").read_text().splitlines())
     *records, end = (line for line in lines if line.get("generation") == answer["generation"])
@@ -226,6 +226,6 @@ def test_an_older_gateway_is_named(both: list[Gateway]) -> None:
         call(both[0], "PUT", "/api/v3/apps/plain", {"callers": ["keys"]}, 409),
         apply(both[0], 409, rules={"plain": saying("x")}),
     ):
-        assert (error["reason"], error["gateways"]) == ("older_gateway", ["c1/old"])
+        assert (error["reason"], error["gateways"]) == ("gateway_too_old", ["c1/old"])
     report(leaving=True)
     assert apply(both[0], rules={"plain": saying("x")})["acked"] == BOTH

@@ -220,7 +220,9 @@ def test_a_hundred_hosts_join_with_one_token_without_a_rejection(
 
     def rejections() -> list[bytes]:
         lines = place.gateway.internal("/metrics")[1].splitlines()
-        return [line for line in lines if line.startswith(b"smartgw_openings_refused_total")]
+        return [
+            line for line in lines if line.startswith(b"smartgw_tunnel_handshakes_rejected_total")
+        ]
 
     async def join_all() -> None:
         agents = [

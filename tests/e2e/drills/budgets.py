@@ -93,10 +93,10 @@ def store(folder: Path) -> tuple[str, bool]:
             calls = 10 if name == "frozen" else 200  # each call waits a second for a slow Redis
             for _ in range(calls):
                 refused = _call(gateway, host)
-                wrong += (refused.status, reason(refused)) != (503, "counters_unavailable")
+                wrong += (refused.status, reason(refused)) != (503, "redis_unavailable")
                 wrong += gateway.ask(free.hostname).status != 200
                 time.sleep(0.02)
-            wait_until(lambda: b"limiter_down" in gateway.internal("/readyz")[1])
+            wait_until(lambda: b"redis_down" in gateway.internal("/readyz")[1])
             wrong += len(host.upstream.requests) - heard
             mend()
             back = time.monotonic()

@@ -94,7 +94,10 @@ class Trial:
     def forwarded(self) -> int:
         """How many requests the gateways have taken from each other."""
         texts = [gateway.internal("/metrics")[1].decode() for gateway in self.gateways]
-        counts = [re.search(r"^smartgw_marks_total (\d+)", text, re.MULTILINE) for text in texts]
+        counts = [
+            re.search(r"^smartgw_forward_tokens_accepted_total (\d+)", text, re.MULTILINE)
+            for text in texts
+        ]
         return sum(int(count[1]) for count in counts if count is not None)
 
     def wait_for(self, *modes: str) -> None:

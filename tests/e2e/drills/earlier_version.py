@@ -86,7 +86,7 @@ def beside(folder: Path, _: int) -> tuple[str, bool]:
             apply(new, 409, apps={shut: {"exposure": "internal"}, served: {}}),
         ]
         named = sum(
-            one["reason"] == "older_gateway" and "c1/old" in one["message"] for one in errors
+            one["reason"] == "gateway_too_old" and "c1/old" in one["message"] for one in errors
         )
         vanished = sum(said(one, "served") in ("404", "503") for one in (old, new))
         opened = sum(said(one, shut) != "503" for one in (old, new))

@@ -71,7 +71,7 @@ def drill(args: argparse.Namespace) -> tuple[str, bool]:
                 paced.phase()
                 waiting, more = crowd(gateway, host, sources, args)
                 phases.append(paced.phase())
-                in_flight = metrics(gateway)["smartgw_in_flight"]
+                in_flight = metrics(gateway)["smartgw_requests_in_flight"]
                 print(
                     f"{what}: {phases[-1]}; {waiting.open} wait, {in_flight:g} in flight, "
                     f"on top {more.open} taken, {more.ended} refused: {dict(more.answers)}"

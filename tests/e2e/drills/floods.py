@@ -123,7 +123,9 @@ def counted(gateway: Gateway) -> dict[str, float]:
     return {
         name: value
         for name, value in metrics(gateway).items()
-        if name.startswith(("smartgw_discovery_refused", "smartgw_bus_", "smartgw_hosts"))
+        if name.startswith(
+            ("smartgw_discovery_messages_rejected", "smartgw_nats_", "smartgw_hosts")
+        )
     }
 
 
@@ -195,7 +197,7 @@ def drill(args: argparse.Namespace) -> tuple[str, bool]:
             print(
                 f"{args.bursts * len(large) / MIB:.0f} MiB at once: given up {given_up} times, "
                 f"pool right after {resynced:.1f} s, drops "
-                f"{counted(gateway)['smartgw_bus_drops_total']:g}\nafter: {after}\n"
+                f"{counted(gateway)['smartgw_nats_messages_dropped_total']:g}\nafter: {after}\n"
                 f"{gateway.log()[log:][-1200:]}"
             )
             quiet = max(before, after, key=lambda phase: phase.p99)

@@ -66,10 +66,15 @@ def drill(args: argparse.Namespace) -> tuple[str, bool]:
             )
             now = metrics(gateway)
             refused = sum(
-                value for name, value in now.items() if name.startswith("smartgw_discovery_refused")
+                value
+                for name, value in now.items()
+                if name.startswith("smartgw_discovery_messages_rejected")
             )
             after = paced.during(5.0)
-            drops, stalls = now["smartgw_bus_drops_total"], now["smartgw_stalls_total"]
+            drops, stalls = (
+                now["smartgw_nats_messages_dropped_total"],
+                now["smartgw_process_stalls_total"],
+            )
             print(f"with them: {after}\nrefused {refused:g}, dropped {drops:g}, stalls {stalls:g}")
             good = (
                 seconds <= WITHIN

@@ -61,7 +61,7 @@ def floods() -> dict[str, Flood]:
     """Each flood by its name."""
     settings = frame(http2.SETTINGS, 0, 0)
     begin = PREFACE + settings
-    flooded = "smartgw_floods_total"
+    flooded = "smartgw_http2_floods_total"
     post = begin + frame(http2.HEADERS, http2.END_HEADERS, 1, head(method=b"POST"))
     narrow = PREFACE + frame(http2.SETTINGS, 0, 0, struct.pack(">HI", 4, 1))
     asked = b"".join(request(head(), n) for n in range(1, 201, 2))
@@ -147,7 +147,7 @@ def drill(names: Sequence[str]) -> int:
                     before, counted, peak = paced.during(3.0), metrics(gateway), Peak(gateway)
                     paced.phase()
                     if name == "half handshakes":
-                        counter = "smartgw_handshakes_failed_total"
+                        counter = "smartgw_tls_handshake_failures_total"
                         said = f"{half_handshakes(gateway, port, peak)} connections"
                     else:
                         flood = floods()[name]
@@ -163,7 +163,7 @@ def drill(names: Sequence[str]) -> int:
                     risen = {
                         key: int(value - counted.get(key, 0))
                         for key, value in metrics(gateway).items()
-                        if key.startswith((counter, "smartgw_own_errors_total"))
+                        if key.startswith((counter, "smartgw_gateway_errors_total"))
                         and value > counted.get(key, 0)
                     }
                     good = (

@@ -74,7 +74,7 @@ def prompts(folder: Path) -> tuple[str, bool]:
         metered.put("acme", catalog=models, budget={"app": None, "caller": None})
         port, grown = metered.gateway.port, _growth(metered.gateway)
         twice = _post(port, hostname, b'{"model": "other", ' + body[1:])
-        unheard = reason(twice) == "bad_call" and not host.upstream.requests
+        unheard = reason(twice) == "invalid_request_body" and not host.upstream.requests
         sources = [f"127.0.0.{1 + number % 20}" for number in range(200)]
         answers = pool.map(lambda source: _post(port, hostname, body, source=source), sources)
         told = Counter(reason(one) if one.status != 200 else "served" for one in answers)

@@ -168,9 +168,9 @@ def reading(gateway: Gateway, paced: Paced, within: float) -> Phase:
     """A phase in which the whole is read anew, from the end of the reading before."""
     for _ in range(2):
         paced.phase()
-        sweeps = metrics(gateway)["smartgw_state_sweeps_total"]
+        sweeps = metrics(gateway)["smartgw_state_resyncs_total"]
         wait_until(
-            lambda sweeps=sweeps: metrics(gateway)["smartgw_state_sweeps_total"] > sweeps,  # type: ignore[misc]
+            lambda sweeps=sweeps: metrics(gateway)["smartgw_state_resyncs_total"] > sweeps,  # type: ignore[misc]
             within=2 * within + 60,
             what="the whole read",
         )

@@ -84,7 +84,12 @@ def main() -> int:
         assert set(results) == {200}
         assert f"NATS server n0 ({FAILING}:{servers[0].port}) is unreachable" in output
         for gateway in gateways:
-            for unexpected in ("Traceback", "hosts_lost", "clock_skew", "NATS server n1"):
+            for unexpected in (
+                "Traceback",
+                "hosts_unreachable",
+                "host_clock_skew",
+                "NATS server n1",
+            ):
                 assert unexpected not in gateway.log(), gateway.log()
     return 0
 

@@ -31,16 +31,16 @@ LEAST: Final = 3.0
 """Seconds after which a problem is listed, once the gateway can know it (17.4)."""
 KNOWN_AFTER: Final[dict[str, tuple[float, float]]] = {
     # Another server of the bus is tried first. Clients come back within 5 s.
-    "bus_down": (3.0, 6.0),
+    "nats_down": (3.0, 6.0),
     # A refused connection is tried again after 1 s. The host that returns is proven first.
-    "host_unproven": (3.0, 5.0),
+    "host_unverified": (3.0, 5.0),
     # Other clusters are asked every 2 s.
     "cluster_unreachable": (3.0, 3.0),
-    "limiter_down": (1.0, 5.0),
+    "redis_down": (1.0, 5.0),
     # Whether a client has stopped shows after 5 s without a refusal.
-    "clients_limited": (1.0, 6.0),
+    "clients_rate_limited": (1.0, 6.0),
     "certificate_expiring": (3.0, 3.0),
-    "domain_unproven": (5.0, 2.0),
+    "domain_unverified": (5.0, 2.0),
     # The median of a minute against the time before: by definition it needs that long.
     "app_slow": (75.0, 75.0),
     "config_rejected": (1.0, 1.0),

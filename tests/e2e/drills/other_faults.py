@@ -96,7 +96,7 @@ def _app_suspended(demo: BrokenDemo) -> Iterator[None]:
 
 
 @contextmanager
-def _clock_skew(demo: BrokenDemo) -> Iterator[None]:
+def _host_clock_skew(demo: BrokenDemo) -> Iterator[None]:
     """Run an enrolled host whose clock is wrong."""
     name = "late-1"
     seed_file(demo.folder / f"{name}.seed", name)
@@ -145,7 +145,7 @@ def _host_not_enrolled(demo: BrokenDemo) -> Iterator[None]:
 
 
 @contextmanager
-def _hosts_lost(demo: BrokenDemo) -> Iterator[None]:
+def _hosts_unreachable(demo: BrokenDemo) -> Iterator[None]:
     """Kill a host that is in use."""
     pid = next(iter(demo.owner["pids"]["hosts"].values()))
     with _clients(demo), demo.without(pid):
@@ -153,7 +153,7 @@ def _hosts_lost(demo: BrokenDemo) -> Iterator[None]:
 
 
 @contextmanager
-def _restart_needed(demo: BrokenDemo) -> Iterator[None]:
+def _restart_required(demo: BrokenDemo) -> Iterator[None]:
     """Change a setting that a reload ignores."""
     file = demo.folder / f"{demo.first['id']}-gateway.toml"
     text = file.read_text().replace("unready_wait = 0", "unready_wait = 0\nworkers = 2")
@@ -189,15 +189,15 @@ OTHERS: Final[Mapping[str, Callable[[BrokenDemo], AbstractContextManager[None]]]
     "app_down": _app_down,
     "app_failing": partial(_clients, path="/status/500"),
     "app_suspended": _app_suspended,
-    "clock_skew": _clock_skew,
+    "host_clock_skew": _host_clock_skew,
     "directory_down": _damaged("clusters.json"),
     "enrollment_rejected": _damaged("{}-enrollment.toml"),
     "forged_messages": _forged_messages,
     "host_duplicate": _host_duplicate,
     "host_not_enrolled": _host_not_enrolled,
-    "hosts_lost": _hosts_lost,
+    "hosts_unreachable": _hosts_unreachable,
     "issuer_down": _damaged("issuer.jwks.json"),
-    "restart_needed": _restart_needed,
+    "restart_required": _restart_required,
     "state_unreadable": _state_unreadable,
 }
 """By the id of the problem."""
@@ -208,15 +208,15 @@ OTHERS_KNOWN_AFTER: Final[dict[str, tuple[float, float]]] = {
     "app_failing": (3.0, 65.0),
     "app_suspended": (1.0, 2.0),
     # A program has to start first. Who is silent may come back within 30 s.
-    "clock_skew": (5.0, 35.0),
+    "host_clock_skew": (5.0, 35.0),
     "directory_down": (2.0, 2.0),
     "enrollment_rejected": (2.0, 2.0),
     "forged_messages": (1.0, 62.0),
     "host_duplicate": (20.0, 35.0),
     "host_not_enrolled": (5.0, 35.0),
-    "hosts_lost": (3.0, 5.0),
+    "hosts_unreachable": (3.0, 5.0),
     "issuer_down": (2.0, 2.0),
-    "restart_needed": (1.0, 1.0),
+    "restart_required": (1.0, 1.0),
     "state_unreadable": (1.0, 1.0),
 }
 """See `on_call.KNOWN_AFTER`."""

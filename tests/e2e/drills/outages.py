@@ -110,7 +110,7 @@ class Trial:
         for host in self.hosts:
             host.publish(MessageKind.ANNOUNCE)
         # Not before it is there again does silence count.
-        wait_until(lambda: self.metric("smartgw_bus_connected") == 1, what="the bus to be back")
+        wait_until(lambda: self.metric("smartgw_nats_connected") == 1, what="the bus to be back")
 
     def lost(self) -> list[str]:
         """The hosts that were anything but healthy for a moment since the load began."""
@@ -174,10 +174,10 @@ def killed(trial: Trial) -> str:
     """The bus is killed, and comes back with all its hosts at once (R14)."""
     trial.cluster.nats.kill()
     time.sleep(trial.scale.outage)
-    before = trial.metric("smartgw_proofs_total")
+    before = trial.metric("smartgw_host_verifications_total")
     trial.bus_back()
     time.sleep(min(2.0, trial.scale.heartbeat))
-    proofs = trial.metric("smartgw_proofs_total") - before
+    proofs = trial.metric("smartgw_host_verifications_total") - before
     assert proofs <= len(trial.hosts) / 2, f"{proofs:.0f} verifications at once"
     time.sleep(1.5 * trial.scale.term)
     return f"{proofs:.0f} verifications in the first seconds"
@@ -199,7 +199,7 @@ def restarted(trial: Trial) -> str:
         trial.bus_back()
         time.sleep(trial.scale.heartbeat / 2)
     time.sleep(1.5 * trial.scale.term)
-    return f"{trial.metric('smartgw_bus_connected'):.0f} connection"
+    return f"{trial.metric('smartgw_nats_connected'):.0f} connection"
 
 
 def slow_consumer(trial: Trial) -> str:
@@ -214,7 +214,7 @@ def slow_consumer(trial: Trial) -> str:
     trial.gateway.thaw()
     flood.close()
     time.sleep(1.5 * trial.scale.term)
-    dropped = trial.metric("smartgw_bus_drops_total")
+    dropped = trial.metric("smartgw_nats_messages_dropped_total")
     return f"{dropped:.0f} messages dropped by the gateway"
 
 
@@ -224,7 +224,7 @@ def stopped(trial: Trial) -> str:
     time.sleep(trial.scale.stop)
     trial.gateway.thaw()
     time.sleep(1.0)
-    lag = trial.metric("smartgw_loop_lag_max_seconds")
+    lag = trial.metric("smartgw_event_loop_lag_max_seconds")
     assert trial.scale.stop - 0.5 < lag < trial.scale.stop + 5, lag
     degraded = trial.gateway.internal("/readyz")[1].decode()
     assert "gateway_overloaded" in degraded, degraded
@@ -241,7 +241,7 @@ def stepped(trial: Trial) -> str:
         fresh = trial.fresh_host()
         assert trial.gateway.ask(fresh.hostname).status == 200
     time.sleep(trial.scale.heartbeat)
-    return f"{trial.metric('smartgw_proofs_failed_total'):.0f} proofs failed"
+    return f"{trial.metric('smartgw_host_verification_failures_total'):.0f} proofs failed"
 
 
 def resynchronised(trial: Trial) -> str:

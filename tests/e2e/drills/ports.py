@@ -134,7 +134,7 @@ class Trial:
             for method in ("GET", "POST"):
                 status = self.ask(owner, self.clients[0], method).status
                 self.expect(f"with ports again, {method} to {owner}", status, 200)
-        wait_until(lambda: not self.observer.metric("smartgw_store_away"), what="the store back")
+        wait_until(lambda: self.observer.metric("smartgw_redis_up"), what="the store back")
         wait_until(
             lambda: "ports_exhausted" not in self.observer.get("/readyz"),
             what="readyz without a word",
@@ -167,10 +167,10 @@ class Trial:
         self.expect("the host", observer.state(host.host_id), "healthy")
         self.expect("readyz says why", "ports_exhausted" in observer.get("/readyz"), True)
         self.expect("ready", json.loads(observer.get("/readyz"))["ready"], True)
-        self.expect("peers set aside", observer.metric("smartgw_peers_set_aside_total"), 0)
-        failures = observer.metric('smartgw_link_failures_total{reason="unreachable"}')
+        self.expect("peers set aside", observer.metric("smartgw_peer_circuit_opens_total"), 0)
+        failures = observer.metric('smartgw_peer_connection_failures_total{reason="unreachable"}')
         self.expect("links that failed", failures, 0)
-        faults = observer.metric('smartgw_store_faults_total{reason="not_tried"}')
+        faults = observer.metric('smartgw_redis_errors_total{reason="not_tried"}')
         self.expect("the store is known not to have been tried", faults > 0, True)
 
 

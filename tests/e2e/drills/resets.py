@@ -187,7 +187,7 @@ class Drill:
     def idle(self) -> bool:
         """Whether no gateway has a request under way."""
         gateways = self.clusters.gateways.values()
-        return not any(metrics(gateway)["smartgw_in_flight"] for gateway in gateways)
+        return not any(metrics(gateway)["smartgw_requests_in_flight"] for gateway in gateways)
 
     def errors(self) -> list[str]:
         """What the gateways have logged of errors of their own."""

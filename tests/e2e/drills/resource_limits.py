@@ -113,7 +113,7 @@ def run(case: Case, args: argparse.Namespace) -> tuple[str, list[str]]:
                 f"  {most} held at most, {many.refused} not connected, answers {shed}, "
                 f"{many.retry_after} with Retry-After\n  memory {peak.start / MIB:.0f} -> "
                 f"{peak.most / MIB:.0f} -> {resident(gateway) / MIB:.0f} MiB, log {said} bytes, "
-                f"refused {metrics(gateway)['smartgw_connections_refused_total']:g}\n"
+                f"refused {metrics(gateway)['smartgw_connections_rejected_total']:g}\n"
                 + gateway.log()[log:][-700:],
                 flush=True,
             )

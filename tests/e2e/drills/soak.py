@@ -54,11 +54,11 @@ def sample(gateway: Gateway) -> Sample:
     return Sample(
         resident(gateway) / MIB,
         descriptors(gateway),
-        now["smartgw_tasks"],
+        now["smartgw_asyncio_tasks"],
         now["smartgw_connections"],
         now["smartgw_upstream_connections"],
-        now["smartgw_relays"],
-        now["smartgw_in_flight"],
+        now["smartgw_upgraded_connections"],
+        now["smartgw_requests_in_flight"],
     )
 
 

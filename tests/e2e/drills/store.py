@@ -131,7 +131,7 @@ class Trial:
         wait_until(lambda: not self.away())
 
     def away(self) -> bool:
-        return any(metrics(gateway)["smartgw_store_away"] for gateway in self.gateways)
+        return not all(metrics(gateway)["smartgw_redis_up"] for gateway in self.gateways)
 
     def stop(self) -> None:
         self.greedy.stop()
@@ -196,7 +196,9 @@ def drill(names: Sequence[str], seconds: float, rate: float) -> tuple[str, bool]
             figures.append(f"emptied: {phase.lost} failed, at most {most} of {LIMIT} in a window")
             good = good and not phase.lost and most <= GATEWAYS * LIMIT
             print(figures[-1], flush=True)
-        alone = sum(metrics(one)["smartgw_limit_alone_total"] for one in trial.gateways)
+        alone = sum(
+            metrics(one)["smartgw_rate_limit_local_fallbacks_total"] for one in trial.gateways
+        )
         return f"{'; '.join(figures)}; {alone:.0f} requests counted alone", good
     finally:
         trial.stop()

@@ -187,8 +187,8 @@ def alike() -> bool:
         with stepped:
             forms.add(tuple(transferred(rig.ports[0], ZONE, "dig")))
             stepped.step(DAY)
-            wait_until(lambda: "gateway_clock" in stepped.problems())
-            print(stepped.problems()["gateway_clock"]["message"])
+            wait_until(lambda: "gateway_clock_skew" in stepped.problems())
+            print(stepped.problems()["gateway_clock_skew"]["message"])
             valid = _is_valid(rig.ports[0], time.time())
     print(f"{len(forms)} form of 7 AXFRs; {differences} of 6 IXFRs alike at all; valid: {valid}")
     return (len(forms), differences, valid) == (1, 6, True)

@@ -107,7 +107,7 @@ def _statuses(gateway: Gateway, hostname: str, over: Callable[[int], bool]) -> s
 
 def _refused(gateway: Gateway) -> float:
     """Return how many openings were refused because no enrollments are known."""
-    return metric(gateway, 'smartgw_openings_refused_total{reason="not_ready"}')
+    return metric(gateway, 'smartgw_tunnel_handshakes_rejected_total{reason="not_ready"}')
 
 
 def _revoke(cluster: Cluster, gateway: Gateway, number: int) -> bool:

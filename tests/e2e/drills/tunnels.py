@@ -163,7 +163,7 @@ def _tunnels(gateway: Gateway) -> int:
 
 def _ended(gateway: Gateway) -> int:
     metrics = gateway.internal("/metrics")[1]
-    return sum(map(int, re.findall(rb"^smartgw_tunnel_ends_total\{.*\} (\d+)$", metrics, re.M)))
+    return sum(map(int, re.findall(rb"^smartgw_tunnels_closed_total\{.*\} (\d+)$", metrics, re.M)))
 
 
 def restarts(count: int) -> tuple[str, bool]:

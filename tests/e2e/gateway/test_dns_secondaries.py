@@ -102,7 +102,7 @@ def test_all_serve_a_signed_zone_that_validates(rig: Primaries) -> None:
     assert delv(rig.ports[0], zone, anchor, f"x.apps.{zone}", "CAA")
     assert delv(rig.ports[0], zone, anchor, f"x.apps.{zone}", "NSEC")
     assert not delv(rig.ports[0], zone, anchor[:-8] + "0" * 8, f"x.apps.{zone}", "CAA")
-    assert min(rig.metric("smartgw_dns_signature_seconds_left")) > 1_209_600
+    assert min(rig.metric("smartgw_dns_signature_expiry_seconds")) > 1_209_600
 
 
 def test_neither_backup_nor_rollback_sets_keys_or_serials_back(
@@ -126,7 +126,7 @@ def test_neither_backup_nor_rollback_sets_keys_or_serials_back(
         assert "can be rolled back" in capsys.readouterr().err
         rig.settled(zone)
     wait_until(lambda: not ask(rig.ports[0], f"new.{zone}", "A").answer, what=gateway.log)
-    wait_until(lambda: rig.metric("smartgw_dns_zone_faults") == [0, 0])
+    wait_until(lambda: rig.metric("smartgw_dns_invalid_zones") == [0, 0])
     for name in (zone, child):
         rig.settled(name)
     for port in (rig.ports[1], rig.followers[0].port):

@@ -128,7 +128,7 @@ def test_a_slow_app_and_a_greedy_address(cluster: Cluster) -> None:
         many.look(0.5)
         greedy.look(0.2)
         assert gateway.ask(other.hostname).status == 200
-        waiting = metrics(gateway)["smartgw_in_flight"]
+        waiting = metrics(gateway)["smartgw_requests_in_flight"]
         slow.answer.set()
         many.look(1.0)
     assert 28 <= waiting <= 32
@@ -231,8 +231,8 @@ def test_a_flood_on_the_bus(cluster: Cluster) -> None:
         new = cluster.host()
         now = metrics(gateway)
     flooder.close()
-    known = sum(value - first[name] for name, value in now.items() if "refused_total{" in name) + (
-        now["smartgw_bus_drops_total"] - first["smartgw_bus_drops_total"]
+    known = sum(value - first[name] for name, value in now.items() if "rejected_total{" in name) + (
+        now["smartgw_nats_messages_dropped_total"] - first["smartgw_nats_messages_dropped_total"]
     )
     strangers = now['smartgw_hosts{state="provisional"}']
     assert sent * 0.99 - strangers <= known <= sent

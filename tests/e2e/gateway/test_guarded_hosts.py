@@ -169,7 +169,7 @@ def test_a_421_without_a_newer_list(two: Two) -> None:
     """4.8: otherwise 503, and nothing was done anywhere."""
     answer = two.stale.ask(HOSTNAME, "/w", "POST", body=b"once")
     assert answer.status == 503
-    assert json.loads(answer.body)["error"]["reason"] == "owner_unclear"
+    assert json.loads(answer.body)["error"]["reason"] == "owner_mismatch"
     assert answer.all("x-smartgw-owner") == []
     assert two.done() == []
 

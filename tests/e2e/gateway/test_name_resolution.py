@@ -149,7 +149,7 @@ def _metric(gateway: Gateway, name: str) -> int:
 
 
 def _proofs(gateway: Gateway) -> int:
-    return _metric(gateway, "smartgw_proofs_total")
+    return _metric(gateway, "smartgw_host_verifications_total")
 
 
 def test_requests_go_on_while_the_dns_is_away(gateway: NamedGateway, name_server: Dns) -> None:
@@ -215,12 +215,12 @@ def test_a_gateway_that_starts_while_the_dns_is_away_knows_where_its_hosts_are(
     try:
         gateway.kill()
         gateway.start()
-        assert _metric(gateway, "smartgw_bus_connected") == 0
+        assert _metric(gateway, "smartgw_nats_connected") == 0
         # It accepts clients a moment later: when it has looked for its store, in vain.
         wait_until(partial(_serves, gateway, host), what="an answer")
     finally:
         name_server.away.clear()
-    wait_until(lambda: _metric(gateway, "smartgw_bus_connected") == 1, what="the bus")
+    wait_until(lambda: _metric(gateway, "smartgw_nats_connected") == 1, what="the bus")
 
 
 # The last one: the hosts of a cluster do not come back to its bus.
@@ -232,16 +232,16 @@ def test_the_bus_and_the_store_are_found_again_while_the_dns_is_away(
     def wait_for(name: str, *, above: bool) -> None:
         wait_until(lambda: (_metric(gateway, name) > 0) == above, what=f"{name}, {above=}")
 
-    wait_for("smartgw_store_away", above=False)
+    wait_for("smartgw_redis_up", above=True)
     name_server.away.set()
     try:
         gateway.cluster.nats.kill()
-        wait_for("smartgw_bus_connected", above=False)
+        wait_for("smartgw_nats_connected", above=False)
         gateway.cluster.nats.start()
-        wait_for("smartgw_bus_connected", above=True)
+        wait_for("smartgw_nats_connected", above=True)
         gateway.store.kill()
-        wait_for("smartgw_store_away", above=True)
+        wait_for("smartgw_redis_up", above=False)
         gateway.store.start()
-        wait_for("smartgw_store_away", above=False)
+        wait_for("smartgw_redis_up", above=True)
     finally:
         name_server.away.clear()

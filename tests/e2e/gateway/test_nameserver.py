@@ -112,7 +112,7 @@ def test_dig_gets_what_it_asks_for(cluster: Cluster) -> None:
     status, body = gateway.internal("/metrics")
     assert status == 200
     assert b"smartgw_dns_zones 1\n" in body
-    assert b'smartgw_dns_answers_total{transport="tcp"} 1\n' in body
+    assert b'smartgw_dns_responses_total{transport="tcp"} 1\n' in body
 
 
 def test_zones_are_answered_from_without_the_bus(

@@ -49,7 +49,7 @@ def installation() -> Iterator[Installation]:
 
 def wait_unheard(gateway: Gateway, *hosts: Host) -> None:
     def reported() -> bool:
-        message = gateway.problems().get("hosts_unheard", {}).get("message", "")
+        message = gateway.problems().get("heartbeats_missing", {}).get("message", "")
         return all(host.host_id in message for host in hosts)
 
     wait_until(reported, what=gateway.problems)
@@ -102,7 +102,7 @@ def test_a_partitioned_server_fails_no_request(installation: Installation) -> No
     installation.nats.heal()
     wait_until(lambda: not nats_status(gateway)["degraded"], what=lambda: nats_status(gateway))
     wait_until(lambda: gateway.reason(host.host_id) == "lease_expired")
-    wait_until(lambda: "hosts_unheard" not in gateway.problems())
+    wait_until(lambda: "heartbeats_missing" not in gateway.problems())
     wait_until(lambda: not degraded_servers(gateway))
 
 
@@ -121,5 +121,5 @@ def test_heartbeats_queued_during_a_freeze_are_not_clock_skew() -> None:
         # Once this later problem is reported, the gateway has also evaluated the clocks.
         cluster.host(host_id="stranger", wait=False)
         wait_until(lambda: "host_not_enrolled" in gateway.problems())
-        assert "clock_skew" not in gateway.log()
+        assert "host_clock_skew" not in gateway.log()
         assert gateway.ask(host.hostname).status == 200

@@ -43,10 +43,10 @@ def test_idle_callers_are_removed_from_the_rate_limit_table(cluster: Cluster) ->
 
     def caller_is_counted() -> bool:
         gateway.ask("unknown.example")
-        return metric(gateway, "smartgw_limit_callers") > 0
+        return metric(gateway, "smartgw_rate_limit_callers") > 0
 
     try:
         wait_until(caller_is_counted)
-        wait_until(lambda: metric(gateway, "smartgw_limit_callers") == 0)
+        wait_until(lambda: metric(gateway, "smartgw_rate_limit_callers") == 0)
     finally:
         gateway.stop()

@@ -173,14 +173,14 @@ def test_an_issuer_without_any_key_is_critical(gateway: Gateway) -> None:
 
 
 def test_redis_is_critical_only_when_clients_get_errors(gateway: Gateway) -> None:
-    wait_until(lambda: "limiter_down" in gateway.problems())
-    assert gateway.problems()["limiter_down"]["severity"] == "warning"
+    wait_until(lambda: "redis_down" in gateway.problems())
+    assert gateway.problems()["redis_down"]["severity"] == "warning"
     host = new_app(gateway, budget={"app": 100})
 
     def critical() -> bool:
         answer = gateway.ask(host.hostname)
-        assert json.loads(answer.body)["error"]["reason"] == "counters_unavailable"
-        return bool(gateway.problems()["limiter_down"]["severity"] == "critical")
+        assert json.loads(answer.body)["error"]["reason"] == "redis_unavailable"
+        return bool(gateway.problems()["redis_down"]["severity"] == "critical")
 
     wait_until(critical)
 

@@ -162,10 +162,10 @@ def test_a_host_loses_its_enrollment(cluster: Cluster, gateway: Gateway) -> None
         assert len(host.upstream.requests) == got
         assert gateway.hosts()[host_id]["last_tunnel_end"] == "revoked"
         metrics = gateway.internal("/metrics")[1]
-        assert b'smartgw_tunnel_ends_total{reason="revoked"} 2' in metrics
+        assert b'smartgw_tunnels_closed_total{reason="revoked"} 2' in metrics
         wait_until(
             lambda: (
-                b'smartgw_openings_refused_total{reason="not_enrolled"} 0'
+                b'smartgw_tunnel_handshakes_rejected_total{reason="not_enrolled"} 0'
                 not in gateway.internal("/metrics")[1]
             )
         )

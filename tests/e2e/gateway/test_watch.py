@@ -27,7 +27,7 @@ def test_a_bus_that_takes_no_reports_is_told() -> None:
     cluster = Cluster(nats=Nats(CLOSED, jetstream=True).start())
     try:
         (gateway,) = cluster.start(Gateway(cluster, {"state": {"bucket": BUCKET}}))
-        wait_until(lambda: "reports_refused" in gateway.problems())
+        wait_until(lambda: "reports_denied" in gateway.problems())
     finally:
         cluster.stop()
         cluster.nats.stop()
@@ -98,7 +98,7 @@ def test_any_gateway_shows_the_problems_of_all() -> None:
 
         def told() -> bool:
             one.ask(host.hostname)
-            return {"config_rejected", "clients_limited"} <= other.problems().keys()
+            return {"config_rejected", "clients_rate_limited"} <= other.problems().keys()
 
         wait_until(told)
         found = other.problems()["config_rejected"]

@@ -27,7 +27,7 @@ def clusters(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Federation]:
 
 def rejections(gateway: Gateway) -> float:
     """Return how many requests the gateway has rejected for lack of a host."""
-    name = 'smartgw_own_errors_total{reason="no_upstream"} '
+    name = 'smartgw_gateway_errors_total{reason="no_upstream"} '
     lines = gateway.internal("/metrics")[1].decode().splitlines()
     return sum(float(line.removeprefix(name)) for line in lines if line.startswith(name))
 

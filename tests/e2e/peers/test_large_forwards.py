@@ -63,4 +63,4 @@ def test_a_large_body_up_with_a_stalled_host(
     growth = settled_growth(lambda: upload_held(entry, host, BODY, hold, 1.0), entry, owner)
     assert growth < GROWTH
     time.sleep(0.1)
-    assert clusters.metric("c2", "smartgw_in_flight") == 0
+    assert clusters.metric("c2", "smartgw_requests_in_flight") == 0

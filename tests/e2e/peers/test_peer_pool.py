@@ -57,7 +57,7 @@ def told(answer: Answer) -> dict[str, str]:
 def links(gateway: Gateway) -> float:
     """How many links a gateway has opened."""
     for line in gateway.internal("/metrics")[1].decode().splitlines():
-        if line.startswith('smartgw_links_total{opened_by="us"} '):
+        if line.startswith('smartgw_peer_connections_total{direction="outbound"} '):
             return float(line.rpartition(" ")[2])
     raise AssertionError
 
@@ -263,8 +263,12 @@ def test_websockets_pass(clusters: Federation, app: str) -> None:
         for size in (1, 125, 70_000):
             client.send(b"a" * size)
             assert client.take(size) == b"A" * size
-    wait_until(lambda: clusters.metric("c1", "smartgw_relays") == 0, what="the relay's end")
-    wait_until(lambda: clusters.metric("c2", "smartgw_relays") == 0, what="the relay's end")
+    wait_until(
+        lambda: clusters.metric("c1", "smartgw_upgraded_connections") == 0, what="the relay's end"
+    )
+    wait_until(
+        lambda: clusters.metric("c2", "smartgw_upgraded_connections") == 0, what="the relay's end"
+    )
     host.stop()
 
 
@@ -467,11 +471,15 @@ def test_a_gateway_that_is_away_is_asked_last(clusters: Federation, app: str) ->
     try:
         for method in ("GET", "POST") * 15:
             assert clusters.gateways["c1"].ask(host.hostname, "/", method).status == 200
-        failed = clusters.metric("c1", 'smartgw_link_failures_total{reason="unreachable"}')
+        failed = clusters.metric(
+            "c1", 'smartgw_peer_connection_failures_total{reason="unreachable"}'
+        )
         # Found to be away once, then looked at in the background.
         for _ in range(20):
             clusters.gateways["c1"].ask(host.hostname)
-        later = clusters.metric("c1", 'smartgw_link_failures_total{reason="unreachable"}')
+        later = clusters.metric(
+            "c1", 'smartgw_peer_connection_failures_total{reason="unreachable"}'
+        )
         assert later - failed < 10
     finally:
         clusters.follow()
@@ -534,7 +542,7 @@ def test_a_burst_at_a_gateway_that_drops_handshakes(clusters: Federation, app: s
 
 def _accepted(gateway: Gateway) -> float:
     for line in gateway.internal("/metrics")[1].decode().splitlines():
-        if line.startswith('smartgw_links_total{opened_by="peer"} '):
+        if line.startswith('smartgw_peer_connections_total{direction="inbound"} '):
             return float(line.rpartition(" ")[2])
     raise AssertionError
 
@@ -591,13 +599,15 @@ def test_workers_forward_and_receive(tmp_path: Path) -> None:
         gateway = made.gateways["c1"]
         # Each worker on both sides has heard of the other cluster when so many were answered.
         wait_until(lambda: all(gateway.ask(host.hostname).status == 200 for _ in range(12)))
-        forwards = made.metric("c1", 'smartgw_forwards_total{kind="affinity"}')
-        marks = made.metric("c2", "smartgw_marks_total")
+        forwards = made.metric("c1", 'smartgw_peer_requests_sent_total{kind="affinity"}')
+        marks = made.metric("c2", "smartgw_forward_tokens_accepted_total")
         clients = [gateway.downstream() for _ in range(16)]
         for client in clients:
             client.send(f"GET / HTTP/1.1\r\nHost: {host.hostname}\r\n\r\n".encode())
         for client in clients:
             assert told(client.answer())["x-forwarded-for"] == "127.0.0.1"
             client.close()
-        assert made.metric("c1", 'smartgw_forwards_total{kind="affinity"}') == forwards + 16
-        assert made.metric("c2", "smartgw_marks_total") == marks + 16
+        assert (
+            made.metric("c1", 'smartgw_peer_requests_sent_total{kind="affinity"}') == forwards + 16
+        )
+        assert made.metric("c2", "smartgw_forward_tokens_accepted_total") == marks + 16

@@ -90,7 +90,7 @@ class Receiver:
 
     def refused(self, fault: str) -> float:
         """How many marks were refused for this."""
-        return self.count(f'smartgw_marks_refused_total{{reason="{fault}"}}')
+        return self.count(f'smartgw_forward_tokens_rejected_total{{reason="{fault}"}}')
 
 
 @pytest.fixture(scope="module")
@@ -138,7 +138,7 @@ def test_the_host_is_told_the_client(
     receiver: Receiver, tls: bool, client: str, scheme: bytes
 ) -> None:
     """4.5: the client address at the owner's host is the client's, IPv4 and IPv6."""
-    host, taken = receiver.host, receiver.count("smartgw_marks_total")
+    host, taken = receiver.host, receiver.count("smartgw_forward_tokens_accepted_total")
     with receiver.forwarder(tls=tls) as peer:
         peer.open()
         for kind in TokenKind:
@@ -154,7 +154,7 @@ def test_the_host_is_told_the_client(
             # 3.5: Via is appended to, never replaced.
             assert fields["via"] == "1.1 c2, 1.1 c1"
             assert fields["x-request-id"] == "fw-1"
-    assert receiver.count("smartgw_marks_total") == taken + 2
+    assert receiver.count("smartgw_forward_tokens_accepted_total") == taken + 2
 
 
 def test_what_a_client_says_of_itself_does_not_get_past_the_mark(receiver: Receiver) -> None:
@@ -228,12 +228,12 @@ def test_hundreds_of_handshakes_at_once(receiver: Receiver) -> None:
 
 def test_a_mark_without_a_link_is_dropped(receiver: Receiver) -> None:
     """4.5: a client can neither pin itself to a non-owner nor have someone else charged."""
-    host, before = receiver.host, receiver.refused("no_link")
+    host, before = receiver.host, receiver.refused("no_peer_connection")
     with receiver.forwarder() as peer, receiver.forwarder() as client:
         value = peer.open().sealed(peer.mark(host.app), host.hostname)
         client.send(value, host.hostname)
         assert_plain(client.client.answer())
-    assert receiver.refused("no_link") == before + 1
+    assert receiver.refused("no_peer_connection") == before + 1
 
 
 @pytest.mark.parametrize("how", ["same link", "other link", "after 1 s", "sister process"])
@@ -260,7 +260,7 @@ def test_a_replayed_forward_is_refused(receiver: Receiver, how: str) -> None:
     if sister is not None:
         sister.stop()
     else:
-        fault = "bad_tag" if how == "other link" else "replayed"
+        fault = "bad_mac" if how == "other link" else "replayed"
         assert receiver.refused(fault) >= 1
 
 
@@ -282,7 +282,7 @@ def test_a_late_or_early_forward_is_refused(receiver: Receiver, shift: int) -> N
 @pytest.mark.parametrize("what", ["method", "target", "host"])
 def test_a_mark_is_for_its_request_only(receiver: Receiver, what: str) -> None:
     """4.5: the tag is over method, authority and target."""
-    host, before = receiver.host, receiver.refused("bad_tag")
+    host, before = receiver.host, receiver.refused("bad_mac")
     second = receiver.cluster.host()
     with receiver.forwarder() as peer:
         value = peer.open().sealed(peer.mark(host.app), host.hostname, "/a?b")
@@ -292,13 +292,13 @@ def test_a_mark_is_for_its_request_only(receiver: Receiver, what: str) -> None:
         peer.send(value, hostname, target, method)
         assert_refused(peer.client.answer(method))
     second.stop()
-    assert receiver.refused("bad_tag") == before + 1
+    assert receiver.refused("bad_mac") == before + 1
 
 
 def test_each_bit_of_a_mark_counts(receiver: Receiver) -> None:
     """4.5: altered in client, audience, app, epoch, budget, counter, tag: each bit."""
     host = receiver.host
-    faults = ("bad_tag", "malformed", "unknown_key")
+    faults = ("bad_mac", "malformed", "unknown_key")
     before = sum(map(receiver.refused, faults))
     with receiver.forwarder() as peer:
         value = peer.open().sealed(peer.mark(host.app), host.hostname)
@@ -353,7 +353,7 @@ def test_nobody_is_charged_for_a_request_without_a_mark_on_a_link(receiver: Rece
 
 def test_two_marks_are_none(receiver: Receiver) -> None:
     """4.5: the forward carries one header."""
-    host, before = receiver.host, receiver.refused("several")
+    host, before = receiver.host, receiver.refused("multiple_tokens")
     with receiver.forwarder() as peer:
         value = peer.open().sealed(peer.mark(host.app), host.hostname)
         again = f"X-Smartgw-Forward: {value.decode()}"
@@ -361,7 +361,7 @@ def test_two_marks_are_none(receiver: Receiver) -> None:
         assert_refused(peer.client.answer())
         peer.send(None, host.hostname, "/", "GET", again, again)
         assert_refused(peer.client.answer())
-    assert receiver.refused("several") == before + 2
+    assert receiver.refused("multiple_tokens") == before + 2
 
 
 def test_a_mark_may_stand_anywhere_in_the_head(receiver: Receiver) -> None:
@@ -403,7 +403,7 @@ def test_a_mark_under_another_key_is_refused(receiver: Receiver) -> None:
 def test_a_question_of_a_stranger_gets_what_every_reserved_path_gets(receiver: Receiver) -> None:
     """3.1, 4.5: whoever proves no listed cluster's key learns nothing."""
     host = receiver.host
-    refused = 'smartgw_links_refused_total{reason="unknown_key"}'
+    refused = 'smartgw_peer_connections_rejected_total{reason="unknown_key"}'
     before = receiver.count(refused)
     with receiver.forwarder(key=STRANGER) as peer:
         shown = [peer.ask(host=hostname.encode()) for hostname in ("gw", host.hostname)]

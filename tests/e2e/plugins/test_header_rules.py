@@ -81,7 +81,7 @@ def test_placeholders_stay_within_the_head_limits(plugged: Plugged) -> None:
     host = plugged.app([{"headers": {"request": {"set": {"X-Long": "{path}" * 8}}}}])
     assert get(plugged, host).status == 200
     answer = get(plugged, host, "/" + "a" * 4_000)
-    assert plugged.reason(answer.body) == "plugin_head_too_large"
+    assert plugged.reason(answer.body) == "plugin_headers_too_large"
 
 
 def test_defaults_with_placeholders(plugged: Plugged) -> None:

@@ -107,7 +107,7 @@ def test_answers_of_plugins(plugged: Plugged) -> None:
     answer = ask(plugged, host, "/old/x?y=1")
     assert (answer.status, answer.one("location")) == (308, "/new/x?y=1")
     answer = ask(plugged, host, "/far")
-    assert (answer.status, plugged.reason(answer.body)) == (403, "address_refused")
+    assert (answer.status, plugged.reason(answer.body)) == (403, "ip_denied")
     assert host.upstream.requests == []
 
 

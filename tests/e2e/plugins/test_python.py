@@ -145,7 +145,7 @@ def test_clients_that_have_left_take_no_place(plugged: Plugged) -> None:
 def in_flight(plugged: Plugged) -> int:
     """Return how many requests the gateway has."""
     text = plugged.gateway.internal("/metrics")[1].decode()
-    return int(next(re.finditer(r"^smartgw_in_flight\S* (\d+)", text, re.MULTILINE))[1])
+    return int(next(re.finditer(r"^smartgw_requests_in_flight\S* (\d+)", text, re.MULTILINE))[1])
 
 
 def test_an_answer_without_a_body(plugged: Plugged) -> None:

@@ -63,10 +63,10 @@ def test_a_store_that_dies_is_started_again(pair: tuple[Cluster, Gateway]) -> No
     before = store_of(gateway)
     os.kill(before, signal.SIGKILL)
     wait_until(lambda: status(gateway)["store"]["pid"] not in (None, before))
-    wait_until(lambda: metric(gateway, "smartgw_store_away") == 0)
+    wait_until(lambda: metric(gateway, "smartgw_redis_up") == 1)
     answer = gateway.ask(host.hostname, "/", "GET", "X-Forwarded-For: 192.0.2.2")
     assert numbers(answer)[:2] == (100, 99)
-    assert metric(gateway, 'smartgw_store_faults_total{reason="closed"}') >= 1
+    assert metric(gateway, 'smartgw_redis_errors_total{reason="closed"}') >= 1
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGKILL])
@@ -91,7 +91,7 @@ def test_without_the_program_each_counts_alone(
     gateway = cluster.gateway(CHANGES)
     try:
         lines = json.loads(gateway.internal("/readyz")[1])["degraded"]
-        assert any("limiter_down: " in line for line in lines)
+        assert any("redis_down: " in line for line in lines)
         assert status(gateway)["store"]["kind"] == "memory"
         answer = gateway.ask(cluster.host().hostname)
         assert numbers(answer)[:2] == (100, 99)
@@ -122,6 +122,6 @@ async def test_a_store_that_is_named_is_the_one() -> None:
         await counting.stop()
     counting = CounterStore(named)
     counters = Counters()
-    counters.store_away = 2
+    counters.redis_disconnected = 2
     (line,) = faults_told(counting.faults(counters))
     assert "127.0.0.1:1 does not answer. 2 of 4 processes count alone" in line

@@ -44,13 +44,13 @@ def test_two_workers_serve(several: Cluster, pair: Gateway) -> None:
     host = several.host()
     pids = serving(pair)
     assert len(set(pids)) == 2
-    before = metric(pair, 'smartgw_requests_total{class="2xx"}')
+    before = metric(pair, 'smartgw_requests_total{status_class="2xx"}')
     clients = [pair.downstream() for _ in range(40)]
     request = f"GET / HTTP/1.1\r\nHost: {host.hostname}\r\n\r\n".encode()
     for client in clients:
         client.send(request)
     assert all(client.answer().status == 200 for client in clients)
-    assert metric(pair, 'smartgw_requests_total{class="2xx"}') == before + 40
+    assert metric(pair, 'smartgw_requests_total{status_class="2xx"}') == before + 40
     assert metric(pair, "smartgw_connections") == 40
     assert sum(worker["connections"] for worker in workers(pair)) == 40
     assert status(pair)["traffic"]["connections"] == 40
@@ -99,7 +99,7 @@ def test_a_killed_worker_is_replaced(several: Cluster, pair: Gateway) -> None:
         client.send(request)
         assert client.answer().status == 200
     held = {worker["pid"]: worker["connections"] for worker in workers(pair)}
-    before = metric(pair, 'smartgw_requests_total{class="2xx"}')
+    before = metric(pair, 'smartgw_requests_total{status_class="2xx"}')
     victim = min(held, key=lambda pid: held[pid])
     os.kill(victim, signal.SIGKILL)
     wait_until(lambda: len(serving(pair)) == 2 and victim not in serving(pair))
@@ -108,7 +108,7 @@ def test_a_killed_worker_is_replaced(several: Cluster, pair: Gateway) -> None:
     for client in kept:
         client.send(request)
         assert client.answer().status == 200
-    assert metric(pair, 'smartgw_requests_total{class="2xx"}') == before + len(kept)
+    assert metric(pair, 'smartgw_requests_total{status_class="2xx"}') == before + len(kept)
     assert sum(worker["restarts"] for worker in workers(pair)) >= 1
     assert pair.ask(host.hostname).status == 200
     for client in clients:

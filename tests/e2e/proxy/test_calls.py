@@ -80,11 +80,11 @@ def test_a_stream_tells_its_usage_to_the_gateway_only(metered: Metered) -> None:
     ("path", "body", "want"),
     [
         ("/v1/audio/speech", HI, (404, "unknown_operation", None)),
-        (CHAT, {**HI, "max_tokens": 0}, (400, "bad_call", "max_tokens")),
-        (CHAT, b'{"a": 1, "a": 1}', (400, "bad_call", "a")),
-        (CHAT, b'{"a": ', (400, "bad_call", None)),
+        (CHAT, {**HI, "max_tokens": 0}, (400, "invalid_request_body", "max_tokens")),
+        (CHAT, b'{"a": 1, "a": 1}', (400, "invalid_request_body", "a")),
+        (CHAT, b'{"a": ', (400, "invalid_request_body", None)),
         (CHAT, {**HI, "max_tokens": 50_000}, (400, "over_budget", None)),
-        (f"{CHAT}?Model=x", HI, (400, "bad_call", None)),
+        (f"{CHAT}?Model=x", HI, (400, "invalid_request_body", None)),
         (CHAT, {"messages": "x" * 70_000}, (413, "body_too_large", None)),
     ],
 )
@@ -317,7 +317,9 @@ def test_numbers_out_of_range_are_the_clients_fault(metered: Metered) -> None:
     host, prompt = metered.app(), b'"prompt": "%b"' % (b"x" * 400_000)
     for members in (b'"n": ' + b"9" * 5_000, b'"stream": true, "stream_options": {"a": 1e999}'):
         for body in (b"{%b}" % members, b"{%b, %b}" % (prompt, members)):
-            assert json.loads(metered.call(host, body).body)["error"]["code"] == "bad_call"
+            assert (
+                json.loads(metered.call(host, body).body)["error"]["code"] == "invalid_request_body"
+            )
 
 
 def test_a_plugin_limits_a_held_body_of_unknown_length(metered: Metered) -> None:

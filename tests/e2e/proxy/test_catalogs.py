@@ -99,8 +99,8 @@ def test_a_call_reaches_a_host_of_its_model(gateway: Gateway, hosts: dict[str, H
     [
         ({"model": "secret"}, 404, "model_not_found", None),
         ({"model": "gone"}, 503, "no_capacity", None),
-        ({"model": 3}, 400, "bad_call", "model"),
-        (b'{"model":"llama-3","mod\\u0065l":"secret"}', 400, "bad_call", "model"),
+        ({"model": 3}, 400, "invalid_request_body", "model"),
+        (b'{"model":"llama-3","mod\\u0065l":"secret"}', 400, "invalid_request_body", "model"),
     ],
 )
 def test_errors_are_those_of_openai(

@@ -75,7 +75,7 @@ def test_the_edge_names_the_app(
     fields += [f"x_gateway_id: {app}"] * (app is not None)
     answer = ask("/proxy/a%2Fb?c", hostname, *fields)
     if served is None:
-        assert (answer.status, reason(answer)) == (400, "no_scope")
+        assert (answer.status, reason(answer)) == (400, "app_not_specified")
     else:
         assert answer.body.decode() == f"{served} /a%2Fb?c X-Request-Id"
 
@@ -85,6 +85,6 @@ def test_only_the_edge_may_connect(gateway: Gateway) -> None:
     with Downstream(("127.0.0.1", PORT)) as client:
         client.send(f"GET /proxy/ HTTP/1.1\r\nHost: blog.{BASE_DOMAIN}\r\n\r\n".encode())
         assert client.rest() == b""
-    assert reason(ask("/a", f"blog.{BASE_DOMAIN}")) == "no_scope"
+    assert reason(ask("/a", f"blog.{BASE_DOMAIN}")) == "app_not_specified"
     answer = gateway.ask(f"blog.{BASE_DOMAIN}", "/proxy/a", "GET", "X-Gateway-ID: shop")
     assert answer.body == b"blog /proxy/a X-Gateway-ID X-Request-Id"

@@ -204,7 +204,7 @@ def test_a_forward_goes_one_hop_whatever_its_receiver_thinks(
     """4.6, 5.3: epochs differ: the receiver serves all the same, and both sides count it."""
     app = disagreeing.app("c2")
     hosts = disagreeing.hosts_of(app)
-    name = "smartgw_epochs_differed_total"
+    name = "smartgw_directory_epoch_mismatches_total"
     before = [disagreeing.metric(one, name) for one in ("c1", "c2")]
     answer = disagreeing.ask("c1", app, "/hop", method)
     assert (answer.status, answer.one("x-host-of")) == (200, "c2")
@@ -405,7 +405,7 @@ def test_a_421_that_nothing_follows_from_is_503(three: Wired) -> None:
     other = three.hosts_of(app, "c2")["c2"]
     answer = three.ask("c1", app, "/w", "POST", body=b"x")
     assert answer.status == 503
-    assert b"owner_unclear" in answer.body
+    assert b"owner_mismatch" in answer.body
     assert answer.one("x-smartgw-owner") == ""
     assert [arrived(refusing, "/w"), arrived(other, "/w")] == [1, 0]
 
@@ -429,7 +429,7 @@ def test_a_forward_that_meets_421_is_503(three: Wired) -> None:
     others = three.hosts_of(app, "c1", "c3")
     answer = three.ask("c1", app, "/w", "POST", body=b"x")
     assert answer.status == 503
-    assert b"owner_unclear" in answer.body
+    assert b"owner_mismatch" in answer.body
     assert [arrived(host, "/w") for host in (refusing, *others.values())] == [1, 0, 0]
 
 
@@ -622,7 +622,7 @@ def test_a_host_that_is_out_of_choice_gets_nothing_from_before(three: Wired) -> 
     three.wires["c2"].set("hang")
     with three.gateways["c1"].downstream() as client:
         client.send(f"GET /r HTTP/1.1\r\nHost: {three.hostname(app)}\r\n\r\n".encode())
-        wait_until(lambda: three.metric("c1", "smartgw_in_flight") == 1)
+        wait_until(lambda: three.metric("c1", "smartgw_requests_in_flight") == 1)
         drained = three.gateways["c1"].internal("/api/v3/drain", "POST", {"host": host.host_id})
         assert drained[0] == 200
         three.wires["c2"].set("reset")
@@ -692,12 +692,14 @@ def test_a_peer_that_accepts_and_says_nothing_is_set_aside(three: Wired) -> None
         return Counter((line["status"], line["attempts"]) for line in lines)
 
     assert ask("/first", "GET", 20).keys() <= {(200, 2), (200, 1)}
-    assert three.metric("c1", "smartgw_peers_set_aside_total") >= 1
+    assert three.metric("c1", "smartgw_peer_circuit_opens_total") >= 1
     # While it is aside one at a time tries it, and the others wait for nothing.
     assert ask("/second", "GET", 20)[200, 1] >= 15
     # So do writes, but for a few, which can go nowhere else.
     assert ask("/write", "POST", 40)[502, 0] >= 25
-    wait_until(lambda: three.metric("c1", "smartgw_in_flight") == 0, what="nothing pending")
+    wait_until(
+        lambda: three.metric("c1", "smartgw_requests_in_flight") == 0, what="nothing pending"
+    )
 
 
 def test_a_client_that_leaves_takes_its_request_from_wherever_it_is(three: Wired) -> None:

@@ -283,7 +283,7 @@ def test_an_unread_answer_holds_the_host_back(gateway: Gateway, make_host: MakeH
 def test_control_frames_have_a_bound(gateway: Gateway, make_host: MakeHost, flood: bytes) -> None:
     """3.12: who asks for answers to thousands of them loses the connection; nobody else does."""
     host = make_host()
-    floods = counted(gateway, "smartgw_floods_total")
+    floods = counted(gateway, "smartgw_http2_floods_total")
     with (
         Http2Client(gateway, host.hostname) as other,
         Http2Client(gateway, host.hostname) as client,
@@ -298,7 +298,7 @@ def test_control_frames_have_a_bound(gateway: Gateway, make_host: MakeHost, floo
                 client.connection.buffer.clear()
         assert client.connection.closed()
         assert other.answer(other.request("/")).status == 200
-    assert counted(gateway, "smartgw_floods_total") == floods + 1
+    assert counted(gateway, "smartgw_http2_floods_total") == floods + 1
 
 
 @pytest.mark.parametrize("flood", [0, 2_000], ids=["silent", "flood"])
@@ -345,7 +345,7 @@ def test_answers_for_who_was_let_go(gateway: Gateway, make_host: MakeHost) -> No
                 connection.send(bytes(100_000))
 
     host = make_host(each(behavior))
-    floods = counted(gateway, "smartgw_floods_total")
+    floods = counted(gateway, "smartgw_http2_floods_total")
     with Http2Client(gateway, host.hostname, reads=False) as client:
         client.request("/late")
         number = client.request("/")
@@ -356,9 +356,9 @@ def test_answers_for_who_was_let_go(gateway: Gateway, make_host: MakeHost) -> No
         wait_until(lambda: _unsent(gateway))
         # What was sent to it allows nearly 1,000 PINGs, and 1,000 more are no flood yet.
         client.connection.send(frame(6, 0, 0, bytes(8)) * 4_000)
-        wait_until(lambda: counted(gateway, "smartgw_floods_total") > floods)
+        wait_until(lambda: counted(gateway, "smartgw_http2_floods_total") > floods)
         release.set()
-        wait_until(lambda: not counted(gateway, "smartgw_in_flight"))
+        wait_until(lambda: not counted(gateway, "smartgw_requests_in_flight"))
     assert "own code" not in gateway.log()
 
 
@@ -537,7 +537,7 @@ def test_unread_responses_have_a_bound(small: Gateway, make_host: MakeHost, take
     leaves only the last byte of each.
     """
     host = make_host(each(lambda connection, _: connection.reply(bytes(250_000))))
-    floods = counted(small, "smartgw_floods_total")
+    floods = counted(small, "smartgw_http2_floods_total")
 
     def another() -> Http2Client:
         return clients.enter_context(Http2Client(small, host.hostname, reads=False))
@@ -545,7 +545,7 @@ def test_unread_responses_have_a_bound(small: Gateway, make_host: MakeHost, take
     with contextlib.ExitStack() as clients:
         assert hoard(another(), taken)
         assert not all(hoard(another(), taken) for _ in range(7))
-    assert counted(small, "smartgw_floods_total") == floods + 1
+    assert counted(small, "smartgw_http2_floods_total") == floods + 1
     wait_until(lambda: not counted(small, "smartgw_connections"))
 
 

@@ -104,7 +104,7 @@ def test_what_has_not_left_goes_again(gateway: Gateway, make_host: MakeHost) -> 
             host.answer(event.stream_id)
 
     def in_flight() -> bool:
-        return b"\nsmartgw_in_flight 2\n" in gateway.internal("/metrics")[1]
+        return b"\nsmartgw_requests_in_flight 2\n" in gateway.internal("/metrics")[1]
 
     windows = {h2.settings.SettingCodes.INITIAL_WINDOW_SIZE: 1 << 30}
     host = make_host(speaking(behavior, windows), http2=True)

@@ -78,7 +78,7 @@ def test_a_name_without_a_certificate_gets_an_alert(site: Site) -> None:
         with pytest.raises(ssl.SSLError, match=r"(?i)unrecognized.name"):
             TlsDownstream(site.address, name)
     _, metrics = site.gateway.internal("/metrics")
-    assert b'smartgw_handshakes_failed_total{reason="unknown_name"} 2' in metrics
+    assert b'smartgw_tls_handshake_failures_total{reason="unknown_name"} 2' in metrics
 
 
 def test_the_exact_name_comes_first(site: Site) -> None:
@@ -278,7 +278,7 @@ def test_silent_clients_do_not_keep_others_out(site: Site, make_host: MakeHost) 
         assert ask(site.gateway, site.port, host.hostname).status == 200
         assert silent[0].closed()
         _, metrics = site.gateway.internal("/metrics")
-        assert b'smartgw_handshakes_failed_total{reason="crowded"} 0\n' not in metrics
+        assert b'smartgw_tls_handshake_failures_total{reason="overloaded"} 0\n' not in metrics
     finally:
         for one in silent:
             one.close()

@@ -106,7 +106,7 @@ def test_deleting_an_app_with_its_catalog_does_not_open_its_hosts(platform: Plat
     platform.cluster.host(serve, "doomed")
     platform.done("POST", "changes?wait=60", {"apps": {"doomed": {}, "last": catalog("doomed")}})
     refused = platform.call("POST", "changes", {"delete": ["apps/doomed", "apps/last"]})
-    assert refused.outcome == (409, "would_open")
+    assert refused.outcome == (409, "would_expose_app")
 
 
 def test_a_tenant_neither_closes_nor_opens_an_app_of_others(platform: Platform) -> None:

@@ -76,7 +76,9 @@ def test_no_gateway_is_a_free_amplifier(three: Federation) -> None:
     answers = ask(gateway, three.hostname(app), caller, count=LIMIT + 5)
     assert statuses(answers) == [200] * LIMIT + [429] * 5
     assert len(host.upstream.requests) == LIMIT
-    received = three.metric("c2", "smartgw_marks_total")
+    received = three.metric("c2", "smartgw_forward_tokens_accepted_total")
     ask(gateway, three.hostname(app), caller, count=5)
-    assert three.metric("c2", "smartgw_marks_total") == received
-    wait_until(lambda: three.metric("c3", 'smartgw_limited_total{window="app"}') >= 10)
+    assert three.metric("c2", "smartgw_forward_tokens_accepted_total") == received
+    wait_until(
+        lambda: three.metric("c3", 'smartgw_rate_limited_requests_total{window="app"}') >= 10
+    )

@@ -59,12 +59,12 @@ def three(place: Cluster, relay: Relay) -> list[Gateway]:
 @pytest.fixture(autouse=True)
 def settled(three: list[Gateway]) -> None:
     """Each test finds all gateways asking the store."""
-    wait_until(lambda: not any(metric(gateway, "smartgw_store_away") for gateway in three))
+    wait_until(lambda: all(metric(gateway, "smartgw_redis_up") for gateway in three))
 
 
 def decided_alone(gateways: list[Gateway]) -> float:
     """How many requests these processes have decided without the store."""
-    return sum(metric(gateway, "smartgw_limit_alone_total") for gateway in gateways)
+    return sum(metric(gateway, "smartgw_rate_limit_local_fallbacks_total") for gateway in gateways)
 
 
 @pytest.mark.parametrize("time", range(2))
@@ -112,9 +112,9 @@ def test_a_flood_of_refused_requests_never_reaches_the_store(
     caller = new_caller()
     gateway = three[0]
     assert statuses(ask(gateway, host.hostname, caller, count=601)) == [200] * 600 + [429]
-    before = metric(gateway, "smartgw_store_checks_total")
+    before = metric(gateway, "smartgw_redis_checks_total")
     assert set(statuses(ask(gateway, host.hostname, caller, count=200))) == {429}
-    assert metric(gateway, "smartgw_store_checks_total") == before
+    assert metric(gateway, "smartgw_redis_checks_total") == before
 
 
 def test_apps_are_served_while_the_store_is_away(
@@ -129,19 +129,21 @@ def test_apps_are_served_while_the_store_is_away(
     assert numbers(ask(gateway, host.hostname, caller, count=3)[-1])[1] == 597
     valkey.kill()
     try:
-        wait_until(lambda: metric(gateway, "smartgw_store_away") == 1)
-        alone = metric(gateway, "smartgw_limit_alone_total")
+        wait_until(lambda: metric(gateway, "smartgw_redis_up") == 0)
+        alone = metric(gateway, "smartgw_rate_limit_local_fallbacks_total")
         answers = ask(gateway, host.hostname, caller, count=100)
         assert statuses(answers) == [200] * 100
         # What it had admitted itself, it has not forgotten.
         assert numbers(answers[0])[1] == 596
-        assert metric(gateway, "smartgw_limit_alone_total") == alone + 100, "none has waited"
+        assert metric(gateway, "smartgw_rate_limit_local_fallbacks_total") == alone + 100, (
+            "none has waited"
+        )
         status, body = gateway.internal("/readyz")
         assert status == 200
-        assert any("limiter_down" in line for line in json.loads(body)["degraded"])
+        assert any("redis_down" in line for line in json.loads(body)["degraded"])
     finally:
         valkey.start()
-    wait_until(lambda: metric(gateway, "smartgw_store_away") == 0)
+    wait_until(lambda: metric(gateway, "smartgw_redis_up") == 1)
     # The store knows nothing of before: whoever admitted something still counts it.
     assert statuses(ask(gateway, host.hostname, caller, count=500)).count(200) == 497
 
@@ -156,11 +158,13 @@ def test_a_store_that_is_slow_is_left_alone(
     relay.delay = 1.6
     try:
         ask(gateway, host.hostname, caller)
-        wait_until(lambda: metric(gateway, "smartgw_store_away") == 1)
-        alone = metric(gateway, "smartgw_limit_alone_total")
+        wait_until(lambda: metric(gateway, "smartgw_redis_up") == 0)
+        alone = metric(gateway, "smartgw_rate_limit_local_fallbacks_total")
         assert statuses(ask(gateway, host.hostname, caller, count=50)) == [200] * 50
-        assert metric(gateway, "smartgw_limit_alone_total") == alone + 50, "none has waited"
-        assert metric(gateway, 'smartgw_store_faults_total{reason="late"}') >= 1
+        assert metric(gateway, "smartgw_rate_limit_local_fallbacks_total") == alone + 50, (
+            "none has waited"
+        )
+        assert metric(gateway, 'smartgw_redis_errors_total{reason="timeout"}') >= 1
     finally:
         relay.delay = 0.0
 

@@ -152,7 +152,9 @@ def test_a_host_holds_5000_websockets(cluster: Cluster, app_port: int, kind: str
         for number in range(5_000):
             assert open_stream(stack, gateway, handshake, number) == 101
         assert {gateway.ask(hostname).body for _ in range(100)} == {b"page"}
-        wait_until(lambda: b"\nsmartgw_relays 5000\n" in gateway.internal("/metrics")[1])
+        wait_until(
+            lambda: b"\nsmartgw_upgraded_connections 5000\n" in gateway.internal("/metrics")[1]
+        )
         assert "limit_reached" not in gateway.problems()
 
 
@@ -175,7 +177,7 @@ def test_a_full_tunnel_names_its_limit(cluster: Cluster, gateway: Gateway) -> No
         for _ in range(LIMIT):
             assert open_stream(stack, gateway, get(host.hostname, "/events")) == 200
         ended.set()
-        wait_until(lambda: b"\nsmartgw_in_flight 0\n" in gateway.internal("/metrics")[1])
+        wait_until(lambda: b"\nsmartgw_requests_in_flight 0\n" in gateway.internal("/metrics")[1])
         for _ in range(2 * LIMIT):
             stack.enter_context(gateway.downstream()).send(get(host.hostname, "/"))
         wait_until(lambda: len(host.upstream.requests) == 3 * LIMIT)

@@ -223,14 +223,14 @@ def test_a_million_names_are_one_window(place: Cluster, short: Gateway) -> None:
     caller = new_caller()
     ask(short, "first.example", caller)
     time.sleep(1.1)  # it is brought up to date once a second
-    callers = metric(short, "smartgw_limit_callers")
+    callers = metric(short, "smartgw_rate_limit_callers")
     with ThreadPoolExecutor(4) as pool:
         names = (f"n{number}.unknown.example" for number in range(400))
         list(pool.map(lambda name: ask(short, name, caller), names))
     time.sleep(1.1)
-    assert metric(short, "smartgw_limit_callers") <= callers + 1
+    assert metric(short, "smartgw_rate_limit_callers") <= callers + 1
     assert b"unknown.example" not in short.internal("/metrics")[1]
-    assert metric(short, 'smartgw_limited_total{window="unknown"}') > 0
+    assert metric(short, 'smartgw_rate_limited_requests_total{window="unknown"}') > 0
 
 
 # ---- every answer ----
@@ -426,7 +426,7 @@ def test_credentials_are_not_looked_at_without_end(place: Cluster) -> None:
         wrong = "Authorization: Bearer none"
         found = [own(gateway, "/api/v3/hosts", wrong) for _ in range(40)]
         assert statuses(found) == [401] * 8 + [429] * 32
-        assert metric(gateway, 'smartgw_limited_total{window="gateway"}') == 32
+        assert metric(gateway, 'smartgw_rate_limited_requests_total{window="gateway"}') == 32
         # The last 20 never got as far as the API, where each would cost a signature.
         assert metric(gateway, "smartgw_upstream_connections_total") < 40
     finally:

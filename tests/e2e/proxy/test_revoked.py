@@ -174,4 +174,4 @@ def test_a_removed_host_gets_nothing_from_before(
 def in_flight(gateway: Gateway) -> int:
     """Requests that are under way."""
     text = gateway.internal("/metrics")[1].decode()
-    return int(text.partition("\nsmartgw_in_flight ")[2].split("\n")[0])
+    return int(text.partition("\nsmartgw_requests_in_flight ")[2].split("\n")[0])

@@ -76,7 +76,7 @@ def test_without_the_store(metered: Metered, valkey: Valkey) -> None:
     valkey.kill()
     refused = gateway.ask(host.hostname, "/v1/models")
     assert (refused.status, refused.one("retry-after")) == (503, "1")
-    assert b"counters_unavailable" in refused.body
+    assert b"redis_unavailable" in refused.body
     assert gateway.ask(free.hostname).status == 200
     assert len(host.upstream.requests) == seen
     valkey.start()
@@ -140,7 +140,7 @@ def test_fallback_replaces_the_reservation_in_redis(metered: Metered, valkey: Va
         def answered() -> bool:
             answer = gateway.ask(hostname, CHAT, "POST", body=b'{"model": "m"}')
             # A worker may not have the catalog or Redis yet. Those rejections cost nothing.
-            is_early = answer.status == 404 or b"counters_unavailable" in answer.body
+            is_early = answer.status == 404 or b"redis_unavailable" in answer.body
             assert is_early or answer.status == 200, answer.body
             return not is_early
 

@@ -104,11 +104,11 @@ def test_slow_answers_are_no_failures_of_a_peer(three: Wired) -> None:
     """5.2: many of them set nobody aside, nor does one that was on trial keep a peer so."""
     app = three.app("c2")
     host = three.host("c2", app, Slow("c2", SLOW))
-    before = three.metric("c1", "smartgw_peers_set_aside_total")
+    before = three.metric("c1", "smartgw_peer_circuit_opens_total")
     with ThreadPoolExecutor(40) as pool:
         answers = [began(pool, three, "c1", app) for _ in range(40)]
         assert {answer.result().status for answer in answers} == {200}
-    assert three.metric("c1", "smartgw_peers_set_aside_total") == before
+    assert three.metric("c1", "smartgw_peer_circuit_opens_total") == before
     assert len(host.upstream.requests) == 40
 
 

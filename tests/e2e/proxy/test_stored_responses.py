@@ -228,7 +228,7 @@ def test_only_the_owner_reaches_a_response(clusters: Federation) -> None:
         {"input": [{"type": "item_reference", "id": "msg_1"}]},
     ):
         answer = others[0].send("", "POST", {"model": "m", "input": "!", **fields})
-        assert error_of(answer) == (400, "bad_call"), fields
+        assert error_of(answer) == (400, "invalid_request_body"), fields
     compact = {"model": "m", "input": "!", "previous_response_id": signed}
     assert parsed(owner.send("/compact", "POST", compact))["text"] == "secret!"
 

@@ -201,7 +201,7 @@ def test_callers_stay_at_their_upstream(two: Ruled) -> None:
     hosts["v2"].upstream.kill()
     for at, method in (("c1", "POST"), ("c2", "GET"), ("c2", "POST")):
         assert {ask(at, one, method) for one in CALLERS} == {"v1"}
-        assert two.metric(at, "smartgw_passed_on_total") >= 1
+        assert two.metric(at, "smartgw_upstream_fallbacks_total") >= 1
 
 
 def test_a_cookie_of_ours_counts_from_its_first_request(two: Ruled) -> None:
@@ -325,7 +325,7 @@ def test_addresses_of_others_are_never_dialed(two: Ruled) -> None:
         host = explained(two.gateways["c2"], hostname)["attempts"][0]["hosts"][0]
         assert host["fault"].startswith("address_refused: "), url
         answer = two.gateways["c2"].ask(hostname)
-        assert (answer.status, b"upstream_unproven" in answer.body) == (502, True), url
+        assert (answer.status, b"upstream_unverified" in answer.body) == (502, True), url
 
 
 def test_an_address_that_fails_gets_nothing_for_a_while(two: Ruled) -> None:

@@ -140,7 +140,7 @@ def spread(gateway: Gateway, hosts: Sequence[Host], count: int) -> list[int]:
             client.send(HANDSHAKE.format(hostname=hosts[0].hostname).encode())
             assert client.final_head().status == 101
         found = [opened(host) - had for host, had in zip(hosts, before, strict=True)]
-    wait_until(lambda: b"\nsmartgw_relays 0\n" in gateway.internal("/metrics")[1])
+    wait_until(lambda: b"\nsmartgw_upgraded_connections 0\n" in gateway.internal("/metrics")[1])
     return found
 
 

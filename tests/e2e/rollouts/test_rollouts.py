@@ -76,11 +76,11 @@ def test_waves_reach_gateways_and_callers(pair: Pair, app: str) -> None:
     first, second = pair
     waves = [{"gateways": [name_of(second)], "callers": 20}, *HALF["waves"]]
     rollout = Rolling(first, {"waves": waves}, rules={app: marked("new")})
-    assert rollout.act("promote") == "wave_open"
+    assert rollout.act("promote") == "wave_in_progress"
     rollout.reach("paused", "start")
     assert [marks(one, app) for one in pair] == [sides(rollout, 0), sides(rollout, 20)]
     rollout.reach("paused", "promote?wave=1")
-    assert rollout.act("promote?wave=1") == "wave_open"
+    assert rollout.act("promote?wave=1") == "wave_in_progress"
     assert marks(first, app) == marks(second, app) == sides(rollout, 50)
     assert '"old"' in json.dumps(call(first, "GET", f"apps/{app}/rules"))
     generation = rollout.reach("complete", "promote")["generation"]
@@ -213,7 +213,7 @@ def test_review(pair: Pair, app: str) -> None:
     assert reason(call(strict, "DELETE", f"apps/{app}/rules")) == "needs_rollout"
     rollout = Rolling(strict, {"strategy": "canary", "approvals": 0}, rules={app: NOWHERE})
     assert [*map(rollout.act, ("approve", "start", "abort"))] == [
-        "own_change",
+        "self_approval",
         "not_approved",
         None,
     ]

@@ -76,7 +76,7 @@ def test_no_rollout_opens_an_app(platform: Platform) -> None:
     assert "suspended or closed" in rollout.reach("rolled_back")["why"]
     swap: dict[str, Any] = {"rules": {"blog": marked("guarded")}, "rollout": "canary"}
     swap["apps"] = {"blog": {"state": "active"}}
-    assert platform.call("POST", "changes", swap).outcome == (409, "would_open")
+    assert platform.call("POST", "changes", swap).outcome == (409, "would_expose_app")
     assert served([gateway], "blog") == [{"503"}]
 
 

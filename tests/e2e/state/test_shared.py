@@ -115,7 +115,7 @@ def test_the_bus_is_away(cluster: Cluster) -> None:
     host, other = cluster.host(app="shop"), cluster.host(app="mail")
     wait_reason([gateway], host.hostname, "app_suspended")
     cluster.nats.kill()
-    wait_until(lambda: "bus_down" in str(readiness(gateway)["degraded"]))
+    wait_until(lambda: "nats_down" in str(readiness(gateway)["degraded"]))
     found = readiness(gateway)
     assert found["ready"]
     assert found["state"]["age"] >= 0
@@ -134,7 +134,7 @@ def test_a_full_resync_under_load(cluster: Cluster) -> None:
     put(cluster, *(register(app_id=f"app-{n}", hostnames=[f"a{n}.example"]) for n in range(3000)))
     wait_reason([gateway], "a2999.example", "no_upstream")
     wait_reason([gateway], hostnames[1], "")
-    sweeps = metrics(gateway)["smartgw_state_sweeps_total"]
+    sweeps = metrics(gateway)["smartgw_state_resyncs_total"]
     stop, statuses = threading.Event(), Counter[int]()
 
     def ask() -> None:
@@ -145,7 +145,7 @@ def test_a_full_resync_under_load(cluster: Cluster) -> None:
     asking = threading.Thread(target=ask)
     asking.start()
     try:
-        wait_until(lambda: metrics(gateway)["smartgw_state_sweeps_total"] >= sweeps + 3)
+        wait_until(lambda: metrics(gateway)["smartgw_state_resyncs_total"] >= sweeps + 3)
         with restored_from_backup(cluster.nats, BUCKET):
             put(cluster, *(register(app_id=f"app-{n}", label=f"b{n}") for n in range(500)))
             wait_reason([gateway], f"b499.{BASE_DOMAIN}", "no_upstream")

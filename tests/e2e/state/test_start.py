@@ -55,7 +55,7 @@ def test_without_a_bus(cluster: Cluster, tmp_path: Path) -> None:
     gateway.start()
     readiness = gateway.readiness()
     assert readiness["missing"] == []
-    assert gateway.says("hosts_restored: The hosts are those from ")
+    assert gateway.says("hosts_from_cache: The hosts are those from ")
     assert gateway.ask(good.hostname).status == 200
     assert gateway.hosts()[good.host_id]["apps"] == list(good.apps)
     wait_until(lambda: gateway.state(gone.host_id) == "unhealthy", what="gone: unhealthy")
@@ -71,7 +71,7 @@ def test_without_a_bus(cluster: Cluster, tmp_path: Path) -> None:
     assert gateway.ask(f"nobody.{BASE_DOMAIN}").status == 503
     assert gateway.snapshot()["restored"]["hosts"] == 4
     assert gateway.snapshot()["generation"] == 1
-    assert gateway.says("bus_down: The bus is down")
+    assert gateway.says("nats_down: The bus is down")
 
     bus_back(cluster)
     wait_until(lambda: gateway.readiness()["degraded"] == [], what="nothing degraded")

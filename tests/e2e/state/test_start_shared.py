@@ -57,7 +57,7 @@ def test_it_serves_by_what_was_decided(cluster: Cluster, tmp_path: Path, workers
     gateway.start()
     found = gateway.readiness()
     assert found["missing"] == []
-    wait_until(lambda: gateway.says("bus_down: The bus is down"))
+    wait_until(lambda: gateway.says("nats_down: The bus is down"))
     assert found["state"]["digest"] == before["digest"]
     assert found["state"]["age"] >= 0
     assert reason(gateway, "www.shop.example") == ""

@@ -406,7 +406,7 @@ def test_secrets_follow_a_new_key_of_the_vault(platform: Platform) -> None:
 
     def is_critical() -> bool:
         return any(
-            (one["id"], one["severity"]) == ("change_refused", "critical")
+            (one["id"], one["severity"]) == ("change_rejected", "critical")
             and f"generation {answer['generation']}:" in one["message"]
             for one in platform.done("GET", "problems")["problems"]
         )

@@ -87,7 +87,7 @@ async def test_the_table_shows_what_an_operator_looks_for(
     assert lines[2:6] == [
         "          changes wait.",
         "          Next: On the machines of the bus: systemctl status nats-server",
-        "          More: docs/runbooks.md#bus_down",
+        "          More: docs/runbooks.md#nats_down",
         "",
     ]
     assert [" ".join(line.split()) for line in lines[6:12]] == [

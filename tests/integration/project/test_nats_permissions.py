@@ -146,7 +146,7 @@ async def test_the_gateway_shares_the_state(bus: ClosedBus) -> None:
     try:
         await until(lambda: gateway.store.live, what=gateway.store.fault)
         await gateway.store.write(register(app_id="shop"))
-        await until(lambda: gateway.store.counters["sweeps"] > 2)
+        await until(lambda: gateway.store.counters["resyncs"] > 2)
         assert await gateway.store.delete(app_key("shop")) is not None
         assert gateway.bus.counters["errors"] == 0
     finally:

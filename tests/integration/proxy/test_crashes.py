@@ -226,7 +226,7 @@ async def test_an_error_costs_one_request(rig: Rig, app: str, raises: str) -> No
             await client.over.wait()
     assert [client.status for client in last] == [200] * 5
     path = rig.traffic.local.proxy
-    assert (path.counters.in_flight, path.filters._in_flight.total) == (0, 0)
+    assert (path.counters.requests_in_flight, path.filters._in_flight.total) == (0, 0)
     assert all(c.exchange.link is None or not c.exchange.link.outstanding for c in clients)
 
 
@@ -242,7 +242,7 @@ async def test_who_fails_is_told(rig: Rig) -> None:
     loop.set_exception_handler(None)
     assert [client.status for client in clients] == [502] * 3
     assert all(b'"internal_error"' in client.got for client in clients)
-    assert rig.traffic.local.counters.own_errors[Reason.INTERNAL_ERROR] == 3
+    assert rig.traffic.local.counters.gateway_errors[Reason.INTERNAL_ERROR] == 3
     assert len(told) == 3
     assert "'nobody'" in told[0]
     # The peer that they would have gone to is not to blame.

@@ -44,7 +44,7 @@ async def test_a_head_that_plugins_grow_too_large_is_refused(
     )
     answer = await gateway.get("over")
     error = json.loads(answer.body)["error"]
-    assert (answer.status, error["reason"]) == (503, "plugin_head_too_large")
+    assert (answer.status, error["reason"]) == (503, "plugin_headers_too_large")
     assert f"plugin headers grew the {message} head" in answer.body
     assert limit in answer.body
     assert await gateway.get("under") == (200, "ok")

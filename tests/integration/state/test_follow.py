@@ -41,8 +41,8 @@ async def test_a_message_that_does_not_arrive_is_noticed(gateways: Gateways) -> 
     for number in range(20):
         await one.store.write(register(app_id=f"app-{number}"))
     await gateways.agree()
-    assert other.store.counters["gaps"] >= 1
-    assert other.store.counters["sweeps"] == 1
+    assert other.store.counters["watch_gaps"] >= 1
+    assert other.store.counters["resyncs"] == 1
     assert len(other.store.desired.records) == 20
 
 
@@ -66,8 +66,8 @@ async def test_what_was_missed_all_the_same_heals_itself(gateways: Gateways) -> 
         await one.store.write(register(app_id=f"new-{number}"))
     # Compared by what is in force: the last revision itself may be among the forgotten.
     await until(lambda: other.store.desired.digest == one.store.desired.digest)
-    assert other.store.counters["healed"] > 0
-    assert other.store.counters["gaps"] == 0
+    assert other.store.counters["missed_changes"] > 0
+    assert other.store.counters["watch_gaps"] == 0
 
 
 @pytest.mark.usefixtures("steady_bus")
@@ -76,16 +76,16 @@ async def test_reading_the_whole_changes_nothing(gateways: Gateways) -> None:
     one, other = await gateways.add(), await gateways.add(reconcile=0.1)
     await fill(await gateways.client(), many(200, 1))
     await gateways.agree()
-    begun, changes = other.store.counters["sweeps"], len(other.changes)
+    begun, changes = other.store.counters["resyncs"], len(other.changes)
     written = 0
-    while written < 100 or other.store.counters["sweeps"] < begun + 3:
+    while written < 100 or other.store.counters["resyncs"] < begun + 3:
         assert written < 5_000, "the whole is not read again"
         written += 1
         await one.store.write(register(app_id=f"app-{written % 100}", limit=written))
         await asyncio.sleep(0.01)
         assert len(other.store.desired.records) == 200
     await gateways.agree()
-    assert other.store.counters["healed"] == 0
+    assert other.store.counters["missed_changes"] == 0
     touched = {
         app_id for difference in other.changes[changes:] for app_id in changed_apps(difference)
     }

@@ -142,7 +142,7 @@ async def test_what_a_tenant_wrote_earlier_does_not_become_a_grant(writes: Tenan
     assert await writes.apply("acme", catalog(("any", "any", "a2"))) == OK
     assert await writes.apply(OPERATOR, apps(a2={"tenant": "beta"})) == "in_use"
     assert await writes.apply("acme", {"rules": {"chat": REWRITE}}) == OK
-    assert await writes.apply(OPERATOR, catalog(GRANT)) == "would_open"
+    assert await writes.apply(OPERATOR, catalog(GRANT)) == "would_expose_app"
     assert await writes.apply("acme", {"rules": {"chat": HEADERS}}) == OK
     assert await writes.apply("acme", {"rules": {"chat": REWRITE}}, STAGED) == OK
     assert await writes.apply(OPERATOR, catalog(GRANT)) == "in_rollout"

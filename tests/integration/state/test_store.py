@@ -76,9 +76,9 @@ async def test_what_was_deleted_long_ago_was_not_missed(gateways: Gateways) -> N
     gateway = await gateways.add(reconcile=0.2)
     await gateway.store.write(SHOP)
     await gateway.store.delete(app_key("shop"))
-    sweeps = gateway.store.counters["sweeps"]
-    await until(lambda: gateway.store.counters["sweeps"] > sweeps + 1)
-    assert gateway.store.counters["healed"] == 0
+    sweeps = gateway.store.counters["resyncs"]
+    await until(lambda: gateway.store.counters["resyncs"] > sweeps + 1)
+    assert gateway.store.counters["missed_changes"] == 0
 
 
 async def test_one_label_one_app(gateways: Gateways) -> None:

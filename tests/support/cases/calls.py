@@ -22,6 +22,7 @@ from smartgw.proxy.limits.span import Span
 from smartgw.proxy.limits.table import Table
 from smartgw.routing.access_policy import UnitBudgets
 from tests.support.cases.domains import Outcome, lines
+from tests.support.cases.reasons import with_current_reason
 from tests.support.lua_limiter import Script
 from tests.support.servers import Valkey
 
@@ -43,7 +44,7 @@ def operations(folder: Path) -> Iterator[Outcome]:
 def calls(folder: Path) -> Iterator[Outcome]:
     """14.12 to 14.15: what a call reserves, and what the host is asked for."""
     for case in lines(folder / "calls.jsonl"):
-        body, want = case["body"].encode(), case["want"]
+        body, want = case["body"].encode(), with_current_reason(case["want"])
         found = [called(case, body, step) for step in (len(body), 7, 1)]
         yield name_of(case), want, wrong_one(want, found)
 
@@ -63,7 +64,7 @@ def called(case: Mapping[str, Any], data: bytes, step: int) -> dict[str, Any]:
         found = plan(call, body, terms.llm, most)
     except BadCall as error:
         pointer = {"pointer": error.pointer} if "pointer" in case["want"] else {}
-        return {"status": 400, "reason": "bad_call", **pointer}
+        return {"status": 400, "reason": "invalid_request_body", **pointer}
     if most is not None and found.reserved > most:
         return {"status": 400, "reason": "over_budget", "prompt": found.prompt}
     before, after = json.loads(data), json.loads(b"".join(body.changed(found.changes)))

@@ -14,6 +14,7 @@ from smartgw.features.rollouts.machine import ACTS, ActRefused, RolloutMachine, 
 from smartgw.features.rollouts.records import WaveAnswer
 from smartgw.features.rollouts.strategy import Strategy
 from tests.support.cases.domains import Outcome, lines, run
+from tests.support.cases.reasons import with_current_reason
 
 ANSWERS = {"ack": WaveAnswer.ACKED, "nack": WaveAnswer.REFUSED, "silent": WaveAnswer.SILENT}
 
@@ -57,7 +58,8 @@ def rollouts(folder: Path) -> Iterator[Outcome]:
                 },
                 "answer": answer,
             }
-            yield f"{case['name']}, step {number}", {"answer": None, **step["then"]}, found
+            expected = with_current_reason({"answer": None, **step["then"]}, key="answer")
+            yield f"{case['name']}, step {number}", expected, found
 
 
 def callers(folder: Path) -> Iterator[Outcome]:

@@ -19,6 +19,7 @@ from urllib.parse import urlsplit
 
 from smartgw_certs.local import new_authority
 from tests.support.cases.domains import Outcome, lines, run
+from tests.support.cases.reasons import with_current_reason
 from tests.support.gateway import Cluster, Config, Gateway, wait_until
 from tests.support.raw_http import Answer
 from tests.support.servers import Nats, free_port
@@ -162,7 +163,11 @@ def requests(gateway: RouteGateway, folder: Path) -> Iterator[Outcome]:
     log = gateway.logged([request_id for _, request_id, _ in answers])
     for case, request_id, answer in answers:
         got = outcome(gateway, answer, log[request_id])
-        yield json.dumps(case), case["expect"], {name: got.get(name) for name in case["expect"]}
+        yield (
+            json.dumps(case),
+            with_current_reason(case["expect"]),
+            {name: got.get(name) for name in case["expect"]},
+        )
 
 
 def outcome(gateway: RouteGateway, answer: Answer, line: Mapping[str, Any]) -> dict[str, Any]:

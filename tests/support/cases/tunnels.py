@@ -33,6 +33,7 @@ from smartgw_hosts.protocol.identity import Identity, PublicKey
 from smartgw_hosts.tunnel.opening import OpeningRefused, opening_length, read_opening
 from tests.support.cases.domains import Outcome, Part, lines, rows, run
 from tests.support.cases.models import Catalogs
+from tests.support.cases.reasons import OUTCOMES, REASONS, with_current_reason
 
 _NOW = 1_000.0
 _NAMES = FieldNames(lambda _: PASS)
@@ -168,8 +169,8 @@ def bodies(folder: Path) -> Iterator[Outcome]:
             model = requested_model(held, kind, case["default"])
             answer: dict[str, Any] = {"model": model}
         except BadCall:
-            answer = {"status": 400, "reason": "bad_call"}
-        yield f"{case['id']}: {case['why']}", case["answer"], answer
+            answer = {"status": 400, "reason": "invalid_request_body"}
+        yield f"{case['id']}: {case['why']}", with_current_reason(case["answer"]), answer
 
 
 def draws(folder: Path) -> Iterator[Outcome]:
@@ -196,7 +197,8 @@ def salts(folder: Path) -> Iterator[Outcome]:
 def outcomes(folder: Path) -> Iterator[Outcome]:
     """13.21: each request has one outcome."""
     for status, reason, wanted, why in rows(folder / "outcomes.tsv"):
-        known = None if reason == "-" else Reason(reason)
+        known = None if reason == "-" else Reason(REASONS.get(reason, reason))
+        wanted = OUTCOMES.get(wanted, wanted)
         yield f"{status} {reason}: {why}", wanted, outcome_of(int(status), known).value
 
 

@@ -1,16 +1,16 @@
 """Sample problems for tests of reports and their rendering."""
 
 from smartgw.base.telemetry.problem import PartFault, Subject, SubjectKind
-from smartgw.control.health.problems import CLIENTS_LIMITED, GATEWAY_OVERLOADED
+from smartgw.control.health.problems import CLIENTS_RATE_LIMITED, GATEWAY_OVERLOADED
 from smartgw.features.hosts.problems import APP_DOWN
-from smartgw.state.problems import BUS_DOWN, STATE_DOWN
+from smartgw.state.problems import NATS_DOWN, STATE_DOWN
 
-BUS = PartFault(BUS_DOWN, {"why": "refused", "addresses": "a:1", "hosts": 43})
+BUS = PartFault(NATS_DOWN, {"why": "refused", "addresses": "a:1", "hosts": 43})
 STATE = PartFault(STATE_DOWN, {"why": "no leader", "effect": "", "next": ""})
 SLOW = PartFault(GATEWAY_OVERLOADED, {"late": 90})
 SHOP = Subject(SubjectKind.APP, "shop")
 LIMITED = PartFault(
-    CLIENTS_LIMITED,
+    CLIENTS_RATE_LIMITED,
     {"app": "shop", "refused": 1, "requests": 2, "client": "c", "share": 100, "limit": ""},
     SHOP,
     requests=1,

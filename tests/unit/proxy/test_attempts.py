@@ -115,7 +115,7 @@ async def test_a_failure_that_a_peer_tells_of_ends_its_breaker(reason: Reason) -
     made.path.reply(exchange, told, b"", True)
     assert made.aside == ()
     assert exchange.over
-    assert exchange.reason in (reason, Reason.OWNER_UNCLEAR)
+    assert exchange.reason in (reason, Reason.OWNER_MISMATCH)
 
 
 @pytest.mark.parametrize(

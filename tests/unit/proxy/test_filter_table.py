@@ -44,7 +44,7 @@ async def test_explain_charges_and_counts_nothing() -> None:
         found = await explain(gateway, "shop")
         assert found["limit"]["used"] == 0
         assert [budget["remaining"] for budget in found["cost"]["budgets"]] == [1]
-    assert gateway.proxy.counters.in_flight == 0
+    assert gateway.proxy.counters.requests_in_flight == 0
     assert await gateway.send("shop") == ADMITTED
     assert (await explain(gateway, "shop"))["reason"] == "rate_limited"
 

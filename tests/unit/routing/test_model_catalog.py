@@ -139,8 +139,8 @@ def test_each_request_is_counted_once() -> None:
     counters = Counters()
     counters.requests[:] = [1, 1, 20, 0, 5, 4]
     counters.refused[:] = [0, 0, 1, 0, 2, 3]
-    counters.own_errors[Reason.UPSTREAM_TIMEOUT] = 2
-    counters.own_errors[Reason.SATURATED] = 4
+    counters.gateway_errors[Reason.UPSTREAM_TIMEOUT] = 2
+    counters.gateway_errors[Reason.SATURATED] = 4
     found = totals(counters)
     assert {name: count for name, count in found.items() if count} == {
         **{"served": 23, "app_error": 1, "cancelled": 1, "timed_out": 2, "shed": 4}

@@ -165,7 +165,7 @@ class Deletions:
                         f'Deleting app "{app_id}" with its last deployment would make its hosts '
                         "public. Stop the hosts first, or retire the app instead."
                     )
-                    raise ApiError(409, "would_open", message)
+                    raise ApiError(409, "would_expose_app", message)
 
     def released_claims(self, desired: Desired, change: StateChange) -> StateChange:
         """Return deletions for the released domain claims of the apps that a change deletes.
@@ -204,7 +204,7 @@ class Deletions:
                 f"deleting app {app_id} would open it to everyone; retire it instead, or first "
                 'set "callers": ["anyone"]'
             )
-            raise ApiError(409, "would_open", message)
+            raise ApiError(409, "would_expose_app", message)
 
     def _is_announced(self, app_id: str) -> bool:
         """Return whether hosts of this cluster would keep an app served without its record."""

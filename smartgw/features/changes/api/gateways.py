@@ -87,8 +87,11 @@ class GatewaysApi(Endpoints, tag="changes"):
         """Yield the per-gateway metrics."""
         rows = {f"{row['cluster']}/{row['gateway']}": row for row in self._rows()}
         for member, text in (
-            ("generation", "The generation up to which a gateway has all changes in force."),
-            ("degraded", "1 for a gateway that refuses a change, is behind, or is silent."),
+            ("generation", "Highest generation that each gateway has fully applied."),
+            (
+                "degraded",
+                "1 if the gateway rejected a change, is behind, or has stopped reporting.",
+            ),
         ):
             values = {name: int(row[member] or 0) for name, row in rows.items()}
             yield by_label(

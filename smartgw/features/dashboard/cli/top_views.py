@@ -245,7 +245,7 @@ def _events(told: Sequence[Answers]) -> Iterator[ViewRow]:
         (event["time"], str(event["number"]), one["endpoint"], event["text"])
         for one in _with(told, EVENTS.path)
         for event in one[EVENTS.path]["events"]
-        if len(told) == 1 or event["kind"] != "elsewhere"
+        if len(told) == 1 or event["kind"] != "replicated_change"
     ]
     for time, number, endpoint, text in sorted(events, reverse=True)[:MOST]:
         yield ViewRow(

@@ -25,7 +25,7 @@ const about = (present, kind, name) => {
 // Who made a change, and what was before it, stands in a view of its own.
 const EVENTS = [
   ["Time (UTC)", "time", one => moment(one.time)],
-  ["Event", "text", one => (["change", "elsewhere"].includes(one.kind) ? link(one.text, "changes", "audit") : one.text)],
+  ["Event", "text", one => (["change", "replicated_change"].includes(one.kind) ? link(one.text, "changes", "audit") : one.text)],
 ];
 const newest = events => events.toReversed().map(one => ({ ...one, key: one.number }));
 const changes = ({ events }) =>

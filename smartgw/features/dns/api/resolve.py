@@ -236,7 +236,7 @@ class Resolve(Endpoints, tag="dns"):
         assert caller is not None, "only who is known is answered"
         if not dns.known:
             message = "the zones are not known yet"
-            raise ApiError(503, "zones_unknown", message, fields={"Retry-After": "1"})
+            raise ApiError(503, "zones_unavailable", message, fields={"Retry-After": "1"})
         await self._metering.charge(call.request, caller, queries)
         dns.resolved[caller.role] += queries
         return dns, dns.forwarder if caller.role is Role.SERVICE else None

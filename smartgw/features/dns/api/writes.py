@@ -306,7 +306,7 @@ def _refusals() -> Iterator[None]:
         yield
     except EditRefused as error:
         more = {"rule": error.why.value, "name": text_of(error.owner)}
-        raise ApiError(409, "zone_rule", str(error), more=more) from None
+        raise ApiError(409, "zone_rule_violation", str(error), more=more) from None
     except UnsafeStep as error:
         raise ApiError(409, error.reason, str(error)) from None
     except StateUnavailable as error:

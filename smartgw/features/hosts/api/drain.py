@@ -87,7 +87,7 @@ class DrainApi(Endpoints, tag="gateway"):
         if not body.undo:
             await leaving.begin()
         elif not await leaving.undo():
-            raise ApiError(409, "ending", "the gateway is ending, which cannot be undone")
+            raise ApiError(409, "shutting_down", "the gateway is ending, which cannot be undone")
         done = {"phase": leaving.phase.value}
         action = "drain.undo" if body.undo else "drain"
         await self._gateway.audit.note(call.service, call.request_id, action, {}, before, done)
@@ -150,7 +150,7 @@ class DrainApi(Endpoints, tag="gateway"):
                     raise not_stored(error) from None
             except ChangeRefused as refused:
                 # The same holds during an upgrade, and while the bucket is lost.
-                is_temporary = refused.reason in ("older_gateway", "bucket_lost")
+                is_temporary = refused.reason in ("gateway_too_old", "bucket_lost")
                 if not (is_temporary and self._is_local(drain)):
                     raise
         if self._is_local(drain) and (undo or not shared):

@@ -86,7 +86,7 @@ class Metering(Extension):
             return
         budgets = self._calls.budgets(exchange, call).charge(0)
         charged = await self._meter.charge(budgets, of_app=True) if budgets else Charged(())
-        reason: Reason | None = Reason.COUNTERS_UNAVAILABLE
+        reason: Reason | None = Reason.REDIS_UNAVAILABLE
         if isinstance(charged, Charged):
             reason, units = None, result["cost"]["units"] or 1
             result["cost"]["budgets"] = []

@@ -160,7 +160,7 @@ class CallMeter(CallHandler):
         coded = [line for line in request.lines if _name(line) == b"content-encoding"]
         if any(line.partition(b":")[2].strip().lower() != b"identity" for line in coded):
             exchange.detail = "send it without Content-Encoding"
-            return Reason.COMPRESSED_CALL
+            return Reason.COMPRESSED_BODY
         return self._hold(exchange, call)
 
     def foresee(self, exchange: Exchange) -> MeteredCall | Reason | None:
@@ -464,7 +464,7 @@ class CallMeter(CallHandler):
         """Return whether the call may go on, by the numbers of its charge. If not, refuse it."""
         assert call.charged is not None
         if wait == BROKEN:
-            self._proxy.give_up(exchange, Reason.COUNTERS_UNAVAILABLE)
+            self._proxy.give_up(exchange, Reason.REDIS_UNAVAILABLE)
             return False
         if exchange.limits is not None:
             exchange.limits.budgets = call.charged.policies
@@ -757,7 +757,7 @@ def _bad(exchange: Exchange, error: BadCall) -> Reason:
     """Leave what is wrong in a call for its error."""
     call_of(exchange).pointer = error.pointer
     exchange.detail = str(error)
-    return Reason.BAD_CALL
+    return Reason.INVALID_REQUEST_BODY
 
 
 def _amount(call: MeteredCall) -> str:

@@ -7,7 +7,9 @@ from typing import Final, NamedTuple
 
 from smartgw.base.errors import Reason
 
-MISROUTED: Final = frozenset((Reason.NO_ROUTE, Reason.NO_METHOD, Reason.AMBIGUOUS_PATH))
+MISROUTED: Final = frozenset(
+    (Reason.NO_ROUTE, Reason.ROUTE_METHOD_NOT_ALLOWED, Reason.AMBIGUOUS_PATH)
+)
 """Errors below 500 that count as gone wrong, because rules cause them."""
 _POINT: Final = Fraction(1, 100)
 

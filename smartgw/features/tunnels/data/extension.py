@@ -103,7 +103,7 @@ class _Accepted:
         counters.tunnels -= 1
         counters.upstream_connections -= 1
         how = TunnelEnd.LOST if tunnel is None else tunnel.end
-        counters.tunnel_ends[how] += 1
+        counters.tunnels_closed[how] += 1
         self._tunnels.ended(self._number, how)
 
 
@@ -295,7 +295,7 @@ class Tunnels(Extension):
         self, exchange: Exchange, fault: OpeningFault, detail: str, wait: float = 0.0
     ) -> None:
         """Refuse an opening, in the form of all errors of the gateway (3.10)."""
-        self._proxy.counters.openings_refused[fault] += 1
+        self._proxy.counters.tunnel_handshakes_rejected[fault] += 1
         status, seconds = STATUS[fault], int(-(-wait // 1))
         error: dict[str, object] = {
             "status": status,

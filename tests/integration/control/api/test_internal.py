@@ -224,7 +224,7 @@ async def test_drain_and_undo(api: Api) -> None:
     assert (await api.drain(undo))[2] == {"phase": "serving"}
     api.gateway.leaving.final = True
     status, _, answer = await api.drain(undo)
-    assert (status, answer["error"]["reason"]) == (409, "ending")
+    assert (status, answer["error"]["reason"]) == (409, "shutting_down")
 
 
 async def test_drain_of_a_host(api: Api) -> None:
@@ -282,7 +282,7 @@ async def test_no_web_page_is_answered(api: Api, origin: str, path: str) -> None
     fields = {"Content-Type": "application/json", "Origin": origin}
     method = "POST" if path.endswith("drain") else "GET"
     status, _, answer = await api.call(path, method=method, headers=fields)
-    assert (status, answer["error"]["reason"]) == (403, "foreign_origin")
+    assert (status, answer["error"]["reason"]) == (403, "origin_not_allowed")
     assert api.gateway.leaving.phase is Phase.SERVING
 
 
@@ -302,7 +302,7 @@ async def test_no_name_turned_to_our_address_reaches_us(
     got, _, answer = await api.call("/api/v3/status", headers={"Host": hostname})
     assert got == status
     if got != 200:
-        assert answer["error"]["reason"] == "foreign_host"
+        assert answer["error"]["reason"] == "host_not_allowed"
 
 
 async def test_a_request_id_that_is_no_text(api: Api) -> None:

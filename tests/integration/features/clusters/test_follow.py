@@ -122,9 +122,9 @@ async def test_the_grace_ends_though_a_validator_hangs() -> None:
             await until(lambda: follower.view.mode is Mode.FRESH)
             assert [view.mode.value for view in told] == ["fresh", "grace", "unknown", "fresh"]
             text = render(follower.families())
-            assert 'smartgw_directory_modes_total{mode="fresh"} 2' in text
+            assert 'smartgw_directory_mode_transitions_total{mode="fresh"} 2' in text
             assert 'smartgw_directory_mode{mode="fresh"} 1' in text
-            assert 'smartgw_directory_refused_total{reason="status"}' in text
+            assert 'smartgw_directory_errors_total{reason="status"}' in text
             assert "smartgw_clusters 2" in text
 
 

@@ -116,7 +116,7 @@ async def test_a_link_signs_in_once_and_only_to_read(visitor: Visitor) -> None:
     assert status == 200
     for code in (made["code"], "", "x"):
         status, refused = await visitor.ask("POST", "/page/token", code)
-        assert (status, refused["error"]["reason"]) == (403, "bad_code")
+        assert (status, refused["error"]["reason"]) == (403, "invalid_login_code")
     token = signed["token"]
     own = f"http://{visitor.address}"
     for path in ("/api/v3/problems", "/api/v3/hosts", "/api/v3/status"):
@@ -288,7 +288,7 @@ async def test_streams_have_a_bound(visitor: Visitor) -> None:
     streams = [await visitor.follow("problems") for _ in range(page.MAX_STREAMS)]
     assert {stream.status for stream in streams} == {200}
     async with await visitor.follow("problems") as refused:
-        assert (await refused.json())["error"]["reason"] == "no_stream"
+        assert (await refused.json())["error"]["reason"] == "stream_unavailable"
     for stream in streams:
         stream.close()
     for _ in range(600):

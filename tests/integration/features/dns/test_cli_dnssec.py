@@ -168,7 +168,7 @@ async def test_a_wrong_clock_takes_no_step(zones: Run, gateway: Any) -> None:
     """8.9: the status names the clock, and later the signatures that were not renewed."""
     await zones("sign a.z")
     gateway.durable.bus_time = time.time() - DAY
-    assert problems(gateway) == {"gateway_clock": {"minutes": 1_440, "side": "ahead of"}}
+    assert problems(gateway) == {"gateway_clock_skew": {"minutes": 1_440, "side": "ahead of"}}
     assert "set the clocks" in await zones("unsign a.z", 1)
     gateway.dns.keys.wall = lambda: time.time() + 8 * DAY
     assert problems(gateway)["signatures_expiring"]["zones"] == "a.z."

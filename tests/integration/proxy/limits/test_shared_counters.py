@@ -39,8 +39,8 @@ async def test_checks_of_one_turn_travel_together() -> None:
             for number in range(200):
                 asker.ask(f"app x {number}")
             await asker.answers(200)
-            assert asker.counters.store_checks == 200
-            assert asker.counters.store_trips == 1
+            assert asker.counters.redis_checks == 200
+            assert asker.counters.redis_round_trips == 1
 
 
 async def test_50_callers_of_one_key_over_3_processes() -> None:
@@ -72,8 +72,8 @@ async def test_nobody_waits_for_a_store_that_is_frozen() -> None:
             assert wait == BROKEN
             assert time.monotonic() - start >= 0.05
             assert not asker.ask("app x frozen")
-            assert asker.shared.breaker.fault is StoreFault.LATE
-            assert asker.counters.store_away == 1
+            assert asker.shared.breaker.fault is StoreFault.TIMEOUT
+            assert asker.counters.redis_disconnected == 1
             server.thaw()
             await until(lambda: asker.up)
             patient.ask("app x frozen", units=0)
@@ -98,7 +98,7 @@ async def test_a_killed_store_is_used_again_when_it_is_back() -> None:
             server.kill()
             verdicts = await asker.answers(10)
             assert all(wait in (0, BROKEN) for wait, _ in verdicts)
-            await until(lambda: asker.counters.store_faults[StoreFault.REFUSED] >= 2)
+            await until(lambda: asker.counters.redis_errors[StoreFault.REFUSED] >= 2)
             assert not asker.ask("app x 1")
             server.start()
             await until(lambda: asker.up)
@@ -124,7 +124,7 @@ async def test_a_store_that_forgot_the_script_is_told_it_again() -> None:
         (
             ("CONFIG", "SET", "maxmemory", "1"),
             ("CONFIG", "SET", "maxmemory", "0"),
-            StoreFault.MEMORY,
+            StoreFault.OUT_OF_MEMORY,
         ),
         (
             ("ACL", "SETUSER", "default", "-evalsha", "-eval"),
@@ -145,7 +145,7 @@ async def test_a_store_that_refuses(
             assert (await asker.answers(1))[0][0] == BROKEN
             assert not asker.ask("app x 1")
             assert asker.shared.breaker.fault is fault
-            await until(lambda: asker.counters.store_faults[fault] > 2)
+            await until(lambda: asker.counters.redis_errors[fault] > 2)
             assert not asker.up
             server.ask(*mend_it)
             await until(lambda: asker.up)
@@ -184,7 +184,7 @@ async def test_a_slow_store_is_left_alone_until_it_is_quick() -> None:
             relay.delay = 0.1
             asker.ask("app x 1")
             assert (await asker.answers(1))[0][0] == BROKEN
-            await until(lambda: asker.counters.store_faults[StoreFault.LATE] > 2)
+            await until(lambda: asker.counters.redis_errors[StoreFault.TIMEOUT] > 2)
             assert not asker.up
             relay.delay = 0.0
             await until(lambda: asker.up)
@@ -207,7 +207,7 @@ async def test_an_answer_of_the_wrong_kind(answer: bytes) -> None:
             relay.answer = answer
             asker.ask("app x 1")
             assert (await asker.answers(1))[0][0] == BROKEN
-            await until(lambda: asker.shared.breaker.fault is StoreFault.ANSWER)
+            await until(lambda: asker.shared.breaker.fault is StoreFault.BAD_REPLY)
             relay.answer = None
             await until(lambda: asker.up)
 
@@ -216,12 +216,12 @@ async def test_a_store_that_is_not_there() -> None:
     """6.6: nobody is asked, and the reason is told: no server, no such name."""
     for host, fault in (
         ("127.0.0.1", StoreFault.REFUSED),
-        ("no-such-name.invalid", StoreFault.NAME),
+        ("no-such-name.invalid", StoreFault.DNS),
     ):
         places = Places("server", (StoreAddress(host, free_port()),))
         async with asking(places, up=False) as asker:
             await until(lambda: asker.shared.breaker.fault is not None)
-            assert asker.shared.breaker.fault in (fault, StoreFault.LATE)
+            assert asker.shared.breaker.fault in (fault, StoreFault.TIMEOUT)
             assert not asker.ask("app x 1")
 
 
@@ -237,7 +237,7 @@ async def test_a_store_whose_clock_was_set_forward_is_doubted() -> None:
             asker.ask("app x 1")
             await asker.answers(1)
             assert asker.shared.breaker.doubted_until > time.monotonic()
-            assert asker.counters.store_faults[StoreFault.CLOCK] == 1
+            assert asker.counters.redis_errors[StoreFault.CLOCK_JUMP] == 1
 
 
 async def test_too_many_waiting_are_decided_without_the_store() -> None:

@@ -197,8 +197,8 @@ async def test_four_hundred_hosts_that_cannot_be_reached(rig: Rig) -> None:
     rig.traffic.apply(hosts, ())
     for number in range(1, 60):
         assert await rig.ask() in (502, 503)
-        assert rig.traffic.local.counters.attempts_failed == 4 * number
-    assert rig.traffic.local.counters.in_flight == 0
+        assert rig.traffic.local.counters.upstream_attempt_failures == 4 * number
+    assert rig.traffic.local.counters.requests_in_flight == 0
 
 
 async def test_a_network_of_ipv6_is_one_holder(rig: Rig) -> None:

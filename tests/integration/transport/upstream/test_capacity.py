@@ -54,8 +54,12 @@ class Handler:
     def __init__(self, pools: Pools) -> None:
         self.pools = pools
         self.flush_queue = FlushQueue(pools.loop)
-        names = ("upstream_connections", "upstream_connections_total", "upstream_failures")
-        self.counters = SimpleNamespace(**dict.fromkeys(names, 0), links_opened=0)
+        names = (
+            "upstream_connections",
+            "upstream_connections_total",
+            "upstream_connection_failures",
+        )
+        self.counters = SimpleNamespace(**dict.fromkeys(names, 0), peer_connections_opened=0)
         self.counters.capacity_delayed = dict.fromkeys(CapacityLimit, 0)
 
     def carry(self, exchange: Waiting, connection: UpstreamConnection) -> None:

@@ -48,7 +48,7 @@ class Pools:
         self.hanging = asyncio.Event()
         self.dialer = self
         self.failed: list[object] = []
-        counters = SimpleNamespace(link_failures=Counter())
+        counters = SimpleNamespace(peer_connection_failures=Counter())
         self.handler = SimpleNamespace(
             counters=counters, attempt_failed=lambda exchange, _, **__: self.failed.append(exchange)
         )
@@ -205,7 +205,7 @@ class Handler:
         self.pools = pools
         self.flush_queue = FlushQueue(asyncio.get_running_loop())
         self.counters = SimpleNamespace(
-            upstream_connections=0, upstream_connections_total=0, links_opened=0
+            upstream_connections=0, upstream_connections_total=0, peer_connections_opened=0
         )
         self.told: asyncio.Future[str] = asyncio.get_running_loop().create_future()
 

@@ -12,7 +12,7 @@ def counted(requests: int) -> Counters:
     counters.requests[2] = requests
     counters.connections = 7
     counters.connections_total = requests
-    counters.own_errors[Reason.NO_UPSTREAM] = 3
+    counters.gateway_errors[Reason.NO_UPSTREAM] = 3
     counters.duration.observe(0.002)
     return counters
 
@@ -24,7 +24,7 @@ def test_counters_add_up() -> None:
         add(total, pickle.loads(pickle.dumps(exported(counted(requests)))))
     assert total.requests[2] == 15
     assert total.connections == 14
-    assert total.own_errors[Reason.NO_UPSTREAM] == 6
+    assert total.gateway_errors[Reason.NO_UPSTREAM] == 6
     assert sum(total.duration.counts) == 2
     assert total.duration.total == 0.004
 

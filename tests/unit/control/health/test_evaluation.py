@@ -7,7 +7,7 @@ from smartgw.control.health.capacity import Rising
 from smartgw.control.health.events import EventKind, EventLog
 from smartgw.control.health.history import RESOLVED_SECONDS, ProblemHistory, judge
 from smartgw.control.health.problems import APP_SLOW
-from smartgw.features.hosts.problems import HOSTS_LOST
+from smartgw.features.hosts.problems import HOSTS_UNREACHABLE
 from smartgw.state.problems import DISK_FULL
 from tests.support.problems.samples import BUS, DOWN, LIMITED, SHOP, SLOW, STATE
 from tests.support.reported_errors import GATEWAY
@@ -18,7 +18,7 @@ SLOW_APP = PartFault(
     SHOP,
 )
 LOST = PartFault(
-    HOSTS_LOST,
+    HOSTS_UNREACHABLE,
     {
         "lost": 1,
         "all": 2,
@@ -40,16 +40,16 @@ LOST = PartFault(
         ([], []),
         ([STATE], ["state_down"]),
         # One cause is one problem.
-        ([STATE, BUS], ["bus_down"]),
+        ([STATE, BUS], ["nats_down"]),
         ([SLOW_APP, SLOW], ["gateway_overloaded"]),
-        ([SLOW_APP, LOST], ["hosts_lost"]),
+        ([SLOW_APP, LOST], ["hosts_unreachable"]),
         # What only happens at the same time stays.
-        ([LIMITED, LOST], ["hosts_lost", "clients_limited"]),
+        ([LIMITED, LOST], ["hosts_unreachable", "clients_rate_limited"]),
         # The most urgent comes first.
-        ([LIMITED, SLOW, BUS], ["bus_down", "gateway_overloaded", "clients_limited"]),
-        ([BUS, BUS], ["bus_down"]),
+        ([LIMITED, SLOW, BUS], ["nats_down", "gateway_overloaded", "clients_rate_limited"]),
+        ([BUS, BUS], ["nats_down"]),
         # Of two that are as urgent, what concerns all apps.
-        ([DOWN, BUS], ["bus_down", "app_down"]),
+        ([DOWN, BUS], ["nats_down", "app_down"]),
     ],
 )
 def test_one_cause_is_one_problem(faults: list[PartFault], left: list[str]) -> None:
@@ -71,7 +71,7 @@ def test_thousands_of_faults_hold_nobody_up() -> None:
     facts = {"disk": "", "why": "caf\udce9\x1b"}
     faults = [PartFault(DISK_FULL, facts, host) for host in hosts]
     first, second, *others = judge([*faults, BUS], GATEWAY)
-    assert (first.id, second.subject) == ("bus_down", hosts[0])
+    assert (first.id, second.subject) == ("nats_down", hosts[0])
     assert len(others) == MAX_PROBLEMS - 2
     assert r"caf\udce9\x1b" in second.message
 

@@ -103,7 +103,7 @@ def test_all_gateways_tell_of_one_problem() -> None:
         report(reported(1.0, ended=2.0), gateway="gw-3"),
     ]
     first, second = merged(reports)
-    assert (first.problem.id, first.problem.since) == ("bus_down", 3.0)
+    assert (first.problem.id, first.problem.since) == ("nats_down", 3.0)
     assert first.gateways == ("east/gw-1", "east/gw-2")
     assert second.problem.id == "gateway_overloaded"
 
@@ -124,7 +124,7 @@ def test_the_cause_stands_above_what_was_there_before() -> None:
     """17.3: the bus is down, and one app has been for longer; at all gateways and in a terminal."""
     down = ReportedProblem.of(Course(judge([DOWN], GATEWAY)[0], 1.0))
     found = merged([report(down), report(reported(5.0), gateway="gw-2")])
-    assert [one.problem.id for one in found] == ["bus_down", "app_down"]
+    assert [one.problem.id for one in found] == ["nats_down", "app_down"]
     listed = [problem_json(one, 9.0) for one in found]
     assert present_problems([listed[1:], listed[:1]]) == listed
 

@@ -28,15 +28,15 @@ def test_apps_that_are_registered() -> None:
     for _ in range(2):
         apps.add(counted("shop", "x", "y"), registered.__contains__)
     text = render(app_families(apps.read()))
-    assert 'smartgw_app_requests_total{app="shop",class="2xx"} 2\n' in text
-    assert 'smartgw_app_requests_total{app="(other)",class="5xx"} 4\n' in text
+    assert 'smartgw_app_requests_total{app="shop",status_class="2xx"} 2\n' in text
+    assert 'smartgw_app_requests_total{app="(other)",status_class="5xx"} 4\n' in text
     assert 'smartgw_app_errors_total{app="shop",reason="no_upstream"} 2\n' in text
     chosen = 'smartgw_upstream_requests_total{app="shop",route="llama-3",upstream="canary"} 2\n'
     assert chosen in text
     assert text.count("smartgw_upstream_requests_total{") == 1
-    assert 'smartgw_app_duration_seconds_bucket{app="shop",le="0.001"} 0\n' in text
-    assert 'smartgw_app_duration_seconds_bucket{app="shop",le="0.004"} 2\n' in text
-    assert 'smartgw_app_duration_seconds_sum{app="shop"} 0.006\n' in text
+    assert 'smartgw_app_request_duration_seconds_bucket{app="shop",le="0.001"} 0\n' in text
+    assert 'smartgw_app_request_duration_seconds_bucket{app="shop",le="0.004"} 2\n' in text
+    assert 'smartgw_app_request_duration_seconds_sum{app="shop"} 0.006\n' in text
     registered.remove("shop")
     apps.add(counted("blog"), registered.__contains__)
     text = render(app_families(apps.read()))
@@ -54,4 +54,4 @@ def test_there_are_not_more_than_a_thousand() -> None:
         apps.add(counted(*map(str, range(first, first + 100))), lambda _: True)
     requests, *_ = app_families(apps.read())
     assert len({labels[0][1] for labels in requests.samples}) == MAX_APPS + 1
-    assert requests.samples[("app", OTHER), ("class", "2xx")] == 100
+    assert requests.samples[("app", OTHER), ("status_class", "2xx")] == 100

@@ -73,7 +73,7 @@ def shop() -> Shop:
 
 @pytest.mark.parametrize("app_id", ["shop", PLATFORM])
 @pytest.mark.parametrize(
-    "reason", [Reason.NO_METHOD, Reason.ADDRESS_REFUSED, Reason.UNRESOLVED_UPSTREAM]
+    "reason", [Reason.ROUTE_METHOD_NOT_ALLOWED, Reason.IP_DENIED, Reason.UNRESOLVED_UPSTREAM]
 )
 def test_served_requests_begin_to_fail(shop: Shop, app_id: str, reason: Reason) -> None:
     shop.change_rules(7, app_id)

@@ -40,7 +40,7 @@ def test_the_real_route_is_among_those_told(
     )
     real = found.route.name if isinstance(found, FoundRoute) else found.reason.value
     told = outcomes(table, line)
-    assert real in told or real == Reason.NO_METHOD
+    assert real in told or real == Reason.ROUTE_METHOD_NOT_ALLOWED
     if not asked["headers"] and not mark:
         assert told[-1] == real
 

@@ -135,7 +135,7 @@ async def test_stale_state_closes_only_apps_that_restrict_callers(proxy: InProce
     key = proxy.put_key("ann", "*")
     await warm(proxy, key)
     proxy.authenticator.stale = True
-    assert await proxy.send("shop", bearer(key)) == "access_unknown"
+    assert await proxy.send("shop", bearer(key)) == "access_policy_stale"
     assert await proxy.send("blog", bearer(key)) == ADMITTED
     assert await proxy.send("free") == ADMITTED
 
@@ -209,7 +209,7 @@ async def test_a_key_named_by_a_peer_is_checked_against_local_records(
     assert exchange.consumer.models == ("small",)
     assert not any(key.encode() in line for line in exchange.request.lines)
     proxy.authenticator.stale = True
-    assert settle(proxy, forwarded(proxy, consumer)) == "access_unknown"
+    assert settle(proxy, forwarded(proxy, consumer)) == "access_policy_stale"
     proxy.authenticator.stale = False
     proxy.put_key("ann", "shop", revoked=1.0)
     assert settle(proxy, forwarded(proxy, consumer)) == "credential_revoked"
@@ -255,7 +255,7 @@ async def test_stale_state_closes_an_internal_app(proxy: InProcessProxy) -> None
     proxy.put_app("billing", exposure="internal")
     assert await proxy.send("billing", inside=True) == ADMITTED
     proxy.authenticator.stale = True
-    assert await proxy.send("billing", inside=True) == "access_unknown"
+    assert await proxy.send("billing", inside=True) == "access_policy_stale"
 
 
 async def test_a_wrong_secret_is_not_attributed_to_the_key(proxy: InProcessProxy) -> None:

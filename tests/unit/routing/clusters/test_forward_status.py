@@ -57,3 +57,17 @@ def test_no_bytes_raise(value: bytes) -> None:
 def test_what_is_not_the_form_says_nothing(value: bytes) -> None:
     """4.7: one form only."""
     assert parse(value, 502) == NOTHING
+
+
+@pytest.mark.parametrize(
+    ("reason", "name"),
+    [
+        (Reason.OWNER_MISMATCH, b"owner_unclear"),
+        (Reason.REDIS_UNAVAILABLE, b"counters_unavailable"),
+        (Reason.UPSTREAM_UNRESPONSIVE, b"upstream_silent"),
+    ],
+)
+def test_renamed_reasons_keep_their_wire_names(reason: Reason, name: bytes) -> None:
+    value = b"failed=%b; sent=none" % name
+    assert line(reason, 503, b"none", None) == _NAME + value
+    assert parse(value, 503).failed is reason

@@ -229,7 +229,7 @@ def test_each_single_bit_is_refused() -> None:
         changed = bytearray(raw)
         changed[place // 8] ^= 1 << place % 8
         faults.append(_unseal(base64.b64encode(changed)))
-    assert set(faults) == {TokenFault.MALFORMED, TokenFault.UNKNOWN_KEY, TokenFault.BAD_TAG}
+    assert set(faults) == {TokenFault.MALFORMED, TokenFault.UNKNOWN_KEY, TokenFault.BAD_MAC}
 
 
 @given(st.sampled_from(("method", "authority", "target", "nonce")), st.data())
@@ -240,7 +240,7 @@ def test_a_mark_holds_for_its_request_only(name: str, data: st.DataObject) -> No
     place = data.draw(st.integers(0, len(value) * 8 - 1))
     changed[place // 8] ^= 1 << place % 8
     bound: dict[str, Any] = {name: bytes(changed)}
-    assert _unseal(_VALUE, **bound) is TokenFault.BAD_TAG
+    assert _unseal(_VALUE, **bound) is TokenFault.BAD_MAC
 
 
 def test_a_mark_without_chosen_hosts_is_as_it_was() -> None:
@@ -255,8 +255,8 @@ def test_a_mark_without_chosen_hosts_is_as_it_was() -> None:
 
 def test_bytes_cannot_move_from_one_bound_field_to_the_next() -> None:
     """4.5: what is bound is bound field by field."""
-    assert _unseal(_VALUE, method=b"GETs", authority=b"hop.example") is TokenFault.BAD_TAG
-    assert _unseal(_VALUE, authority=b"shop.example/a", target=b"%2Fb?x=1") is TokenFault.BAD_TAG
+    assert _unseal(_VALUE, method=b"GETs", authority=b"hop.example") is TokenFault.BAD_MAC
+    assert _unseal(_VALUE, authority=b"shop.example/a", target=b"%2Fb?x=1") is TokenFault.BAD_MAC
 
 
 @given(st.binary(max_size=700))
@@ -282,7 +282,7 @@ def test_nothing_well_formed_passes_without_the_key(fields: bytes) -> None:
 )
 def test_a_mark_has_one_spelling(value: bytes) -> None:
     """4.5: one mark is one text, so that nobody reads it in another way."""
-    assert _unseal(value) in (TokenFault.MALFORMED, TokenFault.BAD_TAG)
+    assert _unseal(value) in (TokenFault.MALFORMED, TokenFault.BAD_MAC)
 
 
 def test_spare_bits_are_no_second_spelling() -> None:
@@ -308,8 +308,8 @@ def test_spare_bits_are_no_second_spelling() -> None:
         ({"now_ms": _NOW + 61_000}, TokenFault.STALE),
         ({"last_counter": 7}, TokenFault.REPLAYED),
         ({"last_counter": 8}, TokenFault.REPLAYED),
-        ({"nonce": b""}, TokenFault.NO_LINK),
-        ({"nonce": b"x" * NONCE_BYTES}, TokenFault.BAD_TAG),
+        ({"nonce": b""}, TokenFault.NO_PEER_CONNECTION),
+        ({"nonce": b"x" * NONCE_BYTES}, TokenFault.BAD_MAC),
         ({"ring": _ring("c3", _C3, c1=(_C1,))}, TokenFault.UNKNOWN_KEY),
         ({"ring": _ring("c2", _C2, c3=(_C3,))}, TokenFault.UNKNOWN_KEY),
         ({"ring": _ring("c2", _SPARE, c1=(_C1,))}, TokenFault.UNKNOWN_KEY),
@@ -343,7 +343,7 @@ def test_a_mark_for_another_is_refused_though_its_tag_is_good() -> None:
             return as_c9 if name == as_c9.key_id else None
 
     ring = Mistaken("c2", [_C2], {"c1": [_C1.public_key]})
-    assert _unseal(value, ring) is TokenFault.OTHER_AUDIENCE
+    assert _unseal(value, ring) is TokenFault.WRONG_AUDIENCE
 
 
 @pytest.mark.parametrize(

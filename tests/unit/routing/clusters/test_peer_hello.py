@@ -67,7 +67,7 @@ def test_both_ends_know_each_other_and_the_nonce() -> None:
 def test_an_altered_question_is_refused(bit: int) -> None:
     """4.5: whoever cannot prove a listed cluster's key gets no link nonce; each bit counts."""
     value = _flipped(_question(), bit)
-    assert _refused(value) in (TokenFault.MALFORMED, TokenFault.UNKNOWN_KEY, TokenFault.BAD_TAG)
+    assert _refused(value) in (TokenFault.MALFORMED, TokenFault.UNKNOWN_KEY, TokenFault.BAD_MAC)
 
 
 @given(bit=_BITS)
@@ -89,7 +89,7 @@ def test_an_answer_serves_one_question_of_one_direction() -> None:
     """4.5: neither a recorded answer nor the question itself proves the receiver's key."""
     value = _question()
     _, told = _answer(value)
-    assert finish(told, _SENDER, "c2", bytes(NONCE_BYTES)) is TokenFault.BAD_TAG
+    assert finish(told, _SENDER, "c2", bytes(NONCE_BYTES)) is TokenFault.BAD_MAC
     assert finish(told, _SENDER, "c3", _ASKED) is TokenFault.UNKNOWN_KEY
     assert finish(value, _SENDER, "c2", _ASKED) is TokenFault.MALFORMED
     # Sent back to its sender it is of the other direction.
@@ -103,7 +103,7 @@ def test_strangers_and_removed_clusters_are_refused() -> None:
     assert _refused(_question(), _ring("c2", _C2, c3=(_C3,))) is TokenFault.UNKNOWN_KEY
     # Asked in c1's name, but without its key.
     forged = base64.b64decode(_question())[:-16] + bytes(16)
-    assert _refused(base64.b64encode(forged)) is TokenFault.BAD_TAG
+    assert _refused(base64.b64encode(forged)) is TokenFault.BAD_MAC
 
 
 @pytest.mark.parametrize("mine", [_C2, _C2_NEXT])

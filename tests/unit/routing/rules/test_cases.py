@@ -12,6 +12,7 @@ from smartgw.proxy.app_rules import read
 from smartgw.routing.rules.document import RulesRefused
 from smartgw.routing.rules.table import FoundRoute, RouteTable
 from smartgw.routing.rules.weights import upstreams_of
+from tests.support.cases.reasons import with_current_reason
 from tests.support.paths import DATA_DIR
 
 CASES = DATA_DIR / "routes"
@@ -46,7 +47,7 @@ def test_requests_get_their_route() -> None:
         else:
             allow = {"allow": b", ".join(found.allow).decode()} if found.allow else {}
             got = {"reason": found.reason.value, **allow}
-        expected = case["expect"]
+        expected = with_current_reason(case["expect"])
         if got != {
             name: expected[name] for name in ("route", "reason", "allow") if name in expected
         }:

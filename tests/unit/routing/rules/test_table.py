@@ -203,7 +203,7 @@ def test_a_request_with_too_many_values_is_refused() -> None:
     table = RouteTable("shop", read({"routes": routes}))
     few, many = (b"Cookie: " + b"; ".join(b"id=%d" % n for n in range(n)) for n in (20, 1_000))
     assert table.find(b"GET", b"x", b"", b"/", [few]) == Missing(Reason.NO_ROUTE)
-    assert table.find(b"GET", b"x", b"", b"/", [many]) == Missing(Reason.HEAD_TOO_LARGE)
+    assert table.find(b"GET", b"x", b"", b"/", [many]) == Missing(Reason.HEADERS_TOO_LARGE)
 
 
 def test_rules_that_cannot_be_read_let_nobody_pass(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -284,7 +284,7 @@ def test_a_long_value_counts_as_many() -> None:
     """15.15: each text with `*` searches all of it."""
     routes = [{"name": f"r{n}", "match": [{"headers": {"a": f"*a{n}a*"}}]} for n in range(1_000)]
     table = RouteTable("shop", read({"routes": routes}))
-    for size, reason in ((500, Reason.NO_ROUTE), (30_000, Reason.HEAD_TOO_LARGE)):
+    for size, reason in ((500, Reason.NO_ROUTE), (30_000, Reason.HEADERS_TOO_LARGE)):
         assert table.find(b"GET", b"x", b"", b"/", [b"a: " + b"a" * size]) == Missing(reason)
 
 
@@ -296,7 +296,7 @@ def test_many_patterns_and_many_readings_do_not_multiply() -> None:
     table = RouteTable("shop", read({"routes": [*routes, closed]}))
     assert isinstance(table.find(b"GET", b"x", b"", b"/a" * 9 + b"/%41", []), FoundRoute)
     many = b"/a" * 9 + b"/%" + b"25" * 50
-    assert table.find(b"GET", b"x", b"", many, []) == Missing(Reason.HEAD_TOO_LARGE)
+    assert table.find(b"GET", b"x", b"", many, []) == Missing(Reason.HEADERS_TOO_LARGE)
 
 
 def test_a_browser_is_not_refused_by_a_thousand_texts_with_stars() -> None:

@@ -316,7 +316,7 @@ async def test_nobody_is_told_that_a_name_is_not_ours_for_lack_of_knowledge(
     store: Any = object()
     api.gateway.dns = Nameserver(SETTINGS, (), store, None)
     status, body, fields = await api.call(f"{RESOLVE}?name=www.z")
-    assert (status, body["error"]["reason"]) == (503, "zones_unknown")
+    assert (status, body["error"]["reason"]) == (503, "zones_unavailable")
     assert fields["Retry-After"] == "1"
 
 

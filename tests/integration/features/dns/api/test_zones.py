@@ -296,7 +296,7 @@ async def test_changes_are_made_together_or_not_at_all(example: Api) -> None:
     alias = {"name": "www.example.com.", "type": "CNAME", "ttl": 60, "rdata": ["elsewhere.test."]}
     for wrong, rule in (([alias], "cname_and_other_data"),):
         status, error = await example.refused("PATCH", f"{ZONES}/example.com", {"changes": wrong})
-        assert (status, error["reason"], error["rule"]) == (409, "zone_rule", rule)
+        assert (status, error["reason"], error["rule"]) == (409, "zone_rule_violation", rule)
         assert error["name"] == "www.example.com."
     told = await example.done(
         "PATCH", f"{ZONES}/example.com", {"changes": [{**www, "rdata": None}, alias]}
