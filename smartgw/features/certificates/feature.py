@@ -29,11 +29,11 @@ if TYPE_CHECKING:
 class CertificatesFeature(Feature):
     """TLS certificates: uploaded files, ACME orders and renewal."""
 
-    api_tags = (Tag("certificates", "What the gateways order for HTTPS."),)
+    api_tags = (Tag("certificates", "Managed TLS certificates."),)
     path_parameters = (
         PathParameter(
             "hostname",
-            "A hostname. A certificate is named by its first one.",
+            "A hostname. Certificates are identified by their first hostname.",
             example="smart-app.example",
             max_length=255,
         ),
@@ -42,7 +42,7 @@ class CertificatesFeature(Feature):
     problems = (CERTIFICATE_EXPIRING, CERTIFICATE_MISSING)
 
     service: "OrderedCertificates | None" = None
-    """None unless the settings name an ACME directory and an HTTPS listener."""
+    """None unless both an ACME directory and an HTTPS listener are configured."""
 
     def __init__(self, context: Context) -> None:
         super().__init__(context)
@@ -104,16 +104,16 @@ class CertificatesFeature(Feature):
         return bool(settings.listen.https and settings.section(CertsConfig).authorities)
 
     def _make_service(self) -> "OrderedCertificates":
-        # Imported late, because the `acme` package takes a lot of memory.
+        # Imported lazily, because the `acme` package uses a lot of memory.
         from smartgw.features.certificates.service import OrderedCertificates
 
         context = self.context
         vault = make_vault(context.settings)
         shared = context.shared
         served = context.data_plane.local.listeners.certificates
-        assert served is not None, "the settings name an HTTPS listener"
-        assert vault is not None, "the settings name a key"
-        assert shared is not None, "the settings name a bucket"
+        assert served is not None, "an HTTPS listener must be configured"
+        assert vault is not None, "an encryption key must be configured"
+        assert shared is not None, "a state bucket must be configured"
         return OrderedCertificates(
             settings=lambda: context.settings,
             vault=vault,

@@ -1,4 +1,4 @@
-"""Problems of ordered certificates. `data/files.py` declares the problem of expiry."""
+"""Problem types for managed certificates. The expiry problem is in `data/files.py`."""
 
 from smartgw.base.telemetry.problem import ProblemType, Severity
 from smartgw.state.problems import NATS_DOWN
@@ -8,6 +8,6 @@ CERTIFICATE_MISSING = ProblemType(
     severity=Severity.WARNING,
     message="{name} has no certificate yet{why}.",
     effect="HTTPS fails for this name.",
-    next="See the reason and the next attempt: smartgw certs",
+    next="To see the reason and the next attempt, run: smartgw certs",
     caused_by=(NATS_DOWN,),
 )

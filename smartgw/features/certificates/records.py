@@ -1,4 +1,4 @@
-"""Decides what happens to the entries of the certificate bucket when two copies of it differ."""
+"""Reconciles the local copy of the certificate bucket with the stored entries."""
 
 from dataclasses import replace
 
@@ -21,13 +21,13 @@ def expiry_of(entry: KeyValueEntry) -> int | None:
 def must_survive(entry: KeyValueEntry, now: float) -> bool:
     """Return whether a record is a valid certificate, the ACME account or a private CA.
 
-    Gateways never delete these, so a bucket that lacks one has lost it.
+    Gateways never delete these records, so a missing one means that the bucket lost data.
     """
     return entry.key == ACCOUNT or entry.key.startswith("roots.") or (expiry_of(entry) or 0) > now
 
 
 def with_certificate_of(entry: KeyValueEntry, source: KeyValueEntry) -> KeyValueEntry:
-    """Return a certificate record with the certificate of `source`. Both must be readable."""
+    """Return `entry` with its certificate replaced by that of `source`. Both must be valid."""
     kept = CertificateRecord.decode(source.key, source.value or b"")
     merged = replace(
         CertificateRecord.decode(entry.key, entry.value or b""),

@@ -49,16 +49,17 @@ from smartgw_hosts.tasks import end
 
 _EVERY: Final = 5.0
 _SHARE: Final = 50.0
-"""A round is followed by so many times its own duration without one."""
+"""The pause between scans, as a multiple of the last scan's duration."""
 
 _log = logging.getLogger(__name__)
 
 
 class KeyRotation:
-    """Create it in its loop, `start` and `stop` it.
+    """Re-encrypts stored secrets with the primary key. Create it on its event loop.
 
-    `left` is the number of secrets that only the second key opens. It is None without such a key,
-    and while gateways seal with different keys.
+    Attributes:
+        remaining: The number of secrets that still need the second key. None if there is no
+            second key, or while gateways encrypt with different keys.
     """
 
     def __init__(self, bucket: RecordBucket, vault: Vault, witnesses: Witnesses) -> None:
@@ -69,12 +70,12 @@ class KeyRotation:
         self._task: asyncio.Task[None] | None = None
 
     def start(self) -> None:
-        """Start, if there is a second key."""
+        """Start re-encrypting if a second key is configured."""
         if self._vault.second is not None:
             self._task = asyncio.create_task(self._run(self._vault.second), name="vault")
 
     async def stop(self) -> None:
-        """Stop. Another gateway goes on."""
+        """Stop re-encrypting. Another gateway continues the work."""
         await end(self._task)
 
     async def _run(self, second: str) -> None:
@@ -88,7 +89,7 @@ class KeyRotation:
             try:
                 keys = await asyncio.to_thread(self._bucket.records.with_text, f'"key":"{second}')
             except sqlite3.Error as error:
-                _log.error("certificates: the vault's keys are not changed: %s", error)
+                _log.error("certificates: cannot rotate the encryption key: %s", error)
                 continue
             took = time.monotonic() - began
             if not keys and self.left != 0:
@@ -101,7 +102,7 @@ class KeyRotation:
     async def _seal(self, key: str) -> None:
         entry = self._bucket.records.get(key)
         members = {} if entry is None else decode(entry.value or b"")
-        # A gateway with an order writes at the revision that it knows.
+        # Skip records with an order in progress, because a write would break its lease.
         if entry is not None and not members.get("holder"):
             secret = self._vault.open(key, str(members["key"]))
             members["key"] = self._vault.seal(key, secret)
@@ -109,14 +110,16 @@ class KeyRotation:
 
 
 _SELDOM: Final = 12
-"""A record is so many times as large as one of the shared state, so all are read less often."""
+"""Certificate records are about 12 times as large as state records, so resync less often."""
 
 
 class OrderedCertificates:
-    """Create it, `start` it, pass each change of the shared state, and `stop` it.
+    """Orders, stores and renews the gateway's managed certificates.
 
-    `brought` returns the certificates in the operator's files. `serve` is as in `OrderScheduler`,
-    and `shown` as in `Witnesses`.
+    Args:
+        uploaded: Returns the certificates in the operator's files.
+        serve: See `OrderScheduler`.
+        sync_barrier: See `PropagationTracker`.
     """
 
     def __init__(
@@ -181,7 +184,7 @@ class OrderedCertificates:
         self.rotation = KeyRotation(self._bucket, vault, self._witnesses)
 
     async def start(self) -> None:
-        """Start to order in the background."""
+        """Start ordering certificates in the background."""
         self.scheduler.start()
         self.rotation.start()
         self._witnesses.start()
@@ -194,7 +197,7 @@ class OrderedCertificates:
         self.scheduler.follow(difference)
 
     async def hand_over(self) -> None:
-        """Stop ordering and write pending changes, because the next generation takes over."""
+        """Stop ordering and flush pending changes, so that the next generation can take over."""
         await self.scheduler.stop()
         await self.rotation.stop()
         await self._witnesses.stop()
@@ -202,7 +205,7 @@ class OrderedCertificates:
         await self._bucket.stop()
 
     async def stop(self) -> None:
-        """Stop. Another gateway takes over the present order."""
+        """Shut down. Another gateway takes over any order in progress."""
         await self.hand_over()
         await self._bus.stop()
         self._sleeping.close()
@@ -211,7 +214,7 @@ class OrderedCertificates:
             self._scratch.remove()
 
     def status(self) -> dict[str, Any]:
-        """Return the section of the status."""
+        """Return the certificates section of the gateway status."""
         return self.scheduler.overview.status(time.time())
 
     def families(self) -> Iterable[Family]:
@@ -219,35 +222,32 @@ class OrderedCertificates:
         return self.scheduler.overview.families(time.time())
 
     def faults(self) -> Iterator[PartFault]:
-        """Yield what is wrong now."""
+        """Yield the current findings for certificates and their storage."""
         yield from self._bucket.faults()
         yield from self.view.faults()
         if fault := self._unkept or self._bucket.unkept:
             yield PartFault(DISK_FULL, {"why": f"the certificates {fault}"})
 
     def _open(self, folder: Path | None) -> KeptRecords:
-        """Open the file of records, in a folder that ends with this process if need be."""
+        """Open the record file in `folder`, falling back to a temporary directory."""
         if folder is not None:
             try:
                 folder.mkdir(mode=0o700, exist_ok=True)
                 return KeptRecords(folder / FILE)
             except OSError as error:
-                self._unkept = f"cannot be kept in {folder} ({error.strerror})"
+                self._unkept = f"cannot be saved in {folder} ({error.strerror})"
         self._scratch = ScratchFolder()
         return KeptRecords(self._scratch.path / FILE)
 
     def _changed(self, keys: Collection[str]) -> None:
         self.scheduler.changed(keys)
         if not keys:
-            # All of it is known: from now on others wait for this gateway, too.
+            # The bucket is fully loaded, so other gateways can start waiting for this one.
             self._witnesses.confirm(self._bucket.known[1])
 
 
 def _updated(settings: Settings) -> list[UpdatedZone]:
-    """Return the zones on other servers.
-
-    Their keys are read at each use, because they may change.
-    """
+    """Return the external zones. Their keys are read on each call because they may change."""
     return [
         UpdatedZone(
             one.zone.removesuffix("."),

@@ -1,6 +1,6 @@
-"""Determines the certificates that the gateways need, and their proofs (contract 9.1, 9.2).
+"""Determines which certificates are needed and how to validate them (contract 9.1, 9.2).
 
-The names in TLS handshakes have no influence.
+Certificates are never ordered because of a name that a client sends in a TLS handshake.
 """
 
 from collections.abc import Collection, Iterator, Sequence
@@ -19,12 +19,12 @@ from smartgw_certs.admission import Way
 
 @dataclass(frozen=True, slots=True)
 class Site:
-    """A certificate that is needed.
+    """A certificate that the gateways need.
 
     Attributes:
-        names: its hostnames. The first one identifies it.
-        app_id: its app, None for the gateways' own names.
-        shown_at: name of the TXT record if a tenant delegated it, otherwise None.
+        names: The hostnames. The first one identifies the certificate.
+        app_id: The app that it is for, or None for the gateway's own hostnames.
+        txt_name: The name of the DNS challenge record if a tenant delegated it, or None.
     """
 
     names: tuple[str, ...]
@@ -34,9 +34,7 @@ class Site:
 
 
 def own_sites(base_domains: Sequence[str], hostnames: Sequence[str]) -> Iterator[Site]:
-    """Yield the certificates for the gateways: base domains with their wildcards, and other
-    hostnames.
-    """
+    """Yield the sites for the base domains with their wildcards, and the gateway's hostnames."""
     for base in base_domains:
         yield Site((base, f"{WILDCARD}{base}"), Way.DNS)
     for name in hostnames:
@@ -45,9 +43,9 @@ def own_sites(base_domains: Sequence[str], hostnames: Sequence[str]) -> Iterator
 
 
 class TenantSites:
-    """The certificates for apps, by their first name.
+    """The certificates that apps need, keyed by their first hostname.
 
-    Pass each changed app and domain. The result are the affected names.
+    Pass in each changed app and domain. Both methods return the affected hostnames.
     """
 
     def __init__(self) -> None:
@@ -56,7 +54,7 @@ class TenantSites:
         self._claims: dict[str, dict[str, str]] = {}
 
     def follow_domain(self, desired: Desired, key: str, base: str) -> Collection[str]:
-        """Apply a change of the domain whose record has this key."""
+        """Apply a change to the domain claim with this record key."""
         claim = desired.get(key, DomainClaim)
         if claim is None or not claim.served:
             self._claims.get(app_of_claim(key), {}).pop(key, None)
@@ -66,7 +64,7 @@ class TenantSites:
         return self._put(key, [] if internal else [_of_claim(claim, base)])
 
     def follow_app(self, desired: Desired, app_id: str) -> Collection[str]:
-        """Apply a change of an app. No certificate names an internal one (14.3)."""
+        """Apply a change to an app. Internal apps never appear in a certificate (14.3)."""
         app = get_app(desired, app_id)
         named = app is not None and not is_internal_app(desired, app_id)
         hostnames = app_names(desired, app)[1] if app is not None and named else ()
@@ -92,7 +90,7 @@ class TenantSites:
 
 
 def is_retired(site: Site, desired: Desired) -> bool:
-    """Return whether the app was deleted or never existed."""
+    """Return whether the site's app is retired or does not exist."""
     if site.app_id is None:
         return False
     app = get_app(desired, site.app_id)

@@ -24,35 +24,47 @@ from smartgw_certs.admission import Obstacle
 HINTS: Final = MappingProxyType(
     {
         Obstacle.OFF.value: "set certs.domains = true",
-        Obstacle.NO_WAY.value: "serve a zone with _acme-challenge of this domain",
-        Obstacle.CAA.value: "allow the authority in the domain's CAA records; correct or "
-        "remove an accounturi or validationmethods there",
-        ProofFault.HTTP_UNREACHABLE.value: "let port 80 of this address reach a gateway, or remove "
-        "the address from the DNS; if only the gateways cannot reach it, run `smartgw certs renew`",
-        ProofFault.HTTP_ANSWER.value: "another server answers there: remove its address",
-        ProofFault.ADDRESS_REFUSED.value: "the domain leads into a private network: mend its DNS",
-        ProofFault.NO_ANSWER.value: "the domain's DNS does not answer: mend it",
-        ProofFault.NOT_EVERYWHERE.value: "have all name servers of the zone follow its primary",
-        "dns_update": "let the key of certs.dns_updates change TXT records at this server",
-        "connection": "let port 80 of the domain reach a gateway",
-        "unauthorized": "another server answers there: remove its address",
-        "dns": "mend the domain's DNS",
+        Obstacle.NO_WAY.value: "host a zone that contains this domain's _acme-challenge record",
+        Obstacle.CAA.value: (
+            "allow the CA in the domain's CAA records, and correct or remove any accounturi or "
+            "validationmethods parameter"
+        ),
+        ProofFault.HTTP_UNREACHABLE.value: (
+            "forward port 80 of this address to a gateway, or remove the address from DNS; if it "
+            "is unreachable only from the gateways, run `smartgw certs renew`"
+        ),
+        ProofFault.HTTP_ANSWER.value: (
+            "a different server answers at this address; remove the address from DNS"
+        ),
+        ProofFault.ADDRESS_REFUSED.value: (
+            "the domain resolves to a private address; fix its DNS records"
+        ),
+        ProofFault.NO_ANSWER.value: (
+            "the domain's name servers do not respond; check that they are running"
+        ),
+        ProofFault.NOT_EVERYWHERE.value: (
+            "make sure that all of the zone's name servers are in sync with the primary"
+        ),
+        "dns_update": "allow the key in certs.dns_updates to change TXT records on this server",
+        "connection": "forward port 80 of the domain to a gateway",
+        "unauthorized": "a different server answers for this domain; remove its address from DNS",
+        "dns": "fix the domain's DNS records",
     }
 )
 
 
 def hint(reason: str) -> str | None:
-    """Return the remedy, or None if waiting is enough or only the authority's message helps."""
+    """Return a suggested fix for a failure reason, or None if there is no specific advice."""
     return HINTS.get(reason.partition(":")[0])
 
 
 SHOWN: Final = 3
-"""Names without a certificate that status shows."""
+"""The maximum number of missing certificates listed in the status."""
 _MOST_STALE: Final = 1_000
 
 
 class CertificateState(StrEnum):
-    """The state of one name."""
+    """The state of a hostname's certificate."""
 
     VALID = "valid"
     FAILING = "failing"
@@ -61,7 +73,7 @@ class CertificateState(StrEnum):
 
 
 def state_of(record: CertificateRecord, now: float) -> CertificateState:
-    """Return the state of a name. `failing`: the certificate is valid, but its renewal failed."""
+    """Return a certificate's state. `failing` means that it is valid but its renewal failed."""
     if record.holder:
         return CertificateState.ORDERING
     if not record.chain or record.not_after <= now:
@@ -70,7 +82,7 @@ def state_of(record: CertificateRecord, now: float) -> CertificateState:
 
 
 class Overview:
-    """The counts. Pass each change of a name to `note`."""
+    """Counts certificates by state and tracks the earliest expiry."""
 
     def __init__(self) -> None:
         self._names: dict[str, tuple[CertificateState, int]] = {}
@@ -79,7 +91,7 @@ class Overview:
         self._ends: list[tuple[int, str]] = []
 
     def note(self, name: str, record: CertificateRecord | None, now: float) -> None:
-        """Record the present state of a name. `record` None: it needs no certificate any more."""
+        """Record a name's current state, or remove the name if `record` is None."""
         before = self._names.pop(name, None)
         self._missing.pop(name, None)
         if before is not None:
@@ -98,7 +110,9 @@ class Overview:
                 heapq.heapify(self._ends)
 
     def seconds_left(self, now: float) -> float | None:
-        """Return the seconds until the first certificate expires, or None without any."""
+        """Return the seconds until the earliest expiry, or None if there is no
+        valid certificate.
+        """
         while self._ends:
             end, name = self._ends[0]
             state, known = self._names.get(name, (None, 0))
@@ -106,7 +120,7 @@ class Overview:
                 return end - now
             heapq.heappop(self._ends)
             if known == end and state is not None:
-                # It has ended with nobody there to renew it.
+                # The certificate expired without being renewed.
                 self._counts[state] -= 1
                 self._counts[CertificateState.MISSING] += 1
                 self._names[name] = CertificateState.MISSING, end
@@ -114,7 +128,7 @@ class Overview:
         return None
 
     def status(self, now: float) -> dict[str, Any]:
-        """Return the section of the status."""
+        """Return the certificates section of the gateway status."""
         left = self.seconds_left(now)
         return {
             "states": {state.value: self._counts[state] for state in CertificateState},
@@ -165,12 +179,12 @@ class CertificateStatus:
         return entries
 
     def faults(self) -> Iterator[PartFault]:
-        """Yield the problems with the certificates of the gateways' own names."""
+        """Yield the findings for the certificates of the gateway's own hostnames."""
         now = time.time()
         pause = self._runner.pause_of(PLATFORM)
         general = self._cache.locked or self._inventory.bucket.fault
         if not general and pause.until > now:
-            general = f"all orders wait until {_format_time(pause.until)}: {pause.reason}"
+            general = f"all orders are paused until {_format_time(pause.until)}: {pause.reason}"
         for name in self._inventory.own:
             if self._inventory.obstacles.get(name) is Obstacle.COVERED:
                 continue
@@ -187,8 +201,8 @@ class CertificateStatus:
             elif _EXPIRING_DIVISOR * left < stored.record.not_after - stored.record.not_before:
                 facts |= {
                     "ends": ends_in(left),
-                    "effect": "Nothing fails yet." if left > 0 else "Browsers refuse to connect.",
-                    "next": "See the reason and the next attempt: smartgw certs",
+                    "effect": "Nothing fails yet." if left > 0 else "Clients are not affected yet.",
+                    "next": "To see the reason and the next attempt, run: smartgw certs",
                 }
                 severity = Severity.CRITICAL if left <= 0 else None
                 yield PartFault(CERTIFICATE_EXPIRING, facts, subject, severity)
@@ -213,7 +227,7 @@ class CertificateStatus:
         }
 
     def _reason(self, name: str, record: CertificateRecord) -> str:
-        """Return why there is no newer certificate, or ""."""
+        """Return why the certificate could not be issued or renewed, or "" if nothing failed."""
         obstacle = self._inventory.obstacles.get(name, Obstacle.NOT_YET)
         return record.reason or ("" if obstacle is Obstacle.NOT_YET else obstacle.value)
 

@@ -1,8 +1,8 @@
-"""Builds the zones in force from the store's records (contract 8.4, 8.6, 8.11).
+"""Builds the active zones from the stored records (contract 8.4, 8.6, 8.11).
 
-A new version comes into force when its head and all parts are there and valid. Until then the
-previous version stays. A zone without a valid version is unknown, so its names are not denied.
-Large zones are built in a thread.
+A new version becomes active once its head and all of its parts are present and valid. Until then,
+the previous version is served. A zone with no valid version is marked unknown, so that its names do
+not get negative answers. Large zones are built in a thread.
 """
 
 import asyncio
@@ -27,31 +27,31 @@ from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
 from smartgw_hosts.tasks import end
 
 TURN: Final = 0.001
-"""Seconds of making zones before others have their turn."""
+"""Seconds to build zones before yielding to the event loop."""
 GATHER: Final = 0.1
-"""Seconds after which what is made comes into force though more is to be made."""
+"""Seconds after which finished zones are published, even if more are still pending."""
 LARGE: Final = 60_000
-"""Octets of changed content from which on a zone is made beside the event loop."""
+"""Bytes of changed content above which a zone is built in a thread."""
 MOST_READ: Final = 500
-"""Records that are read on it, at 30 us each."""
+"""The maximum number of records parsed on the event loop, at about 30 us each."""
 TOLD: Final = 5.0
-"""Seconds between two lines in the log about a load that takes long."""
+"""Seconds between progress messages during a long load."""
 MANY: Final = 20_000
-"""Records after which the collector is told to leave what there is alone."""
+"""The number of new records after which existing objects are excluded from garbage collection."""
 _MAX_CLOCK_SKEW: Final = 60.0
 """Seconds by which the clocks of two NATS servers may differ."""
 
 _log = logging.getLogger(__name__)
 
 Contents = tuple[tuple[bytes, ...], ...]
-"""For each place of a zone what its parts hold."""
+"""The content of a zone's parts, grouped by shard."""
 
 
 @dataclass(frozen=True, slots=True)
 class Version:
-    """A version of a zone, with the record and the contents that it was built from.
+    """A version of a zone, with the head and contents that it was built from.
 
-    `zone` has the records that users wrote. `signed` adds keys and signatures, if it has any.
+    `zone` contains the user's records. `signed` adds keys and signatures if the zone is signed.
     """
 
     zone: Zone
@@ -61,7 +61,7 @@ class Version:
 
     @property
     def served(self) -> Zone:
-        """The zone for answers and transfers."""
+        """The zone used for answers and transfers."""
         return self.signed or self.zone
 
     @property
@@ -72,7 +72,9 @@ class Version:
         return record
 
     def is_undone_by(self, head: Stored | Skipped | None) -> bool:
-        """Return whether a stored head is an earlier one, as after the restore of a backup."""
+        """Return whether a stored head is older than this version, as after a backup
+        is restored.
+        """
         own = self.head
         if head is None or head.time >= own.time:
             return False
@@ -89,7 +91,7 @@ class Version:
 
 @dataclass(frozen=True, slots=True)
 class _Large:
-    """The input for a large zone. `before` is the previous version, which may be similar."""
+    """The input for building a large zone. `before` is the previous version, for reuse."""
 
     before: Version | None
     head: Stored
@@ -107,17 +109,17 @@ class _Large:
 
 
 class Zones:
-    """Create it in its loop, `start` it, pass each change of the shared state, and `stop` it.
+    """Builds zones from the shared state in the background. Create it on its event loop.
 
-    `on_change(catalog)` is called with each new catalog. `vault` opens the keys of signed zones.
+    `on_change(catalog)` is called with each new catalog. `encryptor` decrypts DNSSEC keys.
 
     Attributes:
-        catalog: the zones in force. Zones without a valid version are included as unknown.
-        known: all zones of the shared state are built, so other names have no zone.
-        faults: why the newest version of a zone is not in force, by origin.
-        records: the number of records in all zones.
-        on_undone: gets each zone that a backup has set back. Its version stays in force until the
-            zone is written again.
+        catalog: The active zones. Zones with no valid version are included as unknown.
+        known: Whether the initial load is complete, so that the catalog lists every zone.
+        errors: Why the latest version of a zone could not be applied, by origin.
+        records: The number of records in all zones.
+        on_undone: Called for each zone that a restored backup has rolled back. The current
+            version stays active until the zone is written again.
     """
 
     def __init__(
@@ -148,7 +150,7 @@ class Zones:
         self._log = RateLimitedLogger(60.0, _log)
 
     def start(self) -> None:
-        """Start to build zones."""
+        """Start building zones."""
         self._task = asyncio.create_task(self._run(), name="zones")
 
     async def stop(self) -> None:
@@ -156,7 +158,7 @@ class Zones:
         await end(*self._large.values(), self._task)
 
     def follow(self, desired: Desired, origins: Iterable[bytes]) -> None:
-        """Apply changes of these zones. `desired` is the whole shared state."""
+        """Queue changed zones for rebuilding from the given shared state."""
         self._desired = desired
         self._due.update(dict.fromkeys(origins))
         self._wake.set()
@@ -168,17 +170,17 @@ class Zones:
 
     @property
     def count(self) -> int:
-        """The number of zones in force."""
+        """The number of active zones."""
         return len(self._versions)
 
     def version(self, origin: bytes) -> Version | None:
-        """Return the version of a zone in force, or None."""
+        """Return the active version of a zone, or None."""
         return self._versions.get(origin)
 
     async def reach(self, origin: bytes, revision: int) -> None:
-        """Wait until a written version of a zone is in force, or has failed.
+        """Wait until a stored version of a zone has been applied or has failed.
 
-        This may wait for ever, so use a timeout.
+        This can block indefinitely, so call it with a timeout.
         """
         while self._desired.revision < revision or any(
             origin in some for some in (self._due, self._made, self._large)
@@ -187,11 +189,11 @@ class Zones:
             await self._moved.wait()
 
     async def in_force(self) -> None:
-        """Wait until the zones that have changed so far are in force, or have failed."""
+        """Wait until all zone changes so far have been applied or have failed."""
         for origin in (*self._due, *self._made, *self._large):
             await self.reach(origin, 0)
 
-    # ---- making ----
+    # ---- building ----
 
     async def _run(self) -> None:
         while True:
@@ -199,8 +201,13 @@ class Zones:
             self._wake.clear()
             try:
                 await self._make_all()
-            except Exception as error:  # what failed now must not keep the next change away
-                self._log(logging.ERROR, "internal", "zones: could not be made", error=error)
+            except Exception as error:  # one failure must not block later changes
+                self._log(
+                    logging.ERROR,
+                    "internal",
+                    "zones: building failed with an unexpected error",
+                    error=error,
+                )
                 self._publish()
 
     async def _make_all(self) -> None:
@@ -209,7 +216,7 @@ class Zones:
             origin = next(iter(self._due))
             del self._due[origin]
             if origin in self._large:
-                self._again.add(origin)  # when that is done
+                self._again.add(origin)  # rebuild after the current build finishes
                 continue
             try:
                 made = self._make(origin)
@@ -227,7 +234,7 @@ class Zones:
                 since = now
             elif now - told > TOLD:
                 told = now
-                _log.info("zones: %d made, %d to go", len(self._made), self.waiting)
+                _log.info("zones: %d built, %d remaining", len(self._made), self.waiting)
             if now - turn > TURN:
                 await asyncio.sleep(0)
                 turn = time.monotonic()
@@ -235,7 +242,7 @@ class Zones:
             self._publish()
 
     async def _make_large(self, origin: bytes, large: _Large) -> None:
-        """Build a large zone in a thread, while others come into force."""
+        """Build a large zone in a thread, so that other zones are not delayed."""
         try:
             self._made[origin] = await self._aside.run(large.make, self._vault)
             self.faults.pop(origin, None)
@@ -244,7 +251,7 @@ class Zones:
         finally:
             del self._large[origin]
             if origin in self._again:
-                # Something newer came meanwhile; what failed is not tried again without that.
+                # The zone changed during the build. A failed build is retried only after a change.
                 self._again.remove(origin)
                 self._due[origin] = None
             self._wake.set()
@@ -281,10 +288,10 @@ class Zones:
         self._moved.set()
 
     def _make(self, origin: bytes) -> Version | _Large | None:
-        """Return the newest version of a zone, the input for a large one, or None if it was
-        deleted.
+        """Return a zone's latest version, the input for a large build, or None if it was deleted.
 
-        Raises ValueError if the version in force has to stay.
+        Raises:
+            ValueError: The latest version is unusable, so the active version must stay.
         """
         before = self._made.get(origin) or self._versions.get(origin)
         desired = self._desired
@@ -292,13 +299,15 @@ class Zones:
         if stored is None:
             return None
         if not isinstance(stored, Stored) or not isinstance(stored.record, ZoneHead):
-            reason = stored.reason if isinstance(stored, Skipped) else "it is another record"
+            reason = stored.reason if isinstance(stored, Skipped) else "unexpected record type"
             raise ValueError(f"its record cannot be read: {reason}")
         if before is not None and before.head is stored:
             return before
         if before is not None and before.is_undone_by(stored):
             self.on_undone(origin)
-            raise ValueError("it is from a backup, and has yet to get the present serial and keys")
+            raise ValueError(
+                "it was restored from a backup and is waiting for the current serial and keys"
+            )
         head = stored.record
         contents = _contents(desired, head)
         alike = before is not None and len(before.contents) == len(contents)
@@ -316,20 +325,17 @@ class Zones:
     def _failed(self, origin: bytes, fault: str) -> None:
         self.faults[origin] = fault
         name = text_of(origin)
-        text = f"zones: {name} is not in force as it was last written: {fault}"
+        text = f"zones: the latest version of {name} could not be applied: {fault}"
         self._log(logging.WARNING, f"{name} {fault}", text)
 
 
 def stored_zone(desired: Desired, head: ZoneHead) -> Zone:
-    """Build the zone of a head, whether or not it is in force. Raises ValueError."""
+    """Build the zone that a head describes, whether or not it is active. Raises ValueError."""
     return _whole(head, _contents(desired, head))
 
 
 def _words(error: Exception) -> str:
-    """Return the reason why a zone could not be built.
-
-    Only a ValueError is an error of the zone.
-    """
+    """Describe why a zone could not be built. Anything but a ValueError is an internal error."""
     if isinstance(error, ValueError):
         return str(error)
     return f"internal error: {type(error).__name__}: {error}"
@@ -359,17 +365,16 @@ def _contents(desired: Desired, head: ZoneHead) -> Contents:
     def content(name: str) -> bytes:
         stored = desired.stored(part_key(head.origin, name))
         if stored is None or not isinstance(stored.record, ZonePart):
-            raise ValueError("a part of it is not there")
+            raise ValueError("one of its stored parts is missing")
         return stored.record.content
 
     return tuple(tuple(map(content, place)) for place in head.places)
 
 
 def _is_quick(before: Version | None, head: ZoneHead, contents: Contents) -> bool:
-    """Return whether a zone can be built on the event loop, according to its changes since
-    `before`.
+    """Return whether the changes since `before` are small enough to build on the event loop.
 
-    The head contains the size, but that may be wrong.
+    The size in the head is not used, because it may be wrong.
     """
     new = ((head.content,), *contents)
     old = ((),) * len(new) if before is None else ((before.record.content,), *before.contents)
@@ -380,9 +385,7 @@ def _is_quick(before: Version | None, head: ZoneHead, contents: Contents) -> boo
 
 
 def _followed(before: Version, head: ZoneHead, contents: Contents) -> Zone | None:
-    """Return the zone by applying the changed contents to `before`, or None if a full build is
-    better.
-    """
+    """Apply the changed contents to `before`. Return None if a full build is needed or faster."""
     steps = [difference(before.record.content, head.content)]
     for old, new in zip(before.contents, contents, strict=True):
         if old != new:
@@ -403,7 +406,7 @@ def _whole(head: ZoneHead, contents: Contents) -> Zone:
         for place in contents:
             yield from difference(b"", b"".join(place))
             if len(contents) > 1:
-                # The event loop can have the interpreter.
+                # Release the GIL so that the event loop can run.
                 time.sleep(0)
 
     return _checked(build(head.origin, changes()), head)
@@ -411,5 +414,5 @@ def _whole(head: ZoneHead, contents: Contents) -> Zone:
 
 def _checked(zone: Zone, head: ZoneHead) -> Zone:
     if (zone.serial, zone.records) != (head.serial, head.records):
-        raise ValueError("its parts do not make what its head says")
+        raise ValueError("its stored parts do not match the serial and record count in its head")
     return zone

@@ -1,4 +1,4 @@
-"""Connects the dns feature to the gateway."""
+"""Connects the DNS feature to the gateway."""
 
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
@@ -32,24 +32,27 @@ class DnsFeature(Feature):
     """Authoritative DNS: zones, DNSSEC and DNS over HTTPS."""
 
     api_tags = (
-        Tag("dns", "Answers from our own zones."),
-        Tag("zones", "What is in our zones."),
+        Tag("dns", "DNS queries over HTTP."),
+        Tag("zones", "Hosted DNS zones and their records."),
     )
     path_parameters = (
         PathParameter(
             "zone",
-            "The zone's name, with or without the last dot.",
+            "The zone name. The trailing dot is optional.",
             example="example.com",
             max_length=1100,
         ),
         PathParameter(
             "name",
-            "The owner of the records: absolute, with or without the last dot.",
+            "The fully qualified record name. The trailing dot is optional.",
             example="www.example.com",
             max_length=1100,
         ),
         PathParameter(
-            "type", "The type of the records: `A`, `TXT`, `TYPE65280`.", example="A", max_length=20
+            "type",
+            "The record type, such as `A`, `TXT` or `TYPE65280`.",
+            example="A",
+            max_length=20,
         ),
     )
     kinds = KINDS

@@ -1,7 +1,8 @@
-"""Manages the keys of signed zones, and schedules signing and key rollovers (contract 8.9, 8.10).
+"""Manages the keys of signed zones, and schedules signing and rollovers (contract 8.9, 8.10).
 
-`smartgw_dns.dnssec.signing` decides. Each step is a compare-and-swap of the zone's head, so any
-gateway may take it. All steps raise UnsafeStep, Conflict and StateUnavailable.
+The decisions are made in `smartgw_dns.dnssec.signing`. Each step is a compare-and-swap on the
+zone's head, so any gateway may perform it. All steps can raise UnsafeStep, Conflict and
+StateUnavailable.
 """
 
 import asyncio
@@ -50,13 +51,14 @@ _VAULT: Final = (
 
 
 class ZoneKeys:
-    """The steps. `wall` returns Unix seconds.
+    """Performs the DNSSEC key operations on zones.
 
     Args:
-        others: returns the ids of each other gateway's vault keys, the one that seals first.
+        peer_keys: Returns each other gateway's encryption key IDs, primary key first.
+        clock: Returns the time in Unix seconds.
 
     Attributes:
-        mismatched: the zones whose parent had only DS records of other keys at the last look.
+        mismatched: The zones whose parent had only unrelated DS records at the last check.
     """
 
     def __init__(
@@ -78,12 +80,12 @@ class ZoneKeys:
         self._others = others
 
     def signing(self, origin: bytes) -> Signing | None:
-        """Return the stored keys of a zone, even if it is not in force."""
+        """Return a zone's stored keys, even if that version of the zone is not active."""
         head = self._store.head(origin)
         return None if head is None else head.signing
 
     async def sign(self, origin: bytes, *, force: bool) -> None:
-        """Sign a zone, or go on signing it. `force`: offer the DS at once. Raises EditRefused."""
+        """Start or resume signing a zone. `force` offers the DS at once. Raises EditRefused."""
         version, catalog = self._version(origin), self._zones.catalog
         before, above = version.record.signing, own_parent(catalog, origin)
         if before is None:
@@ -100,13 +102,15 @@ class ZoneKeys:
         await self._store.put_signing(origin, before, after, version.zone.serial)
 
     async def roll(self, origin: bytes, *, force: bool) -> None:
-        """Begin a rollover. `force`: end the present one instead, without waiting."""
+        """Begin a key rollover, or with `force`, finish the current one without waiting."""
         version = self._version(origin)
         before = version.record.signing
         if before is None:
             raise UnsafeStep("not_signed", "the zone has no key; sign it first")
         if force and len(before.keys) == 1:
-            raise UnsafeStep("not_rolling", "force ends a rollover, and none has begun")
+            raise UnsafeStep(
+                "not_rolling", "force finishes a key rollover, but none is in progress"
+            )
         if force:
             after = steps.hurry(replace(before, keys=before.keys[1:]), self._now())
         else:
@@ -114,12 +118,12 @@ class ZoneKeys:
         await self._store.put_signing(origin, before, after, version.zone.serial)
 
     async def withdraw(self, origin: bytes) -> None:
-        """Ask the parent to remove the DS. Signing ends by itself after that."""
+        """Ask the parent to remove the DS. Signing stops automatically once it is gone."""
         if (before := self.signing(origin)) is not None:
             await self._store.put_signing(origin, before, steps.withdraw(before, self._now()))
 
     async def unsign(self, origin: bytes, *, force: bool) -> None:
-        """End signing now. `force`: whatever the parent has."""
+        """Stop signing now. `force` skips the check for a DS record at the parent."""
         if force:
             before = self.signing(origin)
             if before is not None:
@@ -131,9 +135,10 @@ class ZoneKeys:
             await self.set_ds(origin, None)  # another gateway may have set it meanwhile
 
     async def check_end(self, origin: bytes, *, store: bool = True) -> Signing | None:
-        """Check that no resolver expects signatures of a zone. Return the checked state.
+        """Check that no resolver still expects the zone to be signed, and return its signing state.
 
-        `store`: keep what the parent shows, because the TTL of its DS counts from then.
+        With `store`, the parent's answers are saved, because the DS TTL counts from when the record
+        was last seen.
         """
         before = self.signing(origin)
         if before is None:
@@ -146,7 +151,7 @@ class ZoneKeys:
         return after
 
     async def step(self, origin: bytes) -> None:
-        """Look at the parent and the name servers, and take the steps that are due."""
+        """Query the parent and the zone's name servers, and perform the steps that are due."""
         version = self._version(origin)
         before = version.record.signing
         if before is None:
@@ -163,7 +168,7 @@ class ZoneKeys:
             await self._store.put_signing(origin, after, steps.observe(after, view, self._now()))
 
     async def set_ds(self, origin: bytes, key: ZoneKey | None) -> bool:
-        """Set or remove the DS in a parent of ours. Return whether that has changed it."""
+        """Set or remove the DS record in a hosted parent zone. Return whether it changed."""
         above = own_parent(self._zones.catalog, origin)
         before = None if above is None else self._zones.version(above.origin)
         entry = None if before is None else before.zone.entries.get(origin)
@@ -178,13 +183,13 @@ class ZoneKeys:
         return after is not before.zone
 
     def lacks_ds(self, origin: bytes) -> bool:
-        """Return whether a parent of ours delegates a zone without a DS."""
+        """Return whether a hosted parent zone delegates this zone without a DS record."""
         above = own_parent(self._zones.catalog, origin)
         entry = None if above is None else above.entries.get(origin)
         return entry is not None and entry.get(NS) is not None and entry.get(DS) is None
 
     def needs_sealing(self, signing: Signing) -> bool:
-        """Return whether a key is sealed by a vault key that all gateways have replaced (9.4)."""
+        """Return whether a key is encrypted with a key that all gateways have rotated out (9.4)."""
         vault = self._vault
         return (
             vault is not None
@@ -209,7 +214,9 @@ class ZoneKeys:
 
     def _version(self, origin: bytes) -> Version:
         if (fault := self._zones.faults.get(origin)) is not None:
-            raise UnsafeStep("zone_rejected", f"the zone is not in force as last written: {fault}")
+            raise UnsafeStep(
+                "zone_rejected", f"the latest version of the zone could not be applied: {fault}"
+            )
         version = self._zones.version(origin)
         if version is None:
             raise Conflict(0)
@@ -219,15 +226,15 @@ class ZoneKeys:
         vault, head = self._vault, version.record
         if vault is None:
             raise UnsafeStep(
-                "no_encryption_key", f"this gateway cannot seal a private key; {_VAULT}"
+                "no_encryption_key", f"this gateway cannot encrypt a private key; {_VAULT}"
             )
         if locked := sorted(
             name for name, ids in self._others().items() if vault.key_id not in ids
         ):
             raise UnsafeStep(
-                "no_encryption_key", f"{locked[0]} could not read the private key; {_VAULT}"
+                "no_encryption_key", f"{locked[0]} would be unable to decrypt the private key; {_VAULT}"
             )
-        # Resolvers try only a few keys with one tag.
+        # Avoid key tag collisions, because resolvers try only a few keys per tag.
         taken = {key_tag(key.dnskey) for key in head.signing.keys} if head.signing else set()
         dnskey, private = generate()
         while key_tag(dnskey) in taken:
@@ -235,20 +242,24 @@ class ZoneKeys:
         return ZoneKey(dnskey, vault.seal(head_key(head.origin), private), next_serial(head.serial))
 
     def _now(self) -> int:
-        """Return the time, if the bus has the same. A wrong one would spoil all signatures."""
+        """Return the time, checked against NATS because a wrong clock invalidates
+        all signatures.
+        """
         now, bus_time = self.wall(), self._store.durable.bus_time
         if bus_time is not None and abs(now - bus_time) > steps.CLOCK_TOLERANCE:
             raise UnsafeStep(
                 "clock_skew",
-                f"it is {steps.utc_text(now)} at this gateway, but {steps.utc_text(bus_time)} at "
-                "the bus; set the clocks",
+                (
+                    f"the time is {steps.utc_text(now)} on this gateway, but "
+                    f"{steps.utc_text(bus_time)} on the NATS server; synchronize the clocks"
+                ),
             )
         return int(now)
 
 
 _TICK: Final = 1.0
 _WAITING, _AT_REST = 300.0, 3_600.0
-"""Longest time between two looks at a parent: while a change of the DS is expected, and else."""
+"""Maximum seconds between checks of a parent: while a DS change is expected, and otherwise."""
 _AT_ONCE: Final = 16
 _A_TURN: Final = 100
 
@@ -256,12 +267,12 @@ _log = logging.getLogger(__name__)
 
 
 class SigningUpkeep:
-    """Create it in its loop, pass it each changed zone, and `stop` it.
+    """Runs the background DNSSEC steps for signed zones. Create it on its event loop.
 
-    After a change of its keys, it looks at a zone at once, and then at growing intervals.
+    A zone is checked immediately after its keys change, and then at growing intervals.
 
     Attributes:
-        zones: the signed zones in force.
+        zones: The active signed zones.
     """
 
     def __init__(self, keys: ZoneKeys) -> None:
@@ -274,11 +285,11 @@ class SigningUpkeep:
         self._task = asyncio.create_task(self._run(), name="signed zones")
 
     async def stop(self) -> None:
-        """Stop. Other gateways go on."""
+        """Stop the background steps. Other gateways continue them."""
         await end(self._task, *self._stepping.values())
 
     def follow(self, origin: bytes, zone: Zone | None) -> None:
-        """Take the version of a zone in force, or None for a deleted one."""
+        """Track a zone's active version, or stop tracking it if `zone` is None."""
         self._written = True
         before = self.zones.pop(origin, None)
         if not isinstance(zone, SignedZone):
@@ -292,12 +303,12 @@ class SigningUpkeep:
             _log.info("DNSSEC: %s is %s", text_of(origin), zone.signing.state)
 
     def hasten(self, origin: bytes) -> None:
-        """Look at a zone soon, because its parent may have changed."""
+        """Check a zone soon, because its parent may have changed."""
         if origin in self._looks:
             self._looks[origin] = 0.0, _TICK
 
     def reseal(self) -> None:
-        """Look soon at the zones whose keys can move to a new vault key."""
+        """Schedule a check of the zones whose keys can be re-encrypted with a new key."""
         for origin, zone in self.zones.items():
             if self._keys.needs_sealing(zone.signing):
                 self.hasten(origin)
@@ -308,7 +319,7 @@ class SigningUpkeep:
             if self._written:
                 await self._restore_ds()
             now = self._keys.wall()
-            # A look far ahead was planned before the clock was set back.
+            # A check that is too far ahead was scheduled before the clock was set back.
             due = [key for key, (at, _) in self._looks.items() if not 0 < at - now <= _AT_REST]
             for origin in due:
                 if len(self._stepping) >= _AT_ONCE:
@@ -318,7 +329,7 @@ class SigningUpkeep:
                     self._stepping[origin] = asyncio.create_task(self._step(origin), name="dnssec")
 
     async def _restore_ds(self) -> None:
-        """Look soon at the zones whose DS was deleted in a parent of ours."""
+        """Schedule a check of the zones whose DS record was deleted from a hosted parent."""
         self._written = False
         for number, zone in enumerate([*self.zones.values()], 1):
             if zone.signing.wanted is not None and self._keys.lacks_ds(zone.origin):
@@ -343,14 +354,23 @@ class SigningUpkeep:
         except Conflict:
             self.hasten(origin)
         except (StateUnavailable, UnsafeStep) as error:
-            self._log(logging.WARNING, "waits", f"DNSSEC: {text_of(origin)} has to wait: {error}")
+            self._log(
+                logging.WARNING,
+                "waits",
+                f"DNSSEC: the next step for {text_of(origin)} is delayed: {error}",
+            )
         except Exception as error:  # one zone must not stop the others
-            self._log(logging.ERROR, "internal", f"DNSSEC: {text_of(origin)} failed", error=error)
+            self._log(
+                logging.ERROR,
+                "internal",
+                f"DNSSEC: a step for {text_of(origin)} failed",
+                error=error,
+            )
         finally:
             del self._stepping[origin]
 
     def faults(self) -> Iterator[PartFault]:
-        """Yield what is wrong now."""
+        """Yield findings for overdue signatures and mismatched DS records."""
         now = self._keys.wall()
         late = [zone for zone in self.zones.values() if zone.signing.is_overdue(now)]
         if late:

@@ -1,53 +1,55 @@
-"""Problems of the DNS server and its zones."""
+"""Problem types for the DNS server and its zones."""
 
 from smartgw.base.telemetry.problem import ProblemType, Severity
 
 DS_MISMATCH = ProblemType(
     id="ds_mismatch",
     severity=Severity.CRITICAL,
-    message="The DS at the parent matches no key of {zones}.",
-    effect="Validating resolvers fail for all names there.",
-    next="Give the registrar the DS that this shows: smartgw zones check {zone}",
+    message="The DS record in the parent zone matches no key of {zones}.",
+    effect="Validating resolvers cannot resolve any name in these zones.",
+    next="Give the registrar the DS record shown by: smartgw zones check {zone}",
 )
 GATEWAY_CLOCK_SKEW = ProblemType(
     id="gateway_clock_skew",
     severity=Severity.WARNING,
-    message="The clock of this gateway is {minutes} minutes {side} that of the bus.",
-    effect="It renews no DNS signatures, and secondaries may refuse it.",
+    message="This gateway's clock is {minutes} minutes {side} the NATS server's clock.",
+    effect="The gateway does not renew DNSSEC signatures, and secondaries may reject its messages.",
     next="On both machines: timedatectl set-ntp true",
 )
 HOSTNAME_SHADOWED = ProblemType(
     id="hostname_shadowed",
     severity=Severity.CRITICAL,
-    message="{hostname} leads nowhere: {record} hides the wildcard of {zone}.",
+    message="{hostname} does not resolve: {record} hides the wildcard of {zone}.",
     effect="Clients cannot find {app}.",
     next="{next}",
 )
 SECONDARY_LAGGING = ProblemType(
     id="secondary_lagging",
     severity=Severity.WARNING,
-    message="DNS secondaries are behind: {servers}. {first} lacks {zones}, and {why}.",
-    effect="They answer with old records, or not at all. Certificates and DNSSEC keys wait.",
-    next="Read the log of the secondary. For the serials: smartgw zones",
+    message="DNS secondaries are behind: {servers}. {first} is out of date for {zones} and {why}.",
+    effect=(
+        "They serve stale records or none. Certificate orders and DNSSEC key changes are delayed."
+    ),
+    next="Check the secondary's log. To compare serials, run: smartgw zones",
 )
 SIGNATURES_EXPIRING = ProblemType(
     id="signatures_expiring",
     severity=Severity.WARNING,
     message="The signatures of {zones} were not renewed.",
-    effect="Secondaries get no refresh from {fresh}. Resolvers fail from {end}.",
-    next="A renewal needs the shared state and a right clock. The log says which is missing.",
+    effect="Secondaries cannot refresh after {fresh}. Validation fails after {end}.",
+    next="Renewal requires the shared state and a correct clock. Check the log for the cause.",
 )
 ZONE_REJECTED = ProblemType(
     id="zone_rejected",
     severity=Severity.WARNING,
-    message="{count} DNS zones are not in force as last written: {zones} ({why}).",
-    effect="They are answered as before.",
-    next="The log of the gateway has the error. Write the zone again.",
+    message="The latest version of {count} DNS zones could not be applied: {zones} ({why}).",
+    effect="The previous versions are still served.",
+    next="Check the gateway log for the error, then write the zone again.",
 )
 ZONES_LOADING = ProblemType(
     id="zones_loading",
     severity=Severity.INFO,
     message="The DNS zones are still loading; {waiting} are left.",
-    effect="DNS queries get no answer yet.",
+    effect="DNS queries are not answered yet.",
     next="Wait.",
 )

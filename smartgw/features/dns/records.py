@@ -1,7 +1,7 @@
-"""Splits zones into records for the store (contract 8.6).
+"""The records that store a zone (contract 8.6).
 
-A zone is one head and many parts. The head lists the parts, so one write of the head puts a change
-in force. Parts are never overwritten.
+A zone consists of one head and any number of parts. The head lists the parts, so a single write of
+the head applies a change atomically. Parts are never overwritten.
 """
 
 import base64
@@ -24,12 +24,12 @@ from smartgw_dns.zones.zone_storage import MOST_PLACES
 HEADS: Final = "zones"
 PARTS: Final = "zoneparts"
 MOST_CONTENT: Final = 42_000
-"""Octets of one value; what lies in one place may take several parts."""
+"""The maximum content of one record in bytes. A shard may span several parts."""
 _ORIGINS: Final = "origins"
 ID_BYTES: Final = 10
-"""Of the name of a part, which chance makes: never that of another."""
+"""The number of random bytes in a part name, enough to rule out collisions."""
 SIGNED: Final = 2
-"""The version of the head of a signed zone. A gateway that cannot sign must not serve it."""
+"""The head version for signed zones, so that gateways that cannot sign do not serve them."""
 INVENTORY_ORIGIN: Final = read_name("managers.smartgw.invalid.")
 """The parts of this reserved name (RFC 6761) hold inventories; see `managers.py`."""
 
@@ -40,7 +40,7 @@ _DNSKEY_BYTES: Final = 68
 def _parse_origin(text: str) -> bytes:
     origin = read_name(text)
     if text_of(origin) != text or origin != origin.lower():
-        raise ValueError("must be in lower case, escaped where it has to be only")
+        raise ValueError("must be lowercase and use escapes only where required")
     return origin
 
 
@@ -51,7 +51,7 @@ def _check_unique(parts: Sequence[str]) -> None:
 
 def _check_places(places: Sequence[Sequence[str]]) -> None:
     if len(places).bit_count() > 1:
-        raise ValueError("the number of places must be a power of two")
+        raise ValueError("the number of shards must be a power of two")
     _check_unique([name for place in places for name in place])
 
 
@@ -88,15 +88,15 @@ _SIGNING: Final = Codec(
 
 @dataclass(frozen=True, slots=True)
 class ZoneHead:
-    """The head of a zone.
+    """The record that describes a zone and lists its parts.
 
     Attributes:
-        origin: key of its apex.
-        serial, records: serial and number of records of the zone.
-        size: size of the content in bytes.
-        content: the SOA, or a small zone as a whole.
-        places: for each range of names, its parts in order.
-        signing: its keys, None if it is not signed.
+        origin: The lowercase apex name in wire format.
+        serial, records: The zone's serial and number of records.
+        size: The size of the content in bytes.
+        content: The SOA record, or the entire zone if it is small.
+        places: The ordered part names of each shard.
+        signing: The DNSSEC keys, or None if the zone is unsigned.
     """
 
     origin: _Origin
@@ -117,7 +117,7 @@ class ZoneHead:
 
 @dataclass(frozen=True, slots=True)
 class ZonePart:
-    """A part of the content."""
+    """An immutable chunk of a zone's content."""
 
     origin: _Origin
     name: Annotated[PartName, Alias("part")]
@@ -126,8 +126,8 @@ class ZonePart:
 
 @lru_cache(65_536)
 def head_key(origin: bytes) -> str:
-    """Return the key of a zone. Keys sort like the names of the zones."""
-    # Kept, for a list of 10,000 zones in their order needs all, at 10 us each.
+    """Return the record key of a zone's head. Keys sort in the same order as zone names."""
+    # Cached, because listing 10,000 zones in order needs every key, at 10 us each.
     return f"{HEADS}.{_coded(origin)}"
 
 
@@ -137,12 +137,12 @@ def part_key(origin: bytes, name: str) -> str:
 
 
 def is_inventory(key: str) -> bool:
-    """Return whether a key is that of a manager's inventory."""
+    """Return whether a key belongs to a manager's inventory."""
     return key.startswith(_INVENTORY_PREFIX)
 
 
 def origin_of_key(key: str) -> bytes | None:
-    """Return the zone of a record by its key, or None."""
+    """Return the zone origin encoded in a record key, or None."""
     kind, _, rest = key.partition(".")
     if kind not in (HEADS, PARTS):
         return None
@@ -155,7 +155,7 @@ def origin_of_key(key: str) -> bytes | None:
 
 
 def part_name(nonce: bytes) -> str:
-    """Return a name from `ID_BYTES` random bytes."""
+    """Encode `ID_BYTES` random bytes as a part name."""
     return _base32(nonce)
 
 
@@ -165,7 +165,9 @@ _PART: Final = Codec(ZonePart)
 
 def _read_head(stored: Mapping[str, Any]) -> ZoneHead:
     if ("signing" in stored) != (stored["v"] == SIGNED):
-        raise ValueError(f"signing: is required in version {SIGNED}, and not allowed before")
+        raise ValueError(
+            f"signing: is required in version {SIGNED} and not allowed in earlier versions"
+        )
     return _HEAD.load(stored)
 
 

@@ -1,4 +1,4 @@
-"""Keeps the secondaries of `[[dns.secondary]]` up to date, and says who lags (8.7, 8.8)."""
+"""Notifies the `[[dns.secondary]]` servers of changes and reports their lag (8.7, 8.8)."""
 
 import asyncio
 import time
@@ -26,18 +26,19 @@ from smartgw_dns.zones.records import absolute, read_name
 from smartgw_hosts.tasks import end
 
 LAGGING: Final = 60.0
-"""Seconds after which a secondary without a change is a problem."""
+"""Seconds that a secondary may lag before it is reported as a problem."""
 _RETRY_SECONDS: Final = 1.0
 _EPOCH: Final = 1_700_000_000
-"""Serials of catalog zones count seconds from here. So they stay below 2**31, which is higher
-than any revision by RFC 1982."""
+"""Catalog zone serials count seconds from this time. That keeps them below 2**31, so they compare
+as higher than any revision under RFC 1982.
+"""
 
 
 class Secondaries:
-    """Create it in its loop, `start` it once the gateway answers queries, and `stop` it.
+    """Keeps secondaries up to date. Call `start` once the gateway answers queries.
 
     Attributes:
-        left_to_others: the addresses that another gateway notifies first.
+        notified_by_peers: The addresses that another gateway notifies first.
     """
 
     def __init__(self, settings: DnsConfig, responder: Responder, store: ZoneStore | None) -> None:
@@ -63,13 +64,13 @@ class Secondaries:
         self._fallen = asyncio.Event()
 
     def start(self) -> None:
-        """Start to notify."""
+        """Start sending NOTIFY messages."""
         self._tasks = [asyncio.create_task(one.run(), name="notify") for one in self._notifiers]
         if self._store is not None and any(one.catalog for one in self._all):
             self._tasks.append(asyncio.create_task(self._announce(self._store), name="catalog"))
 
     async def stop(self) -> None:
-        """Stop notifying."""
+        """Stop sending NOTIFY messages."""
         tasks = self._tasks
         self._tasks = []
         self._serves = False
@@ -81,7 +82,7 @@ class Secondaries:
         return tuple(_text(one) for one in self._notifiers if self._tasks)
 
     def follow_state(self, desired: Desired, origins: Iterable[bytes]) -> None:
-        """Update the catalog zones. Their serial follows from the state, so all gateways agree."""
+        """Update the catalog zones. The serial is derived from the state, so all gateways agree."""
         offset = catalog_offset(desired)
         serial = desired.revision + offset
         if serial < self._serial:
@@ -94,7 +95,7 @@ class Secondaries:
         self._highest = max(serial, self._highest)
 
     def follow_zone(self, origin: bytes) -> None:
-        """Pass on a version of a zone that has come into force, or its deletion."""
+        """Notify secondaries that a zone was updated or deleted."""
         self.primary.follow(origin)
         for notifier in self._notifiers:
             self._tell(notifier, origin)
@@ -106,15 +107,15 @@ class Secondaries:
 
     def _tell(self, notifier: Notifier, origin: bytes) -> None:
         if self._serves:
-            # At a start, secondaries have most zones already.
+            # At startup, secondaries already have most zones.
             first = bool(self._tasks) and _text(notifier) not in self.left_to_others
             notifier.changed(origin, first=first)
 
     async def _announce(self, store: ZoneStore) -> None:
-        """Raise the serial of the catalog zones at the start, and when a restore has lowered it.
+        """Raise the catalog zones' serial at startup, and whenever a restore has lowered it.
 
-        The settings may name other members. And only the clock tells what secondaries may have from
-        before a restore that no gateway has seen.
+        At startup, the settings may list different member zones. The clock provides a lower bound,
+        because secondaries may hold a serial from before a restore that no gateway observed.
         """
         while True:
             self._fallen.clear()
@@ -126,15 +127,15 @@ class Secondaries:
                 await self._fallen.wait()
 
     async def ask(self, origin: bytes, name: str, rdtype: str) -> dict[str, DnsAnswer]:
-        """Ask each secondary of a zone. Return the answers by address."""
+        """Query each secondary of a zone, and return the answers by address."""
         asked = [one for one in self._notifiers if one.secondary.takes(origin)]
         found = await asyncio.gather(*(ask_at(one.address, name, rdtype) for one in asked))
         return dict(zip(map(_text, asked), found, strict=True))
 
-    # ---- how it stands ----
+    # ---- status ----
 
     def of_zone(self, origin: bytes) -> Iterator[dict[str, Any]]:
-        """Yield what is known of a zone at each secondary, in the API's form."""
+        """Yield a zone's status on each secondary, in the API's format."""
         for notifier in self._notifiers:
             if (copy := notifier.copies.get(origin)) is not None:
                 since = notifier.behind.get(origin)
@@ -159,14 +160,15 @@ class Secondaries:
         return notifier.copies[origin].fault or (f"is refused with {refusal}" if refusal else "")
 
     def faults(self) -> Iterator[PartFault]:
-        """Yield one fault for all secondaries that lag."""
+        """Yield a single finding that covers all lagging secondaries."""
         if late := [one for one in self._notifiers if one.lag > LAGGING]:
             origin = next(iter(late[0].behind))
             facts = {
                 "servers": ", ".join(map(_text, late)),
                 "first": _text(late[0]),
                 "zones": counted(len(late[0].behind), "zone"),
-                "why": self._fault(late[0], origin) or "takes NOTIFY, but loads nothing",
+                "why": self._fault(late[0], origin)
+                or "acknowledges NOTIFY but does not transfer the zone",
             }
             yield PartFault(SECONDARY_LAGGING, facts)
 
@@ -197,7 +199,7 @@ def _secondary(settings: SecondaryConfig) -> Secondary:
         settings.key_name,
         secret=tsig_secret(settings.key_file.read_bytes()),
         algorithm=settings.algorithm,
-        # As sockets spell them.
+        # Normalize the addresses to the format that sockets report.
         addresses=tuple(
             (str(ip_address(ip)), port) for ip, port in map(split_host_port, settings.addresses)
         ),
@@ -207,7 +209,7 @@ def _secondary(settings: SecondaryConfig) -> Secondary:
 
 
 def _source(listen: Sequence[str], host: str) -> str | None:
-    """Return the address to notify from: one of `dns.listen`, which secondaries know as ours."""
+    """Pick a NOTIFY source address from `dns.listen`, so that secondaries recognize it."""
     to = ip_address(host)
     own = (ip_address(split_host_port(address)[0]) for address in listen)
     fitting = [one for one in own if (one.version, one.is_loopback) == (to.version, to.is_loopback)]

@@ -1,7 +1,7 @@
-"""The DNS server of a gateway: its zones, its sockets and its answers for the API (contract 8).
+"""The gateway's DNS server: its zones, sockets and API answers (contract 8).
 
-It answers on the network only after all zones are known, so that it denies no existing name. With
-several workers, it runs in the control process.
+The server answers network queries only after all zones are loaded, so that it never denies an
+existing name. With several workers, it runs in the control process.
 """
 
 import asyncio
@@ -41,35 +41,35 @@ from smartgw_hosts.protocol import addresses
 from smartgw_hosts.protocol.identity import Identity
 
 if TYPE_CHECKING:
-    # Imported late, because most gateways have no secondary and no signed zone.
+    # Imported lazily, because most gateways have no secondaries or signed zones.
     from smartgw.features.dns.keys import SigningUpkeep, ZoneKeys
     from smartgw.features.dns.secondaries import Secondaries
 
 SHOWN: Final = 3
-"""Zones that a line about faults names."""
+"""The maximum number of zones named in a problem message."""
 _COOKIES: Final = b"smartgw/dns-cookies/v1"
 
 _log = logging.getLogger(__name__)
 
 
 class Nameserver:
-    """Create it in its loop, `start` it, pass each change of the shared state, and `stop` it.
+    """The authoritative DNS server. Create it on its event loop.
 
     Args:
-        listeners: pairs of sockets to serve.
-        durable: the store of the zones, or None.
-        identity: the cluster's identity. Its gateways accept each other's DNS cookies.
+        listeners: The UDP and TCP socket pairs to serve.
+        store: The state store that holds the zones, or None.
+        identity: The cluster identity, which lets gateways accept each other's DNS cookies.
 
     Attributes:
-        aside: runs the work on large zones.
-        zones: the zones in force.
-        store: writes zones, None without a store.
-        responder: answers packets.
-        secondaries: serves and notifies them, None if there are none.
-        forwarder: asks other servers, None if that is off.
-        resolved: the number of questions that the API answered, by the caller's role.
-        survey_resolvers: the resolvers that find the parent of a signed zone, or the system's.
-        survey_networks: the private networks in which the parent's name servers may be.
+        executor: Runs work on large zones in a thread.
+        zones: The active zones.
+        store: Writes zones. None if there is no state store.
+        responder: Answers DNS packets.
+        secondaries: Serves and notifies secondaries. None if none are configured.
+        forwarder: Forwards queries to other resolvers. None if forwarding is off.
+        resolved: The number of queries answered through the API, by caller role.
+        survey_resolvers: The resolvers used to find a signed zone's parent, if not the system's.
+        survey_networks: The private networks that the parent's name servers may be in.
     """
 
     survey_resolvers: Sequence[str] = ()
@@ -111,13 +111,13 @@ class Nameserver:
             self.secondaries = secondaries.Secondaries(dns, self.responder, self.store)
 
     def follow(self, desired: Desired, origins: Collection[bytes]) -> None:
-        """Apply a change of the shared state, which affects these zones."""
+        """Apply a shared state change that affects these zones."""
         self.zones.follow(desired, origins)
         if self.secondaries is not None:
             self.secondaries.follow_state(desired, origins)
 
     async def release(self) -> None:
-        """Stop serving the sockets, because the next generation does."""
+        """Stop serving the sockets, so that the next generation can take over."""
         released, self._released = self._released, True
         if not released and self._serving is not None and self._server is not None:
             await asyncio.gather(self._serving, return_exceptions=True)
@@ -127,7 +127,7 @@ class Nameserver:
                 await part.stop()
 
     async def stop(self) -> None:
-        """Stop everything. Further calls do nothing."""
+        """Stop the server. Safe to call more than once."""
         await self.release()
         if self.store is not None:
             await self.store.stop()
@@ -160,11 +160,11 @@ class Nameserver:
 
     @cached_property
     def keys(self) -> "ZoneKeys":
-        """Takes the steps of signed zones. It needs a store."""
+        """The DNSSEC key manager. Requires a state store."""
         from smartgw.features.dns import keys, survey
         from smartgw_dns.authority import Authority
 
-        assert self.store is not None, "the settings name a bucket"
+        assert self.store is not None, "a state bucket must be configured"
         authority = Authority(
             lambda: self.zones.catalog,
             [*map(split_host_port, self.survey_resolvers)],
@@ -176,16 +176,16 @@ class Nameserver:
         )
 
     def hasten(self, origin: bytes) -> None:
-        """Look at the parent of a signed zone soon."""
+        """Schedule a prompt check of a signed zone's parent."""
         if self._upkeep is not None:
             self._upkeep.hasten(origin)
 
     async def ask_secondaries(self, origin: bytes, name: str, rdtype: str) -> dict[str, DnsAnswer]:
-        """Ask each secondary of a zone. Return the answers by address."""
+        """Query each secondary of a zone, and return the answers by address."""
         return {} if self.secondaries is None else await self.secondaries.ask(origin, name, rdtype)
 
     def report(self) -> DnsReport:
-        """Return what other gateways need to know of this one."""
+        """Return the DNS section of this gateway's heartbeat."""
         vault = self._vault
         return DnsReport(
             notifies=() if self.secondaries is None else self.secondaries.notified,
@@ -193,8 +193,10 @@ class Nameserver:
         )
 
     def hear(self, reports: Iterable[GatewayReport]) -> None:
-        """Take the current reports of all other gateways. The first by name notifies first."""
-        # The gateway of a tenant has no zones.
+        """Process the other gateways' heartbeats. The gateway whose name sorts first notifies
+        first.
+        """
+        # A tenant's remote gateway has no zones.
         others = {one.name: one.dns for one in reports if one.dns and not one.tenants}
         before, self._vault_keys = self._vault_keys, {n: r.vault_keys for n, r in others.items()}
         if self._upkeep is not None and before != self._vault_keys:
@@ -205,15 +207,15 @@ class Nameserver:
                 address for name, one in others.items() if name < own for address in one.notifies
             }
 
-    # ---- how it stands ----
+    # ---- status ----
 
     @property
     def known(self) -> bool:
-        """Whether all zones are known."""
+        """Whether all zones have been loaded."""
         return self.zones.known or self.store is None
 
     def faults(self) -> Iterator[PartFault]:
-        """Yield what is wrong now."""
+        """Yield the current findings for zones, secondaries and DNSSEC."""
         faults = self.zones.faults
         if not self.known and self.zones.waiting:
             yield PartFault(ZONES_LOADING, {"waiting": self.zones.waiting})
@@ -234,7 +236,7 @@ class Nameserver:
             yield PartFault(GATEWAY_CLOCK_SKEW, facts)
 
     def status(self) -> dict[str, Any]:
-        """Return the section of the status."""
+        """Return the DNS section of the gateway status."""
         server = self._server
         counts = None if server is None else server.counts
         bound = () if server is None else server.addresses
@@ -318,10 +320,8 @@ def _wire_families(server: Server) -> Iterable[Family]:
 
 
 def _cookie_secret(identity: Identity | None) -> bytes:
-    """Return a secret of 32 bytes that all gateways of the cluster share; a random one without
-    identity.
-    """
+    """Derive the cluster's 32-byte cookie secret, or generate a random one without an identity."""
     if identity is None:
         return secrets.token_bytes(32)
-    # The signature of a context that is signed for nothing else is known to nobody else.
+    # This context is never signed for any other purpose, so its signature stays secret.
     return blake2b(identity.sign(_COOKIES, b""), digest_size=32).digest()

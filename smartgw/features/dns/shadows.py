@@ -11,7 +11,7 @@ from smartgw_dns.zones.lint import Shadow, shadows
 from smartgw_dns.zones.zone import Zone
 
 NAMES_AT_ONCE: Final = 1000
-"""Names of a zone that are scanned before yielding to the event loop."""
+"""The number of names scanned before yielding to the event loop."""
 MAX_SHADOWS: Final = 100
 
 
@@ -39,7 +39,7 @@ class ShadowMonitor:
             self._shadows[base] = found
 
     def faults(self, holder: Callable[[str], str | None]) -> Iterator[PartFault]:
-        """Yield a fault for each hidden name that belongs to an app, according to `holder`."""
+        """Yield a finding for each hidden name that `holder` maps to an app."""
         for base, found in self._shadows.items():
             for label, types in found:
                 app_id = holder(label)

@@ -1,7 +1,7 @@
-"""Writes zones to the store, each change atomically (contract 8.6).
+"""Writes zone changes to the state store atomically (contract 8.6).
 
-It writes new parts first, then the head, which puts the change in force everywhere. Then it deletes
-the unused parts. Of two concurrent changes of a zone, the second is refused.
+New parts are written first, then the head, which applies the change everywhere. Unused parts are
+deleted last. If two changes to a zone race, the second is rejected.
 """
 
 import asyncio
@@ -37,29 +37,26 @@ from smartgw_dns.zones.zone_storage import Packed, pack, repack, with_serial
 from smartgw_hosts.tasks import end
 
 AT_ONCE: Final = 16
-"""Parts on their way to the store at a time."""
+"""The maximum number of parts written concurrently."""
 ABANDONED: Final = 3_600.0
-"""Seconds after which a part that no head names was left behind by a writer that is no more."""
+"""Seconds after which an unreferenced part is assumed to be left over from a crashed writer."""
 IN_FORCE: Final = 5.0
-"""Seconds for what is stored to be in force here, before that is no longer waited for."""
+"""Seconds to wait for a stored change to be applied locally."""
 LARGE: Final = 5_000
-"""Records of a zone that is packed beside the event loop."""
+"""Zones with more records are packed in a thread."""
 _RETRY_SECONDS: Final = 1.0
 _LONGEST_PAUSE: Final = 60.0
 _MOST_WAITING: Final = 1_000
-"""Changes whose unused parts wait for a store that is away."""
+"""The maximum number of cleanup tasks that wait while the state store is unavailable."""
 _OFFSET_NAME, _OFFSET_BYTES = part_name(bytes(ID_BYTES)), 8
 _OFFSET_KEY: Final = part_key(ROOT, _OFFSET_NAME)
-"""The record of `catalog_offset`: a part that no head names."""
+"""The key that stores `catalog_offset`, as a part that no head references."""
 
 _log = logging.getLogger(__name__)
 
 
 class ZoneStore:
-    """Writes zones to `durable`, and waits until `zones` has them in force.
-
-    Create it in its loop.
-    """
+    """Writes zones to the state store and waits until they are applied locally."""
 
     def __init__(
         self,
@@ -83,15 +80,18 @@ class ZoneStore:
         *,
         over: Stored | Skipped | None = None,
     ) -> Stored:
-        """Replace the version `before` of a zone. None: the zone must not exist.
+        """Replace the version `before` of a zone, and return the new head.
 
         Args:
-            touched: keys of the changed names, including the apex; None for all.
-            over: the stored head, if it is not that of `before` because it cannot be put in force.
-                Then the whole zone is written.
+            before: The expected current version, or None if the zone must not exist.
+            touched: The keys of the changed names, including the apex, or None for all names.
+            over: The stored head, if it failed to apply and so differs from the head of `before`.
+                In that case the entire zone is written.
 
-        Return the head in force. Raises Conflict if the zone has changed, StateUnavailable if it
-        may not be stored, and EditRefused if it is too large, at some 80 MB, or cannot be signed.
+        Raises:
+            Conflict: The zone has changed.
+            StateUnavailable: The change may not have been stored.
+            EditRefused: The zone is larger than about 80 MB or cannot be signed.
         """
         found = over or (None if before is None else before.head)
         old = _head(found)
@@ -99,7 +99,7 @@ class ZoneStore:
             touched = None
         signing = None if old is None else old.signing
         if before is not None and (old is None or before.is_undone_by(found)):
-            signing = before.record.signing  # the parent has the DS of these keys
+            signing = before.record.signing  # the parent's DS record refers to these keys
         if signing is not None:
             if touched is None and zone.records > LARGE:
                 ttl = await self._aside.run(check_signable, zone)
@@ -129,7 +129,7 @@ class ZoneStore:
         try:
             stored = await self.durable.write(head, 0 if found is None else found.revision)
         except (Conflict, StateUnavailable) as error:
-            # Where it may be stored, or we are ended meanwhile, its parts may be needed.
+            # Keep the parts if the head may have been stored (or if this task is canceled).
             if not (isinstance(error, StateUnavailable) and error.sent):
                 self._delete_soon(zone.origin, written)
             raise
@@ -141,15 +141,17 @@ class ZoneStore:
         return stored
 
     def head(self, origin: bytes) -> ZoneHead | None:
-        """Return the stored head of a zone, whether or not it is in force."""
+        """Return a zone's stored head, whether or not it has been applied."""
         return _head(self.durable.desired.stored(head_key(origin)))
 
     async def put_signing(
         self, origin: bytes, before: Signing | None, after: Signing | None, at: int | None = None
     ) -> None:
-        """Replace the keys of a zone. The serial rises if the signed zone changes.
+        """Replace a zone's keys, incrementing the serial if the signed zone changes.
 
-        Raises Conflict unless it has the keys `before` and the serial `at`, and StateUnavailable.
+        Raises:
+            Conflict: The zone no longer has the keys `before` or the serial `at`.
+            StateUnavailable: The change may not have been stored.
         """
         found = self.durable.desired.stored(head_key(origin))
         head = _head(found)
@@ -166,9 +168,9 @@ class ZoneStore:
         await self._in_force(origin, stored.revision)
 
     async def raise_catalog_serial(self, least: int) -> None:
-        """Raise the offset of `catalog_offset`, so that the serial is at least `least`.
+        """Raise `catalog_offset` so that the catalog serial is at least `minimum`.
 
-        Raises Conflict, StateUnavailable.
+        Raises Conflict or StateUnavailable.
         """
         await self.durable.look()
         desired = self.durable.desired
@@ -178,10 +180,7 @@ class ZoneStore:
         await self.durable.write(part, 0 if found is None else found.revision)
 
     async def delete(self, origin: bytes, found: Stored | Skipped) -> None:
-        """Delete the zone with the head `found`, whether or not it is in force.
-
-        Raises Conflict, StateUnavailable.
-        """
+        """Delete the zone with the given stored head. Raises Conflict or StateUnavailable."""
         await self.durable.delete(head_key(origin), found.revision)
         if (head := _head(found)) is not None:
             self._delete_soon(origin, head.parts)
@@ -189,7 +188,7 @@ class ZoneStore:
         await self._in_force(origin, found.revision)
 
     async def stop(self) -> None:
-        """Stop deleting. A later write of the whole zone deletes the rest."""
+        """Stop background cleanup. A later full write of a zone deletes its leftover parts."""
         await end(*self._sweeping, self._redoing)
 
     # ---- after the restore of a backup (contract 8.11) ----
@@ -211,9 +210,10 @@ class ZoneStore:
                 _log.warning("zones: %s cannot be restored: %s", text_of(origin), error)
 
     async def _redo(self, origin: bytes) -> None:
-        """Store the records of the backup as the next version of the zone in force.
+        """Store a restored zone's records as the next version of the active zone.
 
-        Secondaries ignore a lower serial, and resolvers reject a former key or an undelegated zone.
+        The current serial, keys and delegations are preserved, because secondaries ignore a lower
+        serial, and resolvers reject an old key or an undelegated zone.
         """
         await self.zones.reach(origin, 0)
         desired, before = self.durable.desired, self.zones.version(origin)
@@ -260,13 +260,13 @@ class ZoneStore:
         if failed:
             self._delete_soon(origin, written)
             error = failed[0]
-            # A part may be stored all the same, but without its head it is nothing.
+            # A part may have been stored anyway, but it has no effect without a head.
             raise StateUnavailable(error.reason) if isinstance(error, StateUnavailable) else error
         return written
 
     def _intact(self, head: ZoneHead) -> bool:
-        """Return whether all parts of a zone are still valid, so that the next version can keep
-        them.
+        """Return whether all of a zone's parts are still valid, so the next version can
+        reuse them.
         """
         stored, prefix = self.durable.desired.stored, part_key(head.origin, "")
         return all(stored(prefix + name) is not None for name in head.parts)
@@ -293,7 +293,7 @@ class ZoneStore:
         task.add_done_callback(self._sweeping.discard)
 
     async def _delete(self, origin: bytes, names: set[str]) -> None:
-        """Delete parts, and try again while the store is away."""
+        """Delete parts, retrying while the state store is unavailable."""
         pause = _RETRY_SECONDS
         while names:
             name = names.pop()
@@ -301,7 +301,7 @@ class ZoneStore:
                 await self._delete_unused(origin, name)
             except StateUnavailable as error:
                 if pause == _RETRY_SECONDS:
-                    _log.info("zones: a part that is not needed stays for now: %s", error)
+                    _log.info("zones: cannot delete an unused part yet: %s", error)
                 if len(self._sweeping) > _MOST_WAITING:
                     return
                 names.add(name)
@@ -312,7 +312,7 @@ class ZoneStore:
         """Delete a part, unless a restored backup needs it again. Raises StateUnavailable."""
         await self.durable.look()
         if (head := self.head(origin)) is None or name not in head.parts:
-            with contextlib.suppress(Conflict):  # a later version of the gateway has written it
+            with contextlib.suppress(Conflict):  # written by a newer gateway version
                 await self.durable.delete(part_key(origin, name))
 
     async def _in_force(self, origin: bytes, revision: int) -> None:
@@ -320,12 +320,14 @@ class ZoneStore:
             async with asyncio.timeout(IN_FORCE):
                 await self.zones.reach(origin, revision)
         except TimeoutError:
-            # It is stored, and comes into force by itself.
-            _log.warning("zones: what is stored is not in force here after %g s", IN_FORCE)
+            # The change is stored and will be applied eventually.
+            _log.warning(
+                "zones: a stored change has not been applied on this gateway after %g s", IN_FORCE
+            )
 
 
 def catalog_offset(desired: Desired) -> int:
-    """Return what the serial of catalog zones has more than the revision of the state (8.8)."""
+    """Return the difference between the catalog zones' serial and the state revision (8.8)."""
     part = desired.record(_OFFSET_KEY)
     return int.from_bytes(part.content[:_OFFSET_BYTES]) if isinstance(part, ZonePart) else 0
 
@@ -337,5 +339,5 @@ def _head(found: Stored | Skipped | None) -> ZoneHead | None:
 
 
 def _cut(content: bytes) -> list[bytes]:
-    """Split a content into pieces that fit into a value."""
+    """Split content into chunks that each fit into one part."""
     return [content[at : at + MOST_CONTENT] for at in range(0, len(content), MOST_CONTENT)]

@@ -1,4 +1,4 @@
-"""Asks the name servers of a zone for its serial, and those of its parent for its DS."""
+"""Queries a zone's name servers for its serial, and its parent's for the DS record."""
 
 import asyncio
 import contextlib
@@ -14,13 +14,13 @@ from smartgw_dns.zones.edits import is_higher
 from smartgw_dns.zones.zone import NS, RRset, Zone, text_of
 
 Answers = dict[str, DnsAnswer]
-"""By the name or address of a server."""
+"""DNS answers, keyed by server name or address."""
 _SECONDS: Final = 6.0
-"""To find name servers and ask them."""
+"""Seconds allowed for finding and querying name servers."""
 
 
 class ZoneSurvey:
-    """`ask_secondaries` takes a zone, a name and a type."""
+    """Queries the servers of a zone. `query_secondaries` takes a zone, a name and a type."""
 
     def __init__(
         self,
@@ -42,9 +42,10 @@ class ZoneSurvey:
         )
 
     async def has_spread(self, zone: Zone, serial: int) -> bool:
-        """Return whether all name servers have at least this version.
+        """Return whether all name servers have at least this serial.
 
-        A server of the NS records that is silent does not count. Behind NAT, it may be this one.
+        Unresponsive servers in the NS records are ignored, because one of them may be this gateway
+        behind NAT.
         """
         secondaries, named = await self.serials(zone)
         serials = [said.serial for said in secondaries.values()]
@@ -52,7 +53,7 @@ class ZoneSurvey:
         return all(has is not None and not is_higher(serial, has) for has in serials)
 
     async def parent(self, origin: bytes) -> Answers:
-        """Return the DS answers of the parent's servers; none if they cannot be found."""
+        """Return the parent servers' DS answers, or an empty result if they cannot be found."""
         above, name = own_parent(self._catalog(), origin), text_of(origin)
         if above is None:
             return await _in_time(self._authority.ask_parent(name))
@@ -65,7 +66,7 @@ class ZoneSurvey:
 def parent_view(
     origin: bytes, dnskeys: Collection[bytes], answers: Mapping[str, DnsAnswer]
 ) -> ParentView:
-    """Return what the answers of `ZoneSurvey.parent` say about these keys."""
+    """Summarize the answers from `ZoneSurvey.parent` with respect to these keys."""
     certain = {server: said for server, said in answers.items() if said.answers}
     shown = {
         server: frozenset(key for key in dnskeys for ds in said.ds if matches(origin, key, ds))

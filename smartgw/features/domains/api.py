@@ -77,12 +77,12 @@ class DomainsPage(Page):
         str,
         Field(
             pattern=f"^[a-z0-9.]{{0,{_DOMAIN_CURSOR}}}$",
-            description="The `next_cursor` of the page before.",
+            description="The `next_cursor` from the previous page.",
             examples=[""],
         ),
     ] = ""
-    app_id: str | None = Field(default=None, description="Only those of this app.")
-    state: ClaimState | None = Field(default=None, description="Only those in this state.")
+    app_id: str | None = Field(default=None, description="Return only this app's domains.")
+    state: ClaimState | None = Field(default=None, description="Return only domains in this state.")
 
 
 class DomainWrite(Model):
@@ -90,57 +90,73 @@ class DomainWrite(Model):
 
     mapped: bool = Field(
         default=True,
-        description="Serve it once it is proven. false only reserves its records.",
+        description=(
+            "Whether to serve the domain once ownership is proven. If false, the domain's "
+            "verification records are only reserved."
+        ),
     )
     source: str | None = Field(
         default=None,
         alias="from",
         examples=["old-shop"],
-        description="An app of the same tenant that has the domain: it moves at once, and its "
-        "records stay as they are.",
+        description=(
+            "The app that currently has the domain, which must belong to the same tenant. The "
+            "domain moves immediately and its DNS records stay valid."
+        ),
     )
 
 
 class ExpectedRecord(Model):
-    """A DNS record, in the form that DNS providers ask for. Any one of them proves the domain."""
+    """A DNS record as DNS providers ask for it. Any one of these records proves ownership."""
 
     proof: DomainProof
-    type: str = Field(description="`file` for one on the domain's web server.", examples=["CNAME"])
-    host: str = Field(description="The name within its zone; `@` is the zone.", examples=["shop"])
-    name: str = Field(description="The whole name.", examples=["shop.example.com"])
+    type: str = Field(
+        description="The record type, or `file` for a file on the domain's web server.",
+        examples=["CNAME"],
+    )
+    host: str = Field(
+        description="The name relative to the zone. `@` is the zone apex.", examples=["shop"]
+    )
+    name: str = Field(description="The whole name.", examples=["The fully qualified name."])
     value: str = Field(examples=["k5h2m7q4x6w3t2r7n5p4b6c3d2f7g5j4.verify.smart-app.example"])
-    text: str = Field(description="What it does.")
+    text: str = Field(description="An explanation of the record's purpose.")
 
 
 class SeenProof(Model):
-    """The last new result of one cluster's checks."""
+    """The most recent change in the result of one cluster's checks."""
 
     at: Time
     proof: DomainProof
     verdict: ProofVerdict
     reason: ProofFault | None
-    seen: str = Field(description="The wrong value, name, server or address.")
+    seen: str = Field(
+        description="The unexpected value, name, server or address that the check found."
+    )
 
 
 class Domain(Model):
-    """An app's claim to a domain, and what it still lacks."""
+    """An app's claim to a domain and its verification status."""
 
     domain: str = Field(examples=["shop.example.com"])
     app_id: str = Field(examples=["shop"])
     state: ClaimState
     served: bool
     mapped: bool
-    taken: bool = Field(description="Another app has proven the domain since, and has it now.")
+    taken: bool = Field(
+        description="Whether another app has since proven ownership and taken over the domain."
+    )
     since: Time
-    zone: str = Field(description="Where the records are to be set.", examples=["example.com"])
+    zone: str = Field(
+        description="The DNS zone in which to create the records.", examples=["example.com"]
+    )
     expected: list[ExpectedRecord]
     target: str = Field(
-        description="The name that has the gateways' addresses for this domain.",
+        description="The hostname that resolves to the gateways' addresses for this domain.",
         examples=["k5h2m7q4x6w3t2r7n5p4b6c3d2f7g5j4.verify.smart-app.example"],
     )
-    seen: dict[str, SeenProof] = Field(description="By cluster.")
-    reason: ProofFault | None = Field(description="Why it is not proven.")
-    hint: str = Field(description="What to do about it; empty where nothing is missing.")
+    seen: dict[str, SeenProof] = Field(description="The check results, keyed by cluster.")
+    reason: ProofFault | None = Field(description="Why verification is failing.")
+    hint: str = Field(description="What to do next. Empty if no action is needed.")
     next_check_at: Time | None
     etag: str
     updated_at: Time
@@ -159,7 +175,7 @@ if TYPE_CHECKING:
 
 _ATTEMPTS: Final = 6
 _MOST_CLAIMS: Final = 1_000
-"""Claims of one app, whatever their state, from which on sessions can add none."""
+"""Sessions cannot add claims once an app has this many, in any state."""
 _EXPLAINED: Final = 5
 """Maximum number of claims that `explain` shows."""
 _UNKNOWN = ResponseSpec(404, "The app has no such domain.", models.Error)
@@ -202,9 +218,10 @@ class Domains(Endpoints, tag="domains"):
         about=About.TENANTS,
     )
     async def list_domains(self, call: Call, query: DomainsPage) -> Reply:
-        """Domains that apps have claimed.
+        """List custom domains.
 
-        By domain. Exact hostnames that a service wrote into an app are not among them.
+        Results are sorted by domain. Hostnames that a service set directly on an app are not
+        included.
         """
         await _read_suffixes()
 
@@ -226,9 +243,9 @@ class Domains(Endpoints, tag="domains"):
         versioned=True,
     )
     async def read_domain(self, call: Call) -> Reply:
-        """One domain of an app.
+        """Get a custom domain.
 
-        The records to set, what each cluster sees, and what is missing.
+        Returns the DNS records to create, each cluster's check result and any remaining steps.
         """
         app_id, domain = await self._subject(call)
         return self._records.read(call, domain_key(domain, app_id), domain)
@@ -236,18 +253,21 @@ class Domains(Endpoints, tag="domains"):
     @endpoint(
         "PUT",
         _PATH,
-        ResponseSpec(200, "Claimed before.", Domain),
+        ResponseSpec(200, "The domain was already claimed.", Domain),
         ResponseSpec(201, "Claimed.", Domain),
-        ResponseSpec(403, "A session asks for what only services may.", models.Error),
+        ResponseSpec(403, "The request requires a service token.", models.Error),
         ResponseSpec(404, "The app is not registered.", models.Error),
-        ResponseSpec(409, "Another app has the domain, and its proof still stands.", models.Error),
+        ResponseSpec(
+            409, "Another app has the domain, and its proof is still valid.", models.Error
+        ),
         UNAVAILABLE,
     )
     async def put_domain(self, call: Call, body: DomainWrite) -> Reply:
         """Claim a domain for an app.
 
-        It is served at every gateway within two seconds of its proof. Safe to repeat: the records
-        stay the same. A domain that another app has moves once this app has proven it by DNS.
+        Every gateway serves the domain within two seconds after ownership is proven. This operation
+        is idempotent and returns the same records each time. If another app has the domain, it
+        moves once this app proves ownership through DNS.
         """
         app_id, domain = await self._subject(call)
         watcher, durable = self._known()
@@ -261,7 +281,7 @@ class Domains(Endpoints, tag="domains"):
                     await durable.look()
                 desired = durable.desired
                 if get_app(desired, app_id) is None:
-                    message = f"no app {app_id} is registered; register it first"
+                    message = f"app {app_id} is not registered; register it first"
                     raise ApiError(404, "unknown_app", message)
                 if body.source is not None and name_holder(desired, domain) != app_id:
                     await self._transfer(call, durable, domain, body.source, app_id)
@@ -270,7 +290,9 @@ class Domains(Endpoints, tag="domains"):
                 before = None if stored is None else stored.record
                 assert before is None or isinstance(before, DomainClaim)
                 if name_holder(desired, domain) == app_id and (before is None or not before.served):
-                    raise _taken(f"{domain} is one of the app's hostnames, which need no proof")
+                    raise _taken(
+                        f"{domain} is already one of the app's hostnames and needs no proof"
+                    )
                 await self._contest(watcher, before, mapped=body.mapped)
                 claim = requested_claim(before, domain, app_id, mapped=body.mapped)
                 if stored is not None and claim == before:
@@ -303,7 +325,7 @@ class Domains(Endpoints, tag="domains"):
         claim, gone = moved_claims(desired, domain, source, app_id, {})
         stored = desired.stored(domain_key(domain, source))
         own = desired.stored(domain_key(domain, app_id))
-        assert stored is not None, "it is served"
+        assert stored is not None, "a served domain must have a stored claim"
         pending = replace(claim, state=ClaimState.PENDING)
         claimed = await durable.write(pending, 0 if own is None else own.revision)
         await durable.write(gone, stored.revision)
@@ -316,27 +338,27 @@ class Domains(Endpoints, tag="domains"):
     async def _contest(
         self, watcher: "DomainWatcher", claim: DomainClaim | None, *, mapped: bool
     ) -> None:
-        """Decide between several claims for a proven domain. Raises ApiError."""
+        """Raise ApiError if another app still holds the domain that this claim has proven."""
         if not mapped or claim is None or claim.state is not ClaimState.PROVEN:
             return
         if await watcher.held(claim, claim.proof or DomainProof.FILE):
             raise _taken(
-                f"another app has {claim.domain}, and its record is still in the DNS: remove the "
-                "records of smartgw there that are not this app's, and ask again"
+                f"another app has {claim.domain}, and its record is still in DNS; remove the "
+                "smartgw records that do not belong to this app, then try again"
             )
 
     @endpoint(
         "POST",
         f"{_PATH}/check",
-        ResponseSpec(200, "What was seen.", Domain),
+        ResponseSpec(200, "The domain with the result of the check.", Domain),
         _UNKNOWN,
-        ResponseSpec(429, "It was looked at less than 10 s ago.", models.Error),
+        ResponseSpec(429, "The domain was checked less than 10 seconds ago.", models.Error),
         UNAVAILABLE,
     )
     async def check_domain(self, call: Call) -> Reply:
-        """Look at the proof of a domain now.
+        """Check a domain now.
 
-        For whoever has just changed the DNS: once in 10 s a domain. Answers with what was seen.
+        Use this after changing DNS records. Each domain can be checked once every 10 seconds.
         """
         app_id, domain = await self._subject(call)
         watcher, durable = self._known()
@@ -351,7 +373,7 @@ class Domains(Endpoints, tag="domains"):
             raise ApiError(
                 429,
                 "checked_too_recently",
-                f"{domain} was looked at a moment ago; ask again in {ceil(wait)} s",
+                f"{domain} was checked a moment ago; try again in {ceil(wait)} s",
                 fields={"Retry-After": str(ceil(wait))},
             )
         try:
@@ -360,11 +382,12 @@ class Domains(Endpoints, tag="domains"):
             raise not_stored(error) from None
         return self._records.read(call, key, domain)
 
-    @endpoint("DELETE", _PATH, ResponseSpec(204, "It is released."), _UNKNOWN, UNAVAILABLE)
+    @endpoint("DELETE", _PATH, ResponseSpec(204, "The domain was released."), _UNKNOWN, UNAVAILABLE)
     async def delete_domain(self, call: Call) -> Reply:
         """Release a domain.
 
-        It is served no more. Claimed again within 30 days it has the same records.
+        The domain is no longer served. If it is claimed again within 30 days, the same DNS records
+        apply.
         """
         app_id, domain = await self._subject(call)
         _, durable = self._known()
@@ -393,8 +416,8 @@ class Domains(Endpoints, tag="domains"):
         raise clash()
 
     async def app_deleted(self, app_id: str) -> None:
-        """Delete the claims of an app before the app, so that a later app with the same id has
-        none.
+        """Release a deleted app's claims, so that a new app with the same ID does not
+        inherit them.
         """
         watcher = self._watcher()
         if watcher is not None:
@@ -404,7 +427,7 @@ class Domains(Endpoints, tag="domains"):
                 raise not_stored(error) from None
 
     def explain(self, hostname: str) -> list[dict[str, str]]:
-        """Return the claims for an unknown hostname, and what each of them lacks."""
+        """Describe the claims for an unknown hostname and why each one is not served."""
         watcher, durable = self._watcher(), self._gateway.durable
         if watcher is None or durable is None:
             return []
@@ -426,7 +449,9 @@ class Domains(Endpoints, tag="domains"):
         if watcher is None or durable is None:
             raise no_state()
         if durable.age is None:
-            raise unavailable("the state is not known yet, for the bus has not been there")
+            raise unavailable(
+                "the shared state is not loaded yet because NATS has not been reachable"
+            )
         return watcher, durable
 
     async def _look(self, durable: DurableState) -> None:
@@ -463,7 +488,7 @@ class Domains(Endpoints, tag="domains"):
             (missing[0].proof, missing[0].finding) if missing else (DomainProof.TXT, PROVEN)
         )
         if claim.proof is not None and claim.state in lifecycle.OVER:
-            # Who gave it up is told like who lost it.
+            # Report a released domain as taken too, if another app now has it.
             taken = name_holder(desired, claim.domain) not in (None, claim.app_id)
             claim = replace(claim, taken=claim.taken or taken)
         due = None if watcher is None else watcher.next_look(domain_key(claim.domain, claim.app_id))
@@ -512,25 +537,26 @@ class Domains(Endpoints, tag="domains"):
         records: tuple[hints.Expected, ...],
     ) -> str:
         if claim.taken:
-            return "another app has proven the domain since; claim it again to have it back"
+            return "another app has since proven the domain; claim it again to get it back"
         if claim.state in lifecycle.OVER:
-            return "claim it again: its records stay the same for 30 days"
+            return "claim the domain again; its records stay the same for 30 days"
         if finding.reason is not None:
             seen = [name for name, look in claim.looks if look.finding == PROVEN]
             missing = [name for name, look in claim.looks if look.finding != PROVEN]
             told = hints.hint(finding, proof, records)
-            # After a mistake is mended one cluster sees it first.
-            both = f"{' and '.join(seen)} found it, {' and '.join(missing)} not yet: "
+            # After a DNS fix, one cluster sees the change before the others.
+            both = f"verified by {' and '.join(seen)}, but not yet by {' and '.join(missing)}: "
             return both + told if seen else told
         if claim.state is ClaimState.PROVEN and claim.mapped:
-            return "it is proven, but another app has it: ask for it again to hear what stands"
+            return "ownership is proven, but another app has the domain; claim it again for details"
         if claim.state is ClaimState.PROVEN:
-            return "it is proven; a service has to map it"
+            return "ownership is proven; a service must map the domain before it is served"
         watcher = self._watcher()
         need = 1 if watcher is None else watcher.quorum
         if claim.looks and not claim.served and len(claim.looks) < need:
             return (
-                f"seen by {len(claim.looks)} cluster(s), and {need} must see it (domains.clusters)"
+                f"verified by {len(claim.looks)} cluster(s), but {need} are required "
+                "(domains.clusters)"
             )
         return ""
 
@@ -538,7 +564,7 @@ class Domains(Endpoints, tag="domains"):
 def requested_claim(
     before: DomainClaim | None, domain: str, app_id: str, *, mapped: bool, held: bool = False
 ) -> DomainClaim:
-    """Return an app's claim after it has requested a domain. `held` is as in `life.ask`."""
+    """Return an app's claim after it requests a domain. See `lifecycle.request` for `held`."""
     now = time.time()
     token = base64.b32encode(secrets.token_bytes(TOKEN_BYTES)).decode().lower()
     after = lifecycle.ask(
@@ -550,7 +576,7 @@ def requested_claim(
 
 
 def released_claim(claim: DomainClaim, *, app_deleted: bool = False) -> DomainClaim:
-    """Return a claim after its app has released it. `app_deleted` is as in `life.release`."""
+    """Return a claim after its app releases it. See `lifecycle.release` for `app_deleted`."""
     after = lifecycle.release(claim.life, time.time(), app_deleted=app_deleted)
     return replace(claim, state=after.state, since=after.since, token=after.token)
 
@@ -568,24 +594,22 @@ def moved_claims(
     old = get_app(desired, source)
     new = written.get(app_key(app_id), get_app(desired, app_id))
     if old is None or not isinstance(new, App) or old.tenant is None or old.tenant != new.tenant:
-        raise _taken(f"{source} and {app_id} are not apps of one tenant")
+        raise _taken(f"{source} and {app_id} do not belong to the same tenant")
     held = get_claim(desired, domain, source)
     if held is None or not held.served:
-        raise _taken(f"{source} has no domain {domain} that could move")
+        raise _taken(f"cannot move {domain} because {source} does not serve it")
     now = time.time()
     claim = replace(held, app_id=app_id, mapped=True, since=now, asked=now)
     return claim, released_claim(held, app_deleted=True)
 
 
 async def _read_suffixes() -> None:
-    """Load the list of public suffixes in a thread, because it takes too long for the event
-    loop.
-    """
+    """Load the public suffix list in a thread, because it would block the event loop."""
     await asyncio.to_thread(is_public_suffix, "com")
 
 
 def _for_sessions(operation: Operation, do: Do, metering: Metering) -> Bound:
-    """Open an operation to sessions, each call of which costs as much as a DNS query."""
+    """Allow sessions to call an operation, charging each call as one DNS query."""
 
     async def charged(call: Call) -> Reply | web.StreamResponse:
         if call.service.role is Role.SESSION:
@@ -596,12 +620,12 @@ def _for_sessions(operation: Operation, do: Do, metering: Metering) -> Bound:
 
 
 def _check_session(wanted: DomainWrite, claims: int) -> None:
-    """Refuse what only services may ask for; `claims` stand before a new one. Raises ApiError."""
+    """Raise ApiError if a session makes a service-only request or the app has too many claims."""
     if wanted.mapped or wanted.source is not None:
-        message = 'only a service has a domain served: send {"mapped": false}'
+        message = 'only a service can map a domain; send {"mapped": false}'
         raise ApiError(403, "not_allowed", message)
     if claims >= _MOST_CLAIMS:
-        message = f"the app has {claims} domains: only a service can claim more"
+        message = f"the app already has {claims} domains; only a service can claim more"
         raise ApiError(403, "not_allowed", message)
 
 

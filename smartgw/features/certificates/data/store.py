@@ -1,6 +1,6 @@
-"""Keeps the certificates of one process up to date with files, settings and the shared state (9.4).
+"""Keeps a process's certificates in sync with files, settings and shared state (contract 9.4).
 
-It is imported only with `listen.https`, because the libraries take 7 MiB.
+This module is imported only when `listen.https` is set, because its libraries use 7 MiB.
 """
 
 import asyncio
@@ -54,18 +54,18 @@ class Https(Extension):
         plane.listeners.serve_https(self._server.protocol, self._certificates)
 
     def start(self) -> None:
-        """Start to follow the certificate files."""
+        """Start watching the certificate files."""
         sys.unraisablehook = _unraisable
         self._task = asyncio.create_task(self._follow(), name="certificates")
 
     async def stop(self) -> None:
-        """Stop following the files."""
+        """Stop watching the certificate files."""
         await end(self._task)
         if self._ordered is not None:
             self._ordered.close()
 
     def configure(self, settings: Settings) -> None:
-        """Apply settings to new connections. Other certificate files follow within a second."""
+        """Apply settings to new connections. A changed file list takes effect within a second."""
         certs = settings.section(CertsConfig)
         port = certs.redirect_port or int(settings.listen.https[0].rpartition(":")[2])
         self._rules.configure(redirect=certs.redirect, port=port)
@@ -74,15 +74,15 @@ class Https(Extension):
         self._files = certs.files
 
     def serve_records(self, records: Path) -> None:
-        """Serve the certificates that the gateways have ordered, from their file."""
-        # Imported late, because other gateways have only the operator's certificates.
+        """Serve the managed certificates stored in the given record file."""
+        # Imported lazily, because it is not needed when all certificates come from files.
         from smartgw.features.certificates.data.cache import SleepingCertificates
 
         if self._ordered is None or self._ordered.path != records:
             if self._ordered is not None:
                 self._ordered.close()
             vault = self._vault()
-            assert vault is not None, "the settings name a key"
+            assert vault is not None, "an encryption key must be configured"
             self._ordered = SleepingCertificates(records, vault)
             self._certificates.search(self._ordered.find)
 
@@ -97,7 +97,7 @@ class Https(Extension):
         self._certificates.from_files = current
 
     def faults(self) -> Iterator[PartFault]:
-        """Yield what is wrong now."""
+        """Return the findings for the watched certificate files."""
         return self._followed.faults()
 
     async def _follow(self) -> None:
@@ -105,21 +105,21 @@ class Https(Extension):
         while True:
             await asyncio.sleep(POLL_SECONDS)
             try:
-                # In a thread: traffic would wait for thousands of files.
+                # Use a thread, because reading thousands of files would stall traffic.
                 if self._files != files:
                     files = self._files
                     self._followed = await asyncio.to_thread(_read, files)
                     self._use()
                 elif await asyncio.to_thread(self._followed.poll):
                     self._use()
-            except Exception:  # an error of ours must not leave the next change unseen
-                _log.exception("the certificates could not be read again")
+            except Exception:  # keep watching after an unexpected error
+                _log.exception("failed to reload the certificate files")
 
 
 def _unraisable(unraisable: "sys.UnraisableHookArgs") -> None:
-    """Suppress the traceback that `ssl` writes for each server name with non-ASCII characters.
+    """Suppress the traceback that `ssl` prints for each SNI name with non-ASCII characters.
 
-    Such a client gets its TLS alert in any case.
+    The client still receives a TLS alert.
     """
     if not isinstance(unraisable.exc_value, UnicodeDecodeError):
         sys.__unraisablehook__(unraisable)

@@ -1,4 +1,4 @@
-"""The API's operations on the keys of zones, and the check of a zone (contract 8.8 to 8.10)."""
+"""API endpoints for DNSSEC keys and zone checks (contract 8.8 to 8.10)."""
 
 import asyncio
 import base64
@@ -38,7 +38,7 @@ from smartgw_dns.zones.edits import is_higher
 from smartgw_dns.zones.zone import Zone, text_of
 
 _FIRST_STEP: Final = 2.0
-"""Seconds that a response waits for the step that follows a request."""
+"""Seconds to wait for the first signing step before responding."""
 _NO_KEY: Final = "has a DS that matches no key of the zone"
 
 
@@ -47,29 +47,35 @@ class Forced(Model):
 
     force: Flag = Field(
         default="false",
-        description="`true` waits for neither the parent nor caches. Resolvers may fail.",
+        description=(
+            "If `true`, do not wait for the parent zone or for caches to expire. Validating "
+            "resolvers may fail."
+        ),
         examples=["false"],
     )
 
 
 class Unsigning(Forced):
-    """When signing ends."""
+    """Options for turning off DNSSEC."""
 
     when_safe: Flag = Field(
         default="false",
-        description="`true` asks the parent to remove the DS, and ends signing after that.",
+        description=(
+            "If `true`, ask the parent zone to remove the DS record, and stop signing once it is "
+            "gone."
+        ),
         examples=["true"],
     )
 
 
 _PATH = "/api/v3/dns/zones/{zone}/dnssec"
-_STATE = ResponseSpec(200, "The keys of the zone, and the next step.", SigningResource)
-_UNSAFE = ResponseSpec(409, "The step could make answers bogus.", models.Error)
-_AWAY = ResponseSpec(503, "The zones are not known, or cannot be changed now.", models.Error)
+_STATE = ResponseSpec(200, "The zone's keys and the next step.", SigningResource)
+_UNSAFE = ResponseSpec(409, "The operation could make DNSSEC validation fail.", models.Error)
+_AWAY = ResponseSpec(503, "Zones are still loading or cannot be changed right now.", models.Error)
 
 
 class DnssecApi(Endpoints, tag="zones"):
-    """Signing of zones."""
+    """Endpoints for signing and checking zones."""
 
     def __init__(self, writes: ZoneWrites, audit: Audit) -> None:
         self._writes = writes
@@ -77,9 +83,9 @@ class DnssecApi(Endpoints, tag="zones"):
 
     @endpoint("GET", _PATH, _STATE, _AWAY)
     async def read_signing(self, call: Call) -> Reply:
-        """The keys of a zone.
+        """Get a zone's DNSSEC status.
 
-        With the DS for the registrar. Private keys are never shown.
+        Includes the DS record for the registrar. Private keys are never returned.
         """
         return Reply(self._shown(origin_of(call)))
 
@@ -87,16 +93,18 @@ class DnssecApi(Endpoints, tag="zones"):
     async def sign_zone(self, call: Call) -> Reply:
         """Sign a zone.
 
-        Safe to repeat. `force` offers the DS at once, for a zone that no resolver has cached.
+        This operation is idempotent. `force` offers the DS record immediately, which is safe for a
+        zone that no resolver has cached.
         """
         origin, force = origin_of(call), is_set(call.query.force)
         return await self._take(call, "zone.sign", lambda dns: dns.keys.sign(origin, force=force))
 
     @endpoint("POST", f"{_PATH}/roll", _STATE, _UNSAFE, _AWAY, query=Forced)
     async def roll_zone_key(self, call: Call) -> Reply:
-        """Replace the key of a zone.
+        """Roll over a zone's key.
 
-        Both keys sign until the old DS has left all caches. During that, `force` drops the old key.
+        Both keys sign the zone until the old DS record has expired from all caches. During a
+        rollover, `force` removes the old key immediately.
         """
         origin, force = origin_of(call), is_set(call.query.force)
         return await self._take(call, "zone.roll", lambda dns: dns.keys.roll(origin, force=force))
@@ -105,12 +113,13 @@ class DnssecApi(Endpoints, tag="zones"):
     async def unsign_zone(self, call: Call) -> Reply:
         """Stop signing a zone.
 
-        409 `ds_present` until the DS has been away from the parent for its TTL.
+        Returns 409 `ds_present` until the DS record has been removed from the parent zone and its
+        TTL has passed.
         """
         origin, force = origin_of(call), is_set(call.query.force)
         when_safe = is_set(call.query.when_safe)
         if force and when_safe:
-            message = "force and when_safe exclude each other"
+            message = "force and when_safe cannot be used together"
             raise ApiError(400, "bad_parameter", message, parameter="force")
 
         def unsign(dns: Nameserver) -> Awaitable[None]:
@@ -135,7 +144,7 @@ class DnssecApi(Endpoints, tag="zones"):
                 )
 
         await self._writes.take_step(origin, attempt)
-        # The upkeep would take it a moment later. So the response can name the next date.
+        # Run the next step now instead of in the background, so the response can give its date.
         with contextlib.suppress(TimeoutError, Conflict, StateUnavailable, UnsafeStep):
             async with asyncio.timeout(_FIRST_STEP):
                 await self._writes.known().keys.step(origin)
@@ -144,13 +153,14 @@ class DnssecApi(Endpoints, tag="zones"):
     @endpoint(
         "GET",
         "/api/v3/dns/zones/{zone}/check",
-        ResponseSpec(200, "Their answers.", ZoneCheck),
+        ResponseSpec(200, "The results from each name server.", ZoneCheck),
         _AWAY,
     )
     async def check_zone(self, call: Call) -> Reply:
-        """Check a zone at its name servers.
+        """Check a zone's name servers.
 
-        Asks each name server for the serial, and each server of the parent for the DS.
+        Queries each name server for the zone's serial, and each parent name server for the DS
+        record.
         """
         origin, dns = origin_of(call), self._writes.known()
         zone, survey = self._zone(origin), dns.keys.survey
@@ -173,7 +183,7 @@ class DnssecApi(Endpoints, tag="zones"):
         ]
         problems = [f"{one['server']} {one['fault']}" for one in servers if one["fault"]]
         problems += [
-            f"{one['server']} of the parent {one['fault']}" for one in above if one["fault"]
+            f"parent server {one['server']} {one['fault']}" for one in above if one["fault"]
         ]
         problems += _own_problems(dns, now, parent_found=bool(parent))
         body = {"serial": zone.serial, "servers": servers, "parent": above, "problems": problems}
@@ -224,11 +234,11 @@ def _silence(said: DnsAnswer) -> str:
 
 
 def _serial_fault(said: DnsAnswer, before: Zone, after: Zone) -> str | None:
-    """Compare a server's serial with the versions in force before and after it was asked."""
+    """Compare a server's serial with the zone versions active before and after the query."""
     if said.serial is None:
         return _silence(said)
     if is_higher(said.serial, after.serial):
-        return "has a higher serial than ours"
+        return "has a higher serial than this gateway"
     return "is behind" if is_higher(before.serial, said.serial) else None
 
 
@@ -242,9 +252,9 @@ def _ds_fault(said: DnsAnswer, zone: Zone) -> str | None:
 
 def _own_problems(dns: Nameserver, zone: Zone, *, parent_found: bool) -> Iterator[str]:
     if fault := dns.zones.faults.get(zone.origin):
-        yield f"the zone is not in force as last written: {fault}"
+        yield f"the latest version of the zone could not be applied: {fault}"
     if isinstance(zone, SignedZone):
         if not parent_found:
-            yield "the name servers of the parent cannot be found; see domains.resolvers"
+            yield "cannot find the parent zone's name servers; check domains.resolvers"
         if zone.signing.is_overdue(dns.keys.wall()):
             yield "the signatures were not renewed in time; see smartgw status"

@@ -1,6 +1,6 @@
-"""The API models of zones, records, secondaries and DNSSEC (contract 8.6 to 8.10, 10.3).
+"""API models for zones, records, secondaries and DNSSEC (contract 8.6 to 8.10, 10.3).
 
-Errors name the invalid member or parameter.
+Validation errors identify the invalid field or parameter.
 """
 
 import base64
@@ -57,27 +57,34 @@ class TransferBrief(Model):
 
     kind: Literal["axfr", "ixfr"] = Field(examples=["ixfr"])
     serial: int = Field(examples=[1_800_000_000])
-    address: str = Field(examples=["198.51.100.53"], description="Of the client.")
+    address: str = Field(
+        examples=["198.51.100.53"], description="The IP address of the transfer client."
+    )
     age_seconds: float = Field(examples=[12.5])
 
 
 class ZoneAtSecondary(Model):
-    """What this gateway knows of a zone at a secondary."""
+    """A zone's replication status on one secondary, as seen by this gateway."""
 
-    name: str = Field(examples=["ns2"], description="The name of its key.")
+    name: str = Field(examples=["ns2"], description="The name of the secondary's TSIG key.")
     address: str = Field(examples=["198.51.100.53:53"])
-    serial: int | None = Field(examples=[1_800_000_000], description="Its last answer.")
-    behind_seconds: float | None = Field(
-        examples=[None], description="For how long it lacks a change; null if it has all."
+    serial: int | None = Field(
+        examples=[1_800_000_000], description="The last serial that the secondary reported."
     )
-    fault: str | None = Field(examples=[None], description="Why it is behind, if that is known.")
+    behind_seconds: float | None = Field(
+        examples=[None],
+        description=(
+            "Seconds since the oldest change that the secondary lacks, or null if it is up to date."
+        ),
+    )
+    fault: str | None = Field(examples=[None], description="Why the secondary is behind, if known.")
     last_transfer: TransferBrief | None = Field(
-        examples=[None], description="The last one with this key, from this gateway."
+        examples=[None], description="The last transfer from this gateway that used this key."
     )
 
 
 class SigningKey(Model):
-    """A key of a zone, in the forms that registrars ask for."""
+    """A zone's DNSSEC key, in the formats that registrars ask for."""
 
     key_tag: int = Field(examples=[55_648])
     algorithm: int = Field(examples=[13], description="13 is ECDSA P-256 with SHA-256.")
@@ -85,10 +92,15 @@ class SigningKey(Model):
     digest: str = Field(examples=[_DIGEST])
     flags: int = Field(examples=[257])
     public_key: str = Field(examples=[_KEY])
-    ds: str = Field(examples=[f"55648 13 2 {_DIGEST}"], description="The rdata of its DS.")
-    wanted: bool = Field(examples=[True], description="The parent should have this DS now.")
+    ds: str = Field(
+        examples=["The data of the key's DS record."], description="The rdata of its DS."
+    )
+    wanted: bool = Field(
+        examples=[True], description="Whether the parent zone should publish this DS record now."
+    )
     at_parent: AtParent = Field(
-        examples=["all"], description="How many of the parent's servers show this DS."
+        examples=["all"],
+        description="How many of the parent zone's name servers return this DS record.",
     )
 
 
@@ -97,17 +109,29 @@ class SigningResource(Model):
 
     zone: str = Field(examples=["example.net."])
     state: SigningState = Field(examples=["anchored"])
-    keys: list[SigningKey] = Field(description="One, or the old and the new one of a rollover.")
-    own_parent: bool = Field(examples=[False], description="The gateways set the DS themselves.")
-    renews_at: Time | None = Field(examples=[None], description="When signatures are renewed.")
-    expires_at: Time | None = Field(examples=[None], description="When the present ones end.")
+    keys: list[SigningKey] = Field(
+        description="The zone's key, or the old and new keys during a rollover."
+    )
+    own_parent: bool = Field(
+        examples=[False],
+        description=(
+            "Whether the gateways host the parent zone and manage the DS record automatically."
+        ),
+    )
+    renews_at: Time | None = Field(
+        examples=[None], description="When the signatures will be renewed."
+    )
+    expires_at: Time | None = Field(
+        examples=[None], description="When the current signatures expire."
+    )
     next: str | None = Field(
-        examples=["Nothing to do."], description="What happens next, or what you have to do."
+        examples=["Nothing to do."],
+        description="The next automatic step, or the action that you need to take.",
     )
 
 
 class ServerCheck(Model):
-    """The answer of a name server of a zone."""
+    """The check result for one of a zone's name servers."""
 
     server: str = Field(examples=["ns1.example.net"])
     serial: int | None = Field(examples=[1_800_000_000])
@@ -115,21 +139,27 @@ class ServerCheck(Model):
 
 
 class ParentCheck(Model):
-    """The answer of a name server of the parent zone."""
+    """The check result for one of the parent zone's name servers."""
 
     server: str = Field(examples=["a.gtld-servers.net"])
-    key_tags: list[int] = Field(examples=[[55_648]], description="Of its DS records.")
+    key_tags: list[int] = Field(
+        examples=[[55_648]], description="The key tags of the DS records that the server returned."
+    )
     fault: str | None = Field(examples=[None])
 
 
 class ZoneCheck(Model):
-    """What name servers say about a zone now."""
+    """The result of checking a zone's name servers."""
 
-    serial: int = Field(examples=[1_800_000_000], description="At this gateway.")
+    serial: int = Field(examples=[1_800_000_000], description="The zone's serial on this gateway.")
     dnssec: SigningResource
     servers: list[ServerCheck]
-    parent: list[ParentCheck] = Field(description="Empty if its servers cannot be found.")
-    problems: list[str] = Field(examples=[[]], description="Empty if all is well.")
+    parent: list[ParentCheck] = Field(
+        description=(
+            "The results from the parent zone's name servers. Empty if they cannot be found."
+        )
+    )
+    problems: list[str] = Field(examples=[[]], description="The problems found, if any.")
 
 
 MOST_RECORDS = 1_000
@@ -139,10 +169,10 @@ Name = Annotated[str, Field(min_length=1, max_length=1_100)]
 TypeName = Annotated[str, Field(min_length=1, max_length=20)]
 Seconds = Annotated[int, Field(ge=0, le=2_147_483_647)]
 Rdata = Annotated[str, Field(max_length=60_000)]
-_NAME_TEXT = "The owner, absolute: `www.example.com.`"
-_RDATA_TEXT = "The rdata of each record in presentation form, names absolute."
+_NAME_TEXT = "The fully qualified owner name, such as `www.example.com.`"
+_RDATA_TEXT = "The data of each record in presentation format, with fully qualified names."
 _SERVERS = ["ns1.example.com.", "ns2.example.com."]
-_ETAG_TEXT = "As in the field ETag, unquoted; of the whole zone."
+_ETAG_TEXT = "The ETag of the whole zone, without quotes."
 
 
 class DryRun(Model):
@@ -150,33 +180,35 @@ class DryRun(Model):
 
     dry_run: Flag = Field(
         default="false",
-        description="`true` stores nothing and tells what would change.",
+        description="If `true`, report what would change without storing anything.",
         examples=["true"],
     )
 
 
 class ZoneDeletion(DryRun):
-    """How to delete a zone."""
+    """Options for deleting a zone."""
 
     force: Flag = Field(
         default="false",
-        description="`true` deletes a signed zone even if resolvers may have its DS.",
+        description=(
+            "If `true`, delete a signed zone even if resolvers may have cached its DS record."
+        ),
         examples=["false"],
     )
 
 
 class ZoneExport(Model):
-    """What a master file contains."""
+    """Options for exporting a zone file."""
 
     signed: Flag = Field(
         default="false",
-        description="`true` adds the keys, signatures and NSEC records of a signed zone.",
+        description="If `true`, include the keys, signatures and NSEC records of a signed zone.",
         examples=["false"],
     )
 
 
 class ZoneBrief(StoredObject):
-    """A zone in a list."""
+    """A summary of a zone."""
 
     zone: str = Field(examples=["example.com."])
     serial: int = Field(ge=0, examples=[1_800_000_000])
@@ -198,24 +230,32 @@ class ZoneWrite(Model):
         min_length=1,
         max_length=16,
         examples=[_SERVERS],
-        description="Its name servers, absolute; the first is the SOA's.",
+        description=(
+            "The zone's name servers, fully qualified. The first is the primary in the SOA record."
+        ),
     )
     contact: Name | None = Field(
         default=None,
         examples=["hostmaster@example.com"],
-        description="Who is responsible; null: hostmaster at the zone.",
+        description=(
+            "The administrator's email address. Defaults to hostmaster at the zone's domain."
+        ),
     )
-    ttl: Seconds = Field(default=3_600, description="Of the SOA and of the name servers.")
-    refresh: Seconds = Field(default=7_200, description="For secondaries, as the next two.")
+    ttl: Seconds = Field(
+        default=3_600, description="The TTL of the SOA and NS records, in seconds."
+    )
+    refresh: Seconds = Field(
+        default=7_200, description="How often secondaries check for changes, in seconds."
+    )
     retry: Seconds = Field(default=900)
     expire: Seconds = Field(default=1_209_600)
     minimum: Seconds = Field(
-        default=300, description="For how long it may be kept that a name is not there."
+        default=300, description="How long resolvers may cache negative answers, in seconds."
     )
 
 
 class ZoneResource(ZoneBrief):
-    """A zone, as in force at this gateway."""
+    """A zone as this gateway currently serves it."""
 
     nameservers: list[str] = Field(examples=[_SERVERS])
     contact: str = Field(examples=["hostmaster.example.com."])
@@ -239,10 +279,12 @@ class RRsetsPage(Page):
     """Selects a page of a zone's record sets, in canonical order."""
 
     name: Name | None = Field(
-        default=None, description="Only those at this name.", examples=["www.example.com."]
+        default=None,
+        description="Return only record sets with this name.",
+        examples=["www.example.com."],
     )
     type: TypeName | None = Field(
-        default=None, description="Only those of this type.", examples=["A"]
+        default=None, description="Return only record sets of this type.", examples=["A"]
     )
 
 
@@ -256,7 +298,7 @@ class RRsets(Model):
 
 
 class RRsetWrite(Model):
-    """The records of one type at a name. They replace the present ones."""
+    """The records that replace an existing record set."""
 
     ttl: Seconds = Field(examples=[300])
     rdata: list[Rdata] = Field(
@@ -265,12 +307,14 @@ class RRsetWrite(Model):
 
 
 class RRsetChange(Model):
-    """One record set. It is deleted if `rdata` is null."""
+    """A change to one record set. A null `rdata` deletes the record set."""
 
     name: Name = Field(examples=["www.example.com."], description=_NAME_TEXT)
     type: TypeName = Field(examples=["A"])
     ttl: Seconds | None = Field(
-        default=None, examples=[300], description="Seconds; needed with `rdata`."
+        default=None,
+        examples=[300],
+        description="The TTL in seconds. Required when `rdata` is set.",
     )
     rdata: Annotated[list[Rdata], Field(min_length=1, max_length=MOST_RECORDS)] | None = Field(
         examples=[["192.0.2.10"]], description=_RDATA_TEXT
@@ -278,13 +322,13 @@ class RRsetChange(Model):
 
 
 class Changes(Model):
-    """Changes to a zone that are applied together or not at all."""
+    """A list of changes that are applied to a zone atomically."""
 
     changes: list[RRsetChange] = Field(min_length=1, max_length=MOST_CHANGES)
 
 
 class AppWildcards(Model):
-    """The addresses of the gateways, for the hostnames of apps below all base domains."""
+    """The gateway addresses that app hostnames under every base domain resolve to."""
 
     addresses: list[Annotated[str, Field(max_length=45)]] = Field(
         min_length=1,
@@ -292,34 +336,39 @@ class AppWildcards(Model):
         examples=[["192.0.2.10", "2001:db8::10"]],
         description="IPv4 and IPv6 addresses of the gateways.",
     )
-    ttl: Seconds = Field(default=300, description="Of these records.")
+    ttl: Seconds = Field(default=300, description="The TTL of the wildcard records, in seconds.")
     nameservers: Annotated[list[Name], Field(min_length=1, max_length=16)] | None = Field(
         default=None,
         examples=[_SERVERS],
-        description="Name servers of zones that are made for it; null: `ns.` and the base domain, "
-        "at the same addresses. A zone that has a base domain already keeps its own.",
+        description=(
+            "The name servers for any zone that has to be created. Defaults to `ns.` plus the "
+            "base domain, at the same addresses. Existing zones keep their name servers."
+        ),
     )
 
 
 class AnswerBrief(Model):
-    """The answer to one question."""
+    """The answer to one DNS query."""
 
     status: str = Field(examples=["NOERROR"])
     records: list[str] = Field(examples=[["www.example.com. 300 A 192.0.2.10"]])
 
 
 class AnswerChange(Model):
-    """A question whose answer a change affects."""
+    """A DNS query whose answer is affected by a change."""
 
     name: str = Field(
-        examples=["www.example.com."], description="`*.x` stands for all names that do not exist."
+        examples=["www.example.com."],
+        description="The query name. `*.x` stands for all nonexistent names under `x`.",
     )
     type: str = Field(examples=["A"])
     effect: Effect | None = Field(
-        examples=[None], description="Why it changes; null where the write sets it."
+        examples=[None],
+        description="Why the answer changes, or null if the request sets it directly.",
     )
     by: str | None = Field(
-        examples=[None], description="The wildcard, cut, DNAME or zone that it is due to."
+        examples=[None],
+        description="The wildcard, delegation, DNAME or zone that causes the change.",
     )
     message: str = Field(examples=["www.example.com. A is what the write sets"])
     before: AnswerBrief
@@ -335,25 +384,31 @@ class ZoneAdvice(Model):
 
 
 class ZoneWriteResult(Model):
-    """The effects of a change on the answers for this name and for others."""
+    """The effects of a change on DNS answers, including those for other names."""
 
     zone: str = Field(examples=["example.com."])
     serial: int | None = Field(
-        examples=[1_800_000_001], description="After the write; null where the zone is gone."
+        examples=[1_800_000_001],
+        description="The serial after the change, or null if the zone was deleted.",
     )
     records: int = Field(examples=[43])
     etag: str | None = Field(
-        examples=["6-18f0a1b2c4e"], description="After the write; null where nothing is stored."
+        examples=["6-18f0a1b2c4e"],
+        description="The ETag after the change, or null if no zone is stored.",
     )
     dry_run: bool = Field(examples=[False])
-    changed: bool = Field(examples=[True], description="False: it was so already.")
-    own: list[AnswerChange] = Field(description="Answers that the write sets.")
-    others: list[AnswerChange] = Field(
-        examples=[[]], description="Answers of other names, or of other types at its names."
+    changed: bool = Field(
+        examples=[True], description="False if the zone already had the requested content."
     )
-    complete: bool = Field(examples=[True], description="False: there are more than are listed.")
+    own: list[AnswerChange] = Field(description="The answers that the request changes directly.")
+    others: list[AnswerChange] = Field(
+        examples=[[]], description="Answers for other names or types that change as a side effect."
+    )
+    complete: bool = Field(
+        examples=[True], description="False if the lists of changed answers were truncated."
+    )
     advice: list[ZoneAdvice] = Field(
-        default=[], examples=[[]], description="After an import, at most a hundred."
+        default=[], examples=[[]], description="Up to 100 warnings about an imported zone."
     )
 
 
@@ -373,11 +428,11 @@ Place = tuple[tuple[bytes, ...], int]
 """The position of a record set in canonical order: name, then type."""
 
 
-# ---- what a caller wrote ----
+# ---- request parsing ----
 
 
 def origin_of(call: Call) -> bytes:
-    """Return the key of the zone that the path names. Raises ApiError."""
+    """Return the zone origin from the request path, in wire format. Raises ApiError."""
     return parameter(read_name, absolute(call.path["zone"]), "zone").lower()
 
 
@@ -388,7 +443,7 @@ def place_of(call: Call) -> tuple[bytes, int]:
 
 
 def servers_of(names: Iterable[str]) -> list[bytes]:
-    """Return the name servers in the body. Raises BadBody."""
+    """Parse the name servers in a request body. Raises BadBody."""
     faults, found = Faults(), []
     for number, name in enumerate(names):
         with faults:
@@ -405,7 +460,7 @@ def _read(read: Callable[[str], T], text: str, pointer: str) -> T:
 
 
 def change_of(wanted: RRsetChange, pointer: str) -> Change:
-    """Return one change of a list. Raises BadBody."""
+    """Parse one entry in a list of changes. Raises BadBody."""
     if wanted.rdata is None:
         faults = Faults()
         with faults:
@@ -416,7 +471,7 @@ def change_of(wanted: RRsetChange, pointer: str) -> Change:
         return Change(owner, rdtype, rrset=None)
     if wanted.ttl is None:
         others = _each_fault(wanted.name, wanted.type, wanted.rdata, pointer)
-        raise BadBody((f"{pointer}/ttl", "needed with rdata"), *others)
+        raise BadBody((f"{pointer}/ttl", "is required when rdata is set"), *others)
     return rrset_of(wanted.name, wanted.type, wanted.ttl, wanted.rdata, pointer)
 
 
@@ -430,7 +485,7 @@ def rrset_of(name: str, rdtype: str, ttl: int, rdata: Sequence[str], pointer: st
 
 
 def _each_fault(name: str, rdtype: str, rdata: Sequence[str], pointer: str) -> list[Fault]:
-    """Return the faults of a record set, one for each invalid record."""
+    """Return all validation errors in a record set, including one per invalid record."""
     found: list[Fault] = []
 
     def look(read: Callable[[str], object], text: str, where: str) -> None:
@@ -450,10 +505,7 @@ def _each_fault(name: str, rdtype: str, rdata: Sequence[str], pointer: str) -> l
 
 
 def contact_of(text: str | None, origin: bytes) -> bytes:
-    """Return the contact in a zone's SOA as a domain name (RFC 1035 8).
-
-    `text` is an email address or already a domain name.
-    """
+    """Convert an email address or domain name to the SOA contact format (RFC 1035 8)."""
     if text is None:
         return b"\x0ahostmaster" + origin if len(origin) + 11 <= LONGEST else origin
     local, at, domain = text.rpartition("@")
@@ -483,11 +535,11 @@ def is_dry(call: Call) -> bool:
 
 
 def is_set(flag: str) -> bool:
-    """Return whether a flag of a query is true."""
+    """Return whether a query flag is true."""
     return flag in ("1", "true")
 
 
-# ---- what a zone becomes ----
+# ---- building zones ----
 
 
 def apex(
@@ -508,9 +560,9 @@ def apex(
 
 
 def zone_of_file(text: str, origin: bytes, present: Zone | None) -> tuple[Zone, list[Finding]]:
-    """Parse a master file. Return the zone and warnings. Raises ApiError.
+    """Parse a zone file, and return the zone with any warnings. Raises ApiError.
 
-    `present` is the zone that it replaces.
+    `current` is the zone that the file replaces, if any.
     """
     try:
         zone = provider_files.read(text, origin, present)
@@ -528,9 +580,9 @@ def zone_of_file(text: str, origin: bytes, present: Zone | None) -> tuple[Zone, 
 
 
 def following(before: Zone, wanted: Zone) -> Zone:
-    """Return the new version of a zone with a higher serial: its own, or the next one.
+    """Return the new version of a zone, raising its serial if it is not already higher.
 
-    Return the old version if nothing else changes.
+    If neither the serial nor the records have changed, the old version is returned.
     """
     if is_higher(wanted.serial, before.serial):
         return wanted
@@ -540,15 +592,15 @@ def following(before: Zone, wanted: Zone) -> Zone:
 
 
 def master_file(zone: Zone) -> bytes:
-    """Return a zone as a master file."""
+    """Serialize a zone in master file format."""
     return "".join(master.write(zone)).encode()
 
 
-# ---- what is shown ----
+# ---- responses ----
 
 
 def brief(version: Version, dns: Nameserver) -> dict[str, Any]:
-    """Return a zone for a list."""
+    """Return a zone's summary for list responses."""
     zone = version.zone
     return {
         "zone": text_of(zone.origin),
@@ -562,7 +614,7 @@ def brief(version: Version, dns: Nameserver) -> dict[str, Any]:
 
 
 def zone_json(version: Version, dns: Nameserver) -> dict[str, Any]:
-    """Return a zone with all its properties."""
+    """Return a zone's full JSON representation."""
     apex = version.zone.apex
     soa, servers = apex.get(SOA), apex.get(NS)
     assert soa is not None
@@ -619,7 +671,7 @@ def page_of(
 
 
 def cursor_of(owner: bytes, rrset: RRset) -> str:
-    """Return the cursor of the page after a record set."""
+    """Return the cursor for the page that starts after this record set."""
     name = base64.b32hexencode(owner.lower()).decode().rstrip("=").lower()
     return f"{name}.{rrset.rdtype}"
 
@@ -632,10 +684,10 @@ def place_behind(text: str) -> Place | None:
     try:
         key = base64.b32hexdecode(name.upper() + "=" * (-len(name) % 8))
         if not (rdtype.isdigit() and key.endswith(ROOT) and within(key, ROOT)):
-            raise ValueError("no place in a zone")
+            raise ValueError("not a position in a zone")
         return order(key), int(rdtype)
     except (ValueError, IndexError):
-        message = "cursor is none that a page of these records has given"
+        message = "cursor is invalid; use the next_cursor from the previous page"
         raise ApiError(400, "bad_parameter", message, parameter="cursor") from None
 
 
@@ -646,7 +698,7 @@ def subject_of(owner: bytes, rdtype: int) -> dict[str, str]:
 
 def unknown_zone(origin: bytes) -> ApiError:
     """Return the error for an unknown zone."""
-    return ApiError(404, "unknown_zone", f"no zone {text_of(origin)} is there")
+    return ApiError(404, "unknown_zone", f"zone {text_of(origin)} does not exist")
 
 
 def unknown_rrset(owner: bytes, rdtype: int) -> ApiError:

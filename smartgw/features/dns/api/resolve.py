@@ -1,6 +1,6 @@
-"""The API's DNS queries over HTTP, for sessions and services (contract 8.1, 8.2, 8.5).
+"""DNS queries over HTTP for sessions and services (contract 8.1, 8.2, 8.5).
 
-Everyone gets answers from the gateway's zones. For other names, services also get answers from the
+All callers get answers from the gateway's zones. Services can also resolve other names through the
 configured resolvers.
 """
 
@@ -34,8 +34,8 @@ from smartgw_dns.zones.records import RecordRefused, absolute, read_name, read_q
 
 MOST_QUERIES = 10
 Text = Annotated[str, Field(min_length=1, max_length=1_100)]
-_NAME_TEXT = "A domain name in presentation form, absolute with or without the last dot."
-_TYPE_TEXT = "A type: `A`, `TXT`, `TYPE65280`, or its number."
+_NAME_TEXT = "A fully qualified domain name. The trailing dot is optional."
+_TYPE_TEXT = "A record type such as `A`, `TXT` or `TYPE65280`, or its number."
 Flag = Literal["0", "1", "true", "false"]
 
 
@@ -53,11 +53,13 @@ class ResolveQuery(DnsQuestion):
 
     do: Flag = Field(
         default="0",
-        description="Taken, as others take it; our zones are not signed.",
+        description="Accepted for compatibility with other DNS over HTTPS APIs, and ignored.",
         examples=["0"],
     )
     cd: Flag = Field(
-        default="0", description="Taken, as others take it; nothing is verified.", examples=["0"]
+        default="0",
+        description="Accepted for compatibility and ignored, because answers are not validated.",
+        examples=["0"],
     )
 
 
@@ -91,10 +93,10 @@ class DohAnswer(Model):
     """An answer in the JSON format of Google's and Cloudflare's DNS over HTTPS."""
 
     Status: int = Field(ge=0, le=4_095, description="The response code.", examples=[0])
-    AA: bool = Field(description="It is of a zone of ours.", examples=[True])
+    AA: bool = Field(description="Whether the answer is authoritative.", examples=[True])
     TC: bool = Field(examples=[False])
     RD: bool = Field(examples=[True])
-    RA: bool = Field(description="Recursion is there for whoever asks.", examples=[False])
+    RA: bool = Field(description="Whether recursion is available to this caller.", examples=[False])
     AD: bool = Field(examples=[False])
     CD: bool = Field(examples=[False])
     Question: list[DohQuestion]
@@ -121,10 +123,13 @@ class WireQuery(Model):
 WIRE = "application/dns-message"
 _MOST_WIRE = 65_535
 _RA = 0x80
-_AWAY = ResponseSpec(503, "Zones or counters are not known now; nothing was charged.", Error)
+_AWAY = ResponseSpec(
+    503, "Zones or rate limit counters are unavailable. The query was not charged.", Error
+)
 _TEXT = (
-    "From our own zones only, for signed-in sessions and for services; others are refused inside "
-    "the answer (`Status` 5), unless a service asks and the operator has named resolvers."
+    "Signed-in sessions and services can query the zones that the gateway hosts. Queries for "
+    "other names return REFUSED (`Status` 5), unless the caller is a service and the operator "
+    "has configured resolvers."
 )
 
 
@@ -138,14 +143,14 @@ class Resolve(Endpoints, tag="dns"):
     @endpoint(
         "GET",
         "/api/v3/dns/resolve",
-        ResponseSpec(200, "The answer, whatever its response code.", DohAnswer),
+        ResponseSpec(200, "The DNS answer, regardless of its response code.", DohAnswer),
         _AWAY,
         description=f"{_TEXT} Costs one query.",
         access=Access.SIGNED_IN,
         metered=True,
     )
     async def resolve(self, call: Call, query: ResolveQuery) -> Reply:
-        """Answer a question about DNS."""
+        """Resolve a DNS name."""
         qname, rdtype = _question(query, parameters=True)
         dns, forwarder = await self._paid(call, 1)
         shown = await _answer(dns, forwarder, qname, rdtype)
@@ -156,13 +161,15 @@ class Resolve(Endpoints, tag="dns"):
         "/api/v3/dns/resolve/batch",
         ResponseSpec(200, "The answers, in the order of the questions.", DohAnswers),
         _AWAY,
-        description=f"{_TEXT} Costs as many queries as it has, all or nothing.",
+        description=(
+            f"{_TEXT} Each question costs one query, and the batch is charged in full or rejected."
+        ),
         access=Access.SIGNED_IN,
         metered=True,
         stateless=True,
     )
     async def resolve_batch(self, call: Call, body: Batch) -> Reply:
-        """Answer up to ten questions about DNS."""
+        """Resolve up to ten DNS names."""
         faults, questions = Faults(), []
         for number, query in enumerate(body.queries):
             with faults:
@@ -175,7 +182,7 @@ class Resolve(Endpoints, tag="dns"):
     @endpoint(
         "GET",
         "/dns-query",
-        ResponseSpec(200, "The message that answers it."),
+        ResponseSpec(200, "The DNS response message."),
         _AWAY,
         description=f"RFC 8484. {_TEXT} Costs one query.",
         access=Access.SIGNED_IN,
@@ -183,18 +190,18 @@ class Resolve(Endpoints, tag="dns"):
         metered=True,
     )
     async def dns_query_get(self, call: Call, query: WireQuery) -> web.Response:
-        """Answer a DNS message in the address."""
+        """Answer a DNS message sent in the URL."""
         try:
             packet = base64.b64decode(query.dns + "=" * (-len(query.dns) % 4), "-_", validate=True)
         except binascii.Error:
-            message = "dns is not base64url without padding"
+            message = "the dns parameter must be base64url without padding"
             raise ApiError(400, "bad_parameter", message, parameter="dns") from None
         return await self._wire(call, packet)
 
     @endpoint(
         "POST",
         "/dns-query",
-        ResponseSpec(200, "The message that answers it."),
+        ResponseSpec(200, "The DNS response message."),
         _AWAY,
         description=f"RFC 8484. {_TEXT} Costs one query.",
         access=Access.SIGNED_IN,
@@ -205,13 +212,13 @@ class Resolve(Endpoints, tag="dns"):
         stateless=True,
     )
     async def dns_query_post(self, call: Call) -> web.Response:
-        """Answer a DNS message."""
+        """Answer a DNS message sent in the request body."""
         return await self._wire(call, call.body)
 
     async def _wire(self, call: Call, packet: bytes) -> web.Response:
         query = read(packet)
         if query is None or len(packet) > _MOST_WIRE:
-            raise ApiError(400, "bad_query", "what was sent is no DNS query")
+            raise ApiError(400, "bad_query", "the request does not contain a valid DNS query")
         dns, forwarder = await self._paid(call, 1)
         made = None
         plain = not query.error and query.qname and query.qclass == IN
@@ -226,16 +233,15 @@ class Resolve(Endpoints, tag="dns"):
         return web.Response(body=made, content_type=WIRE, headers=fields)
 
     async def _paid(self, call: Call, queries: int) -> tuple[Nameserver, Forwarder | None]:
-        """Charge the caller.
+        """Charge the caller, and return the DNS server and the forwarder it may use, if any.
 
-        Return the DNS server, and the resolver that this caller may use, if any.
-
-        Raises ApiError.
+        Raises:
+            ApiError: Zones are still loading, or the caller is over its limit.
         """
         dns, caller = self._dns(), call.caller
-        assert caller is not None, "only who is known is answered"
+        assert caller is not None, "the caller must be authenticated"
         if not dns.known:
-            message = "the zones are not known yet"
+            message = "DNS zones are still loading; try again shortly"
             raise ApiError(503, "zones_unavailable", message, fields={"Retry-After": "1"})
         await self._metering.charge(call.request, caller, queries)
         dns.resolved[caller.role] += queries
@@ -253,17 +259,14 @@ async def _answer(
 
 
 def _is_foreign(dns: Nameserver, qname: bytes, rdtype: int) -> bool:
-    """Return whether a question may be forwarded.
-
-    Questions about the gateway's own names never are.
-    """
+    """Return whether a query may be forwarded. Queries for hosted zones never are."""
     return rdtype not in NOT_ASKED and dns.zones.catalog.find(qname.lower(), rdtype) is None
 
 
 def _question(
     asked: DnsQuestion, *, pointer: str = "", parameters: bool = False
 ) -> tuple[bytes, int]:
-    """Return name and type of a question. Raises ApiError, which names the invalid part."""
+    """Parse a question's name and type. Raises an ApiError that identifies the invalid one."""
     try:
         return read_name(absolute(asked.name)), read_question_type(asked.type)
     except RecordRefused as error:
@@ -273,9 +276,7 @@ def _question(
 
 
 def _cached(seconds: Iterable[int | None]) -> dict[str, str]:
-    """Return the field that allows only the client to cache a response, for this time (RFC 8484
-    5.1).
-    """
+    """Return headers that allow private caching for the lowest of these TTLs (RFC 8484 5.1)."""
     found = list(seconds)
     known = [each for each in found if each is not None]
     if len(known) < len(found):

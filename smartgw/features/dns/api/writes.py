@@ -1,7 +1,7 @@
-"""The steps that all changes of zones share (contract 8.6, 10.3).
+"""The steps shared by all zone changes (contract 8.6, 10.3).
 
-A change is stored as a whole, and the response lists its effects on answers. Otherwise it is
-refused with 400, 409, 412 or 503.
+A change is stored atomically, and the response lists its effects on DNS answers. A change that
+cannot be stored is rejected with 400, 409, 412 or 503.
 """
 
 import asyncio
@@ -57,19 +57,19 @@ T = TypeVar("T")
 LARGE: Final = 2_000
 """Zones with more records are processed in a thread."""
 _MANY: Final = 50
-"""With more changed answers, the response is created in a thread. Each takes 100 us."""
+"""Above this many changed answers (100 us each), the response is built in a thread."""
 _LONG: Final = 20_000
-"""The same limit in bytes of rdata. 1,000 take a millisecond."""
+"""The same threshold in bytes of rdata, which take about 1 ms per 1,000 bytes."""
 _NOTED: Final = 10
-"""Changed answers of the written names, and of others, in the audit log."""
+"""The maximum number of direct and of indirect answer changes in an audit log entry."""
 _ATTEMPTS: Final = 6
 _CATCH_UP: Final = 2.0
 """Seconds to wait for a concurrent change before the next attempt."""
 _TURN: Final = 5.0
 """Maximum time that a write waits for earlier writes to the same zone."""
 _NOTHING: Final = Differences((), (), complete=True)
-_CONTENDED: Final = "others changed the zone at the same time, again and again; nothing is stored"
-_UNKNOWN: Final = "the zones are not known yet, for the bus has not been there"
+_CONTENDED: Final = "the zone kept changing concurrently, so nothing was stored; try again"
+_UNKNOWN: Final = "DNS zones are not loaded yet because NATS has not been reachable"
 
 
 @dataclass(frozen=True, slots=True)
@@ -120,10 +120,10 @@ class _Attempt:
     """A change, planned against one version of its zone.
 
     Attributes:
-        over: The stored head if it is not that of `before`.
-        large: Work on the zone runs in a thread.
-        ends_signing: The plan deletes a signed zone. Set by the check.
-        effects: The answers that change. Set by the check.
+        over: The stored head, if it differs from the head of `before`.
+        large: Whether work on the zone runs in a thread.
+        ends_signing: Whether the plan deletes a signed zone. Set by `_check`.
+        effects: The answers that change. Set by `_check`.
     """
 
     change: ZoneChange
@@ -137,7 +137,7 @@ class _Attempt:
 
 
 class ZoneWrites:
-    """Applies changes. `dns` returns the DNS server with the present zones."""
+    """Applies zone changes. `dns` returns the current DNS server."""
 
     def __init__(self, dns: Callable[[], Nameserver], audit: Audit) -> None:
         self._dns = dns
@@ -150,7 +150,7 @@ class ZoneWrites:
         if dns.store is None:
             raise no_state()
         if not dns.known:
-            raise unavailable(f"{_UNKNOWN}; ask again")
+            raise unavailable(f"{_UNKNOWN}; try again")
         return dns
 
     def _writable(self) -> Nameserver:
@@ -174,7 +174,7 @@ class ZoneWrites:
                 with contextlib.suppress(Conflict):
                     return await self._commit(call, attempt)
                 if match is not None or none_match is not None:
-                    message = "somebody else changed the zone at this moment; read it again"
+                    message = "the zone was changed concurrently; read it again and retry"
                     raise ApiError(412, "precondition_failed", message)
             raise ApiError(409, "conflict", _CONTENDED)
 
@@ -217,7 +217,7 @@ class ZoneWrites:
         return await self._work(attempt.large, _reply, attempt, after, status)
 
     async def take_step(self, origin: bytes, step: Callable[[Nameserver], Awaitable[None]]) -> None:
-        """Change the keys of a zone, again after a conflict. Raises ApiError."""
+        """Run a DNSSEC key operation, retrying after conflicts. Raises ApiError."""
         async with self._turn(origin):
             for _ in range(_ATTEMPTS):
                 dns = self._writable()
@@ -232,13 +232,19 @@ class ZoneWrites:
         return store is not None and head_key(origin) in store.durable.desired.records
 
     def explained(self, error: ApiError, origin: bytes) -> ApiError:
-        """Return the error. For a zone with an unreadable record, add the remedy."""
+        """Return the error, adding a suggested fix if the zone's stored record is unreadable."""
         dns = self._dns()
         fault = dns.zones.faults.get(origin)
         if fault is None or dns.store is None or error.reason != "unknown_zone":
             return error
         newer = is_newer(dns.store.durable.desired.records.get(head_key(origin)))
-        remedy = "upgrade this gateway" if newer else "import it anew, or delete it"
+        remedy = (
+            "upgrade this gateway"
+            if newer
+            else "upgrade this gateway"
+            if newer
+            else "import the zone again, or delete it"
+        )
         return error.saying(f"{error.message}: {fault}; {remedy}")
 
     @contextlib.asynccontextmanager
@@ -278,12 +284,12 @@ class ZoneWrites:
                 await dns.zones.reach(origin, store.durable.desired.revision)
         except TimeoutError:
             raise not_stored(
-                StateUnavailable("the zone as it is now is still being made")
+                StateUnavailable("the latest version of the zone is still being built")
             ) from None
         return dns.zones.version(origin)
 
     async def _work(self, large: bool, work: Callable[P, T], *args: P.args, **kw: P.kwargs) -> T:
-        """Run long work in a thread. An invalid zone becomes an ApiError."""
+        """Run `work`, in a thread if it is `large`, and convert zone errors to ApiError."""
         with _refusals():
             if large:
                 return await self._dns().aside.run(work, *args, **kw)
@@ -291,7 +297,7 @@ class ZoneWrites:
 
 
 async def _look(store: ZoneStore, *, dry_run: bool) -> None:
-    """Wait until earlier writes of other gateways are known. A dry run does not wait."""
+    """Catch up with other gateways' writes. A dry run proceeds even if NATS is unavailable."""
     try:
         await store.durable.look()
     except StateUnavailable as error:
@@ -301,7 +307,7 @@ async def _look(store: ZoneStore, *, dry_run: bool) -> None:
 
 @contextlib.contextmanager
 def _refusals() -> Iterator[None]:
-    """Convert the reasons why a change is not stored to ApiError."""
+    """Convert exceptions that reject a change into ApiError."""
     try:
         yield
     except EditRefused as error:
@@ -329,12 +335,12 @@ def _check_signed(catalog: Catalog, attempt: _Attempt) -> None:
 
 def edited(before: Version | None, changes: Sequence[Change]) -> Plan:
     """Return the plan for these changes. Raises EditRefused."""
-    assert before is not None, "a zone that is there is edited"
+    assert before is not None, "only an existing zone can be edited"
     return Plan(edit(before.zone, changes), changes)
 
 
 def _is_large(before: Version | None, after: Zone | None) -> bool:
-    # Parts has a zone of many octets, also in few records.
+    # A zone that is split into parts is large in bytes, even if it has few records.
     if before is not None and (before.contents or before.zone.records > LARGE):
         return True
     return after is not None and after.records > LARGE
@@ -346,10 +352,11 @@ def _is_long(told: Differences) -> bool:
 
 
 def _replaced(dns: Nameserver, origin: bytes, *, whole: bool) -> Stored | Skipped | None:
-    """Return the stored head of a zone whose last version is not in force, else None.
+    """Return the stored head of a zone whose latest version failed to apply, or None.
 
-    Raises ApiError if a newer version of the gateway wrote a part of it, or if the change does not
-    replace the `whole` zone.
+    Raises:
+        ApiError: A newer gateway version wrote part of the zone, or the change does not replace
+            the entire zone.
     """
     if origin not in dns.zones.faults or dns.store is None:
         return None
@@ -362,8 +369,8 @@ def _replaced(dns: Nameserver, origin: bytes, *, whole: bool) -> Stored | Skippe
     if isinstance(found, Stored) and not whole:
         fault = dns.zones.faults[origin]
         raise unavailable(
-            f"the zone is not in force as it was last written ({fault}); nothing is stored: import "
-            "it as a whole, or delete it"
+            f"the latest version of the zone could not be applied ({fault}), so nothing was "
+            "stored; import the whole zone again, or delete it"
         )
     return found
 
@@ -376,7 +383,7 @@ async def _store(attempt: _Attempt) -> Version | None:
         await attempt.dns.keys.set_ds(attempt.change.origin, None)
     if plan.zone is None:
         found = attempt.over or (None if before is None else before.head)
-        assert found is not None, "what is deleted is there"
+        assert found is not None, "the zone to delete must exist"
         await store.delete(attempt.change.origin, found)
         return None
     touched: Collection[bytes] | None = None
@@ -390,7 +397,7 @@ def _compared(catalog: Catalog, attempt: _Attempt) -> Differences:
     """Return the answers that a plan changes."""
     before, plan = attempt.before, attempt.plan
     if before is None and plan.zone is None:
-        # What answers it had, nobody can read.
+        # The deleted zone was unreadable, so its previous answers are unknown.
         return Differences((), (), complete=False)
     if before is None or plan.zone is None:
         return compare_whole(catalog, None if before is None else before.zone, plan.zone)
@@ -401,7 +408,7 @@ def _compared(catalog: Catalog, attempt: _Attempt) -> Differences:
 
 
 def _reply(attempt: _Attempt, now: Version | None, status: int = 200) -> Reply:
-    """Create the response. `now` is the zone in force after the change or the dry run."""
+    """Build the response. `current` is the active version after the change or dry run."""
     etag = None if now is None else etag_of(now.head)
     zone, told = attempt.plan.zone, attempt.effects
     own, others = differences_json(told.own), differences_json(told.others)
@@ -426,7 +433,7 @@ def _reply(attempt: _Attempt, now: Version | None, status: int = 200) -> Reply:
 def _states(
     before: Version | None, after: Version | None, told: Differences
 ) -> tuple[dict[str, Any] | None, dict[str, Any] | None]:
-    """Return what the audit log says of both versions, with the first answers that differ."""
+    """Summarize both versions for the audit log, with the first answers that differ."""
     changed = differences_json((*told.own[:_NOTED], *told.others[:_NOTED]))
     answers = {
         when: {f"{one['name']} {one['type']}": one[when]["records"] for one in changed}
@@ -451,7 +458,15 @@ def _check_conditions(
 ) -> None:
     etag = None if now is None else etag_of(now.head)
     if not holds(match, if_none_match=None, current=etag):
-        shown = "does not exist" if etag is None else f"is at {etag}"
+        shown = (
+            "does not exist"
+            if etag is None
+            else f"has the ETag {etag}"
+            if etag is None
+            else f"is at {etag}"
+        )
         raise ApiError(412, "precondition_failed", f"the zone {shown}; read it again")
     if not holds(if_match=None, if_none_match=none_match, current=etag if there else None):
-        raise ApiError(412, "precondition_failed", "it is there already; read it again")
+        raise ApiError(
+            412, "precondition_failed", "the zone or record set already exists; read it again"
+        )

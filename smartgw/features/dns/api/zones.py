@@ -1,4 +1,4 @@
-"""The API's operations on DNS zones and their records (8.6)."""
+"""API endpoints for DNS zones and their records (contract 8.6)."""
 
 import heapq
 import time
@@ -59,40 +59,45 @@ from smartgw_dns.zones.zone import SOA, RRset, Zone, text_of, type_text
 
 MASTER = "text/dns"
 MOST_FILE = 32 << 20
-"""Maximum size of a master file in bytes, for some 600,000 records."""
+"""Maximum size of a zone file in bytes, enough for about 600,000 records."""
 
 _AWAY = ResponseSpec(
-    503, "The zones are not known, or the change cannot be stored now.", models.Error
+    503, "Zones are still loading, or the change cannot be stored right now.", models.Error
 )
 _CLASH = ResponseSpec(
-    409, "A rule of zones forbids it, or others changed it at once.", models.Error
+    409, "The change violates a zone rule or conflicts with a concurrent change.", models.Error
 )
 _DONE = ResponseSpec(
-    200, "What it changes; stored, unless it is a dry run.", zone_forms.ZoneWriteResult
+    200,
+    "The effects of the change, which was stored unless this was a dry run.",
+    zone_forms.ZoneWriteResult,
 )
 _RULES = (
-    " The answer names every answer that changes, those of other names too, which a wildcard no "
-    "longer answers for, or which a delegation hides. In force at every gateway within two seconds."
+    " The response lists every DNS answer that changes, including answers for other names that a "
+    "wildcard no longer covers or that a delegation hides. The change is applied on every "
+    "gateway within two seconds."
 )
 
 
 _PROOFS = bytes((len(PROOF_LABEL),)) + PROOF_LABEL.encode()
 _LARGE_TEXT = 20_000
-"""More bytes of rdata are converted to text in a thread."""
+"""Above this many bytes, rdata is converted to text in a thread."""
 _LARGE_FILE = 5_000
-"""Larger master files are parsed in a thread. This is the size of some 100 records, which take up
-to 350 us each."""
+"""Zone files above this size are parsed in a thread. It corresponds to about 100 records, which
+take up to 350 us each.
+"""
 _LARGE_WRITE = 500
-"""If the changed names have more bytes, the change is processed in a thread. Each label may be a
-name whose answer changes, and comparing a hundred takes 50 ms."""
+"""Changes whose names exceed this many bytes are processed in a thread. Each label can add a
+changed answer, and comparing 100 answers takes 50 ms.
+"""
 
 
 class ZonesApi(Endpoints, tag="zones"):
-    """Zones and their records.
+    """Endpoints for zones and their records.
 
     Args:
-        dns: returns the DNS server with the present zones.
-        base_domains: returns the domains below which apps have their hostnames.
+        dns: Returns the current DNS server.
+        base_domains: Returns the parent domains of app hostnames.
     """
 
     def __init__(
@@ -114,9 +119,9 @@ class ZonesApi(Endpoints, tag="zones"):
         _AWAY,
     )
     async def list_zones(self, call: Call, query: models.Page) -> Reply:
-        """Zones.
+        """List zones.
 
-        By name.
+        Zones are sorted by name.
         """
         dns = self._writes.known()
         assert dns.store is not None
@@ -143,9 +148,9 @@ class ZonesApi(Endpoints, tag="zones"):
         versioned=True,
     )
     async def read_zone(self, call: Call) -> Reply:
-        """One zone.
+        """Get a zone.
 
-        Its SOA and name servers, as they are in force at this gateway.
+        Returns the SOA values and name servers that this gateway currently serves.
         """
         version = self._version(origin_of(call))
         etag = etag_of(version.head)
@@ -157,17 +162,20 @@ class ZonesApi(Endpoints, tag="zones"):
         "PUT",
         "/api/v3/dns/zones/{zone}",
         _DONE,
-        ResponseSpec(201, "The zone is made.", zone_forms.ZoneWriteResult),
+        ResponseSpec(201, "The zone was created.", zone_forms.ZoneWriteResult),
         _CLASH,
         _AWAY,
-        description="Sets SOA and name servers, and leaves all other records as they are. Safe to "
-        "repeat." + _RULES,
+        description=(
+            "Sets the SOA values and name servers, and leaves all other records unchanged. This "
+            "operation is idempotent."
+        )
+        + _RULES,
         query=zone_forms.DryRun,
         body=zone_forms.ZoneWrite,
         versioned=True,
     )
     async def put_zone(self, call: Call) -> Reply:
-        """Make a zone, or say who serves it."""
+        """Create a zone or update its name servers."""
         origin, wanted = origin_of(call), call.body
         faults = Faults()
         with faults:
@@ -193,12 +201,16 @@ class ZonesApi(Endpoints, tag="zones"):
         _DONE,
         _CLASH,
         _AWAY,
-        description="All of them or none: so an alias can take the place of addresses." + _RULES,
+        description=(
+            "The changes are applied atomically, so a CNAME can replace address records, for "
+            "example."
+        )
+        + _RULES,
         query=zone_forms.DryRun,
         versioned=True,
     )
     async def change_zone(self, call: Call, body: zone_forms.Changes) -> Reply:
-        """Change several rrsets of a zone at once."""
+        """Change several record sets atomically."""
         origin = origin_of(call)
         faults = Faults()
         changes: list[Change] = []
@@ -214,7 +226,10 @@ class ZonesApi(Endpoints, tag="zones"):
         _DONE,
         _CLASH,
         _AWAY,
-        description="Its names are answered by the zone above, if that is ours, and else refused."
+        description=(
+            "Queries for its names are then answered from the parent zone if the gateway hosts "
+            "it, and refused otherwise."
+        )
         + _RULES,
         query=zone_forms.ZoneDeletion,
         versioned=True,
@@ -257,9 +272,9 @@ class ZonesApi(Endpoints, tag="zones"):
         _AWAY,
     )
     async def list_rrsets(self, call: Call, query: zone_forms.RRsetsPage) -> Reply:
-        """Records of a zone.
+        """List a zone's record sets.
 
-        By name in canonical order, then by type.
+        Record sets are sorted by name in canonical order, then by type.
         """
         version = self._version(origin_of(call))
         name = None if query.name is None else parameter(read_name, absolute(query.name), "name")
@@ -285,9 +300,9 @@ class ZonesApi(Endpoints, tag="zones"):
         versioned=True,
     )
     async def read_rrset(self, call: Call) -> Reply:
-        """The records of one type at a name.
+        """Get a record set.
 
-        The ETag is that of the whole zone.
+        The ETag applies to the whole zone.
         """
         version = self._version(origin_of(call))
         owner, rdtype = place_of(call)
@@ -311,16 +326,20 @@ class ZonesApi(Endpoints, tag="zones"):
         "PUT",
         "/api/v3/dns/zones/{zone}/rrsets/{name}/{type}",
         _DONE,
-        ResponseSpec(201, "It was not there.", zone_forms.ZoneWriteResult),
+        ResponseSpec(201, "The record set was created.", zone_forms.ZoneWriteResult),
         _CLASH,
         _AWAY,
-        description="In the place of those that are there. Safe to repeat. If-Match takes the "
-        "ETag of the zone, If-None-Match: * sets what is not there yet." + _RULES,
+        description=(
+            "Replaces any existing records of this name and type. This operation is idempotent. "
+            "`If-Match` takes the zone's ETag, and `If-None-Match: *` creates the record set "
+            "only if it does not exist."
+        )
+        + _RULES,
         query=zone_forms.DryRun,
         versioned=True,
     )
     async def put_rrset(self, call: Call, body: zone_forms.RRsetWrite) -> Reply:
-        """Set the records of one type at a name."""
+        """Create or replace a record set."""
         origin = origin_of(call)
         owner, rdtype = place_of(call)
         change = rrset_of(
@@ -345,7 +364,7 @@ class ZonesApi(Endpoints, tag="zones"):
         versioned=True,
     )
     async def delete_rrset(self, call: Call) -> Reply:
-        """Delete the records of one type at a name."""
+        """Delete a record set."""
         origin = origin_of(call)
         owner, rdtype = place_of(call)
         change = Change(owner, rdtype, rrset=None)
@@ -399,16 +418,16 @@ class ZonesApi(Endpoints, tag="zones"):
         media_type=MASTER,
     )
     async def export_zone(self, call: Call) -> Reply | web.Response:
-        """A zone as a master file.
+        """Export a zone file.
 
-        RFC 1035 5; read back it is the same zone.
+        The file is in master file format (RFC 1035 5). Importing it produces the same zone.
         """
         version = self._version(origin_of(call))
         etag = etag_of(version.head)
         if unchanged(tags_of(call, "If-None-Match"), etag):
             return Reply(body=None, status=304, etag=etag)
         zone = version.served if is_set(call.query.signed) else version.zone
-        # Parts has a zone of many octets, also in few records.
+        # A zone that is split into parts is large in bytes, even if it has few records.
         if zone.records > LARGE or version.contents or zone is version.signed:
             text = await self._writes.known().aside.run(master_file, zone)
         else:
@@ -420,19 +439,22 @@ class ZonesApi(Endpoints, tag="zones"):
         "PUT",
         "/api/v3/dns/zones/{zone}/file",
         _DONE,
-        ResponseSpec(201, "The zone is made.", zone_forms.ZoneWriteResult),
+        ResponseSpec(201, "The zone was created.", zone_forms.ZoneWriteResult),
         _CLASH,
         _AWAY,
-        description="All of it or nothing; what is wrong is told with the number of its line. The "
-        "serial of the file counts if it is higher than the present one. `$INCLUDE` "
-        "is refused, `$GENERATE` bounded." + _RULES,
+        description=(
+            "The import is atomic, and errors include the line number. The file's serial is used "
+            "if it is higher than the current serial. `$INCLUDE` is rejected, and `$GENERATE` is "
+            "limited in size."
+        )
+        + _RULES,
         query=zone_forms.DryRun,
         versioned=True,
         takes=(MASTER,),
         most=MOST_FILE,
     )
     async def import_zone(self, call: Call) -> Reply:
-        """Make a zone of a master file, or replace it by one."""
+        """Create or replace a zone from a zone file."""
         origin, data = origin_of(call), call.body.removeprefix(BOM_UTF8)
         try:
             text = data.decode()
@@ -444,7 +466,7 @@ class ZonesApi(Endpoints, tag="zones"):
 
     async def import_file(self, call: Call, origin: bytes, text: str, *, dry_run: bool) -> Reply:
         """Create or replace a zone from a master file for an authorized caller. Raises ApiError."""
-        # Once, however often others change the zone meanwhile.
+        # Parse the file only once, even if the change is retried after a conflict.
         read: list[tuple[Zone, list[Finding]]] = []
 
         def make(before: Version | None) -> Plan:
@@ -461,7 +483,7 @@ class ZonesApi(Endpoints, tag="zones"):
             make,
             action="zone.import",
             dry_run=dry_run,
-            # A line with $GENERATE stands for up to 65,536.
+            # One $GENERATE line can expand to 65,536 records.
             large=len(text) > _LARGE_FILE or "$generate" in text.lower(),
             whole=True,
         )
@@ -472,16 +494,19 @@ class ZonesApi(Endpoints, tag="zones"):
     @endpoint(
         "PUT",
         "/api/v3/dns/app-wildcards",
-        ResponseSpec(200, "What it changes in each zone.", zone_forms.WrittenZones),
+        ResponseSpec(200, "The effects of the change on each zone.", zone_forms.WrittenZones),
         _CLASH,
         _AWAY,
-        description="Sets the wildcard of each base domain, and that of the names that prove "
-        "domains, to these addresses, in the zone that has it or in one that is made. "
-        "Safe to repeat, and to be repeated when the gateways move." + _RULES,
+        description=(
+            "Points the wildcard records for each base domain and its domain verification names "
+            "at these addresses, creating a zone where none exists. This operation is "
+            "idempotent. Repeat it when the gateways' addresses change."
+        )
+        + _RULES,
         query=zone_forms.DryRun,
     )
     async def put_app_wildcards(self, call: Call, body: zone_forms.AppWildcards) -> Reply:
-        """Have every app's hostname lead to the gateways."""
+        """Point all app hostnames at the gateways."""
         faults, given = Faults(), None
         with faults:
             addresses = addresses_of(body.addresses)
@@ -497,7 +522,7 @@ class ZonesApi(Endpoints, tag="zones"):
                 done = [each["zone"] for each in written if each["changed"] and not is_dry(call)]
                 if not done:
                     raise
-                told = f"{base}: {error.message} ({', '.join(done)} is changed already)"
+                told = f"{base}: {error.message} (already changed: {', '.join(done)})"
                 raise error.saying(told) from None
         return Reply({"zones": written})
 
@@ -508,7 +533,7 @@ class ZonesApi(Endpoints, tag="zones"):
         addresses: dict[int, tuple[bytes, ...]],
         given: list[bytes] | None,
     ) -> Any:
-        """Set the wildcards of one base domain; returns what that changes."""
+        """Set the wildcard records for one base domain, and return the effects."""
         above = (await self._writes.newest(dry_run=is_dry(call))).find(base, SOA)
         origin = base if above is None else above.origin
         ttl = call.body.ttl
@@ -521,7 +546,7 @@ class ZonesApi(Endpoints, tag="zones"):
             ]
 
         def make(before: Version | None) -> Plan:
-            # Any record below the names of proofs ends the first wildcard there (RFC 4592 4.4).
+            # Any record under the verification label hides the first wildcard there (RFC 4592 4.4).
             wildcard = records(b"\x01*" + base) + records(b"\x01*" + _PROOFS + base)
             if before is not None:
                 return edited(before, wildcard)
@@ -550,7 +575,7 @@ class ZonesApi(Endpoints, tag="zones"):
         reply = await self._writes.change(call, change)
         return reply.body
 
-    # ---- what is there ----
+    # ---- helpers ----
 
     def _version(self, origin: bytes) -> Version:
         version = self._writes.known().zones.version(origin)

@@ -1,6 +1,6 @@
-"""`smartgw dig`: sends DNS queries to a gateway over HTTP (12.4, 8.1).
+"""`smartgw dig`: sends DNS queries to a gateway over HTTP (contract 12.4, 8.1).
 
-The output has the format of `dig`, and the rest of the caller's budgets.
+The output follows the format of `dig` and adds the caller's remaining query budgets.
 """
 
 import argparse
@@ -53,9 +53,9 @@ _TYPES = {
 }
 _FLAGS = ("AA", "TC", "RD", "RA", "AD", "CD")
 _LEFT = (
-    ("x-ratelimit-", "of this address"),
-    ("x-ratelimit-identity-", "of this session"),
-    ("x-ratelimit-identity-quota-", "of its day"),
+    ("x-ratelimit-", "for this address"),
+    ("for this session", "of this session"),
+    ("in the daily quota", "of its day"),
 )
 
 

@@ -60,7 +60,7 @@ _STATES = {
 
 
 def run(api: ApiClient, zone: str, path: str, args: argparse.Namespace) -> int:
-    """Run one of ACTIONS for a zone, which has this path in the API."""
+    """Run one of ACTIONS on the zone at this API path."""
     method, rest = _CALLS[args.action]
     flags = "&".join(f"{name}=true" for name in ("force", "when_safe") if vars(args).get(name))
     answer = api.request(method, f"{path}/{rest}?{flags}".removesuffix("?"))
@@ -73,17 +73,16 @@ def run(api: ApiClient, zone: str, path: str, args: argparse.Namespace) -> int:
     else:
         _show_signing(found)
         if found["state"] == "unsigned" and not found["own_parent"]:
-            show(["If you have given the registrar a DS that is not published yet, withdraw it."])
+            show(["If you gave the registrar a DS record that is not published yet, withdraw it."])
     return 1 if found.get("problems") else 0
 
 
 def advised(answer: ApiAnswer, zone: str) -> ApiAnswer:
-    """Return a response, unless it refuses to end signing. Raises CommandError with the remedy."""
+    """Return the response, or raise CommandError with advice if unsigning was rejected."""
     if answer.detail("reason") in ("ds_present", "ds_expected", "parent_unknown"):
         raise CommandError(
-            f"{answer.error}\n"
-            f"  to stop signing safely: smartgw zones unsign {zone} --graceful\n"
-            "  or add --force, and resolvers that have a DS fail for the whole zone"
+            f"{answer.error}\n  to stop signing safely: smartgw zones unsign {zone} --graceful\n "
+            " or add --force, which breaks the whole zone for resolvers that have its DS record"
         )
     return answer
 
@@ -98,7 +97,7 @@ def _show_signing(found: Mapping[str, Any]) -> None:
         return
     if not key["wanted"]:
         show(["", "Do NOT set this DS yet: resolvers would fail. See `next` below."])
-    # Not wrapped, because these are values to copy.
+    # Do not wrap these lines, because users copy the values.
     print(
         "",
         f"  key tag      {key['key_tag']}" + "".join(f" (old: {one['key_tag']})" for one in old),

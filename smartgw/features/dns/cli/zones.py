@@ -99,7 +99,9 @@ def _write(api: ApiClient, args: argparse.Namespace) -> ApiAnswer:
             return dnssec.advised(api.request("DELETE", f"{path}{query}"), args.zone)
         case "delete":
             if args.type is None:
-                raise CommandError("name a type behind the name, or neither for the whole zone")
+                raise CommandError(
+                    "specify a record type after the name, or omit both to delete the whole zone"
+                )
             return api.request("DELETE", f"{_place(args)}{query}")
     return _send_file(api, args.zone, _read(args.file), query)
 
@@ -117,7 +119,7 @@ def _table(zones: Sequence[Mapping[str, Any]]) -> Iterator[str]:
     if any(zone.get("dnssec", "unsigned") != "unsigned" for zone in zones):
         columns["DNSSEC"] = "dnssec"
     rows = [[str(zone[member]) for member in columns.values()] for zone in zones]
-    nothing = "no zone is there; smartgw zones create ZONE --nameserver NAME"
+    nothing = "No zones. To create one, run: smartgw zones create ZONE --nameserver NAME"
     yield from listing([*columns], rows, nothing)
     copies = [(zone["zone"], one) for zone in zones for one in zone.get("secondaries", ())]
     if copies:
@@ -173,10 +175,10 @@ def _export(api: ApiClient, args: argparse.Namespace) -> None:
 
 
 def _import(api: ApiClient, args: argparse.Namespace) -> int:
-    """Import several files. Report those that are refused, and continue."""
+    """Import zone files, reporting rejected files and continuing with the rest."""
     files = list(_files(args.files))
     if args.zone is not None and len(files) != 1:
-        raise CommandError("--zone is for one file")
+        raise CommandError("--zone can be used only with a single file")
     told: list[dict[str, Any]] = []
     refused = 0
     since = time.monotonic()
@@ -185,7 +187,7 @@ def _import(api: ApiClient, args: argparse.Namespace) -> int:
         zone = args.zone or zone_of(path, data)
         answer = _send_file(api, zone, data, _query(args))
         while answer.status == 429:
-            # A service may only do so much at a time, and we may take our time.
+            # Services are rate limited, so wait and retry.
             time.sleep(float(answer.fields.get("retry-after", 1)))
             answer = _send_file(api, zone, data, _query(args))
         if answer.status in (200, 201):
@@ -200,7 +202,7 @@ def _import(api: ApiClient, args: argparse.Namespace) -> int:
             try:
                 done(answer)
             except CommandError as error:
-                before = f" ({len(told)} of {len(files)} are imported)" if len(files) > 1 else ""
+                before = f" ({len(told)} of {len(files)} imported)" if len(files) > 1 else ""
                 raise CommandError(f"{path}: {error}{before}") from None
         if len(files) > 1 and time.monotonic() > since + PROGRESS_SECONDS:
             since = time.monotonic()
@@ -208,14 +210,20 @@ def _import(api: ApiClient, args: argparse.Namespace) -> int:
     if len(files) > 1 and not args.json:
         records = sum(one["records"] for one in told)
         made = f"{counted(len(told), 'zone')} with {counted(records, 'record')}"
-        show([f"{made}, {refused:,} refused"])
+        show(
+            [
+                f"Imported {made}, {refused:,} rejected"
+                if not args.dry_run
+                else f"Would import {made}, {refused:,} rejected"
+            ]
+        )
     elif told:
         print_result(args, told[0] if len(files) == 1 else {"zones": told}, _effects(told))
     return 1 if refused else 0
 
 
 def zone_of(path: Path, data: bytes) -> str:
-    """Return the zone of a master file: from its SOA, its first $ORIGIN, or its file name."""
+    """Infer a zone file's origin from its SOA record, its first $ORIGIN or its file name."""
     apex = apex_of(data.decode("utf-8-sig", "replace"))
     if apex is not None:
         return apex
@@ -246,15 +254,15 @@ def _send_file(api: ApiClient, zone: str, data: bytes, query: str) -> ApiAnswer:
     return api.request("PUT", f"{_path(zone)}/file{query}", data, headers=fields)
 
 
-# ---- telling ----
+# ---- output ----
 
 
 def _effects(written: Sequence[Mapping[str, Any]]) -> Iterator[str]:
-    """Yield the lines about the effects of a change."""
+    """Yield the output lines that describe the effects of a change."""
     for one in written:
         yield from (_headline(one), *_lines(one["own"]))
         if one["others"]:
-            yield from ("answers of others that change:", *_lines(one["others"], messages=True))
+            yield from ("other answers that change:", *_lines(one["others"], messages=True))
         if not one["complete"]:
             yield "... and more"
         yield from (f"advice: {advice['message']}" for advice in one["advice"])
@@ -266,7 +274,7 @@ def _headline(one: Mapping[str, Any]) -> str:
         return f"{one['zone']} {would} deleted"
     state = f"serial {one['serial']}, {counted(one['records'], 'record')}"
     if not one["changed"]:
-        return f"{one['zone']} is so already: {state}"
+        return f"{one['zone']} is unchanged: {state}"
     return f"{one['zone']} {would} at {state}"
 
 
@@ -308,8 +316,8 @@ def _absolute(name: str, zone: str) -> str:
 
 def _dotted(name: str) -> str:
     if not name:
-        # With a dot it would be the root, below which all names are.
-        raise CommandError("a name is empty; write . for the root, @ for the zone itself")
+        # Appending a dot would turn an empty name into the root, which contains every name.
+        raise CommandError("a name is empty; use . for the root or @ for the zone apex")
     return name if name.endswith(".") else f"{name}."
 
 
