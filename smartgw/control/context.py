@@ -1,4 +1,4 @@
-"""What a feature can use: the gateway's core services, and the other features."""
+"""The core services and other features that are available to a feature."""
 
 # The services import this module, so it imports them only for annotations.
 from __future__ import annotations
@@ -35,7 +35,7 @@ F = TypeVar("F", bound="Feature")
 
 
 class AppLookup(Protocol):
-    """What features below the apps feature may ask about the apps in the latest shared state."""
+    """Read-only app queries for features that cannot import the apps feature."""
 
     def ids(self) -> Iterable[str]:
         """Return the ids of all registered apps."""
@@ -50,7 +50,7 @@ class AppLookup(Protocol):
         """Return whether an app is reached only as a deployment of a catalog."""
 
     def holder(self, name: str) -> str | None:
-        """Return the id of the app that has a label or hostname, or None."""
+        """Return the id of the app that owns a label or hostname, or None."""
 
 
 class Context:
@@ -90,7 +90,7 @@ class Context:
 
     # Available from `Feature.load` on.
     data_plane: DataPlane
-    """Carries the traffic, in this process or in workers."""
+    """Serves the traffic, in this process or in workers."""
 
     def __init__(self) -> None:
         self._instances: dict[type[Feature], Feature] = {}
@@ -112,5 +112,5 @@ class Context:
 
     @property
     def desired(self) -> Desired | None:
-        """The latest shared state, including changes that this gateway has refused."""
+        """The latest shared state, including changes that this gateway has rejected."""
         return None if self.shared is None else self.shared.source.desired

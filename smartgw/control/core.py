@@ -1,4 +1,4 @@
-"""Creates, starts and stops the services that every gateway has, whatever its features."""
+"""Creates, starts and stops the core services, which are independent of any feature."""
 
 import asyncio
 import logging
@@ -39,12 +39,12 @@ _log = logging.getLogger("smartgw.app")
 
 
 class Core(Context):
-    """The implementation of `Context`. `app.SmartGateway` runs its phases.
+    """The implementation of `Context`. `app.SmartGateway` drives its lifecycle.
 
     Args:
-        listeners: the listening sockets, which `stop` closes.
-        classes: the features to create, in the order in which their hooks are called.
-        as_json: workers log in JSON.
+        listeners: The listening sockets, which `stop` closes.
+        classes: The features to create, in the order in which their hooks are called.
+        as_json: Whether workers log in JSON.
     """
 
     def __init__(
@@ -109,8 +109,8 @@ class Core(Context):
         """Create the data planes.
 
         Args:
-            reporting: send reports to other gateways. Both generations of a handover have the same
-                name, so only the one that serves reports.
+            reporting: Whether to send reports to other gateways. Both processes in a handover have
+                the same name, so only the serving process reports.
         """
         await self.counting.start()
         settings = self.counting.told(self.settings)
@@ -155,7 +155,7 @@ class Core(Context):
         self.api_listeners.configure(settings.deadlines)
 
     async def reload_planes(self) -> None:
-        """Apply the current settings to the data planes, and retry refused changes."""
+        """Apply the current settings to the data planes, and retry rejected changes."""
         api = await self._open_public_api()
         self.data_plane.reload(self.counting.told(self.settings), api)
         self.acceptance.retry()
@@ -187,7 +187,7 @@ class Core(Context):
         self.listeners.close()
 
     async def settle(self) -> None:
-        """Wait until the last state is applied in all processes, and is then on disk."""
+        """Wait until the latest state is applied in all processes and persisted to disk."""
         await self.data_plane.in_force()
         for feature in self.features:
             await feature.wait_applied()

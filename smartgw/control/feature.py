@@ -90,7 +90,7 @@ class Feature:
         """Start background work. The state cached on disk, if any, has been applied."""
 
     def started(self) -> None:
-        """React to all workers running."""
+        """Run once all workers have started."""
 
     def apply(self, state: "Desired", changed: "StateDifference") -> None:
         """Apply a change of the shared state."""
@@ -99,7 +99,7 @@ class Feature:
         """Wait until the last `apply` has taken effect. The gateway then acknowledges it."""
 
     def prepare_reload(self, settings: "Settings") -> None:
-        """Read the files that new settings name. An exception rejects the reload."""
+        """Read the files that the new settings refer to. An exception rejects the reload."""
 
     async def reload(self) -> None:
         """Apply the new `context.settings`."""
@@ -110,14 +110,14 @@ class Feature:
     # ---- health ----
 
     def faults(self) -> Iterable[PartFault]:
-        """Return what is wrong now. This must be cheap, because `/readyz` calls it too."""
+        """Return the current findings. This must be cheap, because `/readyz` calls it too."""
         return ()
 
     async def check(self, now: float) -> Sequence[PartFault]:
-        """Run once a second, and return the faults that take time or history to find.
+        """Run once a second, and return findings that are slow to compute or need history.
 
         Args:
-            now: the monotonic time of this round of checks.
+            now: The monotonic time of this round of checks.
         """
         return ()
 
@@ -139,21 +139,21 @@ class Feature:
         return ()
 
     def can_take_over(self) -> bool:
-        """Return whether the feature can serve what the previous generation serves."""
+        """Return whether the feature can serve everything that the previous process serves."""
         return True
 
     def handover_state(self) -> Mapping[str, Any]:
-        """Return JSON fields for the next generation, which finds them in `Taking.state`."""
+        """Return JSON fields for the next process, which finds them in `Takeover.state`."""
         return {}
 
     async def take_over(self, taking: "Taking") -> None:
-        """Prepare to replace the previous generation. Raise HandoverFailed to leave it running."""
+        """Prepare to replace the previous process. Raise HandoverFailed to leave it running."""
 
     async def release_sockets(self) -> None:
-        """Stop serving clients, because the next generation serves them now."""
+        """Stop serving clients, because the next process has taken over."""
 
     async def release_files(self) -> None:
-        """Write pending changes and unlock files, which the next generation takes over."""
+        """Flush pending changes and unlock files, so that the next process can take them over."""
 
 
 def problem_types(features: Iterable[Feature | type[Feature]]) -> list[ProblemType]:

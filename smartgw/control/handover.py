@@ -1,9 +1,9 @@
 """Replaces a running gateway without dropping connections (contract 11.1).
 
-The generations talk over a Unix socket. The old one sends its sockets, the ids of its hosts, and
-the state of its features. When the new one has started, it may send `sync` to exchange current
-state. It sends `take` when it serves. Then the old one closes its listening sockets,
-releases its files, sends `done` and drains. Only processes of the same user can take part
+The old and new processes communicate over a Unix socket. The old process sends its sockets, its
+host ids and the state of its features. Once started, the new process may send `sync` to exchange
+current state, and sends `take` when it is serving. The old process then closes its listening
+sockets, releases its files, sends `done` and drains. Both processes must run as the same user
 (SO_PEERCRED).
 """
 
@@ -39,17 +39,17 @@ _TAKE = b"take"
 _DONE = b"done"
 _ATTEMPTS = 3
 _BIND_SECONDS = 5.0
-"""Time for the workers of a generation that was just killed to exit and free its addresses."""
+"""How long to wait for the workers of a killed gateway to exit and free its addresses."""
 
 _log = logging.getLogger(__name__)
 
 
 class HandoverFailed(OSError):
-    """The handover cannot take place. The message says why."""
+    """The handover failed."""
 
 
 class Offer:
-    """The old generation's side. It offers `listeners` at `path`."""
+    """The old process's end of a handover, which offers `listeners` on the Unix socket `path`."""
 
     def __init__(self, path: str, listeners: Listeners, gateway: "Handover") -> None:
         self._path = path
@@ -61,10 +61,10 @@ class Offer:
         self._task: asyncio.Task[None] | None = None
 
     def open(self, *, needed: bool) -> None:
-        """Listen at the path, and replace a previous listener.
+        """Listen on the path, replacing any previous listener.
 
-        Raises OSError if that fails and `needed` is true. After a handover it is false: the old
-        gateway has ended, so this one runs without an offer.
+        Raises OSError on failure if `needed` is true. After a handover it is false, because the old
+        gateway has exited and this process must keep running even without a handover socket.
         """
         sock = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
         fresh = f"{self._path}.new"
@@ -84,15 +84,15 @@ class Offer:
             what = f"processes.handover: {error.strerror}"
             if needed:
                 raise OSError(error.errno, what, self._path) from None
-            _log.error("%s: %s; cannot hand over later", self._path, what)
+            _log.error("%s: %s; zero-downtime restarts are disabled", self._path, what)
             return
         self._socket = sock
         self._task = asyncio.create_task(self._accept(sock), name="handover")
 
     async def close(self) -> None:
-        """End the offer. Remove the path, unless another process has replaced it."""
+        """Stop listening, and remove the socket file unless another process has replaced it."""
         if self._task is not None and self._taken:
-            # The new generation waits for the locks on the state files.
+            # The new process is waiting for the locks on the state files.
             await asyncio.wait([self._task], timeout=_TIMEOUT)
         await end(self._task)
         self._withdraw()
@@ -108,22 +108,24 @@ class Offer:
     async def _accept(self, sock: socket.socket) -> None:
         loop = asyncio.get_running_loop()
         while True:
-            # One after the other: two next generations would both take.
+            # Handle one connection at a time, so that two new processes cannot both take over.
             peer, _ = await loop.sock_accept(sock)
             with peer:
                 if not _same_user(peer):
-                    _log.warning("handover: refused a process of another user")
+                    _log.warning("handover: rejected a process that runs as another user")
                     continue
                 try:
                     await self._negotiate(peer)
                 except (OSError, ValueError, LookupError, TypeError) as error:
                     self._gateway.handover_aborted()
-                    _log.warning("handover: the next generation is gone (%s); going on", error)
+                    _log.warning(
+                        "handover: the new process disconnected (%s); continuing to serve", error
+                    )
                     continue
                 self._taken = True
                 await self._gateway.release_sockets()
-                # If the new generation dies now, the next start must find the addresses free and
-                # no offer that nobody answers.
+                # If the new process dies now, the next start must find the addresses free and no
+                # stale handover socket.
                 self._withdraw()
                 await self._gateway.release_files()
                 with contextlib.suppress(OSError):
@@ -131,10 +133,10 @@ class Offer:
                 return
 
     async def _negotiate(self, peer: socket.socket) -> None:
-        """Send the sockets, and wait until the new generation serves.
+        """Send the sockets, and wait until the new process is serving.
 
         Raises:
-            OSError: the new generation ended first.
+            OSError: The new process exited first.
         """
         loop = asyncio.get_running_loop()
         peer.setblocking(False)
@@ -151,22 +153,24 @@ class Offer:
         socket.send_fds(peer, [_HEAD.pack(len(body))], fds)
         async with asyncio.timeout(_TIMEOUT):
             await loop.sock_sendall(peer, body)
-        _log.info("handover: the next generation is starting")
-        # Its own bound is the limit of this wait; it ends when that process does.
+        _log.info("handover: the new process is starting")
+        # No timeout is needed: the new process limits its own startup time, and its exit ends this
+        # wait.
         command = await _exactly(peer, len(_TAKE))
         if command == _SYNC:
             answer = self._gateway.on_sync(await _receive(peer))
-            # If this process stalled, the new one has given up on the answer and sent `take`.
+            # If this process stalled, the new process has stopped waiting for the reply and sent
+            # `take`.
             with contextlib.suppress(OSError):
                 async with asyncio.timeout(_TIMEOUT):
                     await loop.sock_sendall(peer, _frame(answer))
             command = await _exactly(peer, len(_TAKE))
         if command != _TAKE:
-            raise ConnectionAbortedError("it ended before it served")
+            raise ConnectionAbortedError("it exited before it started serving")
 
 
 class Taking:
-    """The new generation's side, with the received sockets."""
+    """The new process's end of a handover, which holds the received sockets."""
 
     def __init__(
         self, sock: socket.socket, listeners: Sequence[ListeningSocket], state: dict[str, Any]
@@ -177,10 +181,10 @@ class Taking:
         self.hosts = frozenset(map(str, state["hosts"]))
 
     async def sync(self, fields: Mapping[str, Any]) -> None:
-        """Send JSON fields to the old generation, and update `state` with its answer. Call it once.
+        """Send JSON fields to the old process, and update `state` from its reply. Call it once.
 
-        The state may have changed while this generation was starting. If the old generation does
-        not answer, its first state stays in use.
+        The state may have changed while this process was starting. If the old process does not
+        reply, the initial state stays in use.
         """
         if self.state.get("sync") is not True:
             return
@@ -190,12 +194,12 @@ class Taking:
                 await asyncio.get_running_loop().sock_sendall(self._socket, _SYNC + request)
                 self.state.update(await _receive(self._socket))
         except (OSError, ValueError, LookupError, TypeError) as error:
-            _log.warning("handover: the old generation did not list its tunnel hosts: %r", error)
+            _log.warning("handover: the old process did not list its tunnel hosts: %r", error)
 
     async def take(self) -> None:
-        """Tell the old generation that this one serves.
+        """Notify the old process that this process is serving.
 
-        An old generation that has ended is ignored.
+        It is not an error if the old process has already exited.
         """
         loop = asyncio.get_running_loop()
         try:
@@ -203,25 +207,25 @@ class Taking:
                 await loop.sock_sendall(self._socket, _TAKE)
                 await _exactly(self._socket, len(_DONE))
         except (OSError, TimeoutError) as error:
-            _log.warning("handover: the old generation did not answer: %s", error)
+            _log.warning("handover: the old process did not respond: %s", error)
         self.close()
 
     def close(self) -> None:
-        """End the conversation. Before `take`, the old generation continues to serve."""
+        """Close the connection. If `take` has not been called, the old process keeps serving."""
         self._socket.close()
 
 
 async def ask(path: str) -> Taking | None:
-    """Get the sockets of the gateway at `path`, or None if there is none.
+    """Request the sockets of the gateway at `path`. Return None if no gateway is running.
 
     Raises:
-        HandoverFailed: it runs, but does not hand over.
+        HandoverFailed: A gateway is running but did not hand over.
     """
     for _ in range(_ATTEMPTS):
-        # A gateway that ends or withdraws its offer drops the connections that are still queued.
+        # A gateway that exits or closes its handover socket drops any queued connections.
         with contextlib.suppress(ConnectionResetError):
             return await _ask_once(path)
-    raise _failed(ConnectionResetError("it closes the connection"), path)
+    raise _failed(ConnectionResetError("it keeps closing the connection"), path)
 
 
 async def _ask_once(path: str) -> Taking | None:
@@ -236,7 +240,7 @@ async def _ask_once(path: str) -> Taking | None:
         except OSError as error:
             raise _failed(error, path) from None
         if not _same_user(sock):
-            raise HandoverFailed(0, "the gateway at processes.handover is another user's", path)
+            raise HandoverFailed(0, "the gateway at processes.handover runs as another user", path)
         try:
             async with asyncio.timeout(_TIMEOUT):
                 await _readable(sock)
@@ -283,10 +287,10 @@ async def open_listeners(
 
 
 class Handover:
-    """Takes over from the previous generation, and hands over to the next one.
+    """Takes over from the previous gateway process, and hands over to the next.
 
     Attributes:
-        on_sync: answers `Taking.sync` of the next generation. A feature may replace it.
+        on_sync: Handles the next process's `Takeover.sync`. A feature may replace it.
     """
 
     def __init__(self, context: Context, api_listeners: "ApiListeners") -> None:
@@ -296,10 +300,10 @@ class Handover:
         self._offer: Offer | None = None
 
     async def take_over(self, taking: Taking) -> None:
-        """Replace the running gateway once this one, which has started, can serve its hosts."""
+        """Replace the running gateway once this process is able to serve its hosts."""
         context = self._context
         await context.readiness.wait_for(taking.hosts)
-        # The previous generation must not stop while one of our workers is being replaced.
+        # The previous process must not stop while one of our workers is being replaced.
         await context.data_plane.there()
         for feature in context.features:
             await feature.take_over(taking)
@@ -310,17 +314,17 @@ class Handover:
         context.heartbeat.report_now()
 
     def offer(self, *, needed: bool) -> None:
-        """Listen for the next generation, if the settings allow a handover. See `Offer.open`."""
+        """Listen for the next process, if handover is enabled. See `HandoverServer.open`."""
         if (path := self._context.settings.processes.handover) is not None:
             self._offer = Offer(path, self._context.listeners, self)
             self._offer.open(needed=needed)
 
     async def close(self) -> None:
-        """Stop listening for the next generation."""
+        """Stop listening for the next process."""
         if self._offer is not None:
             await self._offer.close()
 
-    # ---- the old generation's side, called by `Offer` ----
+    # ---- in the old process, called by `HandoverServer` ----
 
     def state(self) -> Mapping[str, Any]:
         """Return the ids of the healthy hosts, and the fields that features add."""
@@ -330,11 +334,11 @@ class Handover:
         return state
 
     def handover_aborted(self) -> None:
-        """Restore the operator's token file, which the new generation may have replaced."""
+        """Restore the operator token file, which the new process may have replaced."""
         self._api_listeners.write_token(self._context.listeners.internal.socket)
 
     async def release_sockets(self) -> None:
-        """Stop accepting, because the next generation serves now."""
+        """Stop accepting connections, because the next process has taken over."""
         context = self._context
         context.heartbeat.reporting = False
         await context.leaving.begin(wait=False, final=True)
@@ -342,13 +346,13 @@ class Handover:
         await self._api_listeners.close_internal()
         for feature in context.features:
             await feature.release_sockets()
-        # This process may drain for minutes. If the next generation dies meanwhile, a socket that
-        # is still open here would keep every gateway from starting.
+        # This process may drain for minutes. If the next process dies in the meantime, a socket
+        # left open here would prevent any gateway from starting.
         context.listeners.close()
-        await context.data_plane.refresh()  # a worker answers after it has closed its copies
+        await context.data_plane.refresh()  # A worker replies only after closing its copies.
 
     async def release_files(self) -> None:
-        """Leave the files that outlive a restart to the next generation."""
+        """Release the persistent files to the next process."""
         for feature in self._context.features:
             await feature.release_files()
         if self._context.shared is not None:
@@ -373,11 +377,11 @@ async def _receive_body(sock: socket.socket, head: bytes) -> Any:
         body = await _exactly(sock, size)
         if len(body) == size:
             return json.loads(body)
-    raise ConnectionResetError("the other generation closed the connection")
+    raise ConnectionResetError("the other process closed the connection")
 
 
 def _adopted(fds: Sequence[int]) -> list[socket.socket]:
-    """Return the sockets of these descriptors. If one is invalid, close all. Raises OSError."""
+    """Wrap descriptors in sockets. If any is invalid, close them all and raise OSError."""
     adopted: list[socket.socket] = []
     for fd in fds:
         try:
@@ -396,8 +400,8 @@ def _adopted(fds: Sequence[int]) -> list[socket.socket]:
 
 
 def _failed(error: Exception, path: str) -> HandoverFailed:
-    why = "it is busy with another, or stuck" if isinstance(error, TimeoutError) else error
-    return HandoverFailed(0, f"the running gateway does not hand over: {why}", path)
+    why = "it is stuck or busy with another handover" if isinstance(error, TimeoutError) else error
+    return HandoverFailed(0, f"the running gateway did not hand over: {why}", path)
 
 
 async def _readable(sock: socket.socket) -> None:

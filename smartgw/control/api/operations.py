@@ -1,7 +1,7 @@
-"""One operation of the API: its description, its callers and the checks before it (10.1, 10.3).
+"""Declares API operations, and authorizes and parses their requests (10.1, 10.3).
 
-A request is authenticated first, then parsed. A body is one JSON object of at most 64 KiB. Unknown
-parameters are refused.
+A request is authenticated before it is parsed. A body is a single JSON object of at most 64 KiB.
+Unknown parameters are rejected.
 """
 
 import asyncio
@@ -40,11 +40,11 @@ from smartgw_hosts.protocol.strict_json import parse_object
 
 MAX_BODY: Final = 64 << 10
 BODY_SECONDS: Final = 30.0
-"""Timeout of a body. Large bodies have more time."""
+"""The base timeout for reading a request body. Large bodies get additional time."""
 _SLOWEST: Final = 256 << 10
-"""Minimum speed of a large body in bytes a second."""
+"""The minimum upload rate for a large body."""
 _REFUSED_AFTER: Final = 0.005
-"""Seconds from the request head to its 401, longer than any check of a credential."""
+"""Every 401 is delayed until this long after the request, which exceeds any credential check."""
 _ENCODED = re.compile("(?:[^%]|%[0-9A-Fa-f]{2})*")
 
 T = TypeVar("T")
@@ -59,23 +59,25 @@ class Access(StrEnum):
     SIGNED_IN = "signed_in"
     SERVICE = "service"
     GATEWAY = "gateway"
-    """The gateway apart that the path names."""
+    """Only the remote gateway named in the path."""
 
 
 class About(StrEnum):
-    """Whose things an operation reads or changes (contract 16.16)."""
+    """The scope of the resources that an operation reads or changes (contract 16.16)."""
 
     PLATFORM = "platform"
-    """Tokens of tenants are refused."""
+    """Tenant-scoped tokens are rejected."""
     APP = "app"
-    """Those of the tenant of the app in its path."""
+    """The tenant that owns the app in the path."""
     TENANTS = "tenants"
-    """The operation finds out, and must use `Call.allow`, or `Call.need` and `Call.sees`."""
+    """The handler determines the tenant, and must call `Call.allow`, or `Call.require_right` and
+    `Call.can_access`.
+    """
 
 
 @dataclass(frozen=True, slots=True)
 class ResponseSpec:
-    """A status that an operation may return, besides those that follow from its properties."""
+    """A response that an operation may return, in addition to those its properties imply."""
 
     status: int
     text: str
@@ -84,21 +86,22 @@ class ResponseSpec:
 
 @dataclass(frozen=True, slots=True)
 class Operation:
-    """The properties of an operation.
+    """The definition of an API operation.
 
     Attributes:
-        path: a segment in braces, `{name}`, is a parameter.
-        query, body: the models of the query and of the JSON body.
-        outcomes: the possible responses, success first.
-        versioned: responses have an ETag, and requests may have If-Match or If-None-Match.
-        media_type: media type of a successful response that is not JSON.
-        takes: media types of a request body without a model, which has at most `most` bytes.
-        metered: the operation charges its callers itself (contract 8.5).
-        right, about: see `needs` and `concerns`.
-        dry_runs: a body with `dry_run` needs `read` instead. The operation must use `Call.need`.
-        stateless: it does not count as a write of the shared state, although it is not a GET.
-        internal: only the internal listener serves it.
-        relayed: it takes the parameter `gateway`. See `Relay.extend`.
+        path: The URL path. A segment in braces, such as `{name}`, is a parameter.
+        query, body: The models of the query string and of the JSON body.
+        outcomes: The possible responses, success first.
+        versioned: Responses have an ETag, and requests may have If-Match or If-None-Match.
+        media_type: The media type of a successful response.
+        takes: The accepted media types of a raw request body, limited to `most` bytes.
+        metered: The handler charges the caller's rate limit itself (contract 8.5).
+        right, about: Override `required_right` and `scope`.
+        dry_runs: A body with `dry_run` only needs `read`. The handler must call
+            `Call.require_right`.
+        stateless: The operation does not write the shared state, although it is not a GET.
+        internal: Only the internal listener serves the operation.
+        relayed: The operation accepts the `gateway` parameter. See `Relay.extend`.
     """
 
     name: str
@@ -125,12 +128,12 @@ class Operation:
 
     @property
     def needs(self) -> Right:
-        """The right that a service needs: by default `read` for GET, otherwise `write`."""
+        """The required permission: by default `read` for GET, and otherwise `write`."""
         return self.right or (Right.READ if self.method == "GET" else Right.WRITE)
 
     @property
     def concerns(self) -> About | None:
-        """Whose things it is about. None: it is public, and needs no right."""
+        """The operation's scope, or None if it is public and needs no permission."""
         if self.about is not None or self.access is Access.OPEN:
             return self.about
         if "{app_id}" in self.path:
@@ -144,12 +147,12 @@ class Operation:
 
     @property
     def writes(self) -> bool:
-        """Whether it may write the shared state, and so takes the parameter `wait`."""
+        """Whether the operation may write the shared state, and therefore accepts `wait`."""
         return self.method != "GET" and self.access is not Access.OPEN and not self.stateless
 
     @property
     def pattern(self) -> re.Pattern[str]:
-        """Matches the raw paths of its requests."""
+        """A regular expression that matches the operation's raw request paths."""
         return re.compile(re.sub(r"{\w+}", "[^/]+", self.path))
 
 
@@ -158,10 +161,10 @@ class Call:
     """An authorized request for an operation.
 
     Attributes:
-        caller: None if the operation is open to all.
-        path: the path's parameters, decoded.
-        query, body: the parsed models. `body` is bytes if the operation does not take JSON.
-        right: the right that its operation needs.
+        caller: The authenticated caller, or None for a public operation.
+        path: The decoded path parameters.
+        query, body: The parsed models. `body` is bytes if the operation does not accept JSON.
+        right: The permission that the operation requires.
     """
 
     request: web.Request
@@ -173,19 +176,19 @@ class Call:
 
     @property
     def tenants(self) -> frozenset[str] | None:
-        """The tenants of the caller's token, or None if it is the platform's."""
+        """The tenants that the caller's token is scoped to, or None for a platform token."""
         return self.service.rights.tenants
 
     def sees(self, tenant: str | None) -> bool:
-        """Return whether the caller sees the things of a tenant, or with None the platform's."""
+        """Return whether the caller can access a tenant's resources (None: the platform's)."""
         return self.service.rights.sees(tenant)
 
     def need(self) -> None:
-        """Raise ApiError unless the caller has the right of the operation."""
+        """Raise ApiError unless the caller has the permission that the operation requires."""
         need(self.service.rights, self.right)
 
     def allow(self, tenant: str | None, missing: ApiError | None = None) -> None:
-        """Raise ApiError unless the caller may do this to a thing. See `rights.allow`."""
+        """Raise ApiError unless the caller may perform this operation on a tenant's resource."""
         allow(self.service.rights, self.right, tenant, missing)
 
     @property
@@ -201,7 +204,7 @@ class Call:
 
 @dataclass(frozen=True, slots=True)
 class Reply:
-    """A response: a model or a JSON value, None without a body. `etag` has no quotes."""
+    """A handler's result. `body` is a model, a JSON value or None, and `etag` is unquoted."""
 
     body: Any = None
     status: int = 200
@@ -212,17 +215,17 @@ class Reply:
 Do = Callable[[Call], Awaitable[Reply | web.StreamResponse]]
 Bound = tuple[Operation, Do]
 OnBytes = Callable[[int, int], None]
-"""Gets the size of a chunk of a request body and the total so far. May raise ApiError."""
+"""Called with the size of each request body chunk and the running total. May raise ApiError."""
 
 
 def _models(handler: Callable[..., object]) -> dict[str, Any]:
-    """Return the models of the parameters `query` and `body`, as far as a handler has them."""
+    """Return the models that annotate a handler's `query` and `body` parameters, if any."""
     annotations = handler.__annotations__
     return {name: annotations[name] for name in ("query", "body") if name in annotations}
 
 
 def with_arguments(handler: Callable[..., Awaitable[T]]) -> Callable[[Any], Awaitable[T]]:
-    """Return a function that takes a call, and passes its `query` and `body` on to a handler."""
+    """Wrap a handler so that it receives the call's `query` and `body` as arguments."""
     names = tuple(_models(handler))
     return lambda call: handler(call, **{name: getattr(call, name) for name in names})
 
@@ -302,13 +305,13 @@ def unmetered(chunk: int, total: int) -> None:
 
 
 class Admission:
-    """Applies the limits of tenants to API requests. This base class knows no tenant."""
+    """Applies tenant limits to API requests. This base class enforces none."""
 
     def refuse_if_suspended(self, tenants: frozenset[str]) -> None:
-        """Raise ApiError if a token with these tenants must not write."""
+        """Raise ApiError if suspension prevents a token for these tenants from writing."""
 
     async def sees_app(self, rights: ServiceRights, app_id: str) -> bool:
-        """Return whether an app belongs to a tenant of a token."""
+        """Return whether an app belongs to one of a token's tenants."""
         return False
 
     def within_quotas(
@@ -325,12 +328,12 @@ Authenticator = Callable[[web.Request], Caller | None]
 
 
 class AccessGuard:
-    """Authorizes the requests of one listener.
+    """Authenticates and authorizes the requests on one listener.
 
     Args:
-        internal: the tokens of the operator and of the dashboard are valid too.
-        admission: shared by the listeners.
-        authenticate_gateway: identifies the callers of operations with `Access.GATEWAY`.
+        internal: Also accept operator and dashboard tokens.
+        admission: The tenant limits, shared by all listeners.
+        authenticate_gateway: Identifies the callers of operations with `Access.GATEWAY`.
     """
 
     def __init__(
@@ -351,9 +354,13 @@ class AccessGuard:
     async def admit(
         self, request: web.Request, access: Access, *, metered: bool = False
     ) -> Caller | None:
-        """Return the caller. Raises ApiError, which is identical for all refused callers.
+        """Authenticate a request and return the caller.
 
-        `metered`: the operation charges the caller later.
+        Args:
+            metered: Skip the rate limit, because the handler charges the caller later.
+
+        Raises:
+            ApiError: The caller is rejected. All authentication failures get the same response.
         """
         if access is Access.OPEN:
             self.notice(request)
@@ -366,10 +373,10 @@ class AccessGuard:
             caller = self._authenticate_gateway(request)
         elif caller is not None:
             if caller.issuer == READER and request.method not in ("GET", "HEAD"):
-                message = "this page may only read; run: smartgw dashboard --write"
+                message = "this dashboard session is read-only; run: smartgw dashboard --write"
                 raise ApiError(403, "read_only", message)
         elif self.internal and not fields and NONCE_FIELD in request.headers:
-            pass  # a local command is looking for the operator's token, which is not a refusal
+            pass  # A local command is locating the operator token; this is not a failed login.
         elif access is Access.SERVICE:
             caller = await self._credentials.service(fields, internal=self.internal)
         elif self.internal and self._credentials.operator.holds(fields):
@@ -377,7 +384,7 @@ class AccessGuard:
         else:
             caller = await self._credentials.caller(fields)
         if caller is None:
-            # What was wrong is looked for in different places; all are told at the same time.
+            # Delay every rejection equally, so that timing does not reveal which check failed.
             await asyncio.sleep(begun + _REFUSED_AFTER - loop.time())
             raise unauthorized(self._challenge(request), sessions=access is Access.SIGNED_IN)
         request[CALLER] = caller
@@ -388,7 +395,7 @@ class AccessGuard:
         return caller
 
     async def authorize(self, request: web.Request, operation: Operation, caller: Caller) -> None:
-        """Raise ApiError if the rights of a caller do not cover an operation."""
+        """Raise ApiError if the caller's permissions do not cover an operation."""
         rights, about = caller.rights, operation.concerns
         if operation.writes and rights.tenants:
             self.admission.refuse_if_suspended(rights.tenants)
@@ -403,11 +410,11 @@ class AccessGuard:
             need(rights, operation.needs)
 
     def notice(self, request: web.Request) -> None:
-        """Charge a service to its own window at an operation that is open to all.
+        """Charge a public operation to the calling service's own rate limit.
 
-        Otherwise requests of others from its address could use up its limit (6.2). If the service
-        is over its limit, it counts as an anonymous caller. The internal listener does not limit
-        addresses.
+        Otherwise other clients at the same address could use up the service's limit (6.2). A
+        service that is over its limit counts as an anonymous caller. The internal listener does not
+        limit by address.
         """
         fields = request.headers.getall("Authorization", ())
         if self.internal or not fields:
@@ -422,7 +429,7 @@ class AccessGuard:
         operator = self._credentials.operator
         if not self.internal or operator.path is None:
             return 'Bearer realm="smartgw"'
-        # Where a command of this machine finds its token, and why it may show it to us.
+        # Point local commands to the token file, and prove that it is safe to send the token here.
         found = f'Bearer realm="smartgw", operator="{quote(str(operator.path))}"'
         nonce, transport = request.headers.get(NONCE_FIELD), request.transport
         if nonce is not None and transport is not None:
@@ -432,7 +439,7 @@ class AccessGuard:
 
 
 def mount(application: web.Application, bounds: Sequence[Bound], guard: AccessGuard) -> None:
-    """Add operations to an application. It needs the middleware `refuse_methods`."""
+    """Add operations to an application, which must use the `refuse_methods` middleware."""
     for operation, do in bounds:
         handler = _handler(operation, do, guard)
         for method in (
@@ -442,10 +449,10 @@ def mount(application: web.Application, bounds: Sequence[Bound], guard: AccessGu
 
 
 def refuse_methods(bounds: Sequence[Bound], guard: AccessGuard) -> Any:
-    """Return a middleware for unknown paths and methods.
+    """Return middleware that handles unknown paths and methods.
 
-    A caller without access to a path gets 401, and does not learn its methods. Unknown paths are
-    404 for all, but services are charged for them.
+    A caller without access to a path gets 401 and does not learn which methods it supports. Unknown
+    paths return 404 to everyone, but count toward a service's rate limit.
     """
     paths = [(operation.pattern, operation) for operation, _ in bounds]
 
@@ -493,7 +500,7 @@ def _handler(operation: Operation, do: Do, guard: AccessGuard) -> Handler:
 def arguments(
     operation: Operation, path: str, query: str
 ) -> tuple[Mapping[str, str], BaseModel | None]:
-    """Return the parameters in a raw path and its raw query. Raises ApiError."""
+    """Parse the path and query parameters of a request. Raises ApiError."""
     asked = None
     if operation.writes:
         query = "&".join(part for part in query.split("&") if not part.startswith("wait="))
@@ -506,7 +513,7 @@ def arguments(
 
 
 def response_of(reply: Reply | web.StreamResponse) -> web.StreamResponse:
-    """Return the response for what an operation has returned."""
+    """Convert a handler's result to an HTTP response."""
     if isinstance(reply, web.StreamResponse):
         return reply
     body = reply.body
@@ -548,10 +555,10 @@ def _decoded(text: str, name: str) -> str:
     """
     try:
         if not _ENCODED.fullmatch(text):
-            raise ValueError("a % that begins nothing")
+            raise ValueError("invalid percent-encoding")
         return unquote_to_bytes(text).decode("utf-8")
     except ValueError:
-        message = f"{name} is not UTF-8, percent-encoded; %25 is a %"
+        message = f"{name} is not valid percent-encoded UTF-8; encode a literal % as %25"
         raise ApiError(400, "bad_parameter", message, parameter=name) from None
 
 
@@ -570,7 +577,7 @@ def _query(model: type[BaseModel], query: str) -> BaseModel:
         if name not in model.model_fields:
             raise _no_parameter(name)
         if name in values:
-            message = f"{name} stands there twice; write it once"
+            message = f"parameter {name} is given more than once"
             raise ApiError(400, "bad_parameter", message, parameter=name)
         values[name] = value
     try:
@@ -584,12 +591,12 @@ def _query(model: type[BaseModel], query: str) -> BaseModel:
 
 def _no_parameter(name: str) -> ApiError:
     shown = ascii(name if len(name) <= 60 else f"{name[:56]}...")
-    return ApiError(400, "bad_parameter", f"{shown} is no parameter here", parameter=name[:60])
+    return ApiError(400, "bad_parameter", f"unknown parameter {shown}", parameter=name[:60])
 
 
 async def _body(model: type[BaseModel], request: web.Request, on_bytes: OnBytes) -> BaseModel:
     if request.content_type != "application/json" or request.charset not in (None, "utf-8"):
-        # A form of any web page can send all that a browser does not ask us about first.
+        # Prevents CSRF: any web page can send other content types without a CORS preflight.
         raise ApiError(415, "bad_content_type", "send Content-Type: application/json")
     if "Content-Encoding" in request.headers:
         raise ApiError(415, "bad_content_type", "send the body without Content-Encoding")
@@ -599,12 +606,12 @@ async def _body(model: type[BaseModel], request: web.Request, on_bytes: OnBytes)
         return validated(model, data)
     except ValueError as error:
         raise ApiError(
-            400, "bad_body", f"the body is no JSON object: {error}", pointer=""
+            400, "bad_body", f"the body is not a valid JSON object: {error}", pointer=""
         ) from None
 
 
 def validated(model: type[M], data: bytes) -> M:
-    """Return the model in some JSON. Raises BadBody with all faults."""
+    """Parse JSON into a model. Raises BadBody with all validation errors."""
     try:
         return model.model_validate_json(data, strict=True)
     except ValidationError as error:
@@ -631,10 +638,12 @@ async def _read(request: web.Request, most: int, on_bytes: OnBytes) -> bytes:
             async for some in request.content.iter_any():
                 data += some
                 if len(data) > most:
-                    raise ApiError(413, "body_too_large", f"send at most {most} bytes")
+                    raise ApiError(
+                        413, "body_too_large", f"the request body exceeds the limit of {most} bytes"
+                    )
                 on_bytes(len(some), len(data))
     except (ConnectionError, TimeoutError, web.RequestPayloadError):
-        message = f"the body did not come whole within {seconds:g} s"
+        message = f"the request body was not fully received within {seconds:g} s"
         raise ApiError(400, "bad_body", message, pointer="") from None
     return bytes(data)
 
@@ -642,7 +651,7 @@ async def _read(request: web.Request, most: int, on_bytes: OnBytes) -> bytes:
 def json_pointer(location: Sequence[int | str]) -> str:
     """Return a JSON pointer (RFC 6901)."""
     if len(location) > 2 and location[-1] == "[key]":
-        # The name of a member is wrong, and that is where it stands.
+        # The key itself is invalid, so point to its field.
         location = location[:-1]
     parts = (str(part).replace("~", "~0").replace("/", "~1") for part in location)
     return "".join(f"/{part[:80]}" for part in parts)

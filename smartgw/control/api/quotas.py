@@ -1,6 +1,6 @@
-"""Charges DNS queries over HTTP to their callers (contract 6.2, 8.5).
+"""Applies rate limits and quotas to DNS queries over HTTP (contract 6.2, 8.5).
 
-All budgets of a query are charged together, or none. Other requests to these paths cost one unit.
+A query is charged to all of its budgets atomically. Other requests to these paths cost one unit.
 """
 
 import math
@@ -27,9 +27,9 @@ _MOST_SERVICES = 10_000
 
 
 class ServiceRates:
-    """The rate limit of each service of the platform, and of each tenant across its tokens.
+    """Rate limits for each platform service, and for each tenant across all its tokens.
 
-    `rates` returns the present settings, except for the window.
+    `rates` returns the current settings. The window length is fixed at startup.
     """
 
     def __init__(self, rates: Callable[[], RatesConfig]) -> None:
@@ -39,9 +39,9 @@ class ServiceRates:
         self._tenants = Table(self._span, _MOST_SERVICES)
 
     def charge(self, caller: Caller, units: int = 1) -> tuple[RateLimitFields, ApiError | None]:
-        """Charge a service for one request, or for each question in it.
+        """Charge a service for one request, or for each DNS query in the request.
 
-        Return the rate limit fields (contract 6.2), and the refusal if the limit is exceeded.
+        Return the rate limit headers (contract 6.2), and the error if the limit is exceeded.
         """
         now = time.monotonic_ns() // 1000
         limit = self._rates().services
@@ -63,9 +63,11 @@ class ServiceRates:
         if not wait:
             return told, None
         taken = f"{counted(limit, 'request')} in {self._rates().window:g} s"
-        message = f"the limit of one service is {taken}"
+        message = f"the rate limit per service is {taken}"
         if wait == NEVER:
-            return told, ApiError(400, "too_many_queries", f"{units} never fit: {message}")
+            return told, ApiError(
+                400, "too_many_queries", f"too many queries in one request ({units}): {message}"
+            )
         seconds = str(math.ceil(wait / SECOND))
         return told, ApiError(429, "rate_limited", message, fields={"Retry-After": seconds})
 
@@ -73,19 +75,19 @@ class ServiceRates:
 DAY: Final = 86_400
 PATHS: Final = frozenset(path.decode() for path in METERED)
 CHARGED = web.RequestKey("charged", bool)
-"""Whether the request was already charged or refused."""
+"""Whether the request has already been charged or rejected."""
 CLIENT = web.RequestKey("client", str)
 """The client's address."""
 _TOLD: Final = "X-Smartgw-Client"
 _NAMES: Final = ("gateway", "session", "session-day")
-_OF_WHAT: Final = ("requests of your address", "queries of your session", "queries a day")
+_OF_WHAT: Final = ("requests from your address", "queries of your session", "queries a day")
 _PREFIXES: Final = ("X-RateLimit", "X-RateLimit-Identity", "X-RateLimit-Identity-Quota")
 
 
 class Metering:
-    """Charges callers.
+    """Charges DNS API callers against their budgets.
 
-    `meter` counts together with the data path. `rates` returns the present settings.
+    `meter` returns the meter shared with the data path, and `rates` the current settings.
     """
 
     def __init__(
@@ -96,9 +98,11 @@ class Metering:
         self._services = services
 
     async def charge(self, request: web.Request, caller: Caller, units: int) -> None:
-        """Charge this number of questions.
+        """Charge the caller for `units` DNS queries.
 
-        Raises ApiError: 429, 503, or 400 for a number that always exceeds the limit.
+        Raises:
+            ApiError: 429 if over the limit, 503 if the counters are unavailable, or 400 if the
+                batch is larger than the limit itself.
         """
         if caller.role is Role.SERVICE:
             self._charge_service(request, caller, units)
@@ -106,9 +110,9 @@ class Metering:
         budgets = (self._of_address(request, units), *self._of_session(caller, units))
         outcome = await self._meter().charge(budgets)
         if isinstance(outcome, Refused) and outcome.wait is None:
-            # One request, as any that is wrong.
+            # This is charged as a single request, like any other invalid request.
             limit = min(budgets[place].limit for place in outcome.which)
-            message = f"{units} queries at once never fit: the limit is {limit}"
+            message = f"too many queries in one request ({units}): the limit is {limit}"
             raise ApiError(400, "too_many_queries", message, pointer="/queries")
         request[CHARGED] = True
         if isinstance(outcome, Charged):
@@ -117,19 +121,22 @@ class Metering:
             request[LEFT] = self._told(outcome.left)
             raise _too_many(budgets, outcome)
         else:
-            message = "nobody can say now how much of your budgets is used; nothing was answered"
+            message = (
+                "your quota cannot be checked right now, so no queries were resolved; try again "
+                "shortly"
+            )
             fields = {"Retry-After": "1"}
             raise ApiError(503, "redis_unavailable", message, fields=fields)
 
     async def note(self, request: web.Request) -> None:
-        """Charge one unit for a request without a question. Raises ApiError with 429."""
+        """Charge one unit for a request that resolves nothing. Raises ApiError with 429."""
         request[CHARGED] = True
         caller = request.get(CALLER)
         if caller is not None and caller.role is Role.SERVICE:
             self._charge_service(request, caller, 1)
             return
         budgets = (self._of_address(request, 1),)
-        # Nothing is given away, so it need not wait for the store (6.6).
+        # The request returns no data, so a local fallback is acceptable without Redis (6.6).
         outcome = await self._meter().charge_with_fallback(budgets)
         if isinstance(outcome, Charged | Refused):
             request[LEFT] = self._told(outcome.left)
@@ -137,9 +144,9 @@ class Metering:
             raise _too_many(budgets, outcome)
 
     def middleware(self, *, internal: bool) -> Any:
-        """Return the middleware that charges every request to these paths.
+        """Return the middleware that charges every request to the metered paths.
 
-        `internal`: the internal listener, where the client is the other end of the connection.
+        On the `internal` listener, the client address is taken from the connection.
         """
 
         @web.middleware
@@ -147,7 +154,8 @@ class Metering:
             told = None if internal else request.headers.get(_TOLD)
             request[CLIENT] = told or request.remote or "unix"
             if request.rel_url.raw_path not in PATHS:
-                # Of another spelling of one of them the data path has charged a unit already.
+                # The data path has already charged one unit for any other spelling of a metered
+                # path.
                 return await handler(request)
             try:
                 return await handler(request)
@@ -161,9 +169,9 @@ class Metering:
     # ---- budgets ----
 
     def _of_address(self, request: web.Request, units: int) -> Budget:
-        """Return the budget that an address has for all of the gateway's own hostnames (6.2)."""
+        """Return a client address's budget, shared by all the gateway's own hostnames (6.2)."""
         rates = self._rates()
-        # As the data path names it, which tells us the client.
+        # Use the same key as the data path, which passes the client address in a header.
         key = (_NAMES[0], "", caller_of(request[CLIENT]))
         return Budget(key, rates.own, rates.window, units)
 
@@ -178,7 +186,7 @@ class Metering:
     def _charge_service(self, request: web.Request, caller: Caller, units: int) -> None:
         request[LEFT], refused = self._services.charge(caller, units)
         if refused is not None:
-            # What never fits is one request that is wrong.
+            # A batch that exceeds the limit itself is charged as one invalid request.
             request[CHARGED] = refused.status != 400
             raise refused
         request[CHARGED] = True
@@ -209,5 +217,5 @@ def _too_many(budgets: Sequence[Budget], refused: Refused) -> ApiError:
         + f" ({budgets[place].limit})"
         for place in refused.which
     )
-    message = f"at the limit: {limits}; all of it fits in {refused.wait} s; nothing was charged"
+    message = f"rate limit exceeded: {limits}; retry in {refused.wait} s; nothing was charged"
     return ApiError(429, "rate_limited", message, fields={"Retry-After": str(refused.wait)})

@@ -14,11 +14,11 @@ from smartgw.control.health.heartbeat import Presence
 from smartgw.control.health.queries import TOO_LARGE, GatewayQuery, QueryAnswer
 
 RELAY_SECONDS: Final = 5.0
-"""Timeout for the answer of another gateway."""
+"""The timeout for another gateway's response."""
 SURVEY_SECONDS: Final = 1.5
 """How long a query to all gateways waits for the slowest one."""
 MAX_PAGE: Final = 500
-"""Items of a page from another gateway. So many hosts usually fit into one NATS message."""
+"""The maximum page size from another gateway. This many hosts usually fit in one NATS message."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -41,13 +41,13 @@ class Relay:
 
     @property
     def own_name(self) -> str:
-        """This gateway, as `cluster/gateway`."""
+        """This gateway's name, as `cluster/gateway`."""
         settings = self._gateway.settings
         return f"{settings.cluster}/{settings.gateway}"
 
     def offer(self, operation: Operation, read: Read) -> None:
         """Let other gateways run `read` under the name of an operation."""
-        # The caller's token does not travel with a query, so tenants must never get this far.
+        # Queries do not carry the caller's token, so tenants must never be able to relay them.
         assert operation.method == "GET"
         assert operation.concerns is About.PLATFORM
         self._reads[operation.name] = operation, read
@@ -62,14 +62,14 @@ class Relay:
         parameter = Field(
             default="",
             max_length=200,
-            description="The gateway that should answer, as `cluster/id`. By default this one.",
+            description="The gateway to query, as `cluster/id`. Defaults to this gateway.",
             examples=[""],
         )
         base = operation.query or Model
         query = create_model(f"{base.__name__}At", __base__=base, gateway=(str, parameter))
         errors = (
             ResponseSpec(404, "Not found, or `gateway` is unknown.", Error),
-            ResponseSpec(503, "The `gateway` does not respond.", Error),
+            ResponseSpec(503, "The requested gateway did not respond.", Error),
         )
         listed = {outcome.status for outcome in operation.outcomes}
         outcomes = (*operation.outcomes, *(one for one in errors if one.status not in listed))
@@ -100,7 +100,7 @@ class Relay:
         return {name: one.body if one.status == 200 else None for name, one in answers.items()}
 
     async def answer(self, query: GatewayQuery) -> QueryAnswer:
-        """Run the query of another gateway."""
+        """Handle a query from another gateway."""
         try:
             reply = await self._run(query)
         except ApiError as error:
@@ -109,7 +109,7 @@ class Relay:
         return QueryAnswer(status=reply.status, body=reply.body)
 
     async def _run(self, query: GatewayQuery) -> Reply:
-        message = f"gateway {self.own_name} does not understand the query; upgrade it"
+        message = f"gateway {self.own_name} does not support this query; upgrade it"
         unsupported = ApiError(503, "gateway_unavailable", message)
         if query.operation not in self._reads:
             raise unsupported
@@ -128,10 +128,10 @@ class Relay:
         heartbeat = self._gateway.heartbeat
         known = next((one for one in heartbeat.presence() if one.report.name == name), None)
         if known is None:
-            message = f"no gateway {name} is known; smartgw status lists all gateways"
+            message = f"unknown gateway {name}; run smartgw status to list all gateways"
             raise ApiError(404, "unknown_gateway", message, parameter="gateway")
         if not known.report.answers_queries:
-            message = f"gateway {name} is remote or of an older version; use its own API"
+            message = f"gateway {name} is remote or runs an older version; call its API directly"
             raise ApiError(503, "gateway_unavailable", message)
         if "limit" in values:
             values["limit"] = min(values["limit"], MAX_PAGE)
@@ -140,7 +140,7 @@ class Relay:
             expected = [name] if _can_answer(known) else []
             answer = (await heartbeat.queries.send(query, expected, RELAY_SECONDS)).get(name)
             if answer is None:
-                message = f"gateway {name} does not respond over NATS; see smartgw status"
+                message = f"gateway {name} did not respond over NATS; see smartgw status"
                 raise ApiError(503, "gateway_unavailable", message)
             if answer.status == 200:
                 return Reply(dict(answer.body))
@@ -148,7 +148,9 @@ class Relay:
                 reason = str(answer.body.get("reason"))
                 raise ApiError(answer.status, reason, str(answer.body.get("message")))
             if values.get("limit", 1) == 1:
-                message = f"the answer of gateway {name} is too large for NATS; use its own API"
+                message = (
+                    f"the response from gateway {name} is too large for NATS; call its API directly"
+                )
                 raise ApiError(503, "gateway_unavailable", message)
             values["limit"] = max(1, values["limit"] // 4)
 

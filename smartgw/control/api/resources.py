@@ -1,7 +1,7 @@
-"""The steps that all changes of stored records share (contract 10.1, 10.3).
+"""Shared logic for API operations on stored records (contract 10.1, 10.3).
 
-A change checks the request's conditions, writes to the store, and then to the audit log. It is
-applied as a whole, or refused with 409, 412 or 503.
+A change checks the request's preconditions, writes to the store, and then writes to the audit log.
+It is applied atomically, or rejected with 409, 412 or 503.
 """
 
 import asyncio
@@ -57,36 +57,38 @@ _CATCH_UP: Final = 0.05
 """Seconds to wait for a concurrent change before the next attempt."""
 _AT_ONCE: Final = 4
 _SLICE: Final = 0.000_02
-"""Seconds after which traffic has its turn. A request may wait for six of them."""
+"""Seconds of work before yielding to the event loop. A request may wait for six such slices."""
 T = TypeVar("T")
-_UNKNOWN: Final = "the state is not known yet, for the bus has not been there"
+_UNKNOWN: Final = "the shared state has not been loaded yet because NATS has not been reachable"
 Shown = Callable[[Desired, Any], Mapping[str, Any]]
 """Returns the JSON of a record, without `etag` and `updated_at`."""
 Place = Callable[[str], str]
 DurableSource = Callable[[], DurableState | None]
 Make = Callable[[Record | None], Record]
-"""Returns the record to write in place of the present one, None without any. May raise ApiError."""
+"""Builds the new record from the current record, or from None. May raise ApiError."""
 
-AWAY: Final = ResponseSpec(503, "The state is not known, or cannot be changed now.", Error)
+AWAY: Final = ResponseSpec(
+    503, "The shared state is unavailable or cannot be changed right now.", Error
+)
 REFUSED: Final = ResponseSpec(
-    409, "It does not fit the state, or others changed it at once.", Error
+    409, "The change conflicts with the current state or with a concurrent change.", Error
 )
 UNAVAILABLE: Final = ResponseSpec(
-    503, "The state is not known, or the change cannot be stored now.", Error
+    503, "The shared state is unavailable, or the change cannot be stored right now.", Error
 )
-CONFLICT: Final = ResponseSpec(409, "Others changed it at once.", Error)
-DELETED: Final = ResponseSpec(204, "It is deleted.")
+CONFLICT: Final = ResponseSpec(409, "The change conflicts with a concurrent change.", Error)
+DELETED: Final = ResponseSpec(204, "Deleted.")
 
 
 class Records:
-    """Reads and changes records of one kind, as far as the caller may (contract 16.16).
+    """Reads and writes records of one kind, enforcing the caller's permissions (contract 16.16).
 
     Args:
-        durable: returns the store, or None without one.
-        kind: the prefix of the kind of record.
-        name: the noun for errors and the audit log.
-        shown: returns the JSON of a record.
-        with_etag: whether that JSON gets the field `etag`.
+        store: Returns the state store, or None if there is none.
+        kind: The key prefix of the record kind.
+        name: The noun used in errors and the audit log.
+        shown: Returns a record's JSON representation.
+        with_etag: Whether to add the `etag` field to that JSON.
     """
 
     def __init__(
@@ -107,7 +109,7 @@ class Records:
         self._with_etag = with_etag
 
     def json(self, desired: Desired, stored: Stored) -> dict[str, Any]:
-        """Return a record as responses and the audit log show it."""
+        """Return a record's JSON representation for responses and the audit log."""
         return {
             **self._shown(desired, stored.record),
             **({"etag": etag_of(stored)} if self._with_etag else {}),
@@ -130,10 +132,10 @@ class Records:
     async def page(
         self, call: Call, members: str, wanted: Callable[[Any], bool] | None = None
     ) -> Reply:
-        """Return a page of records that `wanted` accepts, sorted by key.
+        """Return a page of the records that match `predicate`, sorted by key.
 
-        `members` is the list's name. The query of the call is a `Page`. Without `wanted`, its
-        additional fields select the records whose attributes have the given values.
+        `members` is the name of the list field, and the call's query must be a `Page`. Without a
+        predicate, any additional query fields filter the records by attribute value.
         """
         call.need()
         cursor, limit, durable = call.query.cursor, call.query.limit, self._known()
@@ -167,10 +169,10 @@ class Records:
     async def put(
         self, call: Call, record: Record, subject: dict[str, str], place: Place = str
     ) -> Reply:
-        """Create or replace a record. An identical record changes nothing.
+        """Create or replace a record. Writing an identical record is a no-op.
 
-        An unreadable record is replaced, unless a newer version of the gateway wrote it. `place` is
-        the JSON pointer of a name in the body.
+        An unreadable record is replaced, unless a newer version of the gateway wrote it.
+        `pointer_of` returns the JSON pointer of a name in the request body.
         """
         return await self.change(call, key_of(record), lambda _: record, subject, place=place)
 
@@ -183,9 +185,9 @@ class Records:
         action: str = "",
         place: Place = str,
     ) -> Reply:
-        """Write what `make` returns for the present record.
+        """Write the record that `make` builds from the current record.
 
-        If others change it at the same time, `make` is called again. `action` is for the audit log.
+        `make` is called again after a concurrent change. `action` is recorded in the audit log.
         """
         match, none_match = tags_of(call, "If-Match"), tags_of(call, "If-None-Match")
         fresh = False
@@ -199,7 +201,8 @@ class Records:
             except ApiError:
                 doubtful = True
             if doubtful and not fresh:
-                # Not by what another gateway may have changed a moment ago.
+                # Resync before rejecting or skipping the write, in case another gateway just
+                # changed the record.
                 fresh = await self._look(durable)
                 found = durable.desired.records.get(key)
             record = self._made(call, make, found, subject)
@@ -243,11 +246,11 @@ class Records:
         before_it: Callable[[], Awaitable[None]] | None = None,
         along: ChangePlan = lambda _: {},
     ) -> Reply:
-        """Delete a record, even an unreadable one, unless a newer version of the gateway
-        wrote it.
+        """Delete a record, even an unreadable one, unless a newer gateway version wrote it.
 
-        `before_it` ends what belongs to the record, once nothing speaks against all of that.
-        `along` returns the records that go with it in one change.
+        Args:
+            before_delete: Cleans up dependent resources after all checks have passed.
+            cascade: Returns other records to change atomically with the deletion.
         """
         match = tags_of(call, "If-Match")
         fresh = False
@@ -287,7 +290,7 @@ class Records:
     # ---- steps ----
 
     def _allow(self, call: Call, found: Stored | Skipped | None, name: str) -> None:
-        """Refuse a tenant's service what is missing and what is another's, with the same error."""
+        """Give tenants the same error for a missing record as for another tenant's record."""
         if not call.sees(None):
             if not isinstance(found, Stored) or not sees(call, self._known().desired, found.record):
                 raise unknown(self._name, name)
@@ -316,7 +319,7 @@ class Records:
         if durable is None:
             raise no_state()
         if durable.age is None:
-            raise unavailable(f"{_UNKNOWN}; ask again")
+            raise unavailable(f"{_UNKNOWN}; try again")
         return durable
 
     def _writable(self) -> DurableState:
@@ -326,7 +329,7 @@ class Records:
         return self._known()
 
     async def _look(self, durable: DurableState) -> bool:
-        """Wait until all earlier writes of other gateways are known. Return True."""
+        """Wait until all earlier writes by other gateways are visible, and return True."""
         try:
             await durable.look()
         except StateUnavailable as error:
@@ -338,19 +341,19 @@ class Records:
 
     def _check(self, match: Tags | None, none_match: Tags | None, now: Stored | None) -> None:
         if not self._holds(match, none_match, now):
-            there = "does not exist" if now is None else f"is at {etag_of(now)}"
-            message = f"the {self._name} {there}; read it again"
+            there = "does not exist" if now is None else f"is at version {etag_of(now)}"
+            message = f"precondition failed: the {self._name} {there}; read it again"
             raise ApiError(412, "precondition_failed", message)
 
     async def _again(
         self, condition: Tags | None, durable: DurableState, key: str, conflict: Conflict, done: int
     ) -> None:
-        """Wait until a conflicting change is in force here.
+        """Wait until a conflicting change is visible on this gateway, so the write can be retried.
 
-        Raise an error if the request has a condition.
+        Raises ApiError instead if the request is conditional.
         """
         if condition is not None:
-            message = f"somebody else changed the {self._name} at this moment; read it again"
+            message = f"the {self._name} was changed concurrently; read it again"
             raise ApiError(412, "precondition_failed", message)
         deadline = time.monotonic() + _CATCH_UP * (done + 1)
         while time.monotonic() < deadline:
@@ -380,10 +383,10 @@ class Records:
         await self._audit.note(call.service, call.request_id, action, subject, old, new)
 
     def _unknown(self, subject: str, found: Skipped | None = None) -> ApiError:
-        message = f"no {self._name} {subject} is there"
+        message = f"{self._name} {subject} not found"
         if found is not None:
-            remedy = "upgrade this gateway" if found.newer else "write it anew, or delete it"
-            message += f" that can be read ({found.reason}): {remedy}"
+            remedy = "upgrade this gateway" if found.newer else "replace or delete it"
+            message += f": the stored record is unreadable ({found.reason}); {remedy}"
         return ApiError(404, f"unknown_{self._name}", message)
 
     def _age(self, durable: DurableState) -> dict[str, str]:
@@ -452,7 +455,7 @@ class Resource:
         page = self.page or create_model(f"{self.model.__name__}Page", __base__=StoredPage, **items)
         listed = ResponseSpec(200, f"A page of {self.kind}.", page)
         found = ResponseSpec(200, f"The {self.name}.", self.model)
-        replaced = ResponseSpec(200, "Replaced, or the same as before.", self.model)
+        replaced = ResponseSpec(200, "Replaced, or unchanged.", self.model)
         created = ResponseSpec(201, self.created, self.model)
         return (
             (self._operation("list", "GET", listed), partial(records.page, members=self.kind)),
@@ -489,13 +492,13 @@ class Resource:
 
 
 def _filter(query: Page) -> Callable[[Any], bool]:
-    """Return whether a record has the values of the fields that a query adds to `Page`."""
+    """Return a predicate that matches records against the filter fields of a query."""
     values = query.model_dump(exclude=set(Page.model_fields), exclude_none=True)
     return lambda record: all(getattr(record, name) == value for name, value in values.items())
 
 
 async def _delete(durable: DurableState, key: str, expect: int, along: ChangePlan) -> Stored | None:
-    """As `DurableState.delete`. Only with records `along` does it need a bucket with batches."""
+    """Like `StateStore.delete`, but with a cascade. Only a cascade requires atomic batches."""
 
     def plan(desired: Desired) -> StateChange:
         found = desired.records.get(key)
@@ -510,12 +513,12 @@ async def _delete(durable: DurableState, key: str, expect: int, along: ChangePla
 
 
 def sees(call: Call, desired: Desired, record: Record) -> bool:
-    """Return whether a record belongs to the tenants of a caller."""
+    """Return whether a record belongs to the caller's tenants."""
     return call.sees(None) or all(map(call.sees, desired.tenants_of(record) or (None,)))
 
 
 def etag_of(stored: Stored) -> str:
-    """Return the entity tag of a write. It stays unique if the bucket is created again."""
+    """Return a record's ETag, which stays unique even if the bucket is recreated."""
     return f"{stored.revision}-{int(stored.time * 1000):x}"
 
 
@@ -537,10 +540,10 @@ async def first_rows(
     largest: bool = False,
     name: Callable[[T], str] = lambda _: "",
 ) -> tuple[list[T], int, int]:
-    """Return the first rows by a column, the number of those wanted, and of all.
+    """Return the top rows sorted by a column, the number of matches, and the total row count.
 
-    Traffic has its turn between slices. `largest`: the largest first. None is last. Ties are in the
-    order of `name`.
+    Yields to the event loop regularly. `largest` sorts in descending order. None sorts last, and
+    ties are ordered by `name`.
     """
     first, seen, left = _FirstRows(column, name, most, largest=largest), 0, iter(rows)
     until = time.perf_counter() + _SLICE
@@ -554,17 +557,17 @@ async def first_rows(
 
 
 class _Backwards(str):
-    """A text that sorts in the opposite order."""
+    """A string that sorts in reverse order."""
 
     __slots__ = ()
     __lt__, __gt__ = str.__gt__, str.__lt__
 
 
 class _FirstRows(Generic[T]):
-    """Keeps the first `most` rows by the value of a column, None last.
+    """Keeps the top `limit` rows by a column's value, with None last.
 
-    `largest`: the largest first. `seen` counts all rows. They are kept in order, because traffic
-    would wait for a sort.
+    `largest` sorts in descending order, and `seen` counts all rows. Rows are inserted in order,
+    because a final sort would block the event loop.
     """
 
     def __init__(
@@ -578,7 +581,7 @@ class _FirstRows(Generic[T]):
         self._kept: list[tuple[tuple[bool, Any, str], int, T]] = []
 
     def add(self, rows: Iterable[T]) -> None:
-        """Look at more rows."""
+        """Add rows, keeping only those within the limit."""
         kept, largest = self._kept, self._largest
         last = 0 if largest else -1
         for row in rows:
@@ -594,12 +597,12 @@ class _FirstRows(Generic[T]):
                 insort(kept, entry)
 
     def rows(self) -> list[T]:
-        """Return the first rows."""
+        """Return the top rows in order."""
         return [row for _, _, row in (reversed(self._kept) if self._largest else self._kept)]
 
 
 def tags_of(call: Call, name: str) -> Tags | None:
-    """Parse a conditional field of the request. Return None without it. Raises ApiError."""
+    """Parse a conditional request header, or return None if it is absent. Raises ApiError."""
     try:
         return tags(call.request.headers.getall(name, ()))
     except ValueError as error:
@@ -607,7 +610,7 @@ def tags_of(call: Call, name: str) -> Tags | None:
 
 
 def name_taken(call: Call, desired: Desired, error: NameTaken, place: str) -> ApiError:
-    """Return the error for a name that is not free. `place` is its JSON pointer."""
+    """Return the error for a name that is already in use. `pointer` locates it in the body."""
     owner = desired.record(kind_at(error.key).parent(error.key) or error.key)
     seen = error.holder is not None and sees(call, desired, owner)
     holder = {"holder": error.holder} if seen else {}
@@ -616,34 +619,34 @@ def name_taken(call: Call, desired: Desired, error: NameTaken, place: str) -> Ap
 
 
 def not_stored(error: StateUnavailable) -> ApiError:
-    """Return the error for a change that was not stored, or may not have been.
-
-    The message says which.
-    """
+    """Return the error for a failed write, stating whether it may have been stored anyway."""
     if error.sent:
-        become = "it may be stored all the same: read it, or send it again"
+        become = "the change may have been stored anyway: check, or send it again"
     else:
-        become = "nothing of it is stored: try again"
+        become = "the change was not stored: try again"
     return unavailable(f"{error.reason}; {become}")
 
 
 def no_state() -> ApiError:
-    """Return the error of a gateway without a store."""
-    return unavailable("this gateway keeps no state: its settings have no state.bucket")
+    """Return the error for a gateway that has no state store."""
+    return unavailable("this gateway has no shared state because state.bucket is not set")
 
 
 def unavailable(message: str) -> ApiError:
-    """Return the error for an operation that needs the store. `message` ends with the remedy."""
+    """Return the 503 error for an unavailable store. `message` should end with the fix."""
     return ApiError(503, "state_unavailable", message, fields={"Retry-After": "1"})
 
 
 def newer_version(subject: str) -> ApiError:
     """Return the error for a record that a newer version of the gateway wrote."""
-    message = f"{subject} was written by a later version of the gateway: upgrade this one"
+    message = f"{subject} was written by a newer gateway version; upgrade this gateway"
     return ApiError(409, "newer_version", message)
 
 
 def clash() -> ApiError:
-    """Return the error for a change that conflicted with others repeatedly."""
-    message = "others changed it at the same time, again and again; nothing of yours is stored"
+    """Return the error for a write that repeatedly conflicted with concurrent changes."""
+    message = (
+        "the change was not stored because it repeatedly conflicted with concurrent changes; try "
+        "again"
+    )
     return ApiError(409, "conflict", message)

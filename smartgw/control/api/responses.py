@@ -1,6 +1,6 @@
-"""The JSON responses and errors of the API, including missing permissions (contract 10.3, 16.16).
+"""The API's JSON responses and errors, including permission errors (contract 10.3, 16.16).
 
-All refusals of credentials are identical, so they do not tell what was wrong (10.1).
+All authentication failures get the same response, so that it does not reveal the cause (10.1).
 """
 
 import json
@@ -31,10 +31,9 @@ REQUEST_ID = web.RequestKey("request_id", str)
 
 @dataclass(frozen=True, slots=True)
 class RateLimitFields:
-    """The rate limit fields of a response, for windows that the API itself charges (contract 6.2,
-    8.5).
+    """The rate limit headers for a request that the API charged itself (contract 6.2, 8.5).
 
-    `caller` is the kind of caller: the data path refunds the unit that it charged to a `service`.
+    `caller` is the kind of caller. The data path refunds the unit that it charged to a `service`.
     """
 
     caller: str
@@ -44,17 +43,17 @@ class RateLimitFields:
 CALLER = web.RequestKey("caller", Caller)
 """The authenticated caller."""
 LEFT = web.RequestKey("left", RateLimitFields)
-"""The rate limit fields, if the API has charged the request itself."""
+"""The rate limit headers, if the API has charged the request itself."""
 
 
 class ApiError(Exception):
-    """An error response: status, reason and message.
+    """An API error with an HTTP status, a reason and a message.
 
     Attributes:
-        pointer: JSON pointer (RFC 6901) to the invalid member of the body.
-        parameter: the invalid path or query parameter, or header field.
-        more: further members of the error.
-        fields: header fields of the response.
+        pointer: A JSON pointer (RFC 6901) to the invalid field in the body.
+        parameter: The name of the invalid path parameter, query parameter or header.
+        extra_fields: Additional fields for the error body.
+        headers: Additional response headers.
     """
 
     def __init__(
@@ -81,14 +80,14 @@ class ApiError(Exception):
         self.members.update(more or {})
 
     def saying(self, message: str) -> "ApiError":
-        """Return the same error with another message."""
+        """Replace the message, and return this error."""
         self.message = self.members["message"] = message
         return self
 
     def response(self, request_id: str) -> web.Response:
-        """Return the response.
+        """Build the HTTP response.
 
-        Its body has the request id, except for a 401, which is always identical.
+        The body includes the request id, except for a 401, which is always identical.
         """
         named = {} if self.status == 401 else {"request_id": request_id}
         answer = json_response({"error": {**self.members, **named}}, status=self.status)
@@ -97,10 +96,7 @@ class ApiError(Exception):
 
 
 def parameter(read: Callable[[str], T], text: str, name: str) -> T:
-    """Return `read(text)` for a parameter.
-
-    Its ValueError becomes an ApiError that names the parameter.
-    """
+    """Parse a parameter with `read`, converting ValueError to an ApiError that names it."""
     try:
         return read(text)
     except ValueError as error:
@@ -108,12 +104,15 @@ def parameter(read: Callable[[str], T], text: str, name: str) -> T:
 
 
 Fault = tuple[str, str]
-"""A fault of a body: JSON pointer (RFC 6901) of the member, or "" for the whole body, and the
-reason."""
+"""A validation error: the field's JSON pointer (RFC 6901), or "" for the whole body, and
+a message.
+"""
 
 
 class BadBody(ApiError):
-    """The refusal of a body with one or more faults. It reports the first `most`."""
+    """A request body with one or more validation errors, of which the first `limit`
+    are reported.
+    """
 
     def __init__(self, *faults: Fault, most: int = MAX_FAULTS) -> None:
         pointer, sentence = faults[0]
@@ -129,9 +128,9 @@ class BadBody(ApiError):
 
 
 class Faults:
-    """Collects the faults of a body, so that the client gets all of them at once.
+    """Collects a body's validation errors, so that the client gets all of them at once.
 
-    Parse each part inside `with faults:`, then call `tell`.
+    Parse each part inside a `with` block on this object, then call `raise_if_any`.
     """
 
     def __init__(self) -> None:
@@ -146,7 +145,7 @@ class Faults:
         return isinstance(error, BadBody)
 
     def tell(self) -> None:
-        """Raise BadBody if there are any faults."""
+        """Raise BadBody if any errors were collected."""
         if self._found:
             raise BadBody(*self._found)
 
@@ -156,7 +155,7 @@ def unauthorized(challenge: str, *, sessions: bool = False) -> ApiError:
 
     `sessions`: the operation also accepts the sessions of users.
     """
-    message = f"this needs the credential of a {'session or a ' if sessions else ''}service"
+    message = f"this operation requires a valid {'session or ' if sessions else ''}service token"
     return ApiError(401, "unauthorized", message, fields={"WWW-Authenticate": challenge})
 
 
@@ -175,7 +174,7 @@ async def answer_errors(request: web.Request, handler: Handler) -> web.StreamRes
 async def or_error(
     answering: Awaitable[web.StreamResponse], request: web.Request, path: str
 ) -> web.StreamResponse:
-    """Return a response, or the one of the error that is raised instead. `path` is for its text."""
+    """Await a response, converting exceptions to error responses. `path` is used in messages."""
     request_id = request[REQUEST_ID]
     try:
         return await answering
@@ -186,24 +185,25 @@ async def or_error(
         return refusal.response(request_id)
     except web.HTTPMethodNotAllowed as error:
         allowed = error.headers["Allow"]
-        message = f"{path} is for {allowed}"
+        message = f"method not allowed; {path} supports {allowed}"
         refusal = ApiError(405, "method_not_allowed", message, fields={"Allow": allowed})
         return refusal.response(request_id)
     except web.HTTPException as error:
         reason = "not_found" if error.status == 404 else "bad_request"
-        return ApiError(error.status, reason, f"nothing at {path}").response(request_id)
+        return ApiError(error.status, reason, f"no API endpoint at {path}").response(request_id)
     except Exception:
         _log.exception("API: %s %s failed", request.method, path)
-        message = "the gateway failed to answer; its log says why"
+        message = "internal error; see the gateway's log for details"
         return ApiError(500, "internal_error", message).response(request_id)
 
 
 def add_fields(response: web.StreamResponse, request: web.Request) -> None:
-    """Add the header fields of all responses. A stream needs them before it begins."""
+    """Add the standard response headers. For a stream, call this before it starts."""
     response.headers["X-Request-Id"] = request[REQUEST_ID]
     if LEFT in request:
         left = request[LEFT]
-        # For the data path, which charges callers of our hostnames, and drops the field.
+        # The data path uses this header to rate limit callers on the gateway's hostnames, and then
+        # removes it.
         response.headers["X-Smartgw-Caller"] = left.caller
         response.headers.update(left.fields)
     response.headers.setdefault("Cache-Control", "no-store")
@@ -236,9 +236,9 @@ _TAG = re.compile(r'[ \t]*(?:(W/)?("[!\x23-\x7e]*"))[ \t]*(?:,|\Z)')
 
 @dataclass(frozen=True, slots=True)
 class Tags:
-    """The entity tags of a conditional field.
+    """The entity tags in a conditional header.
 
-    `every` is true for `*`. The tags keep their quotes.
+    `wildcard` is true for `*`. The tags keep their quotes.
     """
 
     every: bool
@@ -259,18 +259,17 @@ def tags(fields: Sequence[str]) -> Tags | None:
     while place < len(text):
         found = _TAG.match(text, place)
         if found is None:
-            raise ValueError('must be * or entity tags in quotes: "5-18f"')
+            raise ValueError('must be * or quoted entity tags, such as "5-18f"')
         (weak if found[1] else strong).add(found[2])
         place = found.end()
     return Tags(every=False, strong=frozenset(strong), weak=frozenset(weak))
 
 
 def holds(if_match: Tags | None, if_none_match: Tags | None, current: str | None) -> bool:
-    """Return whether the conditions allow a change.
+    """Return whether the preconditions allow a change.
 
-    `current` is the present entity tag without quotes.
-
-    If-Match uses the strong comparison (RFC 9110 8.8.3.2), so a weak tag never matches.
+    `current` is the current entity tag, without quotes. If-Match uses strong comparison (RFC 9110
+    8.8.3.2), so a weak tag never matches.
     """
     tag = None if current is None else f'"{current}"'
     if if_match is not None and (tag is None or not (if_match.every or tag in if_match.strong)):
@@ -293,9 +292,9 @@ def _named(some: Tags, tag: str | None) -> bool:
 def allow(
     rights: ServiceRights, right: Right, tenant: str | None, missing: ApiError | None = None
 ) -> None:
-    """Raise ApiError unless a service may act on a thing of a tenant, or with None of the platform.
+    """Raise ApiError unless a service may act on a tenant's resource (None: the platform's).
 
-    Another tenant's thing raises `missing`, the error for one that does not exist.
+    For another tenant's resource, raise `missing`, as if the resource did not exist.
     """
     if not rights.sees(tenant):
         if tenant is None:
@@ -306,22 +305,26 @@ def allow(
 
 
 def need(rights: ServiceRights, right: Right) -> None:
-    """Raise ApiError unless a service has a right."""
+    """Raise ApiError unless a service has a permission."""
     if right not in rights.may:
         has = ", ".join(sorted(rights.may)) or "none"
-        raise ApiError(403, "not_allowed", f"this needs the right {right}; your token has {has}")
+        raise ApiError(
+            403,
+            "not_allowed",
+            f"this operation requires the {right} permission; your token has {has}",
+        )
 
 
 def tenant_named(rights: ServiceRights, named: str | None) -> str | None:
-    """Return the tenant of what a service writes: the one it names, or else its only one.
+    """Return the tenant for a write: the requested tenant, or else the service's only tenant.
 
-    None stands for `default`. Raises ApiError if that is not one of its tenants.
+    None stands for `default`. Raises ApiError if the service cannot access the tenant.
     """
     if named is None and not rights.sees(DEFAULT_TENANT):
         named = rights.only_tenant
         if named is None and rights.tenants:
             raise BadBody(
-                ("/tenant", f"is missing; write one of {', '.join(sorted(rights.tenants))}")
+                ("/tenant", f"is required; use one of {', '.join(sorted(rights.tenants))}")
             )
     if not rights.sees(named or DEFAULT_TENANT):
         raise unknown("tenant", named or DEFAULT_TENANT)
@@ -329,5 +332,5 @@ def tenant_named(rights: ServiceRights, named: str | None) -> str | None:
 
 
 def unknown(kind: str, name: str) -> ApiError:
-    """Return the error for a thing that is missing, or is another tenant's."""
-    return ApiError(404, f"unknown_{kind}", f"no {kind} {name} is there")
+    """Return the 404 error for a resource that is missing or belongs to another tenant."""
+    return ApiError(404, f"unknown_{kind}", f"{kind} {name} not found")

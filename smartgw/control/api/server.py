@@ -1,7 +1,7 @@
-"""Serves the API with aiohttp, at the internal listener and at a Unix socket for the data path.
+"""Serves the API with aiohttp, on the internal listener and on a Unix socket for the data path.
 
-Malformed requests get the same JSON error form as all others (contract 10.3). They are not logged
-or quoted, because anyone who reaches the listener could fill the disk.
+Malformed requests get the standard JSON error (contract 10.3). They are neither logged nor echoed,
+because anyone who can reach the listener could fill the disk.
 """
 
 import asyncio
@@ -39,7 +39,7 @@ T = TypeVar("T")
 
 
 class ConnectionTable(Generic[T]):
-    """Limits connections to `most`. A new connection may replace an idle one."""
+    """Limits the number of connections. A new connection may evict an idle connection."""
 
     def __init__(self, most: int) -> None:
         self._most = most
@@ -47,13 +47,13 @@ class ConnectionTable(Generic[T]):
         self._held: Counter[str] = Counter()
         self._answering: dict[T, str] = {}
         self._idle: dict[T, str] = {}
-        """With whom they are counted for, in the order in which they became idle."""
+        """Maps idle connections to their client key, in the order in which they became idle."""
 
     def __len__(self) -> int:
         return len(self._idle) + len(self._answering)
 
     def enter(self, one: T, address: str) -> tuple[bool, T | None]:
-        """Add a connection. Return whether it may stay, and which connection to close for it."""
+        """Add a connection. Return whether it is accepted, and the connection to evict, if any."""
         holder, gone = holder_of(address), None
         if self._held[holder] >= self._most_of_one:
             gone = next((other for other, its in self._idle.items() if its == holder), None)
@@ -91,27 +91,27 @@ class ConnectionTable(Generic[T]):
         self._held[holder] += 1
 
 
-# No operation's path has as many parts, and aiohttp would look for each of thousands.
+# No operation has this many path segments, and aiohttp would do a lookup for each of thousands.
 _MOST_PARTS = 32
-# Above what the data path lets through, so that its bounds are the ones that hold.
+# Larger than the data path's limits, so that those limits are the effective ones.
 _MOST_LINE = 65_536
-# RFC 9110 5.6.2, 9.1; longer ones are no method but an attempt.
+# A method token (RFC 9110 5.6.2, 9.1). No legitimate method is longer than 32 characters.
 _METHOD: Final = re.compile(rb"([!#$%&'*+.^_`|~0-9A-Za-z-]{1,32}) /")
 _OF_OPERATIONS: Final = frozenset(("GET", "HEAD", "POST", "PUT", "PATCH", "DELETE", "OPTIONS"))
 _STAND_IN: Final = b"SEARCH"
-"""A method that the parser knows and no operation has."""
+"""A method that the parser accepts but no operation uses."""
 
 
 _LOOK_SECONDS: Final = 1.0
-"""Time between two checks for progress."""
+"""The interval between progress checks."""
 _DRAIN_SECONDS: Final = 2.0
-"""How long kept connections may still bring a request after a handover."""
+"""How long keep-alive connections may still send a request after a handover."""
 
 
 class Runner(web.AppRunner):
-    """Serves an application on sockets. `cleanup()` stops it.
+    """Serves an application on sockets until `cleanup()` is called.
 
-    `most` limits connections. None: the caller limits them.
+    `max_connections` is None if the caller limits connections itself.
     """
 
     def __init__(
@@ -125,7 +125,8 @@ class Runner(web.AppRunner):
             shutdown_timeout=1.0,
             max_line_size=_MOST_LINE,
             max_field_size=_MOST_LINE,
-            # No operation takes a body with an encoding, and what is no such body is no fault.
+            # No operation accepts an encoded body, and invalid compressed data must not raise an
+            # error.
             auto_decompress=False,
         )
 
@@ -144,8 +145,9 @@ class Runner(web.AppRunner):
             cast(_Server, self.server).configure(waits)
 
     async def drain(self) -> None:
-        """Send the clients of open connections elsewhere, without losing a request."""
-        # This ends the streams of the operators' page: first the open ones, then latecomers.
+        """Close open connections gracefully, without dropping a request."""
+        # Shut down twice to end the dashboard's streams: first the open ones, then any late
+        # arrivals.
         await self.shutdown()
         await cast(_Server, self.server).drain()
         await self.shutdown()
@@ -174,7 +176,7 @@ class _Router(web.UrlDispatcher):
 
 
 class _Server(web.Server):
-    """The aiohttp server. `watch` has its deadlines, `table` its connections."""
+    """An aiohttp server with timeouts (`watch`) and a connection limit (`table`)."""
 
     waits: DeadlinesConfig
     watch: Deadlines
@@ -182,7 +184,7 @@ class _Server(web.Server):
     draining = False
 
     def attend(self, waits: DeadlinesConfig, most: int | None) -> None:
-        """Start to watch and limit connections."""
+        """Start enforcing timeouts and the connection limit."""
         self.watch = Deadlines(self._loop, _LOOK_SECONDS)
         self.table = None if most is None else ConnectionTable(most)
         self.configure(waits)
@@ -198,20 +200,20 @@ class _Server(web.Server):
         return _Connection(self, loop=self._loop, **self._kwargs)
 
     async def drain(self) -> None:
-        """Make each response the last of its connection, then close those that stay idle.
+        """Close each connection after its next response, then close any that remain idle.
 
-        Closing them at once would lose the requests that are on their way.
+        Closing them immediately would drop requests that are in transit.
         """
         self.draining = True
         until = self._loop.time() + _DRAIN_SECONDS
-        while self.connections and self._loop.time() < until:  # noqa: ASYNC110 - it has no event
+        while self.connections and self._loop.time() < until:  # noqa: ASYNC110 - aiohttp offers no event for this
             await asyncio.sleep(0.05)
         for connection in self.connections:
             cast(_Connection, connection).close_if_idle()
 
 
 class _Connection(RequestHandler):
-    """One connection. `deadline` is the time of the next check of its progress."""
+    """An API connection. `deadline` is the time of its next progress check."""
 
     __slots__ = ("_begun", "_heard", "_moved", "_served", "_server", "_unsent", "_wire", "deadline")
 
@@ -221,7 +223,7 @@ class _Connection(RequestHandler):
         super().__init__(server, **options)
         self._server = server
         self._served: web.BaseRequest | None = None
-        self._begun = False  # a part of a head has come
+        self._begun = False  # Part of a request head has arrived.
         self._heard = self._moved = self.deadline = 0.0
         self._unsent = 0
 
@@ -283,7 +285,7 @@ class _Connection(RequestHandler):
     def _look_again(self, *, whole: bool) -> None:
         self.deadline = self._loop.time() + _LOOK_SECONDS
         if whole and self._server.table is not None:
-            # Until its request is there as a whole it gives way like an idle one.
+            # Until the request is complete, the connection can be evicted as if it were idle.
             self._server.table.answer(self)
 
     async def _handle_request(
@@ -318,8 +320,9 @@ class _Connection(RequestHandler):
                 self._messages[-1] = (found, EMPTY_PAYLOAD)
 
     def _of_another_method(self, data: bytes) -> RawRequestMessage | None:
-        """Return the request, if it is one but for its method. It is the connection's last, and
-        there is nothing that it can do: no operation has that method.
+        """Parse a request that is valid except for its unknown method, or return None.
+
+        No operation has that method, so the request has no effect. The connection closes afterward.
         """
         method, end = _METHOD.match(data), data.find(b"\r\n\r\n")
         if method is None or end < 0 or method[1].decode() in _OF_OPERATIONS:
@@ -349,9 +352,9 @@ class _Connection(RequestHandler):
         message: str | None = None,
     ) -> web.StreamResponse:
         if status >= 500:
-            # A fault of ours: told in the log, as middlewares tell theirs.
+            # Log internal errors, as the middleware does.
             return super().handle_error(request, status, exc, message)
-        error = ApiError(status, "bad_request", "what was sent is no HTTP request that is taken")
+        error = ApiError(status, "bad_request", "malformed HTTP request")
         request_id = secrets.token_hex(16)
         response = error.response(request_id)
         response.headers.update(
@@ -365,12 +368,12 @@ _OLD_SECONDS = 5.0
 
 
 class ApiListeners:
-    """The listeners of the API.
+    """The API's two listeners.
 
     Args:
-        host: address of the internal listener.
-        state: folder for the operator's token, None for a temporary one.
-        waits: timeouts of connections without progress.
+        host: The address of the internal listener.
+        state: The directory for the operator token, or None to use a temporary directory.
+        timeouts: The timeouts for stalled connections.
     """
 
     def __init__(
@@ -391,7 +394,7 @@ class ApiListeners:
         self._folder: ScratchFolder | None = None
 
     async def open_internal(self, sock: socket.socket) -> None:
-        """Start the internal listener on a bound socket, which stays open at the end."""
+        """Start the internal listener on a bound socket, which remains open after `close`."""
         self.write_token(sock)
         api, most = self._api.internal(self._host), descriptors.auxiliary()
         self._internal = await serve_on(api, sock, self._waits, most)
@@ -413,7 +416,7 @@ class ApiListeners:
                 runner.configure(waits)
 
     async def close_internal(self) -> None:
-        """Stop accepting at the internal listener. Requests in progress are still answered."""
+        """Stop accepting on the internal listener. Requests in progress still complete."""
         self._operator.remove()
         if self._internal is not None:
             for site in list(self._internal.sites):
@@ -421,18 +424,18 @@ class ApiListeners:
             self._draining = asyncio.create_task(self._internal.drain())
 
     async def drained(self) -> None:
-        """Wait for the last requests after `close_internal`, two seconds at most."""
+        """Wait up to two seconds for the remaining requests after `close_internal`."""
         if self._draining is not None:
             await self._draining
 
     async def open_public(self, *, control: bool) -> str:
-        """Start the Unix socket for the data path, if that has not happened. Return its path."""
+        """Start the Unix socket for the data path if necessary, and return its path."""
         if self._control != control:
             if self._public is not None:
                 self._ending.add(asyncio.create_task(self._end_later(self._public)))
             self._public = Runner(self._api.public(control=control), self._waits)
             await self._public.setup()
-            # Another path each time: the one before serves until the data path knows of this.
+            # Use a new path, so that the old socket keeps serving until the data path has switched.
             self._path = str(self._own_folder() / f"api-{next(self._numbers)}.sock")
             await web.UnixSite(self._public, self._path).start()
             self._control = control
@@ -449,9 +452,7 @@ class ApiListeners:
             self._folder.remove()
 
     async def _end_later(self, runner: Runner) -> None:
-        """Stop the application from before a reload after the data path has switched to the new
-        one.
-        """
+        """Stop the pre-reload application once the data path has had time to switch."""
         try:
             await asyncio.sleep(_OLD_SECONDS)
         finally:

@@ -1,4 +1,4 @@
-"""Gives each write its author, and lets it wait for all gateways: `?wait=` (contract 16.4)."""
+"""Records the author of each write, and implements the `?wait=` parameter (contract 16.4)."""
 
 import asyncio
 import contextlib
@@ -18,7 +18,9 @@ from smartgw.state.disk.bundle import GENERATION_FIELD
 from smartgw.state.interface import AUTHORSHIP, Authorship
 
 _MOST_FOLLOWED: Final = 256
-"""Changes whose end is awaited for the audit log at one time. Others are told as they stand."""
+"""The maximum number of changes awaited at once for the audit log. Any others are logged
+immediately with the acknowledgments so far.
+"""
 ROUTING_TIMEOUT: Final = 2.0
 """Seconds that a write waits for this gateway's own routing table. The change is stored either way,
 so a frozen worker or very large rules must not hold up the response."""
@@ -33,7 +35,7 @@ class Waits:
         self._followed: set[asyncio.Task[None]] = set()
 
     def around(self, bound: Bound) -> Bound:
-        """Return an operation that knows its author and can wait, if it writes."""
+        """Wrap a write operation so that it records its author and supports `wait`."""
         operation, do = bound
         if not operation.writes:
             return bound
@@ -55,7 +57,7 @@ class Waits:
             generation = by.generation or durable.desired.generation
             reply = replace(reply, fields={**reply.fields, GENERATION_FIELD: str(generation)})
             if not seconds:
-                # Whoever sends a request to this gateway next expects the change to apply.
+                # The client expects its next request to this gateway to see the change.
                 with contextlib.suppress(TimeoutError):
                     async with asyncio.timeout(ROUTING_TIMEOUT):
                         await self._gateway.data_plane.in_force()
@@ -70,7 +72,7 @@ class Waits:
         return operation, write
 
     def _follow(self, by: Authorship) -> None:
-        """Write the end of a change at each gateway to the audit log (16.17)."""
+        """Record each gateway's result for a change in the audit log (16.17)."""
 
         async def note_end(seconds: float) -> None:
             answers = await self._gateway.acks.wait(by.generation, seconds, (), by.tenants)
@@ -92,6 +94,6 @@ def _with(reply: Reply, more: dict[str, object]) -> Reply:
 def _seconds(call: Call) -> int:
     text = ",".join(call.request.query.getall("wait", ["0"]))
     if not re.fullmatch("[0-9]{1,2}", text) or int(text) > MAX_WAIT:
-        message = f"wait: must be 0 to {MAX_WAIT} seconds, written once"
+        message = f"wait: must be given once, as 0 to {MAX_WAIT} seconds"
         raise ApiError(400, "bad_parameter", message, parameter="wait")
     return int(text)

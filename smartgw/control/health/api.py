@@ -51,13 +51,17 @@ class StateDigest(Model):
 
     digest: str = Field(
         examples=["5f1d7a84db735b3a1b1d9c2a4e8a7c11"],
-        description="The same wherever the same records are in force at the same revisions.",
+        description=(
+            "Identical on gateways that have applied the same records at the same revisions."
+        ),
     )
-    revision: int = Field(examples=[42], description="Of the last write in force.")
+    revision: int = Field(examples=[42], description="The revision of the last applied write.")
     age: float | None = Field(
         examples=[0.0],
-        description="Seconds for which it may be out of date: 0 while changes are heard of, null "
-        "when it was never read.",
+        description=(
+            "How stale the state may be, in seconds: 0 while in sync, or null if it was never "
+            "loaded."
+        ),
     )
 
 
@@ -68,34 +72,40 @@ class Ready(Model):
     missing: list[str] = Field(examples=[["bus: not connected"]])
     degraded: list[str] = Field(examples=[[]])
     state: StateDigest | None = Field(
-        default=None, description="What the platform has decided; null where nothing is shared."
+        default=None,
+        description="A digest of the shared state, or null if there is no shared state.",
     )
 
 
 class ProblemSubject(Model):
-    """What a problem is about."""
+    """The resource that a problem is about."""
 
     kind: str = Field(examples=["cluster"])
     name: str = Field(examples=["us-1"])
 
 
 class ListedProblem(Model):
-    """A problem of one gateway or of several."""
+    """A problem reported by one or more gateways."""
 
-    id: str = Field(examples=["cluster_unreachable"], description="From a fixed set.")
+    id: str = Field(
+        examples=["The problem type, from a fixed set."], description="From a fixed set."
+    )
     subject: ProblemSubject
     severity: Literal["critical", "warning", "info"]
     since: Time
-    seconds: float = Field(examples=[120.0], description="For how long it has lasted, or did.")
-    times: int = Field(examples=[1], description="How often it has begun.")
-    resolved_at: Time | None = Field(description="It stays listed for 10 minutes.")
-    message: str = Field(examples=["us-1 does not answer: 2 of 2 gateways fail (unreachable)."])
-    effect: str = Field(description="What clients notice.")
-    next: str = Field(description="A command, or what to do on which machine.")
+    seconds: float = Field(examples=[120.0], description="The problem's duration in seconds.")
+    times: int = Field(examples=[1], description="How many times the problem has occurred.")
+    resolved_at: Time | None = Field(
+        description="When the problem was resolved. It stays listed for 10 minutes."
+    )
+    message: str = Field(examples=["Cluster us-1 is unreachable: 2 of 2 gateways are failing."])
+    effect: str = Field(description="The impact on clients.")
+    next: str = Field(description="The suggested command or action.")
     runbook: str = Field(examples=["docs/runbooks.md#cluster_unreachable"])
-    requests: int = Field(examples=[312], description="How many it has affected.")
+    requests: int = Field(examples=[312], description="The number of affected requests.")
     gateways: list[str] = Field(
-        examples=[["eu-1/gw-1"]], description="The gateways that report it: cluster and id."
+        examples=[["eu-1/gw-1"]],
+        description="The gateways that report the problem, as `cluster/id`.",
     )
 
 
@@ -106,17 +116,26 @@ class ProblemList(Model):
 
 
 class EventsAfter(Model):
-    """Which events to list. Without a parameter, all kept ones."""
+    """Filters for events. By default, all retained events are listed."""
 
     after: int = Field(default=0, ge=0, description="Only events with a higher number.")
-    match: str = Field(default="", max_length=300, description="Only events with this text.")
-    last: int = Field(default=MAX_PAGE, ge=1, le=MAX_PAGE, description="At most so many, the last.")
+    match: str = Field(
+        default="", max_length=300, description="Only events that contain this text."
+    )
+    last: int = Field(
+        default=MAX_PAGE,
+        ge=1,
+        le=MAX_PAGE,
+        description="The maximum number of most recent events to return.",
+    )
 
 
 class ListedEvent(Model):
-    """Something that changed."""
+    """An event, such as a configuration change or a host state change."""
 
-    number: int = Field(examples=[1766534400000], description="It rises with each event.")
+    number: int = Field(
+        examples=[1766534400000], description="A sequence number that increases with each event."
+    )
     time: Time
     kind: Literal["change", "clusters", "replicated_change", "gateway", "host", "problem"]
     text: str = Field(examples=["shop-1, shop-2: healthy (verified)"])
@@ -126,96 +145,110 @@ class EventList(Model):
     """The last 1,000 events of this gateway, the oldest first."""
 
     events: list[ListedEvent]
-    found: int = Field(examples=[1], description="How many match.")
+    found: int = Field(examples=[1], description="The number of matching events.")
 
 
 class HostTraffic(Model):
-    """The answers of one host to the requests for an app."""
+    """One host's traffic for an app."""
 
     host_id: str | None = Field(
-        examples=["shop-1"], description="null: other clusters or the gateway itself answered."
+        examples=["shop-1"],
+        description="Null for responses from other clusters or from the gateway itself.",
     )
     requests: int = Field(examples=[120])
-    failed: int = Field(examples=[2], description="The app's own 5xx.")
+    failed: int = Field(examples=[2], description="5xx responses from the app itself.")
     median_ms: float | None = Field(examples=[12.0])
 
 
 class TrafficSteps(Model):
-    """The steps before the present one, the oldest first."""
+    """A time series of completed intervals, oldest first."""
 
-    ended: Time = Field(description="The end of the last step.")
+    ended: Time = Field(description="The end of the last interval.")
     step_seconds: float = Field(examples=[10.0])
     requests: list[float] = Field(examples=[[118.0, 120.0]])
     failed: list[float] = Field(
-        examples=[[0.0, 2.0]], description="5xx, and errors of the gateway without refusals."
+        examples=[[0.0, 2.0]],
+        description="5xx responses and gateway errors, excluding rejected requests.",
     )
     median_ms: list[float] = Field(examples=[[11.3, 11.3]])
     p95_ms: list[float] = Field(examples=[[90.5, 90.5]])
     errors: dict[str, list[float]] = Field(
-        examples=[{"no_upstream": [0.0, 2.0]}], description="Of the gateway, by reason."
+        examples=[{"no_upstream": [0.0, 2.0]}], description="Gateway errors by reason."
     )
 
 
 class GatewayTraffic(Model):
-    """The requests of the last hour."""
+    """This gateway's traffic over the last hour."""
 
     gateway: str = Field(examples=["gw-1"])
     history: TrafficSteps
 
 
 class TrafficAt(Model):
-    """Whose history is shown."""
+    """Filters for an app's traffic history."""
 
-    host: str | None = Field(default=None, max_length=64, description="Only that at this host.")
+    host: str | None = Field(
+        default=None, max_length=64, description="Limit the history to this host."
+    )
 
 
 class AppTraffic(Model):
-    """The requests for an app in the last minute, as this gateway has counted them."""
+    """An app's traffic through this gateway in the last minute."""
 
     gateway: str = Field(examples=["gw-1"])
     app_id: str = Field(examples=["shop"])
     requests: int = Field(examples=[120])
     errors: dict[str, int] = Field(
-        examples=[{"no_upstream": 3}], description="Of the gateway, by reason."
+        examples=[{"no_upstream": 3}], description="Gateway errors by reason."
     )
     hosts: list[HostTraffic]
     history: TrafficSteps = Field(description="The last 15 minutes.")
 
 
 class WrongRequests(Model):
-    """Which requests to list. Without a parameter, all kept ones."""
+    """Filters for failed requests. By default, all retained requests match."""
 
-    id: str = Field(default="", max_length=64, description="The X-Request-Id of an error page.")
-    app: str = Field(default="", max_length=256, description="Only of this app.")
-    host: str = Field(default="", max_length=64, description="Only of this host.")
+    id: str = Field(
+        default="", max_length=64, description="The X-Request-Id, as shown on error pages."
+    )
+    app: str = Field(default="", max_length=256, description="Only requests for this app.")
+    host: str = Field(default="", max_length=64, description="Only requests sent to this host.")
     limit: int = Field(default=20, ge=1, le=MAX_PAGE)
 
 
 class WrongRequestSeen(Model):
-    """A request that failed, was refused or took over a second."""
+    """A request that failed, was rejected or took more than a second."""
 
     request_id: str = Field(examples=["5f0c1e2d3b4a5968"])
     time: Time
-    seconds: float = Field(examples=[0.012], description="To the last byte of the answer.")
+    seconds: float = Field(
+        examples=[0.012], description="The time until the last byte of the response."
+    )
     client: str = Field(examples=["203.0.113.7"])
     method: str = Field(examples=["GET"])
     hostname: str = Field(examples=["shop.smart-app.example"])
     path: str = Field(examples=["/cart"], description="Without the query, up to 200 characters.")
-    status: int = Field(examples=[503], description="0: the client left before an answer.")
+    status: int = Field(
+        examples=[503], description="0 if the client disconnected before the response."
+    )
     reason: str = Field(
         examples=["no_upstream"],
-        description="Of an error of the gateway; else `app_error` or `slow`.",
+        description="The reason of the gateway error, or else `app_error` or `slow`.",
     )
-    message: str = Field(examples=["No healthy host serves this app now."])
+    message: str = Field(examples=["No healthy host is available for this app."])
     app_id: str | None = Field(examples=["shop"])
     host_id: str | None = Field(examples=["shop-1"])
-    cluster: str | None = Field(examples=["eu-1"], description="The cluster that answered.")
-    sender: str | None = Field(examples=[None], description="The cluster that forwarded it here.")
-    attempts: int = Field(examples=[1], description="Hosts and clusters that were tried.")
+    cluster: str | None = Field(examples=["eu-1"], description="The cluster that responded.")
+    sender: str | None = Field(
+        examples=[None], description="The cluster that forwarded the request to this gateway."
+    )
+    attempts: int = Field(
+        examples=[1], description="The number of hosts and clusters that were tried."
+    )
 
 
 class WrongRequestList(Model):
-    """The requests of this gateway, the newest first."""
+    """This gateway's failed requests, newest first."""
 
     requests: list[WrongRequestSeen]
 
@@ -235,7 +268,7 @@ GatewayState = Literal[
     "ready", "not_ready", "drained", "not_responding", "silent", "stopped", "unknown"
 ]
 MAX_ABSENT: Final = 200
-"""Silent or stopped gateways that a gateway names in its summary."""
+"""The maximum number of silent or stopped gateways listed in a summary."""
 
 
 class RedisUse(Reported):
@@ -247,40 +280,50 @@ class RedisUse(Reported):
 
 
 class GatewayFigures(Reported):
-    """The current figures of a gateway."""
+    """A gateway's current statistics."""
 
-    missing: list[str] = Field(examples=[[]], description="Why it is not ready.")
+    missing: list[str] = Field(
+        examples=[[]], description="The reasons why the gateway is not ready."
+    )
     hosts: Count = Field(examples=[3])
     healthy_hosts: Count = Field(examples=[3])
-    apps: Count = Field(examples=[2], description="Apps that its hosts announce.")
-    requests: Count = Field(examples=[1200], description="Since it started.")
+    apps: Count = Field(examples=[2], description="The number of apps that its hosts announce.")
+    requests: Count = Field(examples=[1200], description="Requests since the gateway started.")
     failed: Count = Field(examples=[0], description="Responses with status 5xx since it started.")
     redis: RedisUse | None
 
 
 class InstalledGateway(Model):
-    """A gateway of the installation."""
+    """A gateway in the installation."""
 
     cluster: str = Field(examples=["eu-1"])
     gateway: str = Field(examples=["gw-1"])
     state: GatewayState = Field(
         examples=["ready"],
-        description="`not_responding`: it did not answer just now. `silent`: its reports have "
-        "stopped, too. `stopped`: it shut down gracefully. `unknown`: NATS is unavailable.",
+        description=(
+            "`not_responding`: the gateway did not respond to this query. `silent`: its "
+            "heartbeats have stopped as well. `stopped`: it shut down gracefully. `unknown`: "
+            "NATS is unavailable."
+        ),
     )
     last_seen: Time
     last_seen_seconds: float = Field(examples=[0.0])
     release: str = Field(examples=["1.0.0"])
-    remote: bool = Field(examples=[False], description="It serves only some tenants.")
-    figures: GatewayFigures | None = Field(description="Null unless it answered just now.")
+    remote: bool = Field(
+        examples=[False],
+        description="Whether this is a remote gateway, which serves only some tenants.",
+    )
+    figures: GatewayFigures | None = Field(
+        description="Null if the gateway did not respond to this query."
+    )
 
 
 class InstalledCluster(Model):
-    """A cluster of the directory."""
+    """A cluster in the directory."""
 
     id: str = Field(examples=["eu-1"])
     state: str = Field(examples=["active"])
-    addresses: int = Field(examples=[2], description="Gateway URLs that the directory lists.")
+    addresses: int = Field(examples=[2], description="The number of gateway URLs in the directory.")
 
 
 class Installation(Model):
@@ -288,14 +331,17 @@ class Installation(Model):
 
     answered_by: str = Field(examples=["eu-1/gw-1"])
     connected: bool = Field(
-        examples=[True], description="False without NATS or a shared state: others are unknown."
+        examples=[True],
+        description=(
+            "False if NATS or the shared state is unavailable, so other gateways are unknown."
+        ),
     )
     clusters: list[InstalledCluster]
     gateways: list[InstalledGateway]
 
 
 class _Absent(Reported):
-    """A gateway that has stopped reporting. Gateways that started later never heard of it."""
+    """A gateway that has stopped reporting, and is unknown to gateways that started later."""
 
     cluster: Name
     gateway: Name
@@ -305,7 +351,7 @@ class _Absent(Reported):
 
 
 class _Summary(Reported):
-    """What a gateway tells the gateway that assembles the overview."""
+    """The summary that each gateway contributes to the installation overview."""
 
     state: GatewayState
     figures: GatewayFigures
@@ -347,9 +393,9 @@ class InstallationApi(Endpoints, tag="gateway"):
 
     @endpoint("GET", "/api/v3/installation", ResponseSpec(200, "The installation.", Installation))
     async def read_installation(self, call: Call) -> Reply:
-        """All clusters and gateways.
+        """List all clusters and gateways.
 
-        Queries every gateway over NATS, and waits up to 1.5 s for their answers.
+        Queries every gateway over NATS, and waits up to 1.5 s for the responses.
         """
         heartbeat = self._gateway.heartbeat
         summaries: dict[str, _Summary] = {}
@@ -430,7 +476,7 @@ def _row(
 
 
 def _state(presence: Presence, *, connected: bool) -> GatewayState:
-    """Return the state of a gateway that has not answered the query, from its last report."""
+    """Derive the state of an unresponsive gateway from its last report."""
     report = presence.report
     if report.leaving:
         return "stopped"
@@ -468,11 +514,13 @@ class Observed(Endpoints, tag="health"):
         self._gateway = gateway
         self.bounds = relay.extend(self.bounds)
 
-    @endpoint("GET", "/healthz", ResponseSpec(200, "It is.", Alive), access=Access.OPEN)
+    @endpoint(
+        "GET", "The process is alive.", ResponseSpec(200, "It is.", Alive), access=Access.OPEN
+    )
     async def healthz(self, call: Call) -> Reply:
-        """Is the process alive.
+        """Check liveness.
 
-        For a supervisor. Whether traffic may come is `/readyz`'s to say.
+        Intended for process supervisors. Use `/readyz` to decide whether to send traffic.
         """
         return Reply({"status": "alive"})
 
@@ -480,14 +528,14 @@ class Observed(Endpoints, tag="health"):
         "GET",
         "/readyz",
         ResponseSpec(200, "Ready.", Ready),
-        ResponseSpec(503, "Not ready: `missing` says why.", Ready),
+        ResponseSpec(503, "Not ready; `missing` lists the reasons.", Ready),
         access=Access.OPEN,
         internal=True,
     )
     async def readyz(self, call: Call) -> Reply:
-        """May traffic come.
+        """Check readiness.
 
-        For load balancers: what is missing for traffic, and what works less well than it could.
+        Intended for load balancers. Lists unmet readiness conditions and degraded components.
         """
         readiness = self._gateway.readiness.check()
         return Reply(asdict(readiness), 200 if readiness.ready else 503)
@@ -501,9 +549,9 @@ class Observed(Endpoints, tag="health"):
         internal=True,
     )
     async def metrics(self, call: Call) -> web.Response:
-        """Metrics.
+        """Get metrics.
 
-        Prometheus text; label values come from closed sets.
+        Returns metrics in the Prometheus text format. Label values come from fixed sets.
         """
         await self._gateway.data_plane.refresh()
         families = [*self._common_families(), *self._gateway.health.metrics()]
@@ -521,9 +569,9 @@ class Observed(Endpoints, tag="health"):
         relayed=True,
     )
     async def _status(self, call: ReadCall) -> Reply:
-        """All that `smartgw status` shows.
+        """Get the gateway's status.
 
-        The gateway, its bus, traffic, hosts by state and apps.
+        Returns the data that `smartgw status` shows: the gateway, NATS, traffic, hosts and apps.
         """
         return Reply(await self.status())
 
@@ -600,10 +648,10 @@ class ProblemsApi(Endpoints, tag="gateway"):
         ResponseSpec(200, "The problems, the most urgent first.", ProblemList),
     )
     async def list_problems(self, call: Call) -> Reply:
-        """What is wrong now, and what to do.
+        """List current problems.
 
-        The problems of all gateways that share the state, each with its cause, effect and next
-        step. What follows from another problem is not listed.
+        Returns the problems of all gateways that share the state, each with its cause, impact and
+        suggested fix. Problems caused by another listed problem are omitted.
         """
         now = time.time()
         return Reply(
@@ -616,10 +664,10 @@ class ProblemsApi(Endpoints, tag="gateway"):
         ResponseSpec(200, "The events, the oldest first.", EventList),
     )
     async def list_events(self, call: Call, query: EventsAfter) -> Reply:
-        """What has changed.
+        """List recent events.
 
-        The last events of this gateway: its hosts, problems, reloads, and changes with their
-        author.
+        Returns this gateway's recent events: host state changes, problems, reloads, and
+        configuration changes with their authors.
         """
         text = query.match.lower()
         after = self._gateway.changes.events.after(query.after)
@@ -642,14 +690,16 @@ class ProblemsApi(Endpoints, tag="gateway"):
     @endpoint(
         "GET",
         "/api/v3/traffic/{app_id}",
-        ResponseSpec(200, "The counts; 0 for an app without requests.", AppTraffic),
+        ResponseSpec(
+            200, "The traffic counts, which are 0 for an app without requests.", AppTraffic
+        ),
         query=TrafficAt,
     )
     async def read_traffic(self, call: Call) -> Reply:
-        """The last minute of an app.
+        """Get an app's traffic.
 
-        Its requests by host, and the errors of the gateway by reason; and the last 15 minutes in
-        steps.
+        Returns the last minute's requests by host and gateway errors by reason, and a time series
+        of the last 15 minutes.
         """
         app_id = call.path["app_id"]
         traffic = self._gateway.monitor.traffic
@@ -673,11 +723,11 @@ class ProblemsApi(Endpoints, tag="gateway"):
             }
         )
 
-    @endpoint("GET", "/api/v3/traffic", ResponseSpec(200, "The steps.", GatewayTraffic))
+    @endpoint("GET", "The time series.", ResponseSpec(200, "The steps.", GatewayTraffic))
     async def read_gateway_traffic(self, call: Call) -> Reply:
-        """The last hour of this gateway.
+        """Get this gateway's traffic.
 
-        Its requests, failures and durations in steps.
+        Returns a time series of requests, failures and latency over the last hour.
         """
         history = self._gateway.monitor.traffic.history.of_gateway()
         gateway = self._gateway.settings.gateway
@@ -694,10 +744,10 @@ class ProblemsApi(Endpoints, tag="gateway"):
         relayed=True,
     )
     async def list_wrong_requests(self, call: ReadCall, query: WrongRequests) -> Reply:
-        """The last requests that went wrong.
+        """List recent failed requests.
 
-        They failed, were refused or took over a second. This gateway keeps the last 1,000 of each
-        reason in memory.
+        Returns requests that failed, were rejected or took more than a second. The gateway keeps
+        the last 1,000 for each reason in memory.
         """
         found = self._gateway.monitor.requests.find(
             query.limit, request_id=query.id, app_id=query.app, host_id=query.host
@@ -710,9 +760,9 @@ def _request_json(request: WrongRequest, offset: float) -> dict[str, Any]:
     """Return a request as JSON. `offset` converts monotonic times to Unix seconds."""
     match request.kind:
         case "app_error":
-            message = "The app itself answered so."
+            message = "The app returned this error."
         case "slow":
-            message = "The answer took over a second."
+            message = "The response took more than a second."
         case reason:
             message = ANSWERS[Reason(reason)].text
     if request.cause:

@@ -1,4 +1,4 @@
-"""Tracks how counters rise, and reports the capacity limits reached in the last minute."""
+"""Tracks counter increases, and reports the capacity limits reached in the last minute."""
 
 from collections import deque
 from collections.abc import Iterator, Mapping
@@ -11,7 +11,7 @@ from smartgw.control.health.problems import LIMIT_REACHED, PORTS_EXHAUSTED
 
 
 class CapacityWatch:
-    """Follows the counters of all processes. Call `faults` regularly, with monotonic times."""
+    """Watches the counters of all processes. Call `findings` regularly, with monotonic times."""
 
     def __init__(self) -> None:
         self._delayed = {limit: Rising() for limit in CapacityLimit}
@@ -23,7 +23,7 @@ class CapacityWatch:
         rejections: Mapping[CapacityLimit, int],
         now: float,
     ) -> Iterator[PartFault]:
-        """Yield one fault that names all limits that were reached, given the totals so far."""
+        """Yield a single finding that lists all limits reached, given the cumulative totals."""
         reached: dict[CapacityLimit, str] = {}
         severity = Severity.INFO
         for limit in CapacityLimit:
@@ -31,7 +31,7 @@ class CapacityWatch:
             rejected = self._rejected[limit].rise(rejections[limit], now)
             if delayed > 0 or rejected > 0:
                 reached[limit] = f"{limit} ({delayed:,} delayed, {rejected:,} rejected)"
-            # Any client can reach the limit of its own address, which must not page anybody.
+            # Any client can hit its own per-address limit, which must not page anyone.
             if rejected > 0 and limit is not CapacityLimit.CONNECTIONS_PER_ADDRESS:
                 severity = Severity.WARNING
         if reached:
@@ -43,7 +43,7 @@ class CapacityWatch:
 
 
 def exhaustion_faults(counters: Counters) -> Iterator[PartFault]:
-    """Yield a fault if a process recently had no free port or file descriptor."""
+    """Yield a finding if a process recently ran out of ports or file descriptors."""
     if counters.sockets_exhausted:
         yield PartFault(PORTS_EXHAUSTED)
 
@@ -52,7 +52,7 @@ MINUTE: Final = 60.0
 
 
 class Rising:
-    """Measures how much a counter has risen in the last minute. Times are monotonic."""
+    """Measures a counter's increase over the last minute. Times are monotonic."""
 
     __slots__ = ("_seen",)
 
@@ -60,11 +60,11 @@ class Rising:
         self._seen: deque[tuple[float, int]] = deque()
 
     def rise(self, total: int, now: float) -> int:
-        """Return by how much the counter has risen in the last minute."""
+        """Record the current total, and return the increase over the last minute."""
         seen = self._seen
         if not seen or seen[-1][1] != total:
             seen.append((now, total))
-        # What was last counted before the minute is what it began with.
+        # Keep the last sample from before the window as the baseline.
         while len(seen) > 1 and seen[1][0] <= now - MINUTE:
             seen.popleft()
         return total - seen[0][1]

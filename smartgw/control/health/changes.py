@@ -1,6 +1,6 @@
-"""The last changes of all gateways: who changed what, before and after (contract 17.15).
+"""The recent changes on all gateways, with author and old and new values (contract 17.15).
 
-Gateways tell each other on the subjects of their reports.
+Gateways publish changes on the same NATS subjects as their reports.
 """
 
 from collections import deque
@@ -25,19 +25,19 @@ from smartgw_hosts.protocol.identity import PublicKey
 CONTEXT: Final = b"smartgw/change/v1"
 MAX_CHANGES: Final = 1000
 MAX_KEPT: Final = 8 << 20
-"""Bytes of all kept changes. The oldest make room."""
+"""The maximum total size of the retained changes. The oldest are evicted first."""
 
 
 class ReportedChange(Reported):
-    """A change by a caller of the API.
+    """A change made through the API.
 
     Attributes:
         time: Unix seconds.
-        request_id: that of the caller's request.
-        subject: the ids of what was changed.
+        request_id: The id of the API request.
+        subject: The ids of the changed resources.
         before, after: JSON values without secrets, as in the audit log.
-        cut: they were too large to be kept.
-        generation: None if it did not write the shared state.
+        cut: `before` and `after` were omitted because they were too large.
+        generation: None if the change did not write the shared state.
     """
 
     gateway: Name
@@ -54,7 +54,7 @@ class ReportedChange(Reported):
     note: Name = ""
 
     def encode(self) -> bytes:
-        """Return it as JSON, without `before` and `after` if it is too large for a message."""
+        """Encode the change as JSON, omitting `before` and `after` if it is too large to send."""
         data = self.model_dump_json().encode()
         if len(data) <= MAX_BYTES:
             return data
@@ -63,7 +63,7 @@ class ReportedChange(Reported):
 
 
 def decode(payload: bytes, subject: str, keys: Sequence[PublicKey]) -> ReportedChange | None:
-    """Return the change of a message, or None if it is invalid. See `report.decode`."""
+    """Decode and verify a change message, or return None if it is invalid."""
     data = opened(CONTEXT, payload, keys)
     try:
         change = None if data is None else ReportedChange.model_validate_json(data)
@@ -75,11 +75,11 @@ def decode(payload: bytes, subject: str, keys: Sequence[PublicKey]) -> ReportedC
 
 
 class ChangeLog:
-    """Keeps the last changes, the newest at the end.
+    """Stores recent changes in chronological order.
 
     Attributes:
-        events: each change is one of them, too.
-        tell: called with the JSON of each change that was made here.
+        events: The event log, which also gets an entry for each change.
+        publish: Called with the JSON of each change made on this gateway.
     """
 
     def __init__(self) -> None:
@@ -89,20 +89,20 @@ class ChangeLog:
         self._size = 0
 
     def note(self, change: ReportedChange) -> None:
-        """Record a change that was made here."""
+        """Record and publish a change made on this gateway."""
         data = change.encode()
         self._keep(ReportedChange.model_validate_json(data), len(data))
         self.events.note(EventKind.CHANGE, change.subject, f"{change.action} by {change.author}")
         self.tell(data)
 
     def heard(self, change: ReportedChange, size: int) -> None:
-        """Record a change that was made at another gateway. `size` is that of its message."""
+        """Record a change made on another gateway. `size` is the message size in bytes."""
         self._keep(change, size)
         what = f"{change.action} by {change.author} at {change.gateway}"
         self.events.note(EventKind.REPLICATED_CHANGE, change.subject, what)
 
     def add_past(self, changes: Sequence[ReportedChange]) -> None:
-        """Add those of some earlier changes that were not heard of."""
+        """Backfill earlier changes that this gateway missed."""
         known = {change.request_id for _, change in self._kept}
         missed = ((len(one.encode()), one) for one in changes if one.request_id not in known)
         merged = sorted((*missed, *self._kept), key=lambda pair: pair[1].time)
@@ -118,7 +118,7 @@ class ChangeLog:
             self._size -= self._kept.popleft()[0]
 
     def find(self, text: str, most: int) -> tuple[list[ReportedChange], int]:
-        """Return the newest changes with this text, the newest first, and how many there are."""
+        """Return the newest changes that contain `text`, and the total number of matches."""
         sought = text.casefold()
         found = [
             change
@@ -129,7 +129,7 @@ class ChangeLog:
         return [*islice(found, most)], len(found)
 
     def authors(self) -> dict[int, str]:
-        """Return who made each kept change of the shared state, by generation."""
+        """Return the author of each retained shared state change, by generation."""
         return {change.generation: change.author for _, change in self._kept if change.generation}
 
     def of_request(self, request_id: str) -> list[ReportedChange]:
