@@ -25,14 +25,14 @@ class Expiring(Protocol):
     deadline: float
 
     def expire(self, now: float) -> None:
-        """Handle the deadline that has passed."""
+        """Handle an expired deadline."""
 
 
 class Deadlines:
-    """Checks the deadlines of all its items.
+    """Checks the deadlines of all registered items.
 
     Attributes:
-        answer: seconds without a response after which a host is checked (5.1).
+        probe_after: seconds without a response after which a host is health-checked (5.1).
     """
 
     def __init__(self, loop: asyncio.AbstractEventLoop, shortest: float) -> None:
@@ -46,7 +46,7 @@ class Deadlines:
 
     def configure(self, shortest: float) -> None:
         """Change the shortest deadline that will be set, in seconds."""
-        # Anything set now is seen before it is due, if it is seen twice within its time.
+        # Sweeping twice within the shortest timeout ensures that no deadline is missed.
         self._round = min(1.0, shortest / 2)
 
     def start(self) -> None:
@@ -64,7 +64,7 @@ class Deadlines:
         self._slots[id(item) // 64 % _SLOTS].add(item)
 
     def hasten(self, item: Expiring) -> None:
-        """Set a timer for a deadline that is too near for the next sweep."""
+        """Set a timer if the item's deadline is too close for the next sweep."""
         if item.deadline < self._loop.time() + 2.2 * self._round:
             self._loop.call_at(item.deadline, self._check, item)
 
@@ -84,7 +84,7 @@ class Deadlines:
 
     def _check(self, item: Expiring) -> None:
         now = self._loop.time()
-        # The loop may wake a little early; a deadline that moved since is seen by a later sweep.
+        # The loop may wake slightly early. A later sweep handles a deadline that has been extended.
         due = self._timer is not None and item.deadline <= now + 0.001
         if due and item in self._slots[id(item) // 64 % _SLOTS]:
             item.expire(now)
@@ -104,7 +104,7 @@ class Timeouts:
 
 
 class Timing:
-    """The settings and the watcher that all exchanges share."""
+    """The timeouts and the deadline checker that all exchanges share."""
 
     def __init__(
         self, loop: asyncio.AbstractEventLoop, watch: Deadlines, deadlines: Timeouts
@@ -115,11 +115,11 @@ class Timing:
 
 
 class TimedDownstream(Downstream):
-    """A client's side with one deadline: for the request body, the response head or its next part.
+    """The client side of an exchange, with a single deadline that follows the exchange's state.
 
     Attributes:
-        deadline: monotonic seconds. The creator adds this object to `Deadlines`.
-        exchange: the present exchange.
+        deadline: monotonic seconds. The creator adds this object to the `DeadlineChecker`.
+        exchange: the current exchange.
         paused: reading from the client is paused.
     """
 
@@ -142,7 +142,7 @@ class TimedDownstream(Downstream):
 
     @abstractmethod
     def is_choked(self) -> bool:
-        """Return whether the client does not read its response."""
+        """Return whether writing is blocked because the client is not reading the response."""
 
     @abstractmethod
     def expired(self) -> None:
@@ -151,7 +151,7 @@ class TimedDownstream(Downstream):
     def await_body(self, exchange: Exchange) -> None:
         """Set the deadline for the next part of the request body."""
         if exchange.status:
-            # Both sides talk at once, as in gRPC: whoever does keeps the stream alive.
+            # In a bidirectional stream, as in gRPC, data from either side resets the timeout.
             self.await_progress(written=False)
         else:
             self._unsent = 0
@@ -165,10 +165,10 @@ class TimedDownstream(Downstream):
             self.deadline = self._answer_due(exchange, self._timing.loop.time())
 
     def _answer_due(self, exchange: Exchange, now: float) -> float:
-        """Return the deadline of the response head after a part of the body arrived (contract 5.1).
+        """Return the response header deadline after part of the body has arrived (contract 5.1).
 
-        A read keeps its first deadline. A write gets a new one with each part, so a long upload can
-        finish.
+        A read keeps its original deadline. A write gets a new deadline with each part, so that a
+        long upload can finish.
         """
         if exchange.request.method not in SAFE_METHODS:
             exchange.until = now + exchange.patience
@@ -186,21 +186,23 @@ class TimedDownstream(Downstream):
     def await_progress(self, *, written: bool) -> None:
         """Set the deadline for the next part of the response, after a part was written or read."""
         if written:
-            self._unsent = 0  # more waits than before: what was seen then says nothing now
+            self._unsent = 0  # the buffer has grown, so the previous measurement is obsolete
         self.deadline = self._timing.loop.time() + self._gap(self.exchange)
 
     def _gap(self, exchange: Exchange | None) -> float:
-        """Return the maximum pause within a response (contract 3.11)."""
+        """Return the idle timeout within a response (contract 3.11)."""
         if exchange is not None and exchange.gap:
             return exchange.gap
         return self._timing.deadlines.response_body
 
     def expire(self, now: float) -> None:
-        """Handle the deadline that has passed. The state of the exchange tells which one it was."""
+        """Handle an expired deadline. The state of the exchange determines which
+        timeout applies.
+        """
         handler, deadlines = self._handler, self._timing.deadlines
         exchange = self.exchange
         if self._moves(exchange):
-            # Slowly, but the other side takes what was written.
+            # The other side is still reading, though slowly.
             self.deadline = now + self._gap(exchange)
             return
         self.deadline = now + deadlines.linger
@@ -213,14 +215,14 @@ class TimedDownstream(Downstream):
             and deadlines.request_body <= exchange.patience
             and (exchange.until > now or exchange.request.method not in SAFE_METHODS)
         ):
-            detail = "the body made no progress"
+            detail = "timed out while reading the request body"
             handler.run(exchange, handler.give_up, Reason.REQUEST_TIMEOUT, detail)
         else:
             handler.run(exchange, handler.timed_out, self.is_choked())
 
     def _moves(self, exchange: Exchange | None) -> bool:
-        """Return whether the client has read data since the last check, or the host during an
-        upload (3.11).
+        """Return whether the client, or the host during an upload, has read since the
+        last check.
         """
         before, left = self._unsent, 0
         if exchange is None or exchange.status:

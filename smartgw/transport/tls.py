@@ -1,7 +1,7 @@
 """TLS between a socket's transport and a protocol, based on `ssl.SSLObject`.
 
-A request costs a third of what it does with the event loop's TLS, and an idle connection half the
-memory. `downstream/tls_server.py` and `upstream/tls_client.py` do the handshakes.
+Compared with the event loop's TLS, a request takes a third of the CPU time and an idle connection
+half the memory. `downstream/tls_server.py` and `upstream/tls_client.py` perform the handshakes.
 """
 
 import asyncio
@@ -17,22 +17,26 @@ _RECORD: Final = 16_384
 """Maximum size of a TLS record. A MemoryBIO never shrinks."""
 _SHORT_RECORD: Final = b"\x17\x03\x03\x00"
 """Start of a record with less than 256 bytes (RFC 8446 5.2)."""
-# Limits for short records without data. Each can be a KeyUpdate, which costs as much as a hundred
-# times its size of data.
+# Limits on short records without application data. Each may be a KeyUpdate, which costs a hundred
+# times as much as data of the same size.
 _MOST_SILENT: Final = 16
 _SLICE: Final = 1_024
 _UNSEARCHED: Final = 2_048
-"""Reads up to this size hold few short records. To search 1.4 KB took 4,000 instructions."""
+"""Reads up to this size are not searched for short records, because they can hold only a few and
+searching 1.4 KB takes 4,000 instructions.
+"""
 _FIRST_PARTS: Final = 32
-"""So many times a connection's large reads are decrypted a record's size at a time. By then a flood
-has ended it, and the rest of the read has cost nothing."""
+"""The number of times that a connection's large reads are decrypted one record at a time. A
+flooding connection is closed within that many, before the rest of its data is decrypted.
+"""
 _SECONDS: Final = 0.000_5
-"""After so much decryption the rest of a read waits for the next event loop iteration. Small
-records and new keys cost up to a hundred times as much as other bytes."""
+"""Seconds of decryption after which the rest of a read waits for the next event loop iteration.
+Small records and key updates cost up to a hundred times as much as other data.
+"""
 
 
 class TlsLayer(asyncio.Protocol):
-    """The protocol of a socket, and the asyncio.Transport of the protocol above TLS."""
+    """Acts as the protocol of a socket, and as the transport of the protocol above TLS."""
 
     __slots__ = (
         "_above",
@@ -79,16 +83,18 @@ class TlsLayer(asyncio.Protocol):
 
     @abstractmethod
     def _shake_hands(self, data: bytes) -> None:
-        """Process data of the handshake. After it, call `_begin`."""
+        """Process handshake data. Call `_begin` when the handshake is complete."""
 
     def _begin(self, above: asyncio.Protocol, rest: bytes) -> None:
-        """Start the protocol above TLS. `rest` is what OpenSSL has not been given yet."""
+        """Start the protocol above TLS. `rest` holds the bytes that OpenSSL has not
+        received yet.
+        """
         self._above = above
         above.connection_made(cast("asyncio.BaseTransport", self))
         self._decrypt(rest)
 
     def _put_off(self, rest: bytes) -> None:
-        """Keep data for `_read_on`, before all that is kept already."""
+        """Defer data to `_decrypt_deferred`, ahead of any data that is already deferred."""
         if self._unread is None:
             self.transport.pause_reading()
             self._loop.call_soon(self._read_on)
@@ -97,7 +103,7 @@ class TlsLayer(asyncio.Protocol):
         self._unread = memoryview(rest)
 
     def _read_on(self) -> None:
-        """Decrypt the next part of a large read. The socket is not read before the last one."""
+        """Decrypt the next part of a large read. Reading resumes after the last part."""
         unread = self._unread
         if unread is None or self._paused or self.transport.is_closing():
             return
@@ -117,7 +123,7 @@ class TlsLayer(asyncio.Protocol):
 
     def _decrypt(self, data: bytes) -> None:
         if self._ended:
-            return  # nothing after close_notify counts (RFC 8446 6.1)
+            return  # data after close_notify is ignored (RFC 8446 6.1)
         size = at_once(data)
         if len(data) <= size:
             self._incoming.write(data)
@@ -133,7 +139,7 @@ class TlsLayer(asyncio.Protocol):
                 self._incoming.write(some)
                 found = self._records()
                 parts += found
-                # Not where `at_once` has found few: to count takes as long as to decrypt.
+                # Count only if `batch_size` found many, because counting is as slow as decrypting.
                 if size == _SLICE and some.count(_SHORT_RECORD) > len(found) + _MOST_SILENT:
                     self.transport.abort()
                     return
@@ -146,7 +152,7 @@ class TlsLayer(asyncio.Protocol):
             self.close()
 
     def _respond(self) -> None:
-        """Send what TLS itself has to say to the received records."""
+        """Send any TLS protocol messages that the received records have triggered."""
         self._flush()
 
     def _records(self) -> list[bytes]:
@@ -156,7 +162,7 @@ class TlsLayer(asyncio.Protocol):
         parts: list[bytes] = []
         try:
             while not self._ended and incoming.pending:
-                part = tls.read(_RECORD)  # a whole record, so none of it stays behind
+                part = tls.read(_RECORD)  # reads a whole record, so nothing remains buffered
                 if part:
                     parts.append(part)
                 else:
@@ -166,15 +172,15 @@ class TlsLayer(asyncio.Protocol):
         except ssl.SSLZeroReturnError:
             self._ended = True  # by close_notify, after our own
         except ssl.SSLError:
-            # What came before is authentic; nothing after it is.
+            # The records before the error are authentic, but nothing after it can be trusted.
             self.transport.abort()
         return parts
 
     def eof_received(self) -> bool:
-        """Handle the end of the connection.
+        """Handle the end of the TCP stream.
 
-        Many programs omit close_notify, so it counts as one. Only a response without a length can
-        be cut short unnoticed (RFC 9112 9.8).
+        Many programs omit close_notify, so EOF is treated the same. Only a response without a
+        length can be truncated unnoticed (RFC 9112 9.8).
         """
         if self._ended:
             return self._half_open
@@ -182,13 +188,13 @@ class TlsLayer(asyncio.Protocol):
         return self._tell_end()
 
     def _tell_end(self) -> bool:
-        """Report the end to the protocol above. Return whether it still has data to send."""
+        """Report EOF to the protocol above. Return whether that protocol still has data to send."""
         above = self._above
         self._half_open = above is not None and bool(above.eof_received())
         return self._half_open
 
     def connection_lost(self, exc: Exception | None) -> None:
-        # The collector may come late for this object, and TLS holds tens of KiB.
+        # TLS state takes tens of KiB, so free it without waiting for the garbage collector.
         self._tls = self._unread = None
         above, self._above = self._above, None
         if above is not None:
@@ -240,9 +246,11 @@ class TlsLayer(asyncio.Protocol):
         tls = self._tls
         if tls is not None and not self._shut and not self.transport.is_closing():
             self._shut = True
-            with contextlib.suppress(ssl.SSLError):  # it would have to wait for the other's
+            with contextlib.suppress(
+                ssl.SSLError
+            ):  # raised instead of waiting for the other side's close_notify
                 tls.unwrap()
-            # With the end of a message, if that is not written yet.
+            # Sent together with the end of the last message, if that is still buffered.
             self.transport.post(self._outgoing.read())
 
     def close(self) -> None:

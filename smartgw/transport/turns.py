@@ -1,6 +1,6 @@
-"""Limits the input that one connection processes in an event loop iteration.
+"""Limits how much input one connection processes in an event loop iteration.
 
-A connection with more input continues in a later iteration, and does not read meanwhile.
+A connection with more input pauses reading, and continues in a later iteration.
 """
 
 import asyncio
@@ -13,32 +13,32 @@ from smartgw_hosts.http.chunked import ChunkedBody
 MAX_REQUESTS = 16
 """Maximum number of pipelined requests in an event loop iteration."""
 _TRUSTED, _MAX_DEBT = 2, 32
-"""Turns of an address that have led to nothing: so many are fast, and so many are remembered."""
+"""The debt, in unproductive steps, at which an address moves to the slow lane, and its maximum."""
 _CREDIT = 3
-"""Turns that a result makes up for."""
+"""The number of unproductive steps that one useful result cancels."""
 _SLICE, _REST = 0.0001, 0.002
-"""Seconds of work in the slow lane, and of the rest after it."""
+"""Seconds of work in the slow lane, and seconds of pause after that work."""
 _MAX_HOLDERS = 10_000
 
 
 class _Waiting(Protocol):
-    """A connection with costly work."""
+    """A connection with expensive work to do."""
 
     def go_on(self) -> None:
-        """Do the next part of the work."""
+        """Do the next step of the work."""
 
 
 _Lane = dict[str, dict[_Waiting, None]]
-"""The connections that wait, by address, the next one first."""
+"""The waiting connections by address, in scheduling order."""
 
 
 class TurnQueue:
-    """The connections with costly work. Each event loop iteration continues one of them.
+    """Schedules connections with expensive work, one per event loop iteration.
 
-    Client addresses take turns, so one with many connections does not delay the others.
-    A request takes several iterations, and would wait for a flood in each. So an address whose work
-    has led to nothing gets the slow lane, which rests between its turns. Otherwise the lanes
-    alternate.
+    Client addresses are served round-robin, so an address with many connections does not delay the
+    others. A request takes several iterations, and would wait behind a flood in each. So an address
+    whose work has been unproductive moves to the slow lane, which pauses between steps. Otherwise
+    the two lanes alternate.
     """
 
     def __init__(
@@ -53,7 +53,7 @@ class TurnQueue:
         self._slice = 0.0
 
     def add(self, holder: str, connection: _Waiting) -> None:
-        """Schedule `connection.go_on` once. `holder`: as in `sharing.holder_of`."""
+        """Schedule one call of `connection.run_step`. `client_key` identifies the address."""
         self._lane(holder).setdefault(holder, {})[connection] = None
         self._schedule()
 
@@ -67,7 +67,7 @@ class TurnQueue:
                 del lane[holder]
 
     def credit(self, holder: str) -> None:
-        """Note that work for an address has led to something, such as a handshake or a request."""
+        """Record that work for an address had a useful result, such as a handshake or a request."""
         self._set_debt(holder, self._debts.get(holder, 0) - _CREDIT)
         self._schedule()
 
@@ -105,7 +105,7 @@ class TurnQueue:
         connection = next(iter(group))
         del group[connection]
         if group:
-            # Behind those of all other addresses.
+            # Move this address behind all others.
             lane[holder] = group
         self._set_debt(holder, self._debts.get(holder, 0) + 1)
         if len(self._debts) > _MAX_HOLDERS:

@@ -13,11 +13,11 @@ from smartgw.transport.timeouts import Deadlines
 from smartgw.transport.websocket import GOING_AWAY, FrameTracker
 
 _STEPS = 512
-"""Maximum number of frame heads and payloads in an event loop iteration."""
+"""Maximum number of frame headers and payloads to parse in one event loop iteration."""
 
 
 class _Closed:
-    """Stands for the transport of a lost connection."""
+    """A placeholder for the transport of a closed connection."""
 
     def is_closing(self) -> bool:
         return True
@@ -59,7 +59,7 @@ class RelayEnd(asyncio.Protocol):
 
     def connection_lost(self, exc: Exception | None) -> None:
         self.lost = True
-        # The ends are a cycle, and these two may hold all unsent data of an HTTP/2 connection.
+        # The ends form a reference cycle, which could retain an HTTP/2 connection's unsent data.
         on_lost = self._on_lost
         self._on_lost = None
         self.transport = _CLOSED
@@ -97,7 +97,7 @@ class WebSocketUp(RelayEnd):
         super().__init__(relay, on_lost)
         self._frames = FrameTracker()
         self._held = False
-        self._late = b""  # sent on, and not yet followed
+        self._late = b""  # already forwarded, but not yet parsed
         self._leaving = False
 
     def data_received(self, data: bytes) -> None:
@@ -125,9 +125,9 @@ class WebSocketUp(RelayEnd):
             self._leave(b"")
 
     def go_away(self) -> None:
-        """Send the client a close frame (1001) after the current frame of the app.
+        """Send the client a close frame (1001) after the app's current frame.
 
-        The client's close frame goes to the app. Later data from the app is dropped.
+        The client's close frame is passed to the app. Later data from the app is dropped.
         """
         if not self._leaving:
             self._leaving = True
@@ -137,17 +137,17 @@ class WebSocketUp(RelayEnd):
     def _leave(self, data: bytes) -> None:
         if end := self._frames.feed_frame(data):
             self.other.send(data[:end])
-        # The app may have said goodbye by itself; nothing follows a close frame.
+        # The app may already have sent a close frame, and nothing may follow that.
         if self._frames.at_boundary and not self._frames.closing:
             self.other.send(GOING_AWAY)
             self._frames.closing = True
 
 
 class Relay(UpgradedConnection):
-    """A pair of relay ends. Each received byte extends `deadline`.
+    """A pair of relay ends. Any received data extends `deadline`.
 
     Attributes:
-        on_released: called once when both connections are gone. That can be long after `close`,
+        on_released: called once when both connections have closed. That can be long after `close`
             if one side does not read its remaining data.
     """
 
@@ -172,9 +172,11 @@ class Relay(UpgradedConnection):
         *,
         websocket: bool,
     ) -> None:
-        """Args:
-        idle: seconds without data after which the relay ends.
-        on_lost: called when the client's connection has closed, and when the host's has.
+        """Create the relay's two ends.
+
+        Args:
+            idle: seconds without data after which the relay ends.
+            on_lost: callbacks for when the client's and the host's connection close.
         """
         self._loop = loop
         self._deadlines = deadlines
@@ -193,21 +195,21 @@ class Relay(UpgradedConnection):
         return self._on_closed is None
 
     def join(self, down: asyncio.BaseTransport, up: asyncio.BaseTransport) -> None:
-        """Start to relay between two transports."""
+        """Start relaying between two transports."""
         self.down.transport = cast("asyncio.Transport", down)
         self.up.transport = cast("asyncio.Transport", up)
         self._deadlines.add(self)
 
     def soon(self, work: Callable[[], None]) -> None:
-        """Call `work` in the next event loop iteration."""
+        """Call `callback` in the next event loop iteration."""
         self._loop.call_soon(work)
 
     def touch(self) -> None:
-        """Extend the deadline after a received byte."""
+        """Extend the deadline, because data was received."""
         self.deadline = self._loop.time() + self._idle
 
     def go_away(self) -> None:
-        """Close a WebSocket in order. Other protocols have no known way to do that."""
+        """Close a WebSocket gracefully. Other protocols have no known graceful close."""
         if isinstance(self.up, WebSocketUp):
             self.up.go_away()
 

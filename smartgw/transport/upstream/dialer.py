@@ -1,7 +1,7 @@
 """Opens connections to hosts (2.1-2.5) and to gateways of other clusters (4.5).
 
-It checks that the address is allowed, does TLS, and sends the challenge by which a host proves its
-key.
+The dialer checks that the address is allowed, sets up TLS, and sends the challenge with which a
+host proves its key.
 """
 
 import asyncio
@@ -62,7 +62,7 @@ if TYPE_CHECKING:
 
 _RECOVERY_SECONDS = 10.0
 _ADDRESSES = 4
-"""Maximum number of addresses of a name that are tried."""
+"""Maximum number of addresses to try for one name."""
 _NAMES_PER_TENANT = 512
 """Maximum number of names in a tenant's rules that are cached, or waiting to be resolved."""
 UNIX = "unix:"
@@ -72,14 +72,17 @@ UNIX = "unix:"
 _log = logging.getLogger(__name__)
 
 _NOBODY = (errno.EHOSTUNREACH, errno.ENETUNREACH, errno.ETIMEDOUT, errno.EHOSTDOWN)
-"""Errors of a connection to a machine that is down. A running machine refuses the connection."""
+"""Connection errors that mean the machine is down. A running machine would refuse
+the connection.
+"""
 
 
 class ConnectFailed(Exception):
     """No verified connection could be opened, and no part of a request was sent.
 
-    `silent`: there was no response at all, not even a refusal.
-    `dropped`: the other side accepted the connection, and ended it before the proof.
+    Attributes:
+        silent: there was no response at all, not even a refusal.
+        dropped: the other side accepted the connection, but closed it before proving its key.
     """
 
     def __init__(self, verdict: Verdict, *, silent: bool = False, dropped: bool = False) -> None:
@@ -90,7 +93,7 @@ class ConnectFailed(Exception):
 
 
 class Challenging:
-    """The challenge of a host. See `http1_client.Opening`."""
+    """The handshake in which a host proves its key. See `http1_client.Handshake`."""
 
     def __init__(self, challenge: Challenge) -> None:
         self._challenge = challenge
@@ -104,10 +107,11 @@ class Challenging:
 
 Proven = asyncio.Future[Verdict]
 Connect = Callable[[str, Proven], Coroutine[Any, Any, UpstreamConnection]]
-"""Opens a connection to an IP address. The future gets the result of the verification."""
+"""Opens a connection to an IP address. The future receives the verification result."""
 Allowed = Callable[[Sequence[str]], Sequence[str]]
-"""Returns the IP addresses of a name that may be dialed. It raises AddressRefused if there is
-none."""
+"""Filters the IP addresses of a name to those that may be dialed. Raises AddressRefused if none
+remains.
+"""
 Places = frozenset[tuple[str, int]]
 """IP addresses and ports."""
 
@@ -123,17 +127,17 @@ class Dialer:
         bounds: Bounds,
         on_lost: Callable[[], None],
     ) -> None:
-        """`on_lost` is called after each connection that has closed."""
+        """`on_lost` is called whenever a connection has closed."""
         self.handler: ExchangeHandler
         self._on_lost = on_lost
         self._host_names = response_names()
         self._peer_names = peer_response_names()
         self._api_names = api_response_names()
-        # Each lookup has a socket.
+        # Each lookup needs a file descriptor.
         threads = max(2, min(THREADS, descriptors.auxiliary()))
         self.hosts = CachingResolver(threads)
         self.peers = CachingResolver(threads)
-        """Of the names of hosts, whose owners are host ids, and of peers' gateways."""
+        """Resolve the names of hosts, with host ids as owners, and the names of peer gateways."""
         self.urls = CachingResolver(threads, names_per_owner=_NAMES_PER_TENANT)
         """Resolves the names in rules. Its owners are tenants, so each has its own share."""
         self._recovering: asyncio.TimerHandle | None = None
@@ -160,14 +164,14 @@ class Dialer:
         self._url_tls: dict[bool, ssl.SSLContext] = {}
 
     def avoid(self, own: Places, listed: Places) -> None:
-        """Set the addresses of gateways. They are never dialed as hosts."""
+        """Set the addresses of gateways, which are never dialed as hosts."""
         self._own = own
         self._gateways = own | listed
 
     def learn(self, host: HostUpdate) -> None:
-        """Add the addresses of a host's name to the cache, as the control process resolved them.
+        """Cache the addresses of a host's name, as the control process resolved them.
 
-        The name server may be out of reach when the first connection is needed.
+        The name server may be unreachable by the time the first connection is needed.
         """
         if host.resolved:
             name = parse_address(host.address).host
@@ -181,7 +185,7 @@ class Dialer:
         Raises:
             ConnectFailed: nothing but a challenge was sent.
         """
-        self.handler.flush_queue.end()  # to connect takes long enough for others to wait for
+        self.handler.flush_queue.end()  # flush first, because connecting would delay pending writes
         clock = self._issue_clock
         issued = clock.offset(time.monotonic(), time.time())
         try:
@@ -201,7 +205,7 @@ class Dialer:
                     lambda: self._connection(self._api_names, opening=None, proven=proven), path
                 )
         except (OSError, TimeoutError):
-            raise ConnectFailed(Verdict(Proof.UNREACHABLE, "the API does not answer")) from None
+            raise ConnectFailed(Verdict(Proof.UNREACHABLE, "the API is not responding")) from None
         return connection
 
     async def dial_gateway(
@@ -236,11 +240,15 @@ class Dialer:
         tenant: str = "",
         ca: str | None = None,
     ) -> UpstreamConnection:
-        """Open a connection to an address that is no host's (contract 15.9).
+        """Open a connection to an upstream URL (contract 15.9).
 
-        With `pinned`, the server must have the key with this hash instead of a valid certificate.
-        `ca` has PEM certificates that replace the default CAs. See `allowed` for `networks`.
-        Raises ConnectFailed: nothing was sent.
+        Args:
+            pinned: the hash of the key that the server must have, instead of a valid certificate.
+            networks: see `allowed`.
+            ca: PEM certificates that replace the default CAs.
+
+        Raises:
+            ConnectFailed: nothing was sent.
         """
 
         def allowed(found: Sequence[str]) -> Sequence[str]:
@@ -260,7 +268,7 @@ class Dialer:
             self._refuse_own(transport, url.port)
             if pinned is not None and _key_hash(transport) != pinned:
                 transport.abort()
-                raise AddressRefused("speaks TLS with another key than the pinned one")
+                raise AddressRefused("the server's TLS key does not match the pinned key")
             return connection
 
         owner = url_owner(tenant)
@@ -276,9 +284,9 @@ class Dialer:
     def allowed(
         self, url: UpstreamUrl, found: Iterable[str], networks: Networks | None
     ) -> Sequence[str]:
-        """Return the IP addresses of an address of rules that may be dialed, at least one.
+        """Return the IP addresses of an upstream URL that may be dialed. Raises AddressRefused.
 
-        `networks` are those granted to the tenant whose URL it is, or None for the platform's URL.
+        `networks` are those granted to the tenant that owns the URL, or None for a platform URL.
         """
         chosen: list[str] = []
         refusals: dict[str, None] = {}
@@ -354,7 +362,7 @@ class Dialer:
                     connection = await self._proven(ip, connect, self._connect_timeout / len(left))
                 except ConnectFailed as failed:
                     if refused_as_stale(failed.verdict) or refused_as_elsewhere(failed.verdict):
-                        raise  # that was the host itself
+                        raise  # the host itself responded, so other addresses will not help
                     if failed.verdict.reason is Proof.NOT_TRIED:
                         raise
                     failures[ip] = failed
@@ -364,7 +372,7 @@ class Dialer:
                     return connection
             if not left or self._loop.time() > until:
                 raise failures.popitem()[1]
-            # The name may have moved: then the failure has the resolver look it up again.
+            # The name may have moved, so after a failure the resolver looks it up again.
 
     async def _resolve(
         self, resolver: CachingResolver, name: str, owner: str, allowed: Allowed, prove: bool
@@ -376,9 +384,9 @@ class Dialer:
         except AddressRefused as refused:
             raise ConnectFailed(Verdict(Proof.ADDRESS_REFUSED, refused.reason)) from None
         except TimeoutError:
-            raise ConnectFailed(Verdict(Proof.TIMEOUT, "no address in time")) from None
+            raise ConnectFailed(Verdict(Proof.TIMEOUT, "DNS lookup timed out")) from None
         except OSError:
-            raise ConnectFailed(Verdict(Proof.UNREACHABLE, "no address")) from None
+            raise ConnectFailed(Verdict(Proof.UNREACHABLE, "DNS lookup failed")) from None
 
     async def _proven(self, ip: str, connect: Connect, seconds: float) -> UpstreamConnection:
         """Connect and verify within `seconds`. Raises ConnectFailed for any failure."""
@@ -389,7 +397,7 @@ class Dialer:
         except AddressRefused as refused:
             raise ConnectFailed(Verdict(Proof.ADDRESS_REFUSED, refused.reason)) from None
         except TimeoutError:
-            verdict = Verdict(Proof.TIMEOUT, "no connection in time")
+            verdict = Verdict(Proof.TIMEOUT, "connection timed out")
             raise ConnectFailed(verdict, silent=True) from None
         except ssl.SSLError as error:
             raise ConnectFailed(Verdict(Proof.UNREACHABLE, f"TLS: {error.reason}")) from None
@@ -406,7 +414,7 @@ class Dialer:
                 verdict = await proven
         except TimeoutError:
             connection.transport.abort()
-            detail = "no proof in time"
+            detail = "the challenge timed out"
             raise ConnectFailed(Verdict(Proof.TIMEOUT, detail), silent=True) from None
         except asyncio.CancelledError:
             connection.transport.abort()
@@ -416,11 +424,9 @@ class Dialer:
         return connection
 
     def _exhausted(self, text: str) -> None:
-        """Log a lack of ports or descriptors once, and report it in the status until it has
-        passed.
-        """
+        """Log port or descriptor exhaustion once, and report it in the status until it ends."""
         if self._recovering is None:
-            _log.warning("hosts and peers cannot be reached: %s", text)
+            _log.warning("Cannot open connections to hosts and peers: %s", text)
         else:
             self._recovering.cancel()
         self.handler.counters.sockets_exhausted = 1
@@ -429,7 +435,7 @@ class Dialer:
     def _recovered(self) -> None:
         self._recovering = None
         self.handler.counters.sockets_exhausted = 0
-        _log.info("connections to hosts and peers can be opened again")
+        _log.info("Connections to hosts and peers can be opened again")
 
     async def _connect(
         self, address: Address, ip: str, opening: Opening | None, proven: Proven
@@ -445,7 +451,7 @@ class Dialer:
     async def _open(
         self, protocol: asyncio.Protocol, ip: str, port: int, tls: ssl.SSLContext | None, name: str
     ) -> asyncio.Transport:
-        """Connect a protocol. `name` is the server's, for TLS. Raises OSError, also for TLS."""
+        """Connect a protocol. `name` is the TLS server name. Raises OSError, including for TLS."""
         if tls is None:
             return (await self._loop.create_connection(lambda: protocol, ip, port))[0]
         client = TlsClient(
@@ -454,7 +460,7 @@ class Dialer:
         transport, _ = await self._loop.create_connection(lambda: client, ip, port)
         try:
             if (error := await client.outcome) is not None:
-                raise copy.copy(error)  # its own traceback would hold it in a cycle
+                raise copy.copy(error)  # a copy avoids a reference cycle through the traceback
         except BaseException:
             transport.abort()
             raise
@@ -496,17 +502,17 @@ class Dialer:
         )
 
     def _refuse_own(self, transport: asyncio.Transport, own_port: int) -> None:
-        """Raise AddressRefused if the connection reached a listener of this gateway that is bound
-        to all addresses.
+        """Raise AddressRefused if the connection reached one of this gateway's
+        wildcard listeners.
         """
         if self._is_everywhere(own_port):
             here, there = transport.get_extra_info("sockname"), transport.get_extra_info("peername")
             if here and there and here[0] == there[0]:
                 transport.abort()
-                raise AddressRefused(f"port {own_port} is a gateway's own")
+                raise AddressRefused(f"port {own_port} belongs to the gateway itself")
 
     def is_own(self, ip: str, port: int) -> bool:
-        """Return whether a listener of this gateway that is bound to all addresses has this one."""
+        """Return whether this address belongs to one of the gateway's wildcard listeners."""
         if not self._is_everywhere(port):
             return False
         with socket.socket(socket.AF_INET6 if ":" in ip else socket.AF_INET) as probe:
@@ -527,9 +533,9 @@ class Dialer:
         return self._tls
 
     def tls_for_urls(self, pinned: bytes | None) -> ssl.SSLContext:
-        """Return the TLS context for addresses that are no host's.
+        """Return the TLS context for upstream URLs.
 
-        The system's authorities count there, and those for hosts.
+        It trusts the system's CAs and the CAs configured for hosts.
         """
         context = self._url_tls.get(pinned is not None)
         if context is None:
@@ -561,11 +567,11 @@ def url_owner(tenant: str) -> str:
 
 
 def _key_hash(transport: asyncio.Transport) -> bytes | None:
-    """Return the SHA-256 hash of the server's public key (SPKI), as RFC 7469 2.4 has it.
+    """Return the SHA-256 hash of the server's public key (SPKI), as defined in RFC 7469 2.4.
 
-    Return None if the key cannot be read, or TLS has failed since the handshake.
+    Return None if the key cannot be read, or if TLS has failed since the handshake.
     """
-    # Late, for it takes 7 MiB, and few rules pin a key.
+    # Imported lazily, because it takes 7 MiB and few rules pin a key.
     from cryptography import x509
     from cryptography.exceptions import UnsupportedAlgorithm
     from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat

@@ -1,6 +1,6 @@
-"""A round-robin queue over tenants and their apps, and the shares of a connection pool.
+"""A round-robin queue over tenants and their apps, and their shares of a connection pool.
 
-A slow app or tenant cannot hold all connections of a host or gateway.
+These prevent a slow app or tenant from holding all connections to a host or gateway.
 """
 
 from collections.abc import Iterator
@@ -10,7 +10,9 @@ from smartgw.base.fair_share import FairShare
 
 _MOST_OF_FREE = 16
 """An app may hold up to 16 times as many connections as are free (dynamic thresholds, Choudhury and
-Hahne, 1998). So one app alone gets nearly all, and the next one still finds some."""
+Hahne, 1998). A single app can therefore use nearly all connections, while a second app still finds
+some.
+"""
 
 
 class Waiting(Protocol):
@@ -22,7 +24,7 @@ class Waiting(Protocol):
 
     @property
     def app_id(self) -> str:
-        """The id of its app."""
+        """The id of the request's app."""
 
 
 C = TypeVar("C")
@@ -42,7 +44,7 @@ class Shares(Generic[C]):
         self._held = FairShare()
 
     def lend(self, connection: C, tenant: str, app_id: str) -> None:
-        """Count a connection that an app gets."""
+        """Count a connection that is assigned to an app."""
         self.apps[connection] = tenant, app_id
         self._held.add(tenant, app_id)
 
@@ -62,7 +64,7 @@ class Shares(Generic[C]):
 
 
 class FairQueue(Generic[W]):
-    """Waiting requests. Tenants take turns, and so do the apps of each tenant.
+    """Waiting requests, served round-robin by tenant and then by app.
 
     Attributes:
         share: counts the waiting requests by tenant and app.
@@ -73,7 +75,7 @@ class FairQueue(Generic[W]):
     def __init__(self) -> None:
         self.share = FairShare()
         self._failures: dict[W, int] = {}
-        # Tenants and apps are in the order of their turns. No level is empty.
+        # Tenants and apps are stored in the order in which they are served. No level is empty.
         self._by_tenant: dict[str, dict[str, dict[W, None]]] = {}
 
     def __len__(self) -> int:
@@ -131,6 +133,6 @@ class FairQueue(Generic[W]):
                 apps[one.app_id] = requests
 
     def peek(self) -> W:
-        """Return the request whose turn it is. The queue must not be empty."""
+        """Return the next request in round-robin order. The queue must not be empty."""
         apps = next(iter(self._by_tenant.values()))
         return next(iter(next(iter(apps.values()))))

@@ -1,4 +1,4 @@
-"""One HTTP/1.1 connection to a host. The host proves its key first, then gets requests."""
+"""One HTTP/1.1 connection to a host. The host proves its key first, then receives requests."""
 
 import asyncio
 import select
@@ -36,21 +36,24 @@ from smartgw_hosts.http.heads import (
 from smartgw_hosts.http.writer import JOIN_LIMIT, BufferedWriter
 from smartgw_hosts.protocol.challenge import BODY_BYTES, Proof, Verdict
 
-# A connection that was used this recently is not asked whether it still lives, except for writes.
-# Hosts keep idle ones for a second at least, and the end of a host is seen before the flush.
+# A connection used this recently is not checked for liveness, except before a write. Hosts keep
+# idle connections open for at least a second, and a closed connection is noticed before the flush.
 _FRESH_SECONDS: Final = 0.5
-# An app that has more to say before its answer says it in the answer.
+# No legitimate app sends more interim responses than this.
 MAX_INTERIM: Final = 64
 _MAX_OPENING_BYTES = 8_192
 """Maximum size of the response that proves the other side's key."""
 
 
-NO_KEEPALIVE = "closes after each answer: put the sidecar before it or set upstream.verify"
-"""Message for operators about a host that closes its verified connections (contract 2.3)."""
+NO_KEEPALIVE = (
+    "the host closes the connection after each response; run the sidecar in front of it, or set "
+    "upstream.verify"
+)
+"""The error for a host that closes its verified connections (contract 2.3)."""
 
 
 class State(Enum):
-    """The present use of a connection."""
+    """The current state of a connection."""
 
     PROVING = auto()
     IDLE = auto()
@@ -58,7 +61,7 @@ class State(Enum):
     GONE = auto()
 
 
-# A name of a module is found three times faster than a member of an enumeration.
+# Looking up a module-level name is three times faster than looking up an enum member.
 _PROVING: Final[State] = State.PROVING
 _IDLE: Final[State] = State.IDLE
 _BUSY: Final[State] = State.BUSY
@@ -69,24 +72,24 @@ class Opening(Protocol):
     """The first request on a new connection, whose response proves the other side's key."""
 
     def question(self, transport: asyncio.Transport) -> bytes | Verdict:
-        """Return the request to send, or the reason not to send it."""
+        """Return the request to send, or a verdict that explains why it must not be sent."""
 
     def judge(self, status: int, body: bytes) -> Verdict:
-        """Return the verdict on the response. Never raises."""
+        """Verify the response and return the verdict. Never raises."""
 
 
 class Marking(ABC):
-    """Creates the request heads for a peer's gateway, each with a forward token (contract 4.5)."""
+    """Creates the request heads for a peer gateway, each with a forward token (contract 4.5)."""
 
     __slots__ = ()
 
     @abstractmethod
     def head(self, exchange: Exchange, request: RequestHead) -> bytes:
-        """Return the request head, with the empty line at its end."""
+        """Serialize the request head, including the final empty line."""
 
 
 class ConnectionOwner(ABC):
-    """The events of a connection, for the pool that holds it."""
+    """Receives the events of a connection. Implemented by the pool that holds it."""
 
     __slots__ = ()
 
@@ -96,7 +99,7 @@ class ConnectionOwner(ABC):
 
     @abstractmethod
     def unanswered(self, connection: "UpstreamConnection", now: float) -> float:
-        """Check a host that has not responded for long. Return the time of the next check."""
+        """Health-check a host that is slow to respond. Return the time of the next check."""
 
     @abstractmethod
     def lost(self, connection: "UpstreamConnection") -> None:
@@ -112,11 +115,11 @@ class ConnectionOwner(ABC):
 
     @abstractmethod
     def count_relay(self, change: int) -> None:
-        """Count a relay that has started (1) or ended (-1)."""
+        """Add `change` to the number of open relays: 1 when a relay starts, -1 when it ends."""
 
 
 class OpeningAnswer:
-    """Collects the response to an `Opening`."""
+    """Buffers the response to a `Handshake`."""
 
     __slots__ = ("_bounds", "_buffer", "_end", "_names")
 
@@ -134,9 +137,9 @@ class OpeningAnswer:
         known = len(self._buffer)
         self._buffer = data = self._buffer + data
         if len(data) > _MAX_OPENING_BYTES:
-            raise MessageRefused(502, "the answer to the challenge is too long")
-        # Read again only when there may be more in it: a whole body, or an empty line, with which a
-        # head and a last chunk end.
+            raise MessageRefused(502, "the response to the challenge is too large")
+        # Parse again only if the result can have changed: the body is complete, or there is an
+        # empty line, which ends a head or the last chunk.
         if len(data) < self._end:
             return None
         if not self._end and b"\r\n\r\n" not in data[max(0, known - 3) :]:
@@ -150,7 +153,7 @@ class OpeningAnswer:
                 return None
         elif head.length == UNTIL_CLOSE or head.length > BODY_BYTES:
             raise MessageRefused(
-                502, "the answer to the challenge has no length, or too great a one"
+                502, "the response to the challenge has no Content-Length, or is too large"
             )
         else:
             self._end = end = start + head.length
@@ -161,10 +164,10 @@ class OpeningAnswer:
 
 
 class UpstreamConnection(UpstreamStream, asyncio.Protocol):
-    """A connection to a host, or to a peer's gateway if it has a `marking`.
+    """A connection to a host, or to a peer gateway if it has a `signer`.
 
-    It carries no request before the other side is verified (contract 2.3, 4.5). `keep`: seconds
-    that it may be idle.
+    No request is sent before the other side is verified (contract 2.3, 4.5). `idle_timeout` is the
+    number of seconds that the connection may stay idle.
     """
 
     __slots__ = (
@@ -216,10 +219,7 @@ class UpstreamConnection(UpstreamStream, asyncio.Protocol):
         on_lost: Callable[[], None],
         marking: Marking | None = None,
     ) -> None:
-        """`names`: the kinds of response fields.
-
-        `on_lost` is called after the connection has closed.
-        """
+        """`names` classifies response headers. `on_lost` is called when the connection closes."""
         self.handler = handler
         self.names = names
         self._on_lost = on_lost
@@ -242,13 +242,13 @@ class UpstreamConnection(UpstreamStream, asyncio.Protocol):
         self._late = b""
         self._left = 0
         self._method = b"POST"
-        self._private = False  # the app may have logged this connection in as one client
+        self._private = False  # the app may have authenticated this connection for one client
         self._buffer = b""
         self._poll: select.poll | None = None
         self._fd = -1
         self._encrypted = False
         self._paused = False
-        # Only who has shown the host's key may say that an answer is not the app's.
+        # Only a host that has proven its key may mark a response as coming from the sidecar.
         self._proved = opening is not None
         self._served = False
         self._upgraded: str | None = None
@@ -281,7 +281,7 @@ class UpstreamConnection(UpstreamStream, asyncio.Protocol):
             try:
                 if self.head is None:
                     if self.transport.has_posted:
-                        # The host has not got the request yet, so this is no answer to it.
+                        # The request has not been sent yet, so this cannot be its response.
                         self._lost_in_exchange(exchange)
                     else:
                         self._head_bytes(data)
@@ -294,13 +294,11 @@ class UpstreamConnection(UpstreamStream, asyncio.Protocol):
         elif self.state is _PROVING:
             self._proof_bytes(data)
         else:
-            # Nobody asked: whatever it is, it must not become the answer to the next request.
+            # Unsolicited data must not be mistaken for the response to the next request.
             self.close()
 
     def _crashed(self, exchange: Exchange, error: Exception) -> None:
-        """End an exchange after an internal error, and its connection if the exchange still
-        has it.
-        """
+        """End an exchange after an internal error, and reset the connection if it is still busy."""
         self.handler.crashed(exchange, error)
         if self.exchange is None and self.state is _BUSY:
             self.reset()
@@ -310,7 +308,11 @@ class UpstreamConnection(UpstreamStream, asyncio.Protocol):
             self._feed_late()
         exchange = self.exchange
         if self.state is _PROVING:
-            self._proven(Verdict(Proof.UNREACHABLE, "closed before it answered the challenge"))
+            self._proven(
+                Verdict(
+                    Proof.UNREACHABLE, "the connection was closed before the challenge was answered"
+                )
+            )
         elif exchange is None:
             self.close()
         elif self.head is not None and self._left == UNTIL_CLOSE:
@@ -325,10 +327,14 @@ class UpstreamConnection(UpstreamStream, asyncio.Protocol):
         self.deadlines.discard(self)
         exchange = self.exchange
         if self.state is _PROVING:
-            self._proven(Verdict(Proof.UNREACHABLE, "reset before it answered the challenge"))
+            self._proven(
+                Verdict(
+                    Proof.UNREACHABLE, "the connection was reset before the challenge was answered"
+                )
+            )
         elif exchange is not None:
             if self.head is None and not self._encrypted:
-                # An early answer may lie in the socket behind a write that failed (RFC 9112 9.5).
+                # An early response may still be in the socket after a failed write (RFC 9112 9.5).
                 if data := unread(self._fd):
                     self.data_received(data)
                 exchange = self.exchange
@@ -365,7 +371,9 @@ class UpstreamConnection(UpstreamStream, asyncio.Protocol):
         if verdict.ok and not head.keep_alive:
             verdict = Verdict(Proof.NO_KEEPALIVE, NO_KEEPALIVE)
         elif verdict.ok and rest:
-            verdict = Verdict(Proof.BAD_ANSWER, "bytes behind the answer to the challenge")
+            verdict = Verdict(
+                Proof.BAD_ANSWER, "unexpected data after the response to the challenge"
+            )
         self._proven(verdict)
 
     def _proven(self, verdict: Verdict) -> None:
@@ -381,13 +389,13 @@ class UpstreamConnection(UpstreamStream, asyncio.Protocol):
             self.transport.abort()
         on_proof(self, verdict)
 
-    # ---- carrying a request ----
+    # ---- sending a request ----
 
     def alive(self, method: bytes, now: float) -> bool:
         """Return whether an idle connection can carry another request.
 
-        The host may have closed it, with the FIN still unread. For a request that could not be
-        repeated, the socket is checked first.
+        The host may have closed it, with the FIN still unread. For a request that cannot be
+        retried, the socket is polled first.
         """
         if self.state is not _IDLE or self.transport.is_closing():
             return False
@@ -395,7 +403,7 @@ class UpstreamConnection(UpstreamStream, asyncio.Protocol):
             return True
         if self._poll is None:
             self._poll = select.poll()
-            # TLS has messages of its own, such as session tickets, which end nothing.
+            # TLS messages such as session tickets make the socket readable without closing it.
             readable = 0 if self._encrypted else select.POLLIN
             self._poll.register(self._fd, select.POLLRDHUP | readable)
         if self._poll.poll(0):
@@ -419,7 +427,7 @@ class UpstreamConnection(UpstreamStream, asyncio.Protocol):
         if marking is None:
             told, upgrade = exchange.told(request), exchange.upgrade
             head = headers.upstream_head(request, told, exchange.request_id, upgrade)
-            # Plugins can add a credential that the parser has not noted.
+            # Plugins can add a credential that the parser has not seen.
             if headers.CREDENTIAL in request.noted or exchange.routed is not None:
                 self._private = authenticates_connection(head)
         else:
@@ -430,7 +438,7 @@ class UpstreamConnection(UpstreamStream, asyncio.Protocol):
             if self._method in SAFE_METHODS:
                 self.transport.post(head)
             else:
-                # The socket was just asked whether the host is there: not a moment later.
+                # The socket was just checked for liveness, so send the write without delay.
                 self.transport.write(head)
             return
         if len(pending) > 1 and exchange.received > PENDING_LIMIT:
@@ -450,7 +458,7 @@ class UpstreamConnection(UpstreamStream, asyncio.Protocol):
     def _write_held(
         self, exchange: Exchange, request: RequestHead, head: bytes, parts: list[bytes]
     ) -> None:
-        """Write a whole large body without a copy of it."""
+        """Write a large buffered body without copying it."""
         if request.length == CHUNKED:
             parts = [chunk(part) for part in parts if part]
             if exchange.request_done:
@@ -481,7 +489,7 @@ class UpstreamConnection(UpstreamStream, asyncio.Protocol):
         return unsent(self.transport)
 
     def reset(self) -> None:
-        """Abort the connection, so that the host does not take a partial request as complete."""
+        """Abort the connection, so that the host does not treat a partial request as complete."""
         self.exchange = None
         self.head = None
         self._late = b""
@@ -496,15 +504,15 @@ class UpstreamConnection(UpstreamStream, asyncio.Protocol):
     def cut(self) -> None:
         exchange = self.exchange
         if exchange is not None:
-            detail = "the host may not be spoken to any more"
+            detail = "the host is no longer trusted"
             self.handler.run(exchange, self.handler.upstream_failed, Reason.UPSTREAM_RESET, detail)
         else:
             self.reset()
 
     def expire(self, now: float) -> None:
-        """Close an idle connection, or check a host that is slow to respond (5.1).
+        """Close an idle connection, or health-check a host that is slow to respond (5.1).
 
-        A response that has begun and is still open by now counts as a long-lived stream (3.7).
+        A response that has started and is still open by now counts as a long-lived stream (3.7).
         """
         self.deadline = NEVER
         if self.state is _IDLE:
@@ -515,7 +523,7 @@ class UpstreamConnection(UpstreamStream, asyncio.Protocol):
         elif self.head is not None and self.owner is not None:
             self.owner.became_long_lived(self)
 
-    # ---- reading an answer ----
+    # ---- reading a response ----
 
     def _head_bytes(self, data: bytes) -> None:
         exchange = self.exchange
@@ -531,11 +539,11 @@ class UpstreamConnection(UpstreamStream, asyncio.Protocol):
             if end < 0:
                 partial = data[start:] if start else data
                 if len(partial) > self.bounds.head + 3:
-                    self._refused(exchange, "the head of the answer is too long")
+                    self._refused(exchange, "the response headers are too large")
                 elif not lines_so_far(partial):
-                    self._refused(exchange, "a line of the answer does not end with CRLF")
+                    self._refused(exchange, "a response header line does not end with CRLF")
                 elif partial.count(b"\r\n") > self.bounds.fields + 1:
-                    self._refused(exchange, "the answer has too many fields")
+                    self._refused(exchange, "the response has too many headers")
                 else:
                     self._buffer = partial
                 return
@@ -556,7 +564,7 @@ class UpstreamConnection(UpstreamStream, asyncio.Protocol):
                 return
             self._interim += 1
             if self._interim > MAX_INTERIM:
-                self._refused(exchange, f"more than {MAX_INTERIM} interim answers")
+                self._refused(exchange, f"more than {MAX_INTERIM} interim responses")
                 return
             self.handler.interim(exchange, head)
             exchange = self.exchange
@@ -578,8 +586,8 @@ class UpstreamConnection(UpstreamStream, asyncio.Protocol):
         if length >= 0:
             left = length - (len(data) - start)
             if left <= 0:
-                # The whole answer is here: the connection is free before the client gets it, so
-                # that a pipelined request finds it.
+                # The response is complete. Release the connection before replying, so that a
+                # pipelined request can reuse it.
                 keep = head.keep_alive and left == 0
                 payload = data[start : start + length] if length else b""
                 self._complete(exchange, keep)
@@ -634,7 +642,7 @@ class UpstreamConnection(UpstreamStream, asyncio.Protocol):
             self.handler.reply_body(exchange, data)
 
     def _feed_late(self) -> None:
-        """Process the chunks that were kept for this event loop iteration."""
+        """Process the chunks that were deferred to this event loop iteration."""
         late, self._late = self._late, b""
         if late and self.exchange is not None and self.head is not None:
             if not self._paused:
@@ -642,12 +650,12 @@ class UpstreamConnection(UpstreamStream, asyncio.Protocol):
             self.data_received(late)
 
     def _complete(self, exchange: Exchange, keep: bool) -> None:
-        """End the exchange after its response. Keep the connection or close it."""
+        """End the exchange after its response, and either reuse or close the connection."""
         request_done = exchange.request_done
         self._served = True
         self._detach()
         if not request_done or self.transport.get_write_buffer_size():
-            # It does not want the rest; whatever is still unsent must not wait for it.
+            # The host responded without reading the whole request, so discard the unsent data.
             self.reset()
         elif self._private:
             self.close()
@@ -674,12 +682,16 @@ class UpstreamConnection(UpstreamStream, asyncio.Protocol):
 
     def _lost_in_exchange(self, exchange: Exchange) -> None:
         if not self._served and self.owner is not None:
-            # It took the proof's connection for one answer, or died: not the next one's host.
+            # The host closed the verified connection at its first request, or has crashed.
             self.owner.broke(self)
         if self.marking is None and self.transport.withdraw():
-            self.handler.not_begun(exchange)  # it ended before the flush, so nothing has left
+            self.handler.not_begun(
+                exchange
+            )  # the connection closed before the flush, so nothing was sent
             return
-        detail = "closed within its answer" if self.head or self._buffer else ""
+        detail = (
+            "the connection was closed during the response" if self.head or self._buffer else ""
+        )
         self.handler.upstream_failed(exchange, Reason.UPSTREAM_RESET, detail)
 
     # ---- after a 101 ----
@@ -697,14 +709,14 @@ class UpstreamConnection(UpstreamStream, asyncio.Protocol):
     def hand_over(self, protocol: asyncio.Protocol) -> asyncio.Transport:
         """Pass the transport to another protocol.
 
-        The pool keeps this connection, and may `cut` it, until `dismissed` is called.
+        The pool still tracks this connection, and may abort it, until `transport_closed` is called.
         """
         self.deadlines.discard(self)
         self.state = _GONE
         return self.transport.release(protocol)
 
     def dismissed(self) -> None:
-        """Leave the pool, because the transport that was passed on has closed."""
+        """Leave the pool, because the transport that was handed over has closed."""
         self.handler.counters.upstream_connections -= 1
         if self.owner is not None:
             if self._upgraded is not None:
