@@ -80,8 +80,8 @@ def make(folder: Path, lock: str) -> None:
     """Have a folder with `run` take this Python for an environment with a lock's packages."""
     for name in ("run", "pyproject.toml", *LOCKS):
         shutil.copy(REPO / name, folder)
-    (folder / "smartgw/cli").mkdir(parents=True)
-    shutil.copy(REPO / "smartgw/commands/main.py", folder / "smartgw/cli")
+    (folder / "smartgw/commands").mkdir(parents=True)
+    shutil.copy(REPO / "smartgw/commands/main.py", folder / "smartgw/commands")
     (folder / ".venv/bin").mkdir(parents=True)
     (folder / ".venv/bin/python").symlink_to(sys.executable)
     made = runpy.run_path(str(folder / "run"))
