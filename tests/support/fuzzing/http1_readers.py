@@ -109,7 +109,7 @@ class Ours:
                 if self._method is None:
                     check_partial(data[forgiven:], self._bounds)
                 elif len(data) > self._bounds.head + 3:
-                    raise MessageRefused(502, "the head of the answer is too long")
+                    raise MessageRefused(502, "the response headers are too large")
                 self._buffer = data
                 return
             self._parse(data[forgiven:end])
