@@ -463,7 +463,7 @@ class ApiClient:
         with suppress(CommandError):
             status = self.get("/api/v3/status")
             domains = status.get("gateway", {}).get("base_domains", ())
-            for app in status["apps"]["shown"]:
+            for app in status["apps"]["items"]:
                 if app["app_id"] not in registered:
                     yield app["app_id"], [f"{app['app_id']}.{domain}" for domain in domains]
 

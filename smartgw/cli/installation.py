@@ -35,7 +35,7 @@ def merge(overviews: Sequence[Overview]) -> Overview:
     """Merge several overviews, keeping the most recent report for each gateway."""
     gateways: dict[str, Mapping[str, Any]] = {}
     rows = (gateway for overview in overviews for gateway in overview["gateways"])
-    for gateway in sorted(rows, key=lambda one: (not one["figures"], one["last_seen_seconds"])):
+    for gateway in sorted(rows, key=lambda one: (not one["stats"], one["last_seen_seconds"])):
         gateways.setdefault(name_of(gateway), gateway)
     clusters = {one["id"]: one for overview in overviews for one in overview["clusters"]}
     return {
@@ -61,7 +61,7 @@ def others(
         for gateway in sorted(overview["gateways"], key=lambda one: one["state"] != "ready"):
             name = name_of(gateway)
             wanted = every_gateway or gateway["cluster"] not in covered
-            if wanted and gateway["figures"] and name not in direct:
+            if wanted and gateway["stats"] and name not in direct:
                 relayed.setdefault(name, replace(endpoint, relay_to=name, name=name))
                 covered.add(gateway["cluster"])
     merged = merge([overview for _, overview in answered])
@@ -120,7 +120,7 @@ def _by_cluster(overview: Overview) -> dict[str, tuple[list[Mapping[str, Any]], 
     members: dict[str, list[Mapping[str, Any]]] = {cluster: [] for cluster in listed}
     for gateway in overview["gateways"]:
         # Remote gateways serve other clients, so they add no redundancy to their cluster.
-        if gateway["figures"] or not gateway["remote"]:
+        if gateway["stats"] or not gateway["remote"]:
             members.setdefault(gateway["cluster"], []).append(gateway)
     found = {}
     for cluster, gateways in members.items():
@@ -143,7 +143,7 @@ def _count(gateways: Sequence[Mapping[str, Any]], total: int, *, connected: bool
 
 
 def _figures(gateways: Sequence[Mapping[str, Any]]) -> tuple[str, str, str, str]:
-    figures = [one["figures"] for one in gateways if one["figures"]]
+    figures = [one["stats"] for one in gateways if one["stats"]]
     if not figures:
         return "-", "-", "-", "-"
     # Each gateway has its own view of the same hosts.
@@ -179,9 +179,9 @@ def gateways_table(overview: Overview) -> Iterable[str]:
         (
             name_of(one),
             one["state"].replace("_", " ") + (" (remote)" if one["remote"] else ""),
-            "now" if one["figures"] else f"{output.duration(one['last_seen_seconds'])} ago",
+            "now" if one["stats"] else f"{output.duration(one['last_seen_seconds'])} ago",
             one["release"] or "-",
-            _redis(one["figures"] and one["figures"]["redis"]),
+            _redis(one["stats"] and one["stats"]["redis"]),
         )
         for one in gateways
     ]

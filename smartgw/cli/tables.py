@@ -41,10 +41,18 @@ def problems_list(told: Iterable[Sequence[Mapping[str, Any]]]) -> Iterable[str]:
             # Most messages do not name their gateway and would otherwise appear to be duplicates.
             message = f"{problem['subject']['name']}: {message}"
         yield from beside(f"{problem['severity']:<9} ", clean(message), columns)
-        since = f"Since {problem['since'][11:16]} UTC, for {duration(problem['seconds'])}."
-        more = f" It has occurred {problem['times']} times." if problem["times"] > 1 else ""
+        since = f"Since {problem['since'][11:16]} UTC, for {duration(problem['duration_seconds'])}."
+        more = (
+            f" It has occurred {problem['occurrences']} times."
+            if problem["occurrences"] > 1
+            else ""
+        )
         effect = f"{since}{more} {clean(problem['effect'])}"
-        lines = (effect, *_next(clean(problem["next"]), columns), f"More: {problem['runbook']}")
+        lines = (
+            effect,
+            *_next(clean(problem["next_step"]), columns),
+            f"More: {problem['runbook']}",
+        )
         for text in lines:
             yield from beside(" " * 10, text, columns)
     if len(ordered) > MAX_PROBLEMS:

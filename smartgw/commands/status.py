@@ -139,13 +139,13 @@ def head(status: Mapping[str, Any]) -> Iterable[str]:
         undo = "smartgw undrain --host ID"
         more = f" and {len(drained) - 5} more" if len(drained) > 5 else ""
         yield from _fact("drained", [f"{', '.join(drained[:5])}{more}, by an operator", undo])
-    if bus := status.get("bus"):
+    if bus := status.get("nats_client"):
         facts = ["connected" if bus.get("connected") else "away"]
         facts += [
             plural(bus[key], key) for key in ("servers", "reconnects", "drops") if bus.get(key)
         ]
         yield from _fact("bus", facts)
-    if shared := status.get("shared"):
+    if shared := status.get("shared_state"):
         yield from _fact("state", _shared(shared))
     if (peers := status.get("peers")) and peers["mode"] != "none":
         yield from _fact("clusters", _clusters(peers))
@@ -169,8 +169,8 @@ def head(status: Mapping[str, Any]) -> Iterable[str]:
     tunnels = status.get("tunnels", {})
     if any(tunnels.values()):
         facts = [f"{tunnels['open']} open"]
-        for what in ("ended", "refused"):
-            facts += [f"{what}: {why}" for why in _counts(tunnels[what])]
+        for what in ("closed", "refused"):
+            facts += [f"{what}: {why}" for why in _counts(tunnels.get(what, {}))]
         yield from _fact("tunnels", facts)
     if workers := status.get("workers"):
         facts = [f"{sum(worker['serving'] for worker in workers)} of {len(workers)} serving"]
@@ -209,10 +209,10 @@ def _shared(shared: Mapping[str, Any]) -> Iterable[str]:
     yield plural(shared["records"], "records")
     yield f"revision {shared['revision']}"
     yield f"digest {shared['digest'][:12]}"
-    if shared["age"] is None:
+    if shared["age_seconds"] is None:
         yield "never read"
-    elif shared["age"]:
-        yield f"{duration(shared['age'])} old"
+    elif shared["age_seconds"]:
+        yield f"{duration(shared['age_seconds'])} old"
 
 
 def _dns(zones: Mapping[str, Any]) -> Iterable[str]:
@@ -226,8 +226,8 @@ def _dns(zones: Mapping[str, Any]) -> Iterable[str]:
         yield plural(zones["queries"], "questions")
     if zones["limited"]:
         yield f"{zones['limited']} limited"
-    if zones["faults"]:
-        yield f"{len(zones['faults'])} with unapplied changes"
+    if zones.get("errors"):
+        yield f"{len(zones['errors'])} with unapplied changes"
 
 
 def _certificates(certificates: Mapping[str, Any]) -> Iterable[str]:
@@ -244,9 +244,9 @@ def _certificates(certificates: Mapping[str, Any]) -> Iterable[str]:
 def _domains(domains: Mapping[str, Any]) -> Iterable[str]:
     """Yield the summary of the custom domains."""
     yield f"{domains['claims']} claimed"
-    if domains["missing"]:
-        more = ", ..." if domains["missing"] > len(domains["shown"]) else ""
-        names = ", ".join(domains["shown"])
+    if domains.get("missing_names"):
+        more = ", ..." if domains["missing"] > len(domains["missing_names"]) else ""
+        names = ", ".join(domains["missing_names"])
         yield f"not served: {domains['missing']} ({names}{more}); see smartgw domains"
 
 
@@ -270,7 +270,7 @@ def apps_table(status: Mapping[str, Any]) -> Iterable[str]:
     apps = status.get("apps", {})
     domains = status.get("gateway", {}).get("base_domains", [])
     rows = [("APP", "HOSTNAME", "HOSTS")]
-    for app in apps.get("shown", [])[:MAX_ROWS]:
+    for app in apps.get("items", [])[:MAX_ROWS]:
         hosts = app["hosts"]
         hostname = app.get("hostname") or (f"{app['app_id']}.{domains[0]}" if domains else "-")
         rows.append((app["app_id"], hostname, ", ".join(_counts(hosts)) or "none"))

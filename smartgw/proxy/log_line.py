@@ -352,12 +352,12 @@ class Formatter:
             f'{{"time":"{self._stamps.get(second) or self._stamp(second)}'
             f'.{_THOUSANDTHS[moment % 1000]}Z"'
             f',"duration_ms":{micros // 1000}.{_THOUSANDTHS[micros % 1000]}'
-            f',"client":{known.get(client) or self._remember(client)}'
+            f',"client_ip":{known.get(client) or self._remember(client)}'
             f',"method":{known.get(method) or self._remember(method)}'
             f',"hostname":"{hostname.decode("ascii")}"'
-            f',"target":{_escaped(target)}'
+            f',"uri":{_escaped(target)}'
             f',"protocol":{known.get(protocol) or self._remember(protocol)}'
-            f',"status":{status},"received":{received},"sent":{sent}'
+            f',"status":{status},"bytes_received":{received},"bytes_sent":{sent}'
             f',"request_id":"{request_id.decode("ascii")}"'
             f',"app_id":{"null" if app_id is None else encode_basestring_ascii(app_id)}'
             f"{self._endings.get(ending) or self._ending(ending)}"
@@ -371,8 +371,8 @@ class Formatter:
             self._costs.clear()
         text = self._costs[cost] = (
             f',"caller":{self._remembered.get(caller) or self._remember(caller)}'
-            f',"reserved":{told[0]},"units":{told[1]}'
-            f',"input":{told[2]},"cached":{told[3]},"output":{told[4]},"fallbacks":{told[5]}'
+            f',"reserved_units":{told[0]},"units":{told[1]}'
+            f',"input_tokens":{told[2]},"cached_tokens":{told[3]},"output_tokens":{told[4]},"fallbacks":{told[5]}'
         )
         return text
 
@@ -392,7 +392,7 @@ class Formatter:
             f',"host_id":{remember(host)},"route":{remember(route)},"upstream":{remember(upstream)}'
             f',"reason":{remember(reason)},"outcome":"{outcome_of(status, reason)}"'
             f',"user_agent":{remember(agent)}'
-            f',"cluster":{remember(cluster)},"forward":{remember(forward)}'
+            f',"cluster":{remember(cluster)},"forward_reason":{remember(forward)}'
             f',"from_cluster":{remember(sender)},"attempts":{attempts}'
         )
         if len(text) <= _MAX_ENDING:

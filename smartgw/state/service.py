@@ -91,7 +91,7 @@ class FollowedState(ABC):
             yield PartFault(DISK_FULL, {"why": f"the shared state {self._kept.fault}"})
 
     def summary(self) -> dict[str, Any] | None:
-        """Return the digest for `/readyz`, which compares gateways. `age` is in seconds."""
+        """Return the digest for `/readyz`, which compares gateways."""
         return self._facts()
 
     async def hand_over(self) -> None:
@@ -111,7 +111,7 @@ class FollowedState(ABC):
         return {
             "digest": desired.digest,
             "revision": desired.revision,
-            "age": None if age is None else round(age, 1),
+            "age_seconds": None if age is None else round(age, 1),
         }
 
     def status(self) -> dict[str, Any]:
@@ -120,10 +120,10 @@ class FollowedState(ABC):
         return {
             **self._facts(),
             "records": len(desired.records),
-            "skipped": desired.skipped,
-            "contested": desired.contested,
-            "fault": self.source.fault or None,
-            "kept": None if self._kept is None else self._kept.status(),
+            "unreadable_records": desired.skipped,
+            "hostname_conflicts": desired.contested,
+            "error": self.source.fault or None,
+            "snapshot": None if self._kept is None else self._kept.status(),
             **self.source.counters,
         }
 

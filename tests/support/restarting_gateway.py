@@ -91,7 +91,7 @@ def kill_while_it_writes(cluster: Cluster, folder: Path, times: int) -> None:
         wait_until(partial(_serves, gateway, hostname), what="an app is served")
         snapshot = gateway.snapshot()
         assert snapshot["restored"]["hosts"] == 3
-        assert (snapshot["refused"], snapshot["fault"]) == (None, None)
+        assert (snapshot["refused"], snapshot["error"]) == (None, None)
         assert snapshot["generation"] >= generation
         generation = snapshot["generation"]
         if number < times - 1:

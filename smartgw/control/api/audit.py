@@ -184,9 +184,9 @@ class Audit:
 
 def _line(members: Mapping[str, Any]) -> bytes:
     data = json.dumps(members, separators=(",", ":")).encode() + b"\n"
-    if len(data) <= MAX_LINE or "cut" in members:
+    if len(data) <= MAX_LINE or "truncated" in members:
         return data
-    return _line({**members, "before": None, "after": None, "cut": True})
+    return _line({**members, "before": None, "after": None, "truncated": True})
 
 
 def _append(sink: str, data: bytes) -> None:

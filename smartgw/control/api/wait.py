@@ -77,7 +77,7 @@ class Waits:
         async def note_end(seconds: float) -> None:
             answers = await self._gateway.acks.wait(by.generation, seconds, (), by.tenants)
             told = {"request_id": by.request_id, "generation": by.generation}
-            self._audit.event("change.end", told | answers.members())
+            self._audit.event("change.complete", told | answers.members())
 
         seconds = MAX_WAIT if len(self._followed) < _MOST_FOLLOWED else 0
         task = asyncio.create_task(note_end(seconds), name="end of a change")

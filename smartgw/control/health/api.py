@@ -56,7 +56,7 @@ class StateDigest(Model):
         ),
     )
     revision: int = Field(examples=[42], description="The revision of the last applied write.")
-    age: float | None = Field(
+    age_seconds: float | None = Field(
         examples=[0.0],
         description=(
             "How stale the state may be, in seconds: 0 while in sync, or null if it was never "
@@ -93,14 +93,16 @@ class ListedProblem(Model):
     subject: ProblemSubject
     severity: Literal["critical", "warning", "info"]
     since: Time
-    seconds: float = Field(examples=[120.0], description="The problem's duration in seconds.")
-    times: int = Field(examples=[1], description="How many times the problem has occurred.")
+    duration_seconds: float = Field(
+        examples=[120.0], description="The problem's duration in seconds."
+    )
+    occurrences: int = Field(examples=[1], description="How many times the problem has occurred.")
     resolved_at: Time | None = Field(
         description="When the problem was resolved. It stays listed for 10 minutes."
     )
     message: str = Field(examples=["Cluster us-1 is unreachable: 2 of 2 gateways are failing."])
     effect: str = Field(description="The impact on clients.")
-    next: str = Field(description="The suggested command or action.")
+    next_step: str = Field(description="The suggested command or action.")
     runbook: str = Field(examples=["docs/runbooks.md#cluster_unreachable"])
     requests: int = Field(examples=[312], description="The number of affected requests.")
     gateways: list[str] = Field(
@@ -163,7 +165,7 @@ class HostTraffic(Model):
 class TrafficSteps(Model):
     """A time series of completed intervals, oldest first."""
 
-    ended: Time = Field(description="The end of the last interval.")
+    end_time: Time = Field(description="The end of the last interval.")
     step_seconds: float = Field(examples=[10.0])
     requests: list[float] = Field(examples=[[118.0, 120.0]])
     failed: list[float] = Field(
@@ -221,10 +223,10 @@ class WrongRequestSeen(Model):
 
     request_id: str = Field(examples=["5f0c1e2d3b4a5968"])
     time: Time
-    seconds: float = Field(
+    duration_seconds: float = Field(
         examples=[0.012], description="The time until the last byte of the response."
     )
-    client: str = Field(examples=["203.0.113.7"])
+    client_ip: str = Field(examples=["203.0.113.7"])
     method: str = Field(examples=["GET"])
     hostname: str = Field(examples=["shop.smart-app.example"])
     path: str = Field(examples=["/cart"], description="Without the query, up to 200 characters.")
@@ -239,7 +241,7 @@ class WrongRequestSeen(Model):
     app_id: str | None = Field(examples=["shop"])
     host_id: str | None = Field(examples=["shop-1"])
     cluster: str | None = Field(examples=["eu-1"], description="The cluster that responded.")
-    sender: str | None = Field(
+    from_cluster: str | None = Field(
         examples=[None], description="The cluster that forwarded the request to this gateway."
     )
     attempts: int = Field(
@@ -313,7 +315,7 @@ class InstalledGateway(Model):
         examples=[False],
         description="Whether this is a remote gateway, which serves only some tenants.",
     )
-    figures: GatewayFigures | None = Field(
+    stats: GatewayFigures | None = Field(
         description="Null if the gateway did not respond to this query."
     )
 
@@ -420,7 +422,7 @@ class InstallationApi(Endpoints, tag="gateway"):
                 last_seen_seconds=0.0,
                 release=own.get("version", ""),
                 remote=bool(self._gateway.settings.state.sources),
-                figures=summary.figures,
+                stats=summary.figures,
             )
         }
         for presence in heartbeat.presence():
@@ -446,8 +448,12 @@ class InstallationApi(Endpoints, tag="gateway"):
 def _figures(status: Mapping[str, Any]) -> GatewayFigures:
     traffic = status.get("traffic", {})
     redis = None
-    if store := status.get("store"):
-        redis = RedisUse(kind=store["kind"], servers=store["servers"], available=not store["away"])
+    if store := status.get("redis"):
+        redis = RedisUse(
+            kind=store["kind"],
+            servers=store["servers"],
+            available=not store["disconnected_processes"],
+        )
     return GatewayFigures(
         missing=list(status["readiness"]["missing"]),
         hosts=status["hosts"]["total"],
@@ -471,7 +477,7 @@ def _row(
         last_seen_seconds=round(seconds, 1),
         release=presence.report.version,
         remote=bool(presence.report.tenants),
-        figures=None if summary is None else summary.figures,
+        stats=None if summary is None else summary.figures,
     )
 
 
@@ -500,7 +506,7 @@ def _absent_row(absent: _Absent, now: float) -> InstalledGateway:
         last_seen_seconds=round(absent.seconds, 1),
         release=absent.release,
         remote=False,
-        figures=None,
+        stats=None,
     )
 
 
@@ -735,7 +741,7 @@ class ProblemsApi(Endpoints, tag="gateway"):
 
     def _steps(self, history: dict[str, Any]) -> dict[str, Any]:
         ended = self._gateway.monitor.traffic.ended + time.time() - time.monotonic()
-        return {"ended": rfc3339(ended), "step_seconds": STEP, **history}
+        return {"end_time": rfc3339(ended), "step_seconds": STEP, **history}
 
     @endpoint(
         "GET",
@@ -770,8 +776,8 @@ def _request_json(request: WrongRequest, offset: float) -> dict[str, Any]:
     return {
         "request_id": request.request_id,
         "time": rfc3339(request.started + offset),
-        "seconds": round(request.seconds, 3),
-        "client": request.client,
+        "duration_seconds": round(request.seconds, 3),
+        "client_ip": request.client,
         "method": request.method,
         "hostname": request.hostname,
         "path": request.path,
@@ -781,7 +787,7 @@ def _request_json(request: WrongRequest, offset: float) -> dict[str, Any]:
         "app_id": request.app_id or None,
         "host_id": request.host_id or None,
         "cluster": request.cluster or None,
-        "sender": request.sender or None,
+        "from_cluster": request.sender or None,
         "attempts": request.attempts,
     }
 
@@ -795,12 +801,12 @@ def problem_json(shared: SharedProblem, now: float) -> dict[str, Any]:
         "subject": {"kind": problem.kind, "name": problem.name},
         "severity": problem.severity.value,
         "since": rfc3339(problem.since),
-        "seconds": round(max(0.0, (now if ended is None else ended) - problem.since), 1),
-        "times": problem.times,
+        "duration_seconds": round(max(0.0, (now if ended is None else ended) - problem.since), 1),
+        "occurrences": problem.times,
         "resolved_at": None if ended is None else rfc3339(ended),
         "message": problem.message,
         "effect": problem.effect,
-        "next": problem.next,
+        "next_step": problem.next,
         "runbook": f"{RUNBOOK}#{problem.id}",
         "requests": problem.requests,
         "gateways": list(shared.gateways),

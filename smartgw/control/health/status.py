@@ -70,9 +70,9 @@ class GatewayHealth:
                 "internal": settings.listen.internal,
                 "phase": context.leaving.phase.value,
             },
-            "shared": None if context.shared is None else context.shared.status(),
+            "shared_state": None if context.shared is None else context.shared.status(),
             "nats": context.nats.status(),
-            "store": self._counting.status(counters),
+            "redis": self._counting.status(counters),
             **_sections(context, counters),
         }
         for feature in context.features:
@@ -95,7 +95,7 @@ def _sections(context: Context, counters: Counters) -> dict[str, Any]:
     bus = context.bus
     written, dropped = context.data_plane.log_lines()
     found: dict[str, Any] = {
-        "bus": {
+        "nats_client": {
             "connected": bus.connected,
             "servers": len(context.settings.bus.servers),
             "reconnects": max(0, bus.counters["generations"] - 1),
@@ -114,8 +114,8 @@ def _sections(context: Context, counters: Counters) -> dict[str, Any]:
         "limits": {
             "limited": dict(counters.rate_limited_requests),
             "callers": counters.rate_limit_callers,
-            "squeezed": counters.rate_limit_overflows,
-            "alone": counters.rate_limit_local_fallbacks,
+            "overflows": counters.rate_limit_overflows,
+            "local_fallbacks": counters.rate_limit_local_fallbacks,
             "budget_check_failures": counters.budget_check_failures,
         },
         "access_log": {"written": written, "dropped": dropped},
@@ -125,7 +125,7 @@ def _sections(context: Context, counters: Counters) -> dict[str, Any]:
             {
                 "number": worker.number,
                 "pid": worker.pid,
-                "place": worker.place_id,
+                "replica_id": worker.place_id,
                 "serving": worker.serving.is_set(),
                 "restarts": worker.restarts.count,
                 "connections": worker.connections,
@@ -142,7 +142,10 @@ def _families(context: Context) -> Iterable[Family]:
     counters = context.data_plane.counters()
     yield by_label(
         "smartgw_requests_total",
-        "Completed requests by status class. 0xx means that the client disconnected before a response.",
+        (
+            "Completed requests by status class. 0xx means that the client disconnected before a "
+            "response."
+        ),
         "status_class",
         {f"{n}xx": count for n, count in enumerate(counters.requests)},
     )

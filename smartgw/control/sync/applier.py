@@ -391,7 +391,7 @@ class Acceptance:
         before, self.report = self.report, report
         for refusal in report.refused:
             if before is None or refusal not in before.refused:
-                self._audit("change.refuse", refusal.model_dump(exclude_none=True))
+                self._audit("change.reject", refusal.model_dump(exclude_none=True))
         if report != before:
             self.on_report()
 

@@ -217,7 +217,7 @@ class CounterStore:
             _log.error("each worker counts callers alone: %s does not start: %s", program, error)
             return
         self._own = store
-        self._kind = "own"
+        self._kind = "embedded"
 
     async def stop(self) -> None:
         """Stop this Valkey, if there is one."""
@@ -265,8 +265,8 @@ class CounterStore:
             "kind": self._kind,
             "servers": self._servers,
             "pid": None if self._own is None else self._own.pid,
-            "away": counters.redis_disconnected,
+            "disconnected_processes": counters.redis_disconnected,
             "checks": counters.redis_checks,
             "round_trips": counters.redis_round_trips,
-            "faults": {fault.value: n for fault, n in counters.redis_errors.items() if n},
+            "errors": {fault.value: n for fault, n in counters.redis_errors.items() if n},
         }

@@ -36,7 +36,7 @@ def outcomes(table: RouteTable, line: Mapping[str, Any]) -> list[str]:
     """
     agent = None if line["user_agent"] is None else line["user_agent"].encode("latin-1", "replace")
     method, hostname = line["method"].encode("latin-1"), line["hostname"].encode("latin-1")
-    target = line["target"].encode("latin-1")
+    target = line["uri"].encode("latin-1")
     found = table.find(
         method, hostname, b"", target, [] if agent is None else [b"User-Agent: " + agent]
     )

@@ -100,7 +100,7 @@ def _known(gateway: ApiEndpoint) -> list[str]:
     """Return the first thousand apps of a gateway, or none without permission."""
     try:
         status = ApiClient(gateway).get("/api/v3/status")
-        return [app["app_id"] for app in status["apps"]["shown"]]
+        return [app["app_id"] for app in status["apps"]["items"]]
     except CommandError as error:
         complain("smartgw owner", f"without the gateway's apps: {error}")
         return []

@@ -259,7 +259,7 @@ class DirectoryFollower:
                 for cluster in listed
             ],
             "refused": {reason.value: count for reason, count in refused.items() if count},
-            "faults": {name: fault.text for name, fault in self._faults.items()},
+            "errors": {name: fault.text for name, fault in self._faults.items()},
         }
 
     def families(self) -> Iterable[Family]:

@@ -246,7 +246,7 @@ class Nameserver:
             "zones": self.zones.count,
             "records": self.zones.records,
             "waiting": self.zones.waiting,
-            "faults": {text_of(origin): fault for origin, fault in self.zones.faults.items()},
+            "errors": {text_of(origin): fault for origin, fault in self.zones.faults.items()},
             "recursion": self.forwarder is not None,
             "queries": 0 if counts is None else counts.queries_udp + counts.queries_tcp,
             "limited": self.responder.rates.limited,

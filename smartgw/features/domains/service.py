@@ -140,8 +140,8 @@ class DomainWatcher:
         return {
             "claims": len(self._watched),
             "missing": len(self._missing),
-            "shown": sorted(names),
-            "looks": {verdict.value: count for verdict, count in self.looks.items()},
+            "missing_names": sorted(names),
+            "checks": {verdict.value: count for verdict, count in self.looks.items()},
         }
 
     def faults(self, base: str) -> Iterator[PartFault]:

@@ -249,7 +249,7 @@ class LastGood(SnapshotWriter[Contents]):
             **super().status(),
             "restored": None
             if restored is None
-            else {"hosts": len(restored.hosts), "age": round(now - restored.time, 1)},
+            else {"hosts": len(restored.hosts), "age_seconds": round(now - restored.time, 1)},
         }
 
     def read(self) -> Contents | None:

@@ -88,7 +88,7 @@ class Recording:
 
     def status(self) -> dict[str, Any]:
         """Return the section of the status."""
-        return {"file": str(self.path), "fault": self.fault or None, **self.counters}
+        return {"file": str(self.path), "error": self.fault or None, **self.counters}
 
     # --- the thread
 

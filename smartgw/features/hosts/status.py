@@ -30,7 +30,7 @@ async def host_sections(hosts: Sequence[HostRecord]) -> dict[str, Any]:
         "hosts": {"total": len(hosts), "by_state": dict(states)},
         "apps": {
             "total": len(apps),
-            "shown": [{"app_id": app, "hosts": dict(apps[app])} for app in shown],
+            "items": [{"app_id": app, "hosts": dict(apps[app])} for app in shown],
         },
     }
 

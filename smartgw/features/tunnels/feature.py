@@ -105,7 +105,7 @@ class TunnelsFeature(Feature):
         return {
             "tunnels": {
                 "open": counters.tunnels,
-                "ended": {
+                "closed": {
                     str(why): count for why, count in counters.tunnels_closed.items() if count
                 },
                 "refused": {

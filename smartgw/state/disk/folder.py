@@ -407,8 +407,10 @@ class SnapshotWriter(ABC, Generic[T]):
         return {
             "dir": str(self.folder.path),
             "generation": self.folder.generation,
-            "written_age": None if self._written_at is None else round(now - self._written_at, 1),
-            "fault": self.fault or None,
+            "written_age_seconds": None
+            if self._written_at is None
+            else round(now - self._written_at, 1),
+            "error": self.fault or None,
             "refused": self.folder.refused,
         }
 

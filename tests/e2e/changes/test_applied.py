@@ -186,7 +186,7 @@ def test_a_refusal_is_seen_everywhere(both: list[Gateway], folder: Path, run: Ru
         ("rules/a", "geo"),
         ("rules/b", "geo"),
     ]
-    assert (end["action"], end["refused"]) == ("change.end", answer["refused"])
+    assert (end["action"], end["refused"]) == ("change.complete", answer["refused"])
 
     both[1].terminate()
     both[1].start()

@@ -67,7 +67,7 @@ def test_a_trial_names_what_goes_elsewhere(
         plugged.put(host.app, "/rules", AFTER)
         second = run(plugged, host, "second")
     moved = Counter(
-        (f"{old['method']} {old['hostname']}{old['target']}", *outcome)
+        (f"{old['method']} {old['hostname']}{old['uri']}", *outcome)
         for old, new in zip(first, second, strict=True)
         if len(set(outcome := [line["route"] or line["reason"] for line in (old, new)])) > 1
     )

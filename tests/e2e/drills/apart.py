@@ -54,7 +54,7 @@ def contents(gateway: Gateway) -> Iterator[bytes]:
 
 
 def received(gateway: Gateway) -> int:
-    return int(json.loads(gateway.internal("/api/v3/status")[1])["shared"]["received_bytes"])
+    return int(json.loads(gateway.internal("/api/v3/status")[1])["shared_state"]["received_bytes"])
 
 
 def patiently(condition: Callable[[], bool], what: str) -> None:

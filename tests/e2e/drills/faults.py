@@ -197,7 +197,7 @@ class Drill:
         for one in self.clusters.gateways:
             for line in (self.clusters.folder / f"{one}.log").read_text().splitlines():
                 entry = json.loads(line)
-                if entry["from_cluster"] is None and entry["target"].startswith("/n/"):
+                if entry["from_cluster"] is None and entry["uri"].startswith("/n/"):
                     found.append(entry)
         return sorted(found, key=lambda entry: entry["duration_ms"])
 

@@ -171,7 +171,7 @@ def faults(folder: Path, count: int) -> int:
         line = lines[request_id]
         kind = "reserved" if not units else "refused" if units == 1 else "used"
         costs[f"{line['status']} {kind}"] += 1
-        if line["units"] != (units or line["reserved"]) or not line["units"]:
+        if line["units"] != (units or line["reserved_units"]) or not line["units"]:
             wrong.append(line)
     print(*wrong[:5], sep="\n")
     print(f"{count} calls: {dict(costs)}, {len(wrong)} charged otherwise than 14.16 says")

@@ -145,9 +145,9 @@ def verify(load: Load) -> str:
     for call in calls:
         entry = logged[call["id"]]
         if call["error"]:
-            assert 0 < entry["units"] <= entry["reserved"], entry
+            assert 0 < entry["units"] <= entry["reserved_units"], entry
         else:
-            assert (entry["input"], entry["output"]) == usage, entry
+            assert (entry["input_tokens"], entry["output_tokens"]) == usage, entry
             assert entry["units"] == sum(usage), entry
     complete = len(calls) - len(failed)
     return (
@@ -158,18 +158,22 @@ def verify(load: Load) -> str:
 
 def verify_usage_report(beside: Beside, load: Load) -> None:
     """Wait until `smartgw usage` shows exactly what the access log shows."""
-    columns = ("units", "input", "output")
+    report_columns = ("units", "input", "output")
+    log_columns = ("units", "input_tokens", "output_tokens")
 
-    def totals(rows: list[Record]) -> list[int]:
+    def totals(rows: list[Record], columns: tuple[str, ...]) -> list[int]:
         return [sum(row.get(column) or 0 for row in rows) for column in columns]
 
     def reported() -> list[int]:
-        return totals(json.loads(operate(beside, "usage", "--app", CATALOG, "--json"))["usage"])
+        report = json.loads(operate(beside, "usage", "--app", CATALOG, "--json"))
+        return totals(report["usage"], report_columns)
 
     wait_until(
-        lambda: reported() == totals(load.logged()),
+        lambda: reported() == totals(load.logged(), log_columns),
         within=STEP_TIMEOUT,
-        what=lambda: f"{columns}: {reported()} reported, {totals(load.logged())} logged",
+        what=lambda: (
+            f"{report_columns}: {reported()} reported, {totals(load.logged(), log_columns)} logged"
+        ),
     )
 
 

@@ -297,7 +297,7 @@ def reset_clients(beside: Beside) -> tuple[object, object]:
     wait_until(lambda: marker in log.read_text(), what="the access log")
     with open(log, "rb") as file:
         file.seek(before)
-        nameless = sum(b'"client":"127.' not in line for line in file)
+        nameless = sum(b'"client_ip":"127.' not in line for line in file)
     return (nameless, statuses), (0, {200})
 
 

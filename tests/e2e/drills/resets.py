@@ -174,10 +174,10 @@ class Drill:
         for one in self.clusters.gateways:
             for line in (self.clusters.folder / f"{one}.log").read_text().splitlines():
                 entry = json.loads(line)
-                if entry["client"] != entry["target"].split("/")[1]:
+                if entry["client_ip"] != entry["uri"].split("/")[1]:
                     self.misnamed.append(f"{one} has logged {line}")
                 if self.owners.get(entry["app_id"]) == one:
-                    charged[entry["client"], entry["app_id"]] += 1
+                    charged[entry["client_ip"], entry["app_id"]] += 1
         for client in clients:
             for app, owner in self.owners.items():
                 with await self.connect(client, owner) as sock:

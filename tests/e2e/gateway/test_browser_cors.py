@@ -98,7 +98,7 @@ async def fetched(page: Page, address: str, **options: Any) -> Any:
 def logged(log: Path, path: str) -> list[str]:
     """The methods of the requests for this path, in order."""
     entries = map(json.loads, log.read_text().splitlines())
-    return [entry["method"] for entry in entries if entry["target"] == path]
+    return [entry["method"] for entry in entries if entry["uri"] == path]
 
 
 async def test_allowed_origin(shared: PolicyGateway, page: Page) -> None:

@@ -119,7 +119,7 @@ def test_a_line_of_the_log_is_about_as_long_as_its_request(unit: bytes) -> None:
     line, failed = Formatter().lines([entry(target=target, user_agent=agent)], 0.0)
     assert not failed
     assert len(line) <= 2 * (len(target) + len(agent)) + 600
-    assert target.startswith(json.loads(line)["target"].removesuffix("...").encode("latin-1"))
+    assert target.startswith(json.loads(line)["uri"].removesuffix("...").encode("latin-1"))
 
 
 def pieces(size: int) -> float:

@@ -119,7 +119,7 @@ def test_rules_that_break_an_app_are_named_with_their_rollback(gateway: Gateway)
     assert problem["severity"] == "critical"
     assert f"generation {generation} by " in problem["message"]
     assert "404 no_route" in problem["effect"]
-    assert problem["next"].endswith(f"smartgw rollback {generation}")
+    assert problem["next_step"].endswith(f"smartgw rollback {generation}")
     assert problem_of(gateway, "change_failing", scanned) is None
 
     endpoint = f"127.0.0.1:{gateway.internal_port}"
@@ -150,7 +150,7 @@ def test_a_change_of_the_app_itself(gateway: Gateway, fields: dict[str, Any], er
     generation = write(gateway, f"apps/{host.app}", {"plain_http": True, **fields})
     problem = wait_for_problem(gateway, "change_failing", host, lambda: gateway.ask(hostname))
     assert error in problem["effect"]
-    assert problem["next"].endswith(f"smartgw rollback {generation}")
+    assert problem["next_step"].endswith(f"smartgw rollback {generation}")
 
 
 def test_a_login_service_that_responds_with_errors(gateway: Gateway) -> None:
@@ -162,7 +162,7 @@ def test_a_login_service_that_responds_with_errors(gateway: Gateway) -> None:
         write(gateway, f"apps/{host.app}/rules", rules)
         assert [gateway.ask(host.hostname).status for _ in range(3)] == [500] * 3
     problem = wait_for_problem(gateway, "plugin_failing", host, lambda: None)
-    assert "the login service responded with 500" in problem["next"]
+    assert "the login service responded with 500" in problem["next_step"]
 
 
 def test_an_issuer_without_any_key_is_critical(gateway: Gateway) -> None:

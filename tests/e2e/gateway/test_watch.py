@@ -165,7 +165,7 @@ def test_a_record_that_hides_an_app_is_reported() -> None:
             ):
                 assert main([*command.split(), *options]) == 0
             wait_until(lambda: "hostname_shadowed" in gateway.problems())
-            fix = gateway.problems()["hostname_shadowed"]["next"]
+            fix = gateway.problems()["hostname_shadowed"]["next_step"]
             assert fix == f"smartgw zones delete {BASE_DOMAIN} shop TXT"
             assert main([*fix.split()[1:], *options]) == 0
             wait_until(lambda: "hostname_shadowed" not in gateway.problems())

@@ -384,7 +384,7 @@ def test_the_log_has_what_the_client_sent(plugged: Plugged) -> None:
     assert json.loads(answer.body)["raw_target"] == "/inner/outer"
     assert got(answer)["user-agent"] == ["gateway"]
     entry = logged(plugged.log, "logged-1")
-    assert (entry["target"], entry["user_agent"]) == ("/outer", "me")
+    assert (entry["uri"], entry["user_agent"]) == ("/outer", "me")
 
 
 def logged(log: Path, request_id: str) -> dict[str, Any]:

@@ -39,7 +39,7 @@ def pair() -> Iterator[tuple[Cluster, Gateway]]:
 
 def store_of(gateway: Gateway) -> int:
     """The process id of its own store."""
-    pid = status(gateway)["store"]["pid"]
+    pid = status(gateway)["redis"]["pid"]
     assert pid in children(gateway.pid)
     return int(pid)
 
@@ -51,8 +51,8 @@ def test_two_workers_count_together(pair: tuple[Cluster, Gateway]) -> None:
     found = at_once([gateway], host, "X-Forwarded-For: 192.0.2.1", 24, 5)
     assert found.count(200) == 100
     assert found.count(429) == 20
-    store = status(gateway)["store"]
-    assert (store["kind"], store["away"]) == ("own", 0)
+    store = status(gateway)["redis"]
+    assert (store["kind"], store["disconnected_processes"]) == ("embedded", 0)
     assert store["checks"] >= 100
 
 
@@ -62,7 +62,7 @@ def test_a_store_that_dies_is_started_again(pair: tuple[Cluster, Gateway]) -> No
     host = cluster.host()
     before = store_of(gateway)
     os.kill(before, signal.SIGKILL)
-    wait_until(lambda: status(gateway)["store"]["pid"] not in (None, before))
+    wait_until(lambda: status(gateway)["redis"]["pid"] not in (None, before))
     wait_until(lambda: metric(gateway, "smartgw_redis_up") == 1)
     answer = gateway.ask(host.hostname, "/", "GET", "X-Forwarded-For: 192.0.2.2")
     assert numbers(answer)[:2] == (100, 99)
@@ -92,7 +92,7 @@ def test_without_the_program_each_counts_alone(
     try:
         lines = json.loads(gateway.internal("/readyz")[1])["degraded"]
         assert any("redis_down: " in line for line in lines)
-        assert status(gateway)["store"]["kind"] == "memory"
+        assert status(gateway)["redis"]["kind"] == "memory"
         answer = gateway.ask(cluster.host().hostname)
         assert numbers(answer)[:2] == (100, 99)
     finally:

@@ -33,7 +33,7 @@ def metered(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Metered]:
 
 def costs(metered: Metered, *answers: Answer) -> list[tuple[int | None, int | None]]:
     """Return what was reserved for each answer, and what it cost."""
-    return [(line["reserved"], line["units"]) for line in metered.logged(*answers)]
+    return [(line["reserved_units"], line["units"]) for line in metered.logged(*answers)]
 
 
 def seen(host: Host) -> list[Request]:
@@ -57,7 +57,13 @@ def test_a_call_is_reserved_changed_and_settled(metered: Metered) -> None:
     names = [named.partition(";")[0] for named in told.one("ratelimit").split(", ")]
     assert names == ['"app"', '"caller-units"', '"app-units"']
     (line,) = metered.logged(told)
-    tokens = {"reserved": 4176, "units": 5, "input": 2, "cached": 0, "output": 3}
+    tokens = {
+        "reserved_units": 4176,
+        "units": 5,
+        "input_tokens": 2,
+        "cached_tokens": 0,
+        "output_tokens": 3,
+    }
     assert {name: line[name] for name in tokens} == tokens
     assert metered.left(host) > 19_980
 
@@ -231,8 +237,8 @@ def test_what_broke_off_costs_what_was_reserved(metered: Metered) -> None:
         client.until(b"delta")
     sizes = {len(json.dumps(call)), len(json.dumps({**call, "user": "leave"}))}
     lines = metered.entries(host.app, 2)
-    assert {line["received"] for line in lines} == sizes
-    assert all(line["units"] == line["reserved"] > 0 for line in lines)
+    assert {line["bytes_received"] for line in lines} == sizes
+    assert all(line["units"] == line["reserved_units"] > 0 for line in lines)
     held.set()
 
 

@@ -59,9 +59,9 @@ def peers_of(three: Wired, app: str) -> list[str]:
 def logged(three: Wired, cluster: str, target: str) -> dict[str, Any]:
     """The line of a cluster's access log about a target."""
     file = three.folder / f"{cluster}.log"
-    wait_until(lambda: f'"target":"{target}"' in file.read_text(), what=f"{target} logged")
+    wait_until(lambda: f'"uri":"{target}"' in file.read_text(), what=f"{target} logged")
     lines = [json.loads(line) for line in file.read_text().splitlines()]
-    return next(line for line in reversed(lines) if line["target"] == target)
+    return next(line for line in reversed(lines) if line["uri"] == target)
 
 
 # ---- 3.4: apps that are switched off ----
@@ -687,7 +687,7 @@ def test_a_peer_that_accepts_and_says_nothing_is_set_aside(three: Wired) -> None
             asked = [threads.submit(three.ask, "c1", app, target, method) for _ in range(count)]
         assert all(one.result().status for one in asked)
         file = three.folder / "c1.log"
-        wait_until(lambda: file.read_text().count(f'"target":"{target}"') == count)
+        wait_until(lambda: file.read_text().count(f'"uri":"{target}"') == count)
         lines = [json.loads(line) for line in file.read_text().splitlines() if target in line]
         return Counter((line["status"], line["attempts"]) for line in lines)
 
@@ -726,16 +726,16 @@ def test_the_log_says_who_answered(three: Wired) -> None:
     three.hosts_of(app)
     three.ask("c1", app, "/log/owner")
     line = logged(three, "c1", "/log/owner")
-    assert (line["cluster"], line["forward"], line["attempts"]) == ("c2", "affinity", 1)
+    assert (line["cluster"], line["forward_reason"], line["attempts"]) == ("c2", "affinity", 1)
     assert (line["host_id"], line["from_cluster"]) == (None, None)
     line = logged(three, "c2", "/log/owner")
-    assert (line["cluster"], line["forward"], line["from_cluster"]) == ("c2", None, "c1")
-    assert line["client"] == "127.0.0.1"
+    assert (line["cluster"], line["forward_reason"], line["from_cluster"]) == ("c2", None, "c1")
+    assert line["client_ip"] == "127.0.0.1"
     assert line["host_id"] is not None
     three.wires["c2"].set("refuse")
     three.ask("c1", app, "/log/local")
     line = logged(three, "c1", "/log/local")
-    assert (line["cluster"], line["forward"], line["attempts"]) == ("c1", None, 2)
+    assert (line["cluster"], line["forward_reason"], line["attempts"]) == ("c1", None, 2)
     three.ask("c1", app, "/log/write", "POST")
     line = logged(three, "c1", "/log/write")
     assert (line["cluster"], line["reason"]) == (None, "peer_unreachable")

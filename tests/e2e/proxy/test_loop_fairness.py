@@ -33,7 +33,7 @@ MANY = 6_000
 
 def paths(log: Path) -> list[str]:
     """The targets in the access log, in the order of their answers."""
-    return [json.loads(line)["target"] for line in log.read_text().splitlines()]
+    return [json.loads(line)["uri"] for line in log.read_text().splitlines()]
 
 
 def test_pipelined_requests_take_turns_with_others(cramped: Gateway, access_log: Path) -> None:

@@ -88,7 +88,7 @@ class Installation:
         problems = self.call("/api/v3/problems")["problems"]
         lost = [one for one in problems if one["id"] == "bucket_lost" and not one["resolved_at"]]
         assert all(one["severity"] == "critical" for one in lost)
-        assert all("smartgw restore" in one["next"] for one in lost)
+        assert all("smartgw restore" in one["next_step"] for one in lost)
         return {name for one in lost for name in re.findall(r"bucket (\S+)", one["message"])}
 
     def certificate(self) -> bytes | None:
@@ -121,7 +121,9 @@ class Installation:
         wait_until(lambda: revision() > before, what=self.gateway.log)
 
     def wait_writable(self) -> None:
-        wait_until(lambda: json.loads(self.gateway.internal("/readyz")[1])["state"]["age"] == 0)
+        wait_until(
+            lambda: json.loads(self.gateway.internal("/readyz")[1])["state"]["age_seconds"] == 0
+        )
 
     def data(self) -> dict[str, object]:
         """Return what the API shows of each kind of data."""

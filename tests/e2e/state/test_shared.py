@@ -118,7 +118,7 @@ def test_the_bus_is_away(cluster: Cluster) -> None:
     wait_until(lambda: "nats_down" in str(readiness(gateway)["degraded"]))
     found = readiness(gateway)
     assert found["ready"]
-    assert found["state"]["age"] >= 0
+    assert found["state"]["age_seconds"] >= 0
     assert reason(gateway, host.hostname) == "app_suspended"
     assert reason(gateway, other.hostname) == ""
 

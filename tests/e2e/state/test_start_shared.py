@@ -59,7 +59,7 @@ def test_it_serves_by_what_was_decided(cluster: Cluster, tmp_path: Path, workers
     assert found["missing"] == []
     wait_until(lambda: gateway.says("nats_down: The bus is down"))
     assert found["state"]["digest"] == before["digest"]
-    assert found["state"]["age"] >= 0
+    assert found["state"]["age_seconds"] >= 0
     assert reason(gateway, "www.shop.example") == ""
     assert reason(gateway, "store.smart-app.test") == ""
     assert reason(gateway, mail.hostname) == "app_suspended"

@@ -32,7 +32,7 @@ SHOWN: Mapping[str, Any] = {
         "http": ["127.0.0.1:8080"],
         "internal": "127.0.0.1:9080",
     },
-    "bus": {"connected": False, "servers": 1, "reconnects": 2},
+    "nats_client": {"connected": False, "servers": 1, "reconnects": 2},
     "traffic": {"requests": 12, "in_flight": 1, "by_status": {"2xx": 11, "5xx": 0}},
     "discovery": {"refused": {"stale": 3}},
 }
@@ -181,16 +181,22 @@ def test_the_clusters_are_shown(peers: dict[str, Any], line: str | None) -> None
     ("shared", "line"),
     [
         (None, None),
-        ({"age": 0.0}, "state     1 record · revision 7 · digest 0123456789ab"),
-        ({"age": None}, "state     1 record · revision 7 · digest 0123456789ab · never read"),
-        ({"age": 65.0}, "state     1 record · revision 7 · digest 0123456789ab · 1 m 5 s old"),
+        ({"age_seconds": 0.0}, "state     1 record · revision 7 · digest 0123456789ab"),
+        (
+            {"age_seconds": None},
+            "state     1 record · revision 7 · digest 0123456789ab · never read",
+        ),
+        (
+            {"age_seconds": 65.0},
+            "state     1 record · revision 7 · digest 0123456789ab · 1 m 5 s old",
+        ),
     ],
 )
 def test_the_shared_state_is_shown(shared: dict[str, Any] | None, line: str | None) -> None:
     """11.2: how old what the platform has decided may be."""
     facts = {"records": 1, "revision": 7, "digest": "0123456789abcdef" * 2}
     section = None if shared is None else facts | shared
-    shown = [text for text in status.head({"shared": section}) if text.startswith("state")]
+    shown = [text for text in status.head({"shared_state": section}) if text.startswith("state")]
     assert shown == ([] if line is None else [line])
 
 

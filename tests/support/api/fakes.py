@@ -111,7 +111,7 @@ REFUSED: Mapping[str, Any] = {
 
 SHOWN: Mapping[str, Any] = {
     "gateway": {"id": "g1", "cluster": "east"},
-    "bus": {"connected": True},
+    "nats_client": {"connected": True},
 }
 
 

@@ -23,7 +23,7 @@ def test_gateways_of_a_cluster(
     states: list[str], addresses: int, connected: bool, cell: str, warning: str
 ) -> None:
     gateways = [
-        {"cluster": "east", "gateway": f"g{n}", "state": state, "remote": False, "figures": None}
+        {"cluster": "east", "gateway": f"g{n}", "state": state, "remote": False, "stats": None}
         for n, state in enumerate(states)
     ]
     clusters = [{"id": "east", "state": "active", "addresses": addresses}]

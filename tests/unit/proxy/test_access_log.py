@@ -47,14 +47,14 @@ def test_a_line_says_who_asked_what_and_how_it_went() -> None:
     assert one_line(entry(), offset=1_700_000_000.0 - 100.0 + 0.0421) == {
         "time": "2023-11-14T22:13:20.042Z",
         "duration_ms": 1.234,
-        "client": "203.0.113.7",
+        "client_ip": "203.0.113.7",
         "method": "GET",
         "hostname": "shop.smart-app.localhost",
-        "target": "/a%2Fb",
+        "uri": "/a%2Fb",
         "protocol": "HTTP/1.1",
         "status": 200,
-        "received": 0,
-        "sent": 1024,
+        "bytes_received": 0,
+        "bytes_sent": 1024,
         "request_id": "req-1",
         "app_id": "shop",
         "route": "api",
@@ -64,7 +64,7 @@ def test_a_line_says_who_asked_what_and_how_it_went() -> None:
         "outcome": "served",
         "user_agent": "curl/8.0",
         "cluster": "c2",
-        "forward": "affinity",
+        "forward_reason": "affinity",
         "from_cluster": None,
         "attempts": 1,
     }
@@ -72,7 +72,7 @@ def test_a_line_says_who_asked_what_and_how_it_went() -> None:
 
 def test_no_query_is_logged() -> None:
     """11.3: secrets stand in queries, so a line holds the path and `?` alone."""
-    assert one_line(entry(target=b"/reset?token=secret?x"))["target"] == "/reset?"
+    assert one_line(entry(target=b"/reset?token=secret?x"))["uri"] == "/reset?"
 
 
 @given(st.binary(max_size=300), st.binary(max_size=300), st.text(max_size=80))
@@ -80,7 +80,7 @@ def test_a_line_is_valid_json_for_any_bytes(target: bytes, agent: bytes, app_id:
     """11.3: one line each, whatever a client sends: no byte can end a line or forge a member."""
     record = one_line(entry(target=target, user_agent=agent, app_id=app_id))
     path, mark, _ = target.partition(b"?")
-    assert record["target"].encode("latin-1") == path + mark
+    assert record["uri"].encode("latin-1") == path + mark
     assert record["user_agent"].encode("latin-1") == agent
     assert record["app_id"] == app_id
 
@@ -118,7 +118,7 @@ async def test_lines_are_written_within_moments_and_on_stop(tmp_path: Path) -> N
         log.append(entry(target=b"/%d" % n))
     await log.stop()
     records = [json.loads(line) for line in path.read_bytes().splitlines()]
-    assert [record["target"] for record in records] == ["/first", *(f"/{n}" for n in range(1000))]
+    assert [record["uri"] for record in records] == ["/first", *(f"/{n}" for n in range(1000))]
     assert re.fullmatch(r"\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d\.\d{3}Z", records[0]["time"])
     assert records[0]["time"][:16] == time.strftime("%Y-%m-%dT%H:%M", time.gmtime(before))
     assert (log.written, log.dropped) == (1001, 0)
@@ -212,7 +212,7 @@ async def test_a_dead_pipe_is_survived_and_taken_up_again(tmp_path: Path) -> Non
     try:
         log.append(entry(target=b"/again"))
         await until(lambda: log.written == 1)
-        assert json.loads(os.read(reader, 65536))["target"] == "/again"
+        assert json.loads(os.read(reader, 65536))["uri"] == "/again"
     finally:
         await log.stop()
         os.close(reader)

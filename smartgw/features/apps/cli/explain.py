@@ -303,7 +303,7 @@ def _describe_id(found: Sequence[Mapping[str, Any]], text: str) -> Iterator[str]
         yield from problems_list(gateway["problems"] for gateway in told)
     # List the entry gateway before the gateways that it forwarded the request to.
     seen = [(gateway, request) for gateway in told for request in gateway["requests"]]
-    seen.sort(key=lambda one: one[1]["sender"] is not None)
+    seen.sort(key=lambda one: one[1]["from_cluster"] is not None)
     for gateway, request in seen:
         yield from _request(f"{gateway['gateway']} of cluster {gateway['cluster']}", request)
     for _, request in seen[:1]:
@@ -327,12 +327,12 @@ def _request(name: str, request: Mapping[str, Any]) -> Iterator[str]:
     yield f"{name}: {request['status'] or 'no response'} {request['reason']}"
     url = f"{request['hostname']}{request['path']}"
     yield from beside("  why        ", request["message"])
-    yield from beside("  request    ", f"{request['method']} {url} from {request['client']}")
-    yield f"  when       {request['time']}, took {request['seconds']} s"
+    yield from beside("  request    ", f"{request['method']} {url} from {request['client_ip']}")
+    yield f"  when       {request['time']}, took {request['duration_seconds']} s"
     ways = [
         *([f"app {request['app_id']}"] if request["app_id"] else []),
         *([f"host {request['host_id']}"] if request["host_id"] else []),
-        *([f"forwarded by {request['sender']}"] if request["sender"] else []),
+        *([f"forwarded by {request['from_cluster']}"] if request["from_cluster"] else []),
         *([f"answered by {request['cluster']}"] if request["cluster"] else []),
         plural(request["attempts"], "attempts"),
     ]

@@ -220,7 +220,7 @@ def _replay(
                 total += 1
                 after = outcomes(table, line) if table.rows else [""]
                 if before not in after:
-                    request = f"{line['method']} {line['hostname']}{line['target']}"
+                    request = f"{line['method']} {line['hostname']}{line['uri']}"
                     elsewhere[request, before or "-", " or ".join(after) or "-"] += 1
                 elif len(after) > 1:
                     unsure += 1

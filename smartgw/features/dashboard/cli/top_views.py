@@ -144,10 +144,10 @@ def _problems(told: Sequence[Answers]) -> Iterator[ViewRow]:
             wrong=one["severity"] != "info",
             cells=(
                 f"{_SIGNS[one['severity']]} {one['severity']}",
-                Lasting(one["seconds"]),
+                Lasting(one["duration_seconds"]),
                 one["message"],
             ),
-            text=f"{one['message']} {one['effect']}\nNext: {one['next']}",
+            text=f"{one['message']} {one['effect']}\nNext: {one['next_step']}",
             more=("status",),
         )
 

@@ -48,11 +48,11 @@ const SUBJECTS = { app: "apps", host: "hosts", cluster: "clusters" };
 
 function problem(one) {
   const { subject, resolved_at: end } = one;
-  const times = one.times > 1 ? `, ${one.times} times` : "";
+  const times = one.occurrences > 1 ? `, ${one.occurrences} times` : "";
   return html`<li class=${end ? "" : one.severity}>
     <h3>${end ? html`<span class="mark">✓ ended</span>` : mark(one.severity, one.severity)} ${one.message}</h3>
     <p>Since ${moment(one.since)} UTC, for ${since(one.since, end ? Date.parse(end) : clock.now)}${times}. ${end ? nothing : one.effect}</p>
-    ${end ? nothing : html`<p class="next">Next: ${advice(one.next)}</p>`}
+    ${end ? nothing : html`<p class="next">Next: ${advice(one.next_step)}</p>`}
     <p class="quiet">${subject.kind in SUBJECTS ? html`${link(`See ${subject.name}`, SUBJECTS[subject.kind], subject.name)} · ` : nothing}
       reported by ${one.gateways.join(", ")} · more in ${one.runbook}</p>
   </li>`;

@@ -21,7 +21,7 @@ const perSecond = (history, name) => history[name].map(count => count / history.
 
 // Returns times in Unix seconds and a list for each line, as uPlot wants them.
 function columns(history) {
-  const [end, length] = [Date.parse(history.ended) / 1000, history.requests.length];
+  const [end, length] = [Date.parse(history.end_time) / 1000, history.requests.length];
   const times = history.requests.map((_, place) => end - (length - 1 - place) * history.step_seconds);
   return [times, perSecond(history, "requests"), perSecond(history, "failed"), history.median_ms, history.p95_ms];
 }

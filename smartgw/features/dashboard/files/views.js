@@ -37,7 +37,7 @@ const REQUESTS = [
   ["Why", "message"],
   ["Request", "path", one => `${one.method} ${one.hostname}${one.path}`],
   ["Host", "host_id"],
-  ["Took", "seconds", one => milliseconds(1000 * one.seconds)],
+  ["Took", "duration_seconds", one => milliseconds(1000 * one.duration_seconds)],
   ["Request id", "request_id", one => link(one.request_id, "find", one.request_id)],
 ];
 const wrong = ({ requests }) => section(

@@ -532,7 +532,7 @@ async def test_a_line_of_the_audit_log_is_bounded(tmp_path: Path) -> None:
     await audit.note(Operator.caller, "r", "app.create", {"app_id": "a"}, None, "x" * 70_000)
     audit.close()
     line = json.loads((tmp_path / "audit").read_text())
-    assert (line["after"], line["cut"]) == (None, True)
+    assert (line["after"], line["truncated"]) == (None, True)
 
 
 # ---- rules ----

@@ -168,12 +168,12 @@ async def test_status_counts_hosts_and_apps(api: Api) -> None:
     assert RFC3339.fullmatch(body.pop("time"))
     assert body == {
         "gateway": {"id": "g1", "cluster": "east"},
-        "bus": {"connected": True},
+        "nats_client": {"connected": True},
         "readiness": {"ready": True, "missing": [], "degraded": [], "state": None},
         "hosts": {"total": 601, "by_state": {"healthy": 600, "unhealthy": 1}},
         "apps": {
             "total": 2,
-            "shown": [
+            "items": [
                 {"app_id": "blog", "hosts": {"unhealthy": 1}},
                 {"app_id": "shop", "hosts": {"healthy": 600, "unhealthy": 1}},
             ],

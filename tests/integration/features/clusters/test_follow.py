@@ -69,7 +69,7 @@ async def test_the_first_valid_list_in_order_counts_and_none_are_merged() -> Non
             await until(lambda: list(follower.view.peers) == ["c4"])
             status = follower.status()
             assert status["source"] == first.url
-            assert status["faults"] == {}
+            assert status["errors"] == {}
             assert status["refused"]["not_json"] >= 1
 
 

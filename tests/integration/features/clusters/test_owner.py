@@ -125,7 +125,7 @@ class Running(ThreadingHTTPServer):
 
     def apps(self, *ids: str) -> None:
         shown = [{"app_id": each, "hosts": {}} for each in ids]
-        self.answers["/api/v3/status"] = (200, {"apps": {"shown": shown}})
+        self.answers["/api/v3/status"] = (200, {"apps": {"items": shown}})
 
 
 class Answering(BaseHTTPRequestHandler):

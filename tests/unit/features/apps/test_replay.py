@@ -28,7 +28,7 @@ def test_the_real_route_is_among_those_told(
     line = {
         "method": asked["method"],
         "hostname": asked["host"],
-        "target": path + mark,
+        "uri": path + mark,
         "user_agent": None,
     }
     found = table.find(
