@@ -180,7 +180,7 @@ def difference_json(difference: Difference) -> dict[str, Any]:
         "name": text_of(difference.name),
         "type": type_text(difference.rdtype),
         "effect": None if effect is None else effect.value,
-        "by": None if effect is None else text_of(difference.by),
+        "caused_by": None if effect is None else text_of(difference.by),
         "message": str(difference),
         "before": _brief(difference.before),
         "after": _brief(difference.after),

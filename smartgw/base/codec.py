@@ -133,11 +133,19 @@ class Codec(Generic[T]):
             **validate(self._adapter.validator.validate_json, values), **excluded
         )
 
-    def dump(self, record: T, *, include_defaults: bool = False) -> dict[str, Any]:
-        """Return a record as JSON values. `include_defaults` keeps the `OPTIONAL` fields."""
+    def dump(
+        self, record: T, *, include_defaults: bool = False, by_alias: bool = True
+    ) -> dict[str, Any]:
+        """Return a record as JSON values.
+
+        Args:
+            record: The record to convert.
+            include_defaults: Whether to keep `OPTIONAL` fields that have their default value.
+            by_alias: Whether to use the stored names. The API uses the attribute names.
+        """
         values = self._values(record, include_defaults=include_defaults)
         dumped: dict[str, Any] = self._adapter.serializer.to_python(
-            values, mode="json", by_alias=True
+            values, mode="json", by_alias=by_alias
         )
         return dumped
 

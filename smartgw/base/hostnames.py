@@ -117,7 +117,7 @@ def canonical_origin(text: str) -> str:
             f"{shown(text)}: must be scheme://host without wildcards, because listed origins may "
             "send credentials. To allow every origin without credentials, set the response header "
             "Access-Control-Allow-Origin to * in the app's rules, or let the app handle CORS "
-            "(own_cors)"
+            "(cors_passthrough)"
         )
     match = _ORIGIN.match(text)
     if match is None:

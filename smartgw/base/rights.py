@@ -45,7 +45,11 @@ def rights_of(claims: Mapping[str, object], most: frozenset[Right]) -> ServiceRi
     Raises:
         ValueError: A claim is not a list of strings. Malformed claims must never grant access.
     """
-    tenants, may = _words(claims, "tenants"), _words(claims, "may")
+    if "may" in claims:
+        # Ignoring the claim would grant every permission to a token that was meant to be limited.
+        raise ValueError("may: this claim was renamed to permissions")
+    tenants = _words(claims, "tenants")
+    may = _words(claims, "permissions")
     return ServiceRights(tenants, frozenset(right for right in most if may is None or right in may))
 
 

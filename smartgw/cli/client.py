@@ -118,7 +118,7 @@ class ApiAnswer:
     def error(self) -> str:
         """The error message, including every validation error."""
         error = self.body.get("error", {}) if isinstance(self.body, dict) else {}
-        if faults := error.get("faults"):
+        if faults := error.get("errors"):
             told = ((each.get("pointer") or "the body", each.get("message")) for each in faults)
             return "; ".join(f"{where}: {why}" for where, why in told)
         return str(error.get("message") or f"the gateway returned status {self.status}")

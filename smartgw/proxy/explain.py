@@ -236,9 +236,9 @@ class Explanation:
         self._found["policy"] = {
             "state": policy.state.value,
             "origins": sorted(origin.decode() for origin in policy.origins),
-            "own_cors": policy.own_cors,
+            "cors_passthrough": policy.cors_passthrough,
             "limit": policy.limit,
-            "deadlines": {"head": policy.head, "gap": policy.gap},
+            "timeouts": {"response_headers": policy.head, "idle": policy.gap},
             "sticky": write_sticky(policy.sticky),
             "plain_http": policy.plain_http,
         }
@@ -353,7 +353,7 @@ class Explanation:
         if not attempts:
             self._recorder.refuse("attempt", Reason.NO_UPSTREAM)
             return
-        forwarded = attempts[0]["place"] != "local"
+        forwarded = attempts[0]["role"] != "local"
         self._found["outcome"] = "forwarded" if forwarded else "served"
         if vhost.policy.sticky is not None:
             self._keep(exchange, vhost, attempts[0]["cluster"] if forwarded else None)
@@ -389,7 +389,7 @@ class Explanation:
             host = callers.host(vhost, exchange.request, exchange.client)
             why = reason_of(vhost, exchange.request, exchange.client, host)
         host_id = None if host is None else host.host_id
-        self._found["sticky"] = {"host_id": host_id, "why": why}
+        self._found["sticky"] = {"host_id": host_id, "reason": why}
         self._recorder.step("keep", f"{host_id or 'any host'}: {why}")
 
     def _local(self, vhost: VirtualHost, skipped: frozenset[str] = frozenset()) -> dict[str, Any]:
@@ -403,7 +403,7 @@ class Explanation:
                 "outstanding": link.outstanding,
                 "suspect": link.suspect,
                 "failing": link.is_out() or fails(link, vhost.app_id),
-                "fault": self._address_refusal(host)
+                "error": self._address_refusal(host)
                 or link.fault
                 or (_FULL if link.tunneled and link.is_out() else ""),
             }
@@ -431,12 +431,12 @@ class Explanation:
 
     def _at(self, place: Place, cluster: str, local: dict[str, Any]) -> dict[str, Any]:
         if place is Place.LOCAL:
-            return {"place": "local", "cluster": cluster, "set_aside": False, **local}
+            return {"role": "local", "cluster": cluster, "circuit_open": False, **local}
         aside = cluster in self._proxy.router.failover.aside()
         return {
-            "place": place.name.lower(),
+            "role": place.name.lower(),
             "cluster": cluster,
-            "set_aside": aside,
+            "circuit_open": aside,
             "hosts": [],
             "hosts_total": None,
         }

@@ -45,7 +45,7 @@ _NAMES = re.compile(rb"[!#$%&'*+.^_`|~0-9A-Za-z-]+(?:[ \t]*,[ \t]*[!#$%&'*+.^_`|
 
 def is_apps_own(policy: AppPolicy) -> bool:
     """Return whether the app handles CORS itself. It does so unless its policy lists origins."""
-    return policy.own_cors or not policy.origins
+    return policy.cors_passthrough or not policy.origins
 
 
 def allows(policy: AppPolicy, origin: bytes | None) -> bool:

@@ -88,7 +88,7 @@ class AppPolicy:
 
     Attributes:
         origins: origins that may read its responses, compared exactly (contract 3.9).
-        own_cors: the app answers preflights and sets its CORS fields itself.
+        cors_passthrough: the app answers preflights and sets its CORS fields itself.
         limit: requests of one caller in 60 s, None for the gateway's default (contract 6.1).
         head: seconds until the response head, None for the gateway's default (contract 5.1).
         gap: maximum pause in a response in seconds, None for the gateway's default (3.11).
@@ -103,7 +103,7 @@ class AppPolicy:
 
     state: AppState = AppState.ACTIVE
     origins: frozenset[bytes] = frozenset()
-    own_cors: bool = False
+    cors_passthrough: bool = False
     limit: int | None = None
     head: int | None = None
     gap: int | None = None

@@ -38,8 +38,8 @@ RULES: Mapping[str, Mapping[str, object]] = {
     "plugins": {
         "plugins": [
             {"headers": {"response": {"set": {"X-Frame-Options": "DENY"}, "remove": ["Server"]}}},
-            {"addresses": {"deny": ["192.0.2.0/24"]}},
-            {"limit": {"requests": 1_000_000, "window": 1}},
+            {"ip_filter": {"deny": ["192.0.2.0/24"]}},
+            {"rate_limit": {"requests": 1_000_000, "window": 1}},
         ],
     },
     "python": {"plugins": [{"python": {"file": "mark.py"}}]},

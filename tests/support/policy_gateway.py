@@ -56,7 +56,7 @@ def policies_of(apps: Mapping[str, Mapping[str, Any]]) -> dict[str, AppPolicy]:
             origins=frozenset(
                 canonical_origin(text).encode() for text in policy.get("origins", ())
             ),
-            own_cors=policy.get("own_cors", False),
+            cors_passthrough=policy.get("cors_passthrough", False),
             limit=policy.get("limit"),
             head=policy.get("head"),
             gap=policy.get("gap"),

@@ -15,7 +15,7 @@ MATCHES = st.builds(
         {},
         optional={
             "methods": st.sampled_from((["GET"], ["POST"], ["GET", "PUT"])),
-            "hosts": st.lists(st.sampled_from(HOSTS), min_size=1, max_size=2, unique=True),
+            "hostnames": st.lists(st.sampled_from(HOSTS), min_size=1, max_size=2, unique=True),
             "headers": st.sampled_from(({"x": "1"}, {"x": None}, {"x": "*", "y": "1*"})),
             "query": st.sampled_from(({"q": "1"}, {"q": "*", "r": "2"})),
         },

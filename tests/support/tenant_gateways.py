@@ -83,7 +83,7 @@ class Platform:
 
     def apart(self, name: str, tenant: str, *urls: str, **changes: Any) -> Gateway:
         """Register a gateway apart and return it, not started."""
-        made = self.done("PUT", f"gateways/{name}", {"tenants": [tenant]})
+        made = self.done("PUT", f"remote-gateways/{name}", {"tenants": [tenant]})
         return gateway_apart(self.cluster, made, [*urls] or [self.url], **changes)
 
 

@@ -20,7 +20,7 @@ from smartgw_hosts.registry import serialize
 from smartgw_hosts.registry.pool import Pool
 from smartgw_hosts.registry.records import Action, KnownHost, PoolSettings
 
-FORMAT: Final = 4
+FORMAT: Final = 5
 """Version of the format. Raise it when the pool would process old recordings differently."""
 SUM: Final = 16
 """Number of hex digits of the SHA-256 on each line. It detects damage, not forgery."""

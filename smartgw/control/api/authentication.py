@@ -100,7 +100,7 @@ TOKEN_SECONDS: Final = 12 * 3600.0
 MAX_CODES: Final = 64
 READER: Final = "page"
 """The issuer name of read-only dashboard sessions."""
-_CONTEXT: Final = b"smartgw/page/v1"
+_CONTEXT: Final = b"smartgw/dashboard/v1"
 _FIELD: Final = re.compile(
     r"Bearer (smartgw-page-([0-9]{1,12})-([0-9a-f]{16})(?:\.([\w-]{1,8000}))?)-([0-9a-f]{64})",
     re.ASCII,

@@ -172,7 +172,7 @@ class ErrorBody(Model):
     parameter: str | None = Field(
         default=None, description="The name of the invalid parameter or header."
     )
-    faults: list[ErrorDetail] | None = Field(
+    errors: list[ErrorDetail] | None = Field(
         default=None,
         description=f"The first {MAX_FAULTS} validation errors, if the body has more than one.",
     )

@@ -122,7 +122,7 @@ class BadBody(ApiError):
             "bad_body",
             f"{pointer or 'the body'}: {sentence}",
             pointer=pointer,
-            more={"faults": told} if len(told) > 1 else None,
+            more={"errors": told} if len(told) > 1 else None,
         )
         self.faults = faults
 

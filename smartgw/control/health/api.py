@@ -749,7 +749,7 @@ class ProblemsApi(Endpoints, tag="gateway"):
         ResponseSpec(200, "The requests, the newest first.", WrongRequestList),
         relayed=True,
     )
-    async def list_wrong_requests(self, call: ReadCall, query: WrongRequests) -> Reply:
+    async def list_failed_requests(self, call: ReadCall, query: WrongRequests) -> Reply:
         """List recent failed requests.
 
         Returns requests that failed, were rejected or took more than a second. The gateway keeps

@@ -114,7 +114,7 @@ class StateReport(Reported):
     Attributes:
         generation: all changes up to this one are in force.
         version: that of the records in force.
-        wanted_generation, wanted_version: those of the shared state.
+        desired_generation, desired_version: those of the shared state.
         last_good_version: the last one of which it refused nothing.
         lift: see `Desired.generation`.
         counts: the numbers of records in force, by kind.
@@ -123,8 +123,8 @@ class StateReport(Reported):
 
     generation: Count
     version: Name
-    wanted_generation: Count
-    wanted_version: Name
+    desired_generation: Count
+    desired_version: Name
     last_good_version: Name | None = None
     lift: Count = 0
     counts: Mapping[Name, Count] = {}
@@ -133,7 +133,7 @@ class StateReport(Reported):
     @property
     def answered(self) -> int:
         """Each change up to this generation is refused, or on disk and in all processes."""
-        return self.wanted_generation
+        return self.desired_generation
 
     def refusal(self, *generations: int) -> ReportedRefusal | None:
         """Return why one of some generations is not acknowledged, or None."""

@@ -358,7 +358,7 @@ class Acceptance:
             refused.append(lost(generation=wanted.generation, since=self._on_disk + 1))
         finally:
             self._answering_since = None
-        wanted_version, version, counts, locked = await asyncio.to_thread(
+        desired_version, version, counts, locked = await asyncio.to_thread(
             lambda: (
                 wanted.version,
                 in_force.version,
@@ -371,8 +371,8 @@ class Acceptance:
         return StateReport(
             generation=min((one.before for one in held), default=wanted.generation),
             version=version,
-            wanted_generation=wanted.generation,
-            wanted_version=wanted_version,
+            desired_generation=wanted.generation,
+            desired_version=desired_version,
             last_good_version=last_good if refused else version,
             lift=wanted.lift,
             counts={kind[:256]: count for kind, count in [*counts.items()][:64]},

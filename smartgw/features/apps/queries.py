@@ -24,6 +24,7 @@ from smartgw.features.apps.records import (
     rules_key,
     rules_part_key,
 )
+from smartgw.features.apps.rules_upgrade import upgrade_rules
 from smartgw.routing.policy import UNREADABLE_POLICY, AppPolicy, AppState
 from smartgw.routing.table import AppUpdate, DomainUpdate, PlatformUpdate, domain_of
 from smartgw.state.desired import Desired, Entry, Index, Skipped, StateDifference, record_of
@@ -174,7 +175,7 @@ def get_rules(desired: Desired, app_id: str) -> bytes | None:
         return b""
     parts = [desired.get(rules_part_key(app_id, name), RulesPart) for name in head.parts]
     pieces = [part.content for part in parts if part is not None]
-    return head.content + b"".join(pieces) if len(pieces) == len(parts) else b""
+    return upgrade_rules(head.content + b"".join(pieces)) if len(pieces) == len(parts) else b""
 
 
 def secret_keys_of(desired: Desired, app_id: str) -> dict[str, str]:

@@ -115,27 +115,31 @@ _Seconds = Annotated[int, Field(ge=1, le=3600)]
 
 
 @dataclass(frozen=True, slots=True)
-class Deadlines:
+class Timeouts:
     """The timeouts of an app in seconds, or None for the gateway's default (contract 5.1, 3.11)."""
 
-    head: Annotated[
+    response_headers: Annotated[
         _Seconds | None,
+        Alias("head"),
+        Alias("head"),
+        Alias("head"),
         Writable(
             examples=[300],
             description="Time to wait for the response headers, across all attempts.",
         ),
     ] = None
-    gap: Annotated[
+    idle: Annotated[
         _Seconds | None,
+        Alias("gap"),
         Writable(examples=[60], description="Maximum idle time while reading the response."),
     ] = None
 
 
-class AppDeadlines(request_model(Deadlines)):  # type: ignore[misc]
+class AppTimeouts(request_model(Timeouts)):  # type: ignore[misc]
     """The app's timeouts in seconds. Null selects the gateway default."""
 
 
-_NO_DEADLINES: Final = Deadlines()
+_DEFAULT_TIMEOUTS: Final = Timeouts()
 
 
 @dataclass(frozen=True, slots=True)
@@ -201,8 +205,10 @@ class App:
             description="Origins allowed to read the app's responses (CORS).",
         ),
     ] = ()
-    own_cors: Annotated[
-        bool, Writable(description="Whether the app handles CORS preflights and headers itself.")
+    cors_passthrough: Annotated[
+        bool,
+        Alias("own_cors"),
+        Writable(description="Whether the app handles CORS preflights and headers itself."),
     ] = False
     limit: Annotated[
         Annotated[int, Field(ge=1, le=1_000_000)] | None,
@@ -223,12 +229,13 @@ class App:
             description="Arbitrary key-value metadata. The gateway does not interpret it.",
         ),
     ] = ()
-    deadlines: Annotated[
-        Deadlines,
-        Codec(Deadlines),
+    timeouts: Annotated[
+        Timeouts,
+        Codec(Timeouts),
+        Alias("deadlines"),
         OPTIONAL,
-        Writable(AppDeadlines, default=AppDeadlines(), examples=[{"head": 300}]),
-    ] = _NO_DEADLINES
+        Writable(AppTimeouts, default=AppTimeouts(), examples=[{"response_headers": 300}]),
+    ] = _DEFAULT_TIMEOUTS
     sticky: Annotated[
         Sticky | None,
         stored_as(Any, load=read_sticky, dump=write_sticky),
@@ -286,8 +293,8 @@ class App:
     @property
     def policy(self) -> AppPolicy:
         """The routing policy of the app."""
-        head, gap = self.deadlines.head, self.deadlines.gap
-        decided = self.origins or self.own_cors or self.limit or head or gap
+        head, gap = self.timeouts.response_headers, self.timeouts.idle
+        decided = self.origins or self.cors_passthrough or self.limit or head or gap
         more = self.sticky is not None or self.plain_http or self.terms is not None
         if self.state is AppState.ACTIVE and not decided and not more:
             return DEFAULT_POLICY
@@ -297,7 +304,7 @@ class App:
         return AppPolicy(
             self.state,
             origins,
-            self.own_cors,
+            self.cors_passthrough,
             self.limit,
             head,
             gap,
@@ -309,6 +316,9 @@ class App:
 
 
 APP_CODEC: Final = Codec(App, exclude=("terms",))
+_STORED_CATALOG: Final = "catalogue"
+_ACCESS_FIELDS: Final = {_STORED_CATALOG if name == "catalog" else name: name for name in TERMS}
+"""The API name of each field of the access policy, by its stored name."""
 
 
 def register(
@@ -319,7 +329,7 @@ def register(
     state: str = AppState.ACTIVE,
     origins: Iterable[str] = (),
     labels: Mapping[str, str] | None = None,
-    deadlines: Mapping[str, int | None] | None = None,
+    timeouts: Mapping[str, int | None] | None = None,
     sticky: object = None,
     **other_fields: Any,
 ) -> App:
@@ -331,7 +341,7 @@ def register(
         state=AppState(state),
         origins=tuple(sorted(set(map(canonical_origin, origins)))),
         labels=tuple(sorted((labels or {}).items())),
-        deadlines=Deadlines(**deadlines) if deadlines else _NO_DEADLINES,
+        timeouts=Timeouts(**timeouts) if timeouts else _DEFAULT_TIMEOUTS,
         sticky=read_sticky(sticky),
         **other_fields,
     )
@@ -372,7 +382,7 @@ def deployments_in(value: bytes) -> frozenset[str]:
     """Extract the deployed apps, where possible, from a catalog that `decode` rejects."""
     try:
         record: Any = parse_object(value[:MAX_BYTES], MAX_VALUES)
-        models = record["catalog"]["models"].values()
+        models = record[_STORED_CATALOG]["models"].values()
         return frozenset(check_app_id(one["app"]) for some in models for one in some)
     except (AttributeError, KeyError, TypeError, ValueError):
         return frozenset()
@@ -381,17 +391,27 @@ def deployments_in(value: bytes) -> frozenset[str]:
 def read_app(stored: Mapping[str, object]) -> App:
     """Parse a stored app. Raises ValueError."""
     fields = dict(stored)
-    terms = read_terms({name: fields.pop(name) for name in TERMS if name in fields})
+    terms = read_terms(
+        {name: fields.pop(key) for key, name in _ACCESS_FIELDS.items() if key in fields}
+    )
     return APP_CODEC.load(fields, terms=terms)
+
+
+def app_fields(app: App, *, by_alias: bool = False) -> dict[str, Any]:
+    """Return an app as JSON values, without optional fields that have their default value."""
+    fields = APP_CODEC.dump(app, by_alias=by_alias)
+    if app.terms is not None:
+        fields |= write_terms(app.terms)
+        if fields["exposure"] == "auto":
+            del fields["exposure"]  # Earlier versions cannot read this value.
+    return fields
 
 
 def write_app(app: App) -> dict[str, Any]:
     """Return the stored fields of an app."""
-    stored = APP_CODEC.dump(app)
+    stored = app_fields(app, by_alias=True)
     if app.terms is not None:
-        stored |= write_terms(app.terms)
-        if stored["exposure"] == "auto":
-            del stored["exposure"]  # earlier versions cannot read this value
+        stored[_STORED_CATALOG] = stored.pop("catalog")
     return stored
 
 

@@ -334,7 +334,7 @@ def app_change(key: str, before: Desired, after: Desired, generation: int) -> Ap
     reasons: set[str] = set()
     if (app_id := ruled_app(key)) is not None:
         reasons.update(_BY_RULES)
-        if b'"limit"' in (get_rules(after, app_id) or b""):
+        if b'"rate_limit"' in (get_rules(after, app_id) or b""):
             reasons.add(Reason.RATE_LIMITED)
         return AppChange(None if app_id == PLATFORM else app_id, generation, frozenset(reasons))
     if (app_id := app_of_key(key)) is None:
@@ -348,7 +348,7 @@ def app_change(key: str, before: Desired, after: Desired, generation: int) -> Ap
         reasons.update(_BY_TERMS)
     if new.limit != old.limit:
         reasons.add(Reason.RATE_LIMITED)
-    if new.deadlines != old.deadlines:
+    if new.timeouts != old.timeouts:
         reasons.update(_TIMEOUTS)
     if not reasons:
         return None

@@ -47,14 +47,14 @@ class CertificateResource(Model):
             "or `missing`."
         ),
     )
-    by_operator: bool = Field(
+    uploaded: bool = Field(
         examples=[False],
         description=(
             "Whether the certificate was uploaded manually instead of being ordered through ACME."
         ),
     )
     not_after: Time | None = Field(description="When the certificate expires.")
-    next_at: Time | None = Field(description="When the next certificate will be ordered.")
+    next_order_at: Time | None = Field(description="When the next certificate will be ordered.")
     gateway: str | None = Field(
         description="The gateway that is currently running the order, if any."
     )
@@ -142,7 +142,10 @@ class CertificateControl(Endpoints, tag="certificates"):
         signed = query.root_of and parameter(canonical_hostname, query.root_of, "root_of")
         found = [
             dict(one)
-            | {name: one[name] and rfc3339(one[name]) for name in ("not_after", "next_at", "since")}
+            | {
+                name: one[name] and rfc3339(one[name])
+                for name in ("not_after", "next_order_at", "since")
+            }
             for one in await orders.view.listed()
         ]
         return Reply(
@@ -188,7 +191,7 @@ class CertificateControl(Endpoints, tag="certificates"):
         "PUT",
         "/api/v3/certificates/{hostname}",
         ResponseSpec(204, "The certificate was stored."),
-        ResponseSpec(400, "The certificate is invalid. The response gives the reason.", Error),
+        ResponseSpec(400, "The certificate is invalid. `cause` gives the reason.", Error),
         ResponseSpec(409, "Another certificate was stored concurrently.", Error),
         ResponseSpec(503, "The state store is unavailable.", Error),
         stateless=True,
@@ -209,7 +212,7 @@ class CertificateControl(Endpoints, tag="certificates"):
             )
         except CertificateRefused as refused:
             message = f"{refused}; {REMEDIES[refused.fault]}"
-            more = {"fault": refused.fault.value}
+            more = {"cause": refused.fault.value}
             raise ApiError(400, "bad_certificate", message, more=more) from None
         except Conflict:
             message = f"another certificate for {name} was stored concurrently; retry the request"
@@ -242,5 +245,5 @@ def _audited(record: "CertificateRecord | None") -> dict[str, object] | None:
         "sha256": fingerprint(base64.b64decode(leaf)),
         "not_before": rfc3339(record.not_before),
         "not_after": rfc3339(record.not_after),
-        "by_operator": record.by_operator,
+        "uploaded": record.by_operator,
     }

@@ -96,7 +96,9 @@ def _one(certificates: Sequence[Mapping[str, Any]], name: str) -> Mapping[str, A
 
 
 def _row(one: Mapping[str, Any]) -> list[str]:
-    return [str(one[key] or "-") for key in ("name", "state", "not_after", "next_at", "reason")]
+    return [
+        str(one[key] or "-") for key in ("name", "state", "not_after", "next_order_at", "reason")
+    ]
 
 
 def _told(one: Mapping[str, Any]) -> Iterator[str]:
@@ -104,9 +106,9 @@ def _told(one: Mapping[str, Any]) -> Iterator[str]:
         ("for", ", ".join(one["names"])),
         ("app", one["app_id"]),
         ("state", one["state"]),
-        ("brought", "by an operator" if one["by_operator"] else None),
+        ("brought", "by an operator" if one["uploaded"] else None),
         ("ends", one["not_after"]),
-        ("next", one["next_at"]),
+        ("next", one["next_order_at"]),
         ("ordered by", one["gateway"]),
         ("failures", one["failures"]),
         ("reason", one["reason"]),

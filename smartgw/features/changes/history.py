@@ -19,6 +19,7 @@ from smartgw.features.apps.records import (
     app_key,
     rules_part_key,
 )
+from smartgw.features.apps.rules_upgrade import upgrade_rules
 from smartgw.features.dns.records import is_inventory
 from smartgw.features.domains.records import DOMAINS, PROBERS
 from smartgw.features.hosts.records import ENROLLMENTS
@@ -122,7 +123,7 @@ async def _content(durable: DurableState, write: PastWrite) -> Content:
             found = _kept(await durable.past(revision + 1, key))
             part, revision = _record(found), found.revision
         document += part.content
-    return document
+    return upgrade_rules(document)
 
 
 def _record(write: PastWrite) -> Record | None:

@@ -65,7 +65,7 @@ _FILES: Final = {
     for path in _FOLDER.rglob("*")
     if path.suffix in _TYPES
 }
-"""The files by their path below `/page/`. There is nothing else to be had."""
+"""The files by their path below `/dashboard/`. There is nothing else to be had."""
 _BASE: Final = "/api/v3/"
 _FIELDS: Final = {
     "Content-Security-Policy": "default-src 'none'; script-src 'self'; style-src 'self'; "
@@ -376,7 +376,7 @@ _PASSING: Final = re.compile(r'seconds":[0-9.]+|\.[0-9]{3}Z"')
 class Followed(models.Model):
     """The answers that a stream has."""
 
-    of: str = Field(
+    paths: str = Field(
         min_length=1,
         max_length=4000,
         description=f"Paths below `{_BASE}`, with their queries, separated by spaces.",
@@ -437,17 +437,17 @@ class LiveStreams(Endpoints, tag="gateway"):
         media_type="text/event-stream",
         internal=True,
     )
-    async def follow(self, call: Call) -> web.StreamResponse:
+    async def stream_updates(self, call: Call) -> web.StreamResponse:
         """Answers of other operations, again when they change.
 
         Server-sent events: `{"time": ..., "may_write": ..., "answers": {PATH: ANSWER}}`. The first
         one has all answers, the others those that have changed since, at most once a second. Who
         reads slowly gets the newest only. Durations alone are no change.
         """
-        request, paths = call.request, tuple(dict.fromkeys(call.query.of.split()))
+        request, paths = call.request, tuple(dict.fromkeys(call.query.paths.split()))
         if len(paths) > MAX_FOLLOWED:
-            message = f"of: a stream has {MAX_FOLLOWED} answers at most"
-            raise ApiError(400, "bad_parameter", message, parameter="of")
+            message = f"paths: a stream has {MAX_FOLLOWED} answers at most"
+            raise ApiError(400, "bad_parameter", message, parameter="paths")
         if self._open >= MAX_STREAMS or self._ending.is_set():
             why = "the gateway ends" if self._ending.is_set() else f"{MAX_STREAMS} pages are open"
             raise ApiError(

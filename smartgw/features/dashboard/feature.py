@@ -36,7 +36,7 @@ class DashboardFeature(Feature):
     def mount(self, application: web.Application, guard: AccessGuard) -> None:
         page = partial(answer, guard=guard, sign_in=self.context.credentials.page)
         application.router.add_get("/", page)
-        application.router.add_get("/page/{name:.+}", page)
-        application.router.add_post("/page/{what:code|write|token}", page)
+        application.router.add_get("/dashboard/{name:.+}", page)
+        application.router.add_post("/dashboard/{what:code|write|token}", page)
         application.middlewares.append(_redirect_browsers)
         application.on_shutdown.append(self._streams.end)

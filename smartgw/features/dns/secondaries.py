@@ -145,7 +145,7 @@ class Secondaries:
                     "address": _text(notifier),
                     "serial": copy.serial,
                     "behind_seconds": None if since is None else round(time.monotonic() - since, 3),
-                    "fault": self._fault(notifier, origin) or None,
+                    "error": self._fault(notifier, origin) or None,
                     "last_transfer": last
                     and {
                         "kind": last.kind,

@@ -129,7 +129,7 @@ class SeenProof(Model):
     proof: DomainProof
     verdict: ProofVerdict
     reason: ProofFault | None
-    seen: str = Field(
+    observed: str = Field(
         description="The unexpected value, name, server or address that the check found."
     )
 
@@ -154,7 +154,7 @@ class Domain(Model):
         description="The hostname that resolves to the gateways' addresses for this domain.",
         examples=["k5h2m7q4x6w3t2r7n5p4b6c3d2f7g5j4.verify.smart-app.example"],
     )
-    seen: dict[str, SeenProof] = Field(description="The check results, keyed by cluster.")
+    checks: dict[str, SeenProof] = Field(description="The check results, keyed by cluster.")
     reason: ProofFault | None = Field(description="Why verification is failing.")
     hint: str = Field(description="What to do next. Empty if no action is needed.")
     next_check_at: Time | None
@@ -472,7 +472,7 @@ class Domains(Endpoints, tag="domains"):
                 call.path["domain"], reserved(self._gateway.settings), is_public_suffix
             )
         except NameRefused as refused:
-            more = {"fault": refused.fault.value}
+            more = {"cause": refused.fault.value}
             raise ApiError(400, "bad_domain", str(refused), parameter="domain", more=more) from None
         return app_id, domain
 
@@ -514,13 +514,13 @@ class Domains(Endpoints, tag="domains"):
                 if claim.token
             ],
             "target": cname_target(claim.token, base) if claim.token else "",
-            "seen": {
+            "checks": {
                 cluster: {
                     "at": rfc3339(look.at),
                     "proof": look.proof.value,
                     "verdict": look.finding.verdict.value,
                     "reason": look.finding.reason and look.finding.reason.value,
-                    "seen": look.finding.seen,
+                    "observed": look.finding.seen,
                 }
                 for cluster, look in claim.looks
             },

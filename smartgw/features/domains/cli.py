@@ -98,7 +98,7 @@ def _look(api: ApiClient, path: str, *, quiet: bool) -> dict[str, Any]:
 
 def _half_seen(one: Mapping[str, Any]) -> bool:
     """Return whether some clusters have found a proof that others must find, too."""
-    found = any(look["verdict"] == "proven" for look in one["seen"].values())
+    found = any(look["verdict"] == "proven" for look in one["checks"].values())
     return found and one["state"] == "pending"
 
 
@@ -163,7 +163,7 @@ def _wait(
     after = {one["domain"]: one for one in found}
     said: dict[str, str] = {}
     for domain, one in after.items():
-        if one["seen"] and not one["served"]:
+        if one["checks"] and not one["served"]:
             # Claimed before: the record may have been set since the last look.
             path = _path(args.app, domain)
             _check(api, path)
@@ -172,7 +172,7 @@ def _wait(
     while True:
         for domain, one in after.items():
             text = " ".join(_seen(one))
-            if not args.json and said.get(domain) != text and (one["served"] or one["seen"]):
+            if not args.json and said.get(domain) != text and (one["served"] or one["checks"]):
                 show([f"{time.strftime('%H:%M:%S')}  {text}"])
                 said[domain] = text
         missing = [domain for domain, one in after.items() if not one["served"]]
@@ -240,7 +240,7 @@ def _seen(one: Mapping[str, Any]) -> Iterator[str]:
         yield f"{domain} is served by {one['app_id']}"
     elif one["served"]:
         yield f"{domain} is still served by {one['app_id']}, but its proof is gone: {one['hint']}"
-    elif one["seen"]:
+    elif one["checks"]:
         yield f"{domain} is {state}: {one['hint'] or 'nothing is missing'}"
     else:
         yield f"{domain} is {state}, and nobody has looked yet"

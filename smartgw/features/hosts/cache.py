@@ -71,7 +71,7 @@ def encode(
     tunneled: int = 0,
 ) -> bytes:
     """Return the signed file with hosts from `encode_host`."""
-    head = json.dumps({**Stamp(cluster, generation, time).members(), "tunneled": tunneled})
+    head = json.dumps({**Stamp(cluster, generation, time).members(), "tunnelled": tunneled})
     body = b'%b, "hosts": [\n%b\n]}\n' % (head[:-1].encode(), ",\n".join(hosts).encode())
     return FORM.seal(body, identity)
 
@@ -89,9 +89,9 @@ def decode(data: bytes, *, cluster: str, key: PublicKey, seen: int) -> Contents:
         entries = members.get("hosts")
         if not isinstance(entries, list):
             raise ValueError("hosts: must be a list")
-        hosts, tunneled = tuple(map(_host, entries)), members.get("tunneled", 0)
+        hosts, tunneled = tuple(map(_host, entries)), members.get("tunnelled", 0)
         if type(tunneled) is not int or tunneled not in COUNTS:
-            raise ValueError("tunneled: must be 0 to 2**53 - 1")
+            raise ValueError("tunnelled: must be 0 to 2**53 - 1")
     except ValueError as error:
         raise malformed(error) from None
     check(stamp, cluster, seen)

@@ -110,7 +110,7 @@ KEY_FIELDS: Final = {
             default=[],
             max_length=MAX_GROUPS,
             examples=[["staff"]],
-            description="Groups, which the plugin `consumers` asks for.",
+            description="Groups, which the plugin `require_caller` asks for.",
         ),
     ],
     "budget": Annotated[_Budget | None, Writable(KeyBudget | None, examples=[{"caller": 1000}])],

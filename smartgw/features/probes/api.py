@@ -38,7 +38,7 @@ class ProbeFinding(Model):
     address: str = Field(examples=["203.0.113.7"])
     finding: str = Field(examples=["old_generation"])
     expected: str = Field(examples=["generation 42 or later"])
-    seen: str = Field(examples=["generation 17 at eu-1/gw-2"])
+    observed: str = Field(examples=["generation 17 at eu-1/gw-2"])
 
 
 class ProbeResult(Model):
@@ -50,7 +50,7 @@ class ProbeResult(Model):
         examples=[{"generation": 42, "certificate": None}],
         description="null before the first look.",
     )
-    seen: list[dict[str, Any]] = Field(
+    observed: list[dict[str, Any]] = Field(
         examples=[[{"address": "203.0.113.7", "gateway": "eu-1/gw-2", "generation": 17}]]
     )
     findings: list[ProbeFinding]

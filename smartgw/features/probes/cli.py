@@ -83,7 +83,7 @@ def _lines(ticket: ProbeTicket, result: Mapping[str, Any]) -> Iterator[str]:
             one["gateway"] or "-",
             "-" if one["generation"] is None else str(one["generation"]),
         )
-        for one in result["seen"]
+        for one in result["observed"]
     ]
     if rows:
         yield ""
@@ -92,7 +92,7 @@ def _lines(ticket: ProbeTicket, result: Mapping[str, Any]) -> Iterator[str]:
         yield ""
         yield " at ".join(filter(None, (one["finding"], one["address"])))
         yield from beside("  expected  ", one["expected"])
-        yield from beside("  seen      ", one["seen"])
+        yield from beside("  seen      ", one["observed"])
 
 
 def _table(results: Sequence[Mapping[str, Any]]) -> Iterator[str]:
@@ -100,7 +100,7 @@ def _table(results: Sequence[Mapping[str, Any]]) -> Iterator[str]:
         (
             result["hostname"],
             result["state"],
-            "; ".join(f"{one['finding']}: {one['seen']}" for one in result["findings"][:3])
+            "; ".join(f"{one['finding']}: {one['observed']}" for one in result["findings"][:3])
             or ("-" if result["expected"] else "not looked at yet"),
         )
         for result in results

@@ -70,12 +70,12 @@ def result_of(
         found = [("", "no_address", "an address in the DNS", "none")]
     if ticket.https and ticket.certificate is None and not any(one.trusted for one in sightings):
         found.insert(0, ("", "no_certificate", "a valid certificate", "the gateway has none"))
-    members = ("address", "finding", "expected", "seen")
+    members = ("address", "finding", "expected", "observed")
     return {
         "hostname": ticket.hostname,
         "state": "unverified" if found else "verified",
         "expected": {"generation": ticket.generation, "certificate": ticket.certificate},
-        "seen": [*map(asdict, sightings)],
+        "observed": [*map(asdict, sightings)],
         "findings": [dict(zip(members, one, strict=True)) for one in found],
     }
 

@@ -204,7 +204,7 @@ class Probes:
 
     def _doubt(self, names: Iterable[str]) -> None:
         for name in names if self._gateway.settings.section(DomainsConfig).probe else ():
-            unseen = {"state": "unverified", "expected": None, "seen": (), "findings": ()}
+            unseen = {"state": "unverified", "expected": None, "observed": (), "findings": ()}
             due = time.monotonic() + _FIRST_SECONDS
             probed = Probed({"hostname": name, **unseen}, due, pause=_FIRST_SECONDS)
             self._names.add(name, self._tenant_of(name), probed)

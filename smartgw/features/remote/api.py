@@ -72,7 +72,9 @@ from smartgw.state.kinds import Record
 from smartgw_hosts.protocol.identity import Identity
 from smartgw_hosts.protocol.ids import check_id
 
-PATH: Final = "/api/v3/gateways/{gateway}"
+PATH: Final = "/api/v3/remote-gateways/{gateway}"
+_SYNC_PATH: Final = "/api/v3/gateways/{gateway}"
+"""The prefix of the endpoints that a remote gateway itself calls."""
 """Each costs its source a look at the whole state, and all gateways a report."""
 
 
@@ -116,13 +118,13 @@ class RegistrationsApi(Endpoints, tag="bundles"):
 
     @endpoint(
         "GET",
-        "/api/v3/gateways-apart",
+        "/api/v3/remote-gateways",
         ResponseSpec(200, "A page of registrations.", GatewayList),
         AWAY,
         query=Page,
         about=About.TENANTS,
     )
-    async def list_gateways_apart(self, call: Call) -> Reply:
+    async def list_remote_gateways(self, call: Call) -> Reply:
         """Registered gateways apart.
 
         Whether they run or not.
@@ -137,7 +139,7 @@ class RegistrationsApi(Endpoints, tag="bundles"):
         versioned=True,
         about=About.TENANTS,
     )
-    async def read_gateway(self, call: Call) -> Reply:
+    async def read_remote_gateway(self, call: Call) -> Reply:
         """The registration of a gateway apart.
 
         Without its token.
@@ -157,7 +159,7 @@ class RegistrationsApi(Endpoints, tag="bundles"):
         right=Right.GATEWAYS,
         about=About.TENANTS,
     )
-    async def put_gateway(self, call: Call) -> Reply:
+    async def put_remote_gateway(self, call: Call) -> Reply:
         """Register a gateway apart, or change its tenants.
 
         The token is in the first answer and never again. Later changes keep it.
@@ -186,7 +188,7 @@ class RegistrationsApi(Endpoints, tag="bundles"):
         right=Right.GATEWAYS,
         about=About.TENANTS,
     )
-    async def rotate_gateway(self, call: Call) -> Reply:
+    async def rotate_remote_gateway(self, call: Call) -> Reply:
         """Give a gateway apart another token.
 
         The token before counts until the new one is used, for 24 hours at most.
@@ -212,7 +214,7 @@ class RegistrationsApi(Endpoints, tag="bundles"):
         right=Right.GATEWAYS,
         about=About.TENANTS,
     )
-    async def delete_gateway(self, call: Call) -> Reply:
+    async def delete_remote_gateway(self, call: Call) -> Reply:
         """Remove a gateway apart.
 
         It gets no more bundles, and nobody waits for it. It serves its last bundle until it ends.
@@ -307,7 +309,7 @@ class BundlesApi(Endpoints, tag="bundles"):
         right=Right.GATEWAYS,
         about=About.TENANTS,
     )
-    async def make_bundle(self, call: Call) -> web.Response:
+    async def export_bundle(self, call: Call) -> web.Response:
         """The state in one signed file.
 
         It has the digests of keys and tokens, and the secrets as the vault has sealed them.
@@ -328,7 +330,7 @@ class BundlesApi(Endpoints, tag="bundles"):
 
     @endpoint(
         "GET",
-        f"{PATH}/bundle",
+        f"{_SYNC_PATH}/bundle",
         ResponseSpec(200, "The bundle, or a difference."),
         ResponseSpec(304, "The version is still the same."),
         REFUSED,
@@ -386,7 +388,7 @@ class BundlesApi(Endpoints, tag="bundles"):
 
     @endpoint(
         "POST",
-        f"{PATH}/report",
+        f"{_SYNC_PATH}/report",
         ResponseSpec(204, "It is passed on."),
         REFUSED,
         AWAY,

@@ -39,7 +39,7 @@ examples:
   smartgw remote-gateways rotate edge-1
 """
 
-_REGISTERED = "/api/v3/gateways-apart"
+_REGISTERED = "/api/v3/remote-gateways"
 
 
 def _list_remote(args: argparse.Namespace) -> int:
@@ -48,7 +48,7 @@ def _list_remote(args: argparse.Namespace) -> int:
 
 
 def _path(args: argparse.Namespace) -> str:
-    return f"/api/v3/gateways/{segment(args.gateway)}"
+    return f"/api/v3/remote-gateways/{segment(args.gateway)}"
 
 
 def _add(args: argparse.Namespace) -> int:

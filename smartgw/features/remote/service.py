@@ -262,7 +262,7 @@ _AGAIN: Final = 1.0
 """Seconds until a report is sent again that no source has taken."""
 _FAREWELL: Final = 5.0
 """The most seconds that the end waits for the report which says so."""
-_NOTHING: Final = StateReport(generation=0, version="", wanted_generation=0, wanted_version="")
+_NOTHING: Final = StateReport(generation=0, version="", desired_generation=0, desired_version="")
 
 
 class ApartState(FollowedState):
@@ -364,8 +364,8 @@ def _with_refusals(
     ]
     if refusal is not None:
         refused = [refusal, *refused][:MAX_REFUSALS]
-        if refusal.generation > state.wanted_generation:
+        if refusal.generation > state.desired_generation:
             # The version of a refused bundle is unknown, because its content is not trusted.
-            wanted = {"wanted_generation": refusal.generation, "wanted_version": ""}
+            wanted = {"desired_generation": refusal.generation, "desired_version": ""}
             state = state.model_copy(update=wanted)
     return state.model_copy(update={"refused": tuple(refused)})

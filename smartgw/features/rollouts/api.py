@@ -78,7 +78,7 @@ class RolloutSummary(Model):
         examples=[14],
         description="That of its start or its rollback. Once it is complete, that of its change.",
     )
-    why: str = Field(
+    reason: str = Field(
         examples=[""],
         description="Why it was stopped or rolled back, or why its promotion is overdue.",
     )
@@ -88,7 +88,7 @@ class RolloutSummary(Model):
     note: str = Field(examples=["the new checkout"])
     created_at: Time
     changed_at: Time
-    acts: list[str] = Field(examples=[["promote", "abort"]], description="What can be done now.")
+    actions: list[str] = Field(examples=[["promote", "abort"]], description="What can be done now.")
 
 
 class RolloutGateway(Model):
@@ -97,15 +97,15 @@ class RolloutGateway(Model):
     gateway: str = Field(examples=["eu-1/gw-1"])
     wave: int = Field(examples=[1], description="The first wave that it is in.")
     callers: int = Field(examples=[10], description="Percent that should have the new rules now.")
-    answer: WaveAnswer = Field(examples=["acked"])
-    refusal: str = Field(examples=[""], description="Why it refuses the change.")
+    status: WaveAnswer = Field(examples=["acked"])
+    error: str = Field(examples=[""], description="Why it refuses the change.")
 
 
 class SideTraffic(Model):
     """The requests for the changed apps under one set of rules."""
 
     requests: int = Field(examples=[1200])
-    wrong: int = Field(examples=[2], description="Those with 5xx, or without a route.")
+    errors: int = Field(examples=[2], description="Those with 5xx, or without a route.")
 
 
 class RolloutTraffic(Model):
@@ -328,7 +328,7 @@ class RolloutsApi(Endpoints, tag="changes"):
     async def remove_from_rollout(self, call: Call) -> Reply:
         """Let a rollout go on without a gateway that is gone.
 
-        It must have been silent for 60 s, or for `answer_within` if that is less: else 409
+        It must have been silent for 60 s, or for `ack_timeout` if that is less: else 409
         `gateway_still_reporting`. If it returns, it belongs to the last wave.
         """
 
@@ -383,12 +383,16 @@ class RolloutsApi(Endpoints, tag="changes"):
                 "gateway": name,
                 "wave": member.shares.count(0),
                 "callers": progress.share(name),
-                "answer": member.answer,
-                "refusal": said[name].refusal if name in said else "",
+                "status": member.answer,
+                "error": said[name].refusal if name in said else "",
             }
             for name, member in sorted(progress.members.items(), key=lambda m: m[1].shares.count(0))
             if platform or name in own
         ]
+        traffic = {
+            "new": {"requests": new.requests, "errors": new.wrong},
+            "old": {"requests": old.requests, "errors": old.wrong},
+        }
         return {
             **_summary(call, rollout, durable.desired, hearing),
             "strategy": rollout.strategy.model_dump(),
@@ -396,7 +400,7 @@ class RolloutsApi(Endpoints, tag="changes"):
             "leader": hearing.leader(time.monotonic()) if platform and not over else None,
             "gateways": gateways,
             "hidden_gateways": len(progress.members) - len(gateways),
-            "traffic": {"new": new._asdict(), "old": old._asdict()} if compared else None,
+            "traffic": traffic if compared else None,
         }
 
     def _parts(self) -> tuple[DurableState, Rollouts]:
@@ -421,14 +425,14 @@ def _summary(call: Call, rollout: Rollout, desired: Desired, hearing: Hearing) -
         "wave": progress.wave,
         "waves": progress.waves,
         "generation": rollout.stored_as or progress.generation,
-        "why": why or hearing.why_not_promoted(rollout, time.time()),
+        "reason": why or hearing.why_not_promoted(rollout, time.time()),
         "records": [*map(path_of, rollout.keys)],
         "record_count": rollout.records,
         "author": rollout.author,
         "note": rollout.note,
         "created_at": rfc3339(rollout.created),
         "changed_at": rfc3339(progress.since),
-        "acts": acts,
+        "actions": acts,
     }
 
 

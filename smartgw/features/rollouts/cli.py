@@ -111,7 +111,7 @@ def begin_rollout(args: argparse.Namespace, applied: Shown, described: Iterable[
     api, rollout = connect(args), applied["rollout"]
     if not args.json:
         show((*described, ""))
-    if not args.no_start and "start" in rollout["acts"]:
+    if not args.no_start and "start" in rollout["actions"]:
         by_itself = rollout["strategy"]["promote_after"] is not None
         rollout = _ask(api, rollout["id"], "start")
         rollout = _follow(api, rollout, args.wait_timeout, to_the_end=by_itself)
@@ -134,16 +134,22 @@ def _follow(api: ApiClient, rollout: Shown, most: int | None = None, *, to_the_e
     try:
         while rollout["state"] not in _ENDED and (to_the_end or _is_busy(rollout)):
             # A pipeline has no progress line, and its log should show why it is waiting.
-            if rollout["state"] == "paused" and rollout["why"] and rollout["wave"] > explained_wave:
+            if (
+                rollout["state"] == "paused"
+                and rollout["reason"]
+                and rollout["wave"] > explained_wave
+            ):
                 explained_wave = rollout["wave"]
                 progress.clear()
-                print(f"Rollout {rollout['id']} is waiting: {rollout['why']}", file=sys.stderr)
+                print(f"Rollout {rollout['id']} is waiting: {rollout['reason']}", file=sys.stderr)
             if most is not None and time.monotonic() > begun + most:
                 raise CommandError(
                     f"stopped waiting after {most} s, but the rollout is still in progress; see: "
                     f"smartgw rollouts show {rollout['id']}"
                 )
-            answers = [one["answer"] for one in rollout["gateways"] if one["answer"] != "untold"]
+            answers = [
+                one["status"] for one in rollout["gateways"] if one["status"] != "not_started"
+            ]
             progress.show(f"{_title(rollout)}; {answers.count('acked')} of {len(answers)} acked")
             time.sleep(_POLL_SECONDS)
             try:
@@ -158,7 +164,7 @@ def _follow(api: ApiClient, rollout: Shown, most: int | None = None, *, to_the_e
 
 def _is_busy(rollout: Shown) -> bool:
     """Return whether the state will soon change by itself. Failed gateways may need somebody."""
-    answers = {one["answer"] for one in rollout["gateways"]}
+    answers = {one["status"] for one in rollout["gateways"]}
     goes_on = "pending" in answers or not answers & {"refused", "silent"}
     return rollout["state"] == "rolling_back" or (rollout["state"] == "running" and goes_on)
 
@@ -176,13 +182,13 @@ def _lines(rollout: Shown) -> Iterator[str]:
     pause = strategy["promote_after"] if rollout["state"] == "paused" else None
     tried = f"{strategy['min_requests']:,} requests under the new rules"
     facts = {
-        "why": rollout["why"],
+        "reason": rollout["reason"],
         "changes": _records(rollout, 8),
         "by": ": ".join(filter(None, (rollout["author"], rollout["note"]))),
         "approvals": approvals if approvers or strategy["approvals"] else "",
         "goes on": "" if pause is None else f"automatically, after {duration(pause)} and {tried}",
         **{
-            f"{side} rules": f"{count['wrong']:,} of {count['requests']:,} requests went wrong"
+            f"{side} rules": f"{count['errors']:,} of {count['requests']:,} requests went wrong"
             for side, count in (rollout["traffic"] or {}).items()
             if count["requests"]
         },
@@ -195,7 +201,7 @@ def _lines(rollout: Shown) -> Iterator[str]:
             one["gateway"],
             str(one["wave"]),
             f"{one['callers']} %",
-            ": ".join(filter(None, (one["answer"], one["refusal"]))),
+            ": ".join(filter(None, (one["status"], one["error"]))),
         )
         for one in rollout["gateways"]
     ]
@@ -206,9 +212,9 @@ def _lines(rollout: Shown) -> Iterator[str]:
         yield from listing(heads, rows, "no gateway is left")
     if hidden:
         yield f"Not listed: {plural(hidden, 'gateways')} of the platform."
-    steps = [f"smartgw rollouts {act} {rollout['id']}" for act in rollout["acts"]]
+    steps = [f"smartgw rollouts {act} {rollout['id']}" for act in rollout["actions"]]
     if steps:
-        silent = (one["gateway"] for one in rollout["gateways"] if one["answer"] == "silent")
+        silent = (one["gateway"] for one in rollout["gateways"] if one["status"] == "silent")
         steps += (f"smartgw rollouts exclude {rollout['id']} {name}" for name in silent)
     if steps:
         yield from ("", f"Next: {steps[0]}", *(f"  or: {step}" for step in steps[1:]))

@@ -107,7 +107,7 @@ class RolloutMachine:
         progress = self.progress
         if gateway in progress.members or progress.state.over or progress.state.undone:
             return
-        answer = WaveAnswer.PENDING if progress.wave == progress.waves else WaveAnswer.UNTOLD
+        answer = WaveAnswer.PENDING if progress.wave == progress.waves else WaveAnswer.NOT_STARTED
         member = WaveMember(shares=(*[0] * progress.waves, ALL), answer=answer, joined=self._now)
         self._set(members={**progress.members, gateway: member})
 
@@ -137,7 +137,7 @@ class RolloutMachine:
             for name, member in progress.members.items()
             if member.answer is WaveAnswer.PENDING
             or (member.answer is WaveAnswer.REFUSED and progress.state.undone)
-            if self._now - max(progress.since, member.joined) >= self._strategy.answer_within
+            if self._now - max(progress.since, member.joined) >= self._strategy.ack_timeout
         }
         self.hear(late, {})
 
@@ -171,12 +171,12 @@ class RolloutMachine:
                 self._enter(RolloutState.PAUSED)
 
     def _too_many(self, failed: int, of: int) -> bool:
-        most, share = self._strategy.max_failures, self._strategy.max_failure_share
+        most, share = self._strategy.max_failures, self._strategy.max_failure_percent
         return failed > most or (share is not None and 100 * failed > share * of)
 
     def _blame(self, failed: list[str], refusals: Mapping[str, str]) -> str:
         first, *others = failed
-        text = f"{first} was silent for {self._strategy.answer_within:g} s"
+        text = f"{first} was silent for {self._strategy.ack_timeout:g} s"
         if self.progress.members[first].answer is WaveAnswer.REFUSED:
             text = f"{first} refused it: {refusals.get(first, 'see its log')}"
         return f"{text}; {len(others)} more failed" if others else text
@@ -226,7 +226,7 @@ class RolloutMachine:
 
     def _told(self) -> list[str]:
         members = self.progress.members.items()
-        return [name for name, member in members if member.answer is not WaveAnswer.UNTOLD]
+        return [name for name, member in members if member.answer is not WaveAnswer.NOT_STARTED]
 
     def _failed(self, gateways: Iterable[str]) -> list[str]:
         return [name for name in gateways if self.progress.members[name].answer.failed]

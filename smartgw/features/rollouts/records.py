@@ -10,9 +10,15 @@ from dataclasses import dataclass
 from enum import StrEnum
 from functools import lru_cache
 from itertools import count
-from typing import Annotated, Final, Self
+from typing import Annotated, Any, Final, Self
 
-from pydantic import Field, model_validator
+from pydantic import (
+    Field,
+    SerializerFunctionWrapHandler,
+    field_serializer,
+    field_validator,
+    model_validator,
+)
 
 from smartgw.base.codec import Alias, Base64, Codec
 from smartgw.base.persistent_map import PersistentMap
@@ -51,7 +57,7 @@ class RolloutState(StrEnum):
 class WaveAnswer(StrEnum):
     """What a gateway has said to the last thing that it was told."""
 
-    UNTOLD = "untold"
+    NOT_STARTED = "not_started"
     PENDING = "pending"
     ACKED = "acked"
     REFUSED = "refused"
@@ -72,7 +78,7 @@ class WaveMember(RolloutValue):
     """
 
     shares: tuple[Annotated[int, Field(ge=0, le=ALL)], ...]
-    answer: WaveAnswer = WaveAnswer.UNTOLD
+    answer: WaveAnswer = WaveAnswer.NOT_STARTED
     joined: UnixTime = 0
 
     def is_in(self, wave: int) -> bool:
@@ -168,6 +174,12 @@ MAX_KEPT: Final = 100
 _MAX_BYTES: Final = 32 << 20
 """A change of 8 MiB takes less in its stored form."""
 
+_STORED_STRATEGY_NAMES: Final = {
+    "max_failure_percent": "max_failure_share",
+    "ack_timeout": "answer_within",
+}
+"""The fields of a strategy that are stored under a different name than in the API."""
+
 
 class Rollout(RolloutValue):
     """The head of a rollout.
@@ -195,6 +207,20 @@ class Rollout(RolloutValue):
     keys: tuple[str, ...] = ()
     records: int = 0
     stored_as: int = 0
+
+    @field_validator("strategy", mode="before")
+    @classmethod
+    def _load_strategy(cls, value: Any) -> Any:
+        if not isinstance(value, dict):
+            return value
+        names = {stored: name for name, stored in _STORED_STRATEGY_NAMES.items()}
+        return {names.get(key, key): setting for key, setting in value.items()}
+
+    @field_serializer("strategy", mode="wrap")
+    def _dump_strategy(self, strategy: Strategy, dump: SerializerFunctionWrapHandler) -> Any:
+        return {
+            _STORED_STRATEGY_NAMES.get(key, key): value for key, value in dump(strategy).items()
+        }
 
     @property
     def rights(self) -> ServiceRights:

@@ -83,7 +83,7 @@ class Hearing:
         progress, said, patience = (
             rollout.progress,
             self.said(rollout),
-            rollout.strategy.answer_within,
+            rollout.strategy.ack_timeout,
         )
         lately = _MISSED * report_seconds(len(progress.members))
         quiet = {name: self._quiet(name, now) for name in progress.members}
@@ -142,7 +142,7 @@ class Hearing:
 
     def remove(self, machine: RolloutMachine, rollout: Rollout, gateway: str, now: float) -> None:
         """Take an operator's word that a silent gateway is gone. Raises ActRefused."""
-        progress, least = rollout.progress, min(SILENT, rollout.strategy.answer_within)
+        progress, least = rollout.progress, min(SILENT, rollout.strategy.ack_timeout)
         if progress.state.over:
             raise ActRefused("rollout_finished", f"the rollout is over: {progress.state}")
         if gateway not in progress.members:

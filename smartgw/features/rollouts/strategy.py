@@ -73,13 +73,13 @@ class Strategy(RolloutValue):
     max_failures: int = Field(
         default=0, ge=0, le=1000, examples=[0], description="Gateways of a wave that may fail."
     )
-    max_failure_share: float | None = Field(
+    max_failure_percent: float | None = Field(
         default=None, ge=0, le=100, examples=[None], description="The same in percent of the wave."
     )
     on_failure: Literal["rollback", "stop"] = Field(
         default="rollback", examples=["rollback"], description="What follows a failed wave."
     )
-    answer_within: float = Field(
+    ack_timeout: float = Field(
         default=60,
         ge=5,
         le=3600,

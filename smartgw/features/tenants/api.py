@@ -82,7 +82,9 @@ class SecretResource(StoredObject):
 
     name: str = Field(examples=["stripe"])
     tenant: str | None = Field(examples=["acme"], description="null: the platform's.")
-    sealed_by: str = Field(examples=["fe812c12f3ab4ce6"], description="The id of the vault's key.")
+    encryption_key_id: str = Field(
+        examples=["fe812c12f3ab4ce6"], description="The id of the vault's key."
+    )
 
 
 class SecretList(StoredPage):
@@ -153,7 +155,7 @@ class SecretsApi(Endpoints, tag="tenants"):
 
     @endpoint(
         "POST",
-        f"{_SECRET_PATH}/reseal",
+        f"{_SECRET_PATH}/reencrypt",
         _STORED,
         REFUSED,
         AWAY,
@@ -161,7 +163,7 @@ class SecretsApi(Endpoints, tag="tenants"):
         versioned=True,
         about=About.TENANTS,
     )
-    async def reseal_secret(self, call: Call) -> Reply:
+    async def reencrypt_secret(self, call: Call) -> Reply:
         """Encrypt a secret with the vault's present key.
 
         Do this after a change of `vault.key_file`, while the key before is the second one.
@@ -179,7 +181,7 @@ class SecretsApi(Endpoints, tag="tenants"):
             except Locked as error:
                 raise ApiError(409, "no_key", f"secret {name} is {error}") from None
 
-        return await self._records.change(call, key, sealed, {"secret": name}, "reseal")
+        return await self._records.change(call, key, sealed, {"secret": name}, "reencrypt")
 
     @endpoint(
         "DELETE",
@@ -226,7 +228,7 @@ def _secret_json(_: Desired, secret: Secret) -> dict[str, Any]:
     return {
         "name": secret.name,
         "tenant": secret.tenant,
-        "sealed_by": sealed_by(secret.sealed),
+        "encryption_key_id": sealed_by(secret.sealed),
     }
 
 

@@ -24,6 +24,7 @@ from smartgw.features.apps.queries import (
     secret_keys_of,
 )
 from smartgw.features.apps.records import App, RulesHead, RulesPart, rules_key, rules_part_key
+from smartgw.features.apps.rules_upgrade import upgrade_rules
 from smartgw.features.domains.records import DomainClaim
 from smartgw.features.tenants.quotas import QUOTAS, Quota, exceeded_message
 from smartgw.features.tenants.records import TENANTS, Tenant, tenant_key
@@ -40,7 +41,7 @@ _MAX_CACHED_ITEMS: Final = 64
 
 
 class _Window(NamedTuple):
-    """Counts the entries of the `limit` plugin with a window of this length."""
+    """Counts the entries of the `rate_limit` plugin with a window of this length."""
 
     seconds: int
 
@@ -269,13 +270,14 @@ def _rules_cost(app_id: str, document: bytes) -> Account:
     cost: Account = Counter(_Reference(app_id, name) for name in secrets_in(document))
     cost[Quota.STORED_BYTES] = len(document)
     cost[Quota.RULES_BYTES] = len(document)
-    if b'"check"' not in document and b'"limit"' not in document:
+    document = upgrade_rules(document)
+    if b'"check"' not in document and b'"rate_limit"' not in document:
         return cost
     try:
         rules = json.loads(document)
         upstreams = (rules.get("upstreams") or {}).values()
         checked = sum(len(one.get("urls") or ()) for one in upstreams if one.get("check"))
-        limits = {json.dumps(entry): entry["limit"] for entry in _limit_entries(rules)}
+        limits = {json.dumps(entry): entry["rate_limit"] for entry in _limit_entries(rules)}
         windows = [_Window(int(settings["window"])) for settings in limits.values()]
     except (AttributeError, KeyError, RecursionError, TypeError, ValueError):
         return cost  # no gateway loads rules that cannot be read
@@ -287,7 +289,7 @@ def _rules_cost(app_id: str, document: bytes) -> Account:
 
 def _limit_entries(rules: dict[str, Any]) -> Iterator[dict[str, Any]]:
     for owner in (rules, *(rules.get("routes") or ())):
-        yield from (entry for entry in owner.get("plugins") or () if "limit" in entry)
+        yield from (entry for entry in owner.get("plugins") or () if "rate_limit" in entry)
 
 
 def _expanded(account: Account) -> Counter[str]:

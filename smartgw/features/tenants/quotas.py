@@ -81,13 +81,13 @@ QUOTAS: Final[Mapping[Quota, QuotaSpec]] = {
     ),
     Quota.LIMIT_ENTRIES: QuotaSpec(
         1_000,
-        "distinct entries of the `limit` plugin",
+        "distinct entries of the `rate_limit` plugin",
         "Use the same entry for several routes",
         protects_traffic=True,
     ),
     Quota.LIMIT_WINDOWS: QuotaSpec(
         8,
-        "distinct window lengths of the `limit` plugin",
+        "distinct window lengths of the `rate_limit` plugin",
         "Reuse a window length",
         protects_traffic=True,
     ),

@@ -14,6 +14,7 @@ from smartgw.base.secrets import SECRETS, Secret, check_secret_name
 from smartgw.control.api.models import Id, Writable, judged
 from smartgw.features.apps.queries import ROUTING, TENANT_POLICIES, TenantPolicy, apps_using
 from smartgw.features.apps.records import App
+from smartgw.features.apps.rules_upgrade import RENAMED_PLUGINS
 from smartgw.features.tenants.quotas import MAX_QUOTA, QUOTAS, Quota
 from smartgw.proxy.plugins.registry import PLUGINS
 from smartgw.state.desired import Desired, Draft, Entry, record_of
@@ -45,6 +46,11 @@ def _check_plugin(name: str) -> None:
         raise ValueError(f"must be one of {', '.join(PLUGINS)}")
 
 
+def _upgrade_plugin_names(names: tuple[str, ...]) -> tuple[str, ...]:
+    """Replace the former names of plugins in a stored record."""
+    return tuple(sorted(RENAMED_PLUGINS.get(name, name) for name in names))
+
+
 _Limit = Annotated[int, Field(ge=0, le=1_000_000)]
 _Networks = Annotated[
     list[Annotated[str, AfterValidator(_canonical_network)]], Field(max_length=MAX_NETWORKS)
@@ -66,10 +72,13 @@ class Tenant:
     )
     plugins: Annotated[
         # A stored name may belong to a plugin that only a newer gateway has.
-        Annotated[tuple[Id, ...], Field(max_length=_MAX_PLUGINS)] | None,
+        Annotated[
+            tuple[Id, ...], Field(max_length=_MAX_PLUGINS), AfterValidator(_upgrade_plugin_names)
+        ]
+        | None,
         Writable(
             list[Annotated[str, judged(_check_plugin)]] | None,
-            examples=[["headers", "limit"]],
+            examples=[["headers", "rate_limit"]],
             description="Plugins that its rules may use. "
             "With null, only the platform adds `python`.",
         ),

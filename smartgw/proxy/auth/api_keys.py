@@ -96,7 +96,7 @@ class ApiKey:
         digest: SHA-256 of the whole text in hex.
         apps, models: patterns, in which `*` matches any characters.
         scopes: the methods and paths that the key may use.
-        groups: for the plugin `consumers`.
+        groups: for the plugin `require_caller`.
         budget: its own budgets at each app, or None.
         expires: Unix seconds, None for never.
         labels: the platform's own keys and values, sorted by key. They have no effect.

@@ -232,7 +232,7 @@ _PREFIX: Final = PREFIX.encode()
 _MAX_FIELDS: Final = 512
 _MAX_OPENED: Final = 8_192
 _ANY: Final = AppTerms(keys=True, sessions=True)
-"""The terms behind the plugin `consumers`, which decides who of them may pass."""
+"""The terms behind the plugin `require_caller`, which decides who of them may pass."""
 _STALE: Final = CallerRefusal(Reason.ACCESS_POLICY_STALE)
 _OUT_OF_SCOPE: Final = CallerRefusal(
     Reason.NOT_ALLOWED, "the key does not allow this method and path"

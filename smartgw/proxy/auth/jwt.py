@@ -365,5 +365,5 @@ def mint(
     if rights.tenants is not None:
         claims["tenants"] = sorted(rights.tenants)
     if rights.may != EVERY_RIGHT:
-        claims["may"] = sorted(rights.may)
+        claims["permissions"] = sorted(rights.may)
     return jwt.encode(claims, key, ED25519, headers={"kid": identity.public_key.key_id})

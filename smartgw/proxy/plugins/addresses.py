@@ -1,4 +1,4 @@
-"""The plugin `addresses`: lets only some addresses of clients pass."""
+"""The plugin `ip_filter`: lets only some addresses of clients pass."""
 
 from typing import TYPE_CHECKING
 

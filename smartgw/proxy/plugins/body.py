@@ -1,4 +1,4 @@
-"""The plugins `body` and `timeout`, which bound the size and the duration of a request."""
+"""The plugins `body_limit` and `timeout`, which bound the size and the duration of a request."""
 
 from typing import TYPE_CHECKING, Final
 
@@ -14,13 +14,15 @@ MAX_SECONDS: Final = 3_600
 
 
 class BodyPlugin(Plugin):
-    """Refuses bodies of more than `most` bytes, those of unknown length as soon as they are."""
+    """Refuses bodies of more than `max_bytes` bytes, those of unknown length as soon as
+    they are.
+    """
 
     guard = True
 
     def __init__(self, settings: PluginForm) -> None:
         super().__init__(settings)
-        self._most = settings.number("most", 0, _MOST)
+        self._most = settings.number("max_bytes", 0, _MOST)
 
     def request(self, exchange: "Exchange", routed: Routed) -> Outcome:
         if routed.most is None or self._most < routed.most:

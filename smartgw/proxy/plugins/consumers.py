@@ -1,4 +1,4 @@
-"""The plugin `consumers`: asks for a key or a token, though anyone may call the app."""
+"""The plugin `require_caller`: asks for a key or a token, though anyone may call the app."""
 
 from typing import TYPE_CHECKING, Final
 
@@ -9,7 +9,7 @@ from smartgw.routing.rules.routed import Routed
 if TYPE_CHECKING:
     from smartgw.transport.exchange import Exchange
 
-NAME: Final = "consumers"
+NAME: Final = "require_caller"
 _MAX_NAMES: Final = 1_000
 
 

@@ -73,7 +73,7 @@ class ServiceFailure:
 class ForwardAuthPlugin(Plugin):
     """Lets a request pass if the service answers 2xx. The client gets any other answer.
 
-    `fields`: fields of the answer that the app gets. A client's own are removed.
+    `copy_headers`: fields of the answer that the app gets. A client's own are removed.
     """
 
     guard = True
@@ -90,7 +90,7 @@ class ForwardAuthPlugin(Plugin):
         self._url = UpstreamUrl(
             scheme == "https", host.strip("[]").lower(), int(port or default), path or "/"
         )
-        entries = settings.texts("fields", _MAX_FIELDS)
+        entries = settings.texts("copy_headers", _MAX_FIELDS)
         self._fields = read_names(settings, entries, ours_in_requests)
 
     def request(self, exchange: "Exchange", routed: Routed) -> Outcome:

@@ -72,7 +72,7 @@ def read_name(settings: PluginForm, pointer: str, name: str, is_reserved: IsRese
         settings.fault(
             pointer,
             f"{shown(name)} looks like a pattern that is not supported here; write a full header "
-            'name, or in `remove` and `fields` a prefix followed by *, such as "X-User-*"',
+            'name, or in `remove` and `copy_headers` a prefix followed by *, such as "X-User-*"',
         )
     return normalized
 

@@ -1,4 +1,4 @@
-"""The plugin `limit`: a rate limit for some requests, counted in Redis or in this process."""
+"""The plugin `rate_limit`: a rate limit for some requests, counted in Redis or in this process."""
 
 import asyncio
 import hashlib

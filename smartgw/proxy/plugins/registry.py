@@ -21,15 +21,15 @@ from smartgw.routing.rules.document import RulesFault, RulesRefused
 from smartgw.routing.rules.form import shown
 
 PLUGINS: Final[Mapping[str, type[Plugin]]] = {
-    "addresses": AddressesPlugin,
+    "ip_filter": AddressesPlugin,
     "basic_auth": BasicAuthPlugin,
-    "body": BodyPlugin,
+    "body_limit": BodyPlugin,
     "compress": CompressPlugin,
-    "consumers": ConsumersPlugin,
+    "require_caller": ConsumersPlugin,
     "error": ErrorPlugin,
     "forward_auth": ForwardAuthPlugin,
     "headers": HeadersPlugin,
-    "limit": LimitPlugin,
+    "rate_limit": LimitPlugin,
     "python": PythonPlugin,
     "redirect": RedirectPlugin,
     "respond": RespondPlugin,
@@ -45,13 +45,15 @@ def read_plugin(
     reveal: Reveal | None = None,
     strict: bool = True,
 ) -> Plugin:
-    """Return the plugin of an entry, such as `{"body": {"most": 1000}}`.
+    """Return the plugin of an entry, such as `{"body_limit": {"max_bytes": 1000}}`.
 
     `variables`: those that all paths of its route have. `strict`: see `PluginForm`.
     Raises RulesRefused with all faults.
     """
     if not isinstance(value, Mapping) or len(value) != 1:
-        message = 'must be one plugin with its settings, such as {"body": {"most": 1000}}'
+        message = (
+            'must be one plugin with its settings, such as {"body_limit": {"max_bytes": 1000}}'
+        )
         raise RulesRefused(RulesFault(pointer, message))
     name, settings = next(iter(value.items()))
     if name not in PLUGINS:

@@ -162,7 +162,7 @@ _OF_A_MATCH = (
     "path",
     "prefix",
     "methods",
-    "hosts",
+    "hostnames",
     "sni",
     "headers",
     "cookies",
@@ -297,7 +297,7 @@ class _RouteReader:
         match = RouteMatch(
             path,
             methods=_methods(form),
-            hosts=self._hostnames(form, "hosts"),
+            hosts=self._hostnames(form, "hostnames"),
             sni=self._hostnames(form, "sni"),
             headers=self._headers(form),
             cookies=_criteria(form, "cookies", self._readers.strict),

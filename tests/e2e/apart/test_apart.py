@@ -96,7 +96,7 @@ def test_a_secret_that_it_cannot_open_is_named(platform: Platform, edge: Gateway
 def test_a_rotation_needs_no_restart(platform: Platform, edge: Gateway) -> None:
     """16.9: the old token works until the new one was used."""
     old = (edge.folder / "token").read_text().strip()
-    lost, new = (platform.done("POST", "gateways/edge-1/rotate")["token"] for _ in range(2))
+    lost, new = (platform.done("POST", "remote-gateways/edge-1/rotate")["token"] for _ in range(2))
     assert platform.call("GET", "gateways/edge-1/bundle", token=old).status == 200
     assert platform.call("GET", "gateways/edge-1/bundle", token=lost).status == 401
     (edge.folder / "token").write_text(new)
@@ -109,7 +109,7 @@ def test_a_rotation_needs_no_restart(platform: Platform, edge: Gateway) -> None:
 def test_only_its_own_token_and_certificate_count(platform: Platform, edge: Gateway) -> None:
     """16.9: for another gateway's bundle 401, as without a token."""
     wanted = {"tenants": ["beta"], "cert_sha256": sha256(b"der").hexdigest()}
-    token = platform.done("PUT", "gateways/pinned", wanted)["token"]
+    token = platform.done("PUT", "remote-gateways/pinned", wanted)["token"]
     shown = f":{base64.b64encode(b'der').decode()}:"
     nobody = platform.call("GET", "gateways/pinned/bundle", token="none")
     assert nobody.status == 401
@@ -143,7 +143,7 @@ def test_a_certificate_counts_with_its_key(platform: Platform, tmp_path: Path, k
     client_certificate(other, kind)
     wanted = {"tenants": ["beta"], "cert_sha256": client_certificate(own, kind)}
     path, now = f"/api/v3/gateways/signs-{kind[:2]}", time.time()
-    token = platform.done("PUT", path, wanted)["token"]
+    token = platform.done("PUT", f"remote-gateways/signs-{kind[:2]}", wanted)["token"]
     prover, stranger = (CertificateProver(pem.read_bytes()) for pem in (own, other))
     good, foreign = (one.proof(token_digest(token), now) for one in (prover, stranger))
     forged = f"{good.rpartition('.')[0]}.{foreign.rpartition('.')[2]}"
@@ -191,7 +191,7 @@ def test_a_client_certificate_through_nginx(
 ) -> None:
     """16.9: a terminator tells it, or the gateway does. That has workers, and outlives a reload."""
     wanted = {"tenants": ["acme"], "cert_sha256": client_certificate(pem := tmp_path / "edge.pem")}
-    made = platform.done("PUT", "gateways/edge-2", wanted)
+    made = platform.done("PUT", "remote-gateways/edge-2", wanted)
     with Terminator(platform.url, passed) as nginx:
         url = f"https://localhost:{nginx.port}"
         edge = gateway_apart(platform.cluster, made, [url], processes={"workers": 2})
@@ -201,13 +201,13 @@ def test_a_client_certificate_through_nginx(
             edge.signal(signal.SIGHUP)
             wait_until(lambda: "was read again" in edge.log() and edge.ask(SHOP).status == 200)
             assert reason(edge.ask(f"hidden.{BASE_DOMAIN}")) == "unknown_host"
-    platform.done("DELETE", "gateways/edge-2")
+    platform.done("DELETE", "remote-gateways/edge-2")
     wait_until(lambda: not platform.row("edge-2"))
 
 
 def test_a_poll_waits_for_its_own_records(platform: Platform) -> None:
     """16.9: the answer has the records that differ. A removal ends the wait."""
-    token = platform.done("PUT", "gateways/polls", {"tenants": ["beta"]})["token"]
+    token = platform.done("PUT", "remote-gateways/polls", {"tenants": ["beta"]})["token"]
     path = "gateways/polls/bundle?have="
 
     def after(bundle: bytes) -> str:
@@ -222,15 +222,15 @@ def test_a_poll_waits_for_its_own_records(platform: Platform) -> None:
         assert first.startswith(b"smartgw-difference 1 ")
         assert b'"own"' in record
         waiting = pool.submit(platform.call, "GET", after(difference), token=token)
-        platform.done("DELETE", "gateways/polls")
+        platform.done("DELETE", "remote-gateways/polls")
         assert waiting.result().status == 401
 
 
 def test_a_report_speaks_for_its_own_gateway_only(platform: Platform) -> None:
     """16.9: a gateway apart cannot change the state, or hold up other tenants."""
     own = f"gateway-{platform.gateway.port}"
-    assert platform.call("PUT", f"gateways/{own}", {"tenants": ["evil"]}).status == 409
-    token = platform.done("PUT", "gateways/liar", {"tenants": ["evil"]})["token"]
+    assert platform.call("PUT", f"remote-gateways/{own}", {"tenants": ["evil"]}).status == 409
+    token = platform.done("PUT", "remote-gateways/liar", {"tenants": ["evil"]})["token"]
     report = {"gateway": own, "cluster": "c2", "version": "0", "revision": 1, "mode": "live"}
     report |= {"leaving": False, "problems": [], "reads": {}}
     report["dns"] = {"notifies": ["192.0.2.1:53"], "vault_keys": []}
@@ -258,7 +258,7 @@ def test_a_report_speaks_for_its_own_gateway_only(platform: Platform) -> None:
             422,
         )
     assert b'smartgw_gateway_generation{reporter="c1/liar"} 0' in platform.done("GET", "/metrics")
-    platform.done("DELETE", "gateways/liar")
+    platform.done("DELETE", "remote-gateways/liar")
     wait_until(lambda: not platform.row("liar"))
 
 

@@ -267,7 +267,7 @@ def test_explain_says_what_a_request_then_gets(
     service.put(apps["off"], state="suspended")
     service.put(apps["gone"], state="retired")
     service.put(apps["empty"])
-    service.put(apps["own"], own_cors=True)
+    service.put(apps["own"], cors_passthrough=True)
     service.put(apps["few"], limit=3)
     wait_until(lambda: service.explain(f"{host.app}.example.com")["status"] is None)
     wait_until(lambda: (service.explain(few.hostname)["policy"] or {}).get("limit") == 3)

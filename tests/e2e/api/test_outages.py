@@ -64,7 +64,7 @@ def test_explain_knows_who_owns_an_app_and_who_is_asked_next(tmp_path: Path) -> 
         read, write = explain(), explain("POST")
         assert (read["outcome"], read["owner"]) == ("forwarded", "c2")
         assert [each["cluster"] for each in read["attempts"]] == ["c2", "c1", "c3"]
-        assert [each["place"] for each in read["attempts"]] == ["owner", "local", "peer"]
+        assert [each["role"] for each in read["attempts"]] == ["owner", "local", "peer"]
         assert [each["cluster"] for each in write["attempts"]] == ["c2"]
         assert not ask().all("X-Failover-Cluster")
         clusters.gateways["c2"].stop()
@@ -75,4 +75,4 @@ def test_explain_knows_who_owns_an_app_and_who_is_asked_next(tmp_path: Path) -> 
             ask()
         found = explain()
         assert [each["cluster"] for each in found["attempts"]] == ["c1", "c3", "c2"]
-        assert [each["set_aside"] for each in found["attempts"]] == [False, False, True]
+        assert [each["circuit_open"] for each in found["attempts"]] == [False, False, True]

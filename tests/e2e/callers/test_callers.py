@@ -234,12 +234,12 @@ def test_an_internal_app_is_as_if_it_was_not_there(cluster: Cluster, gateway: Ga
 
 
 def test_rules_ask_for_consumers(cluster: Cluster, gateway: Gateway) -> None:
-    """15.13: `consumers` asks for one here though anyone may call the app."""
+    """15.13: `require_caller` asks for one here though anyone may call the app."""
     host = cluster.host()
     register(gateway, host.app)
     doors = {"staff": {"groups": ["staff"]}, "known": {"any": True}}
     routes: list[dict[str, Any]] = [
-        {"name": name, "match": [{"prefix": f"/{name}"}], "plugins": [{"consumers": who}]}
+        {"name": name, "match": [{"prefix": f"/{name}"}], "plugins": [{"require_caller": who}]}
         for name, who in doors.items()
     ]
     routes.append({"name": "rest"})

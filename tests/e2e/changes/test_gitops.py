@@ -199,7 +199,7 @@ def test_a_staged_rollout_on_one_gateway_waits_for_requests(platform: Platform) 
     assert rollout["waves"] == 3
     path = f"rollouts/{rollout['id']}"
     platform.done("POST", f"{path}/start")
-    wait_until(lambda: "0 of the 200 requests" in platform.done("GET", path)["why"], 60)
+    wait_until(lambda: "0 of the 200 requests" in platform.done("GET", path)["reason"], 60)
     platform.done("POST", f"{path}/abort")
     wait_until(lambda: platform.done("GET", path)["state"] == "rolled_back", 60)
 

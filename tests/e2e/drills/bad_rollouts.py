@@ -96,13 +96,14 @@ def canary(gateways: Sequence[Gateway], app: str, change: str) -> bool:
     shown, after = rollout.shown(), versions(gateways)
     print(
         f"{len(gateways)} gateways, {change}: {shown['state']} in wave {shown['wave']} after "
-        f"{back - begun:.0f} s ({shown['why']}); of {len(asked):,} requests failed {dict(failed)}; "
+        f"{back - begun:.0f} s ({shown['reason']}); of {len(asked):,} requests failed "
+        f"{dict(failed)}; "
         f"{len(hit) / len(CALLERS):.1%} of the callers saw an error, {len(strays)} of them "
         f"outside the canary's {len(tenth) / len(CALLERS):.1%}; same versions: "
         f"{after[0] == before[0]}; generation {before[1]} -> {after[1]}",
         flush=True,
     )
-    stopped = (shown["state"], shown["wave"]) == ("rolled_back", 1) and why in shown["why"]
+    stopped = (shown["state"], shown["wave"]) == ("rolled_back", 1) and why in shown["reason"]
     harmless = failed.keys() <= {"inside"} and (why == "crashed" or not strays)
     return stopped and harmless and after[0] == before[0] and after[1] > before[1]
 

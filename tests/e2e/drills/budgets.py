@@ -228,7 +228,7 @@ def gaps(folder: Path) -> tuple[str, bool]:
     """With a `gap` of 1 s, let a host stall in each place, and stream for two minutes."""
     told, good = [], True
     with Metered(folder) as metered:
-        host = metered.app(each(_paced), deadlines={"gap": 1})
+        host = metered.app(each(_paced), timeouts={"idle": 1})
         for place, events in (("after its head", 0), ("within a body", 0), ("within a stream", 2)):
             began = time.monotonic()
             answer = metered.call(host, {"events": events, "stall": place})

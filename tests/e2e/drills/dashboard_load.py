@@ -40,7 +40,7 @@ class Reader:
         self.events = 0
         self._connection = http.client.HTTPConnection("127.0.0.1", gateway.internal_port)
         fields = {"Authorization": f"Bearer {gateway.operator_token()}"}
-        path = f"/api/v3/live?of={quote(f'problems {paths}')}"
+        path = f"/api/v3/live?paths={quote(f'problems {paths}')}"
         self._connection.request("GET", path, headers=fields)
         threading.Thread(target=self._read, daemon=True).start()
 

@@ -198,7 +198,7 @@ class Clusters:
         domain = f"{proof}-{number}.{ZONE}"
         path = f"/api/v3/apps/{APP}/domains/{domain}"
         claim = self.ask(number, path, "PUT", {"mapped": True})
-        poll(lambda: len(self.ask(number, path)["seen"]) == len(CLUSTERS))
+        poll(lambda: len(self.ask(number, path)["checks"]) == len(CLUSTERS))
         assert self.without(domain) == len(self.gateways)
         self.set(next(one for one in claim["expected"] if one["proof"] == proof), domain)
         # The verdict may come by what another gateway sees while this one still looks.

@@ -116,7 +116,7 @@ def main() -> int:
                         right, wrong = right + (good or refused), wrong + (not good and not refused)
                     if site.name != "good":
                         leaked += site.arrived
-                        told = explained(gateway, hostname)["attempts"][0]["hosts"][0]["fault"]
+                        told = explained(gateway, hostname)["attempts"][0]["hosts"][0]["error"]
                         print(f"{make.__name__:6} {site.name:10} {told}", flush=True)
                 server.terminate()
     print(f"{right} answers right, {wrong} wrong, {leaked} requests to servers without a proof")

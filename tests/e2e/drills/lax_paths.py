@@ -18,7 +18,7 @@ from tests.support.raw_http import Downstream
 from tests.support.servers import Nats
 
 GUARDED = ("/admin", "/admin/users", "/login", "/api/v1/keys", "/Internal/Metrics")
-GUARD = {"addresses": {"allow": ["10.0.0.0/8"]}}
+GUARD = {"ip_filter": {"allow": ["10.0.0.0/8"]}}
 RULES: dict[str, Any] = {
     "routes": [
         {"name": "open", "match": [{"prefix": "/"}]},

@@ -31,7 +31,7 @@ OPTIONS = (
 
 def rules(url: str) -> dict[str, Any]:
     """Return the rules that docs/plugins.md shows."""
-    auth = {"forward_auth": {"url": url, "fields": ["X-Auth-Request-User"]}}
+    auth = {"forward_auth": {"url": url, "copy_headers": ["X-Auth-Request-User"]}}
     own = {"name": "login", "match": [{"prefix": "/oauth2"}], "to": "login", "preserve_host": True}
     app = {"name": "app", "plugins": [auth]}
     return {"routes": [own, app], "upstreams": {"login": {"urls": [url]}}}

@@ -384,7 +384,7 @@ def test_a_site_moves_here_without_a_gap(site: Site, tmp_path: Path) -> None:
         record = next(one for one in claim["expected"] if one["proof"] == "delegation")
         site.record(record["name"], "CNAME", f"{record['value']}.")
         assert site.call("POST", f"{domain}/check", None)["served"]
-        wait_until(lambda: site.listed(name)["next_at"])
+        wait_until(lambda: site.listed(name)["next_order_at"])
         site.renew(name)
         for each in site.ports:
             wait_until(partial(site.shown, each, name), what=partial(site.listed, name))
@@ -403,7 +403,7 @@ def test_status_and_metrics_count_certificates(site: Site) -> None:
     shown = site.listed("nowhere.example.com")
     assert (shown["state"], shown["failures"]) == ("missing", 0)
     assert shown["hint"].startswith("let port 80 of this address reach a gateway")
-    assert shown["next_at"] > shown["since"]
+    assert shown["next_order_at"] > shown["since"]
     status = json.loads(site.gateways[0].internal("/api/v3/status")[1])["certificates"]
     assert "nowhere.example.com" in status["missing"]
     assert 0 < status["seconds_left"] < 91 * 86_400

@@ -92,7 +92,7 @@ def _await_hosts(gateway: Gateway) -> None:
 
     def places() -> Counter[str]:
         hosts = gateway.hosts().values()
-        return Counter(tunnel["place"] for host in hosts for tunnel in host["tunnels"])
+        return Counter(tunnel["replica"] for host in hosts for tunnel in host["tunnels"])
 
     wait_until(lambda: places().total() == 2 * HOSTS * WORKERS, what=lambda: places())
 

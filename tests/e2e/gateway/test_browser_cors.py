@@ -36,7 +36,7 @@ def api(connection: Connection, request: Request) -> None:
     connection.reply(json.dumps(seen).encode(), "200 OK", *fields)
 
 
-def own_cors(connection: Connection, request: Request) -> None:
+def cors_passthrough(connection: Connection, request: Request) -> None:
     """Answer as an app that lets everybody read."""
     connection.read_body(request)
     connection.reply(b'"open"', "200 OK", "Access-Control-Allow-Origin: *")
@@ -55,7 +55,7 @@ def shared(cluster: Cluster, log: Path) -> Iterator[PolicyGateway]:
     origin = f"http://{PAGE}.{BROWSER_DOMAIN}:{made.port}"
     policies: dict[str, dict[str, Any]] = {
         API: {"origins": [origin]},
-        OWN: {"own_cors": True},
+        OWN: {"cors_passthrough": True},
         LIMITED: {"origins": [origin], "limit": LIMIT},
     }
     made.policies.write_text(json.dumps({"apps": policies, "hostnames": {}}))
@@ -194,7 +194,7 @@ async def test_error_behind_a_preflight_with_no_host(
 
 async def test_own_cors(shared: PolicyGateway, page: Page, make_host: MakeHost) -> None:
     """3.9: an app that does its own CORS decides by itself who reads it."""
-    make_host(each(own_cors), OWN)
+    make_host(each(cors_passthrough), OWN)
     answer = await fetched(page, url(shared, OWN))
     assert (answer["status"], answer["body"]) == (200, '"open"')
     assert await fetched(page, url(shared, OWN), credentials="include") == {"error": "TypeError"}

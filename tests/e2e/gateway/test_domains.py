@@ -190,7 +190,7 @@ def test_what_can_be_no_domain(cluster: Cluster) -> None:
     """7.3: refused with the reason in one word."""
     for name, fault in (("github.io", "public_suffix"), ("x.smart-app.test", "own_name")):
         refused = call(cluster, path_of("shop", name), "PUT", {}, 400)["error"]
-        assert (refused["reason"], refused["fault"]) == ("bad_domain", fault)
+        assert (refused["reason"], refused["cause"]) == ("bad_domain", fault)
     call(cluster, path_of("nobody", "x.example.com"), "PUT", {}, 404)
 
 

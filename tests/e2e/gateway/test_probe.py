@@ -56,7 +56,7 @@ def probe(gateway: Gateway, place: str) -> dict[str, str]:
     where = ("--address", "127.0.0.1", "--endpoint", f"127.0.0.1:{gateway.internal_port}")
     code, out, errors = run("probe", place, "--json", *where)
     assert out, errors
-    found = {one["finding"]: one["seen"] for one in json.loads(out)["findings"]}
+    found = {one["finding"]: one["observed"] for one in json.loads(out)["findings"]}
     assert code == bool(found)
     return found
 
@@ -125,7 +125,7 @@ def test_new_hostnames_are_probed_by_themselves(ours: Gateway) -> None:
 
     def states() -> dict[str, str]:
         found = call(ours, "GET", "probes")["probes"]
-        return {one["hostname"]: one["state"] for one in found if one["seen"]}
+        return {one["hostname"]: one["state"] for one in found if one["observed"]}
 
     wait_until(lambda: states() == {BARE: "unverified", COVERED: "verified"}, what=states)
     assert "no_certificate" in run("probe", "--endpoint", f"127.0.0.1:{ours.internal_port}")[1]

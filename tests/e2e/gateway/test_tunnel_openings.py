@@ -14,6 +14,7 @@ from typing import Any
 import pytest
 
 from smartgw_hosts.protocol.identity import Identity, encode64
+from tests.support.cases.former_names import translate_handshake
 from tests.support.gateway import Cluster, Gateway, toml, wait_until
 from tests.support.paths import DATA_DIR
 
@@ -29,7 +30,7 @@ def gateway() -> Iterator[Gateway]:
     facts = json.loads((CASES / "gateway.json").read_text())
     cluster = Cluster(facts["cluster"], enrolled=0)
     try:
-        for one in facts["enrollments"]:
+        for one in facts["enrolments"]:
             entry = {name: one[name] for name in ("key", "cluster", "apps")} | {"id": one["host"]}
             lines = [f"{name} = {toml(value)}" for name, value in entry.items()]
             if one["expires"] is not None:
@@ -99,7 +100,7 @@ def test_a_gateway_answers_as_the_judge_does(gateway: Gateway) -> None:
     before = json.loads((CASES / "gateway.json").read_text())["nonce"]
     wrong = {}
     for line in (CASES / "openings.jsonl").read_text().splitlines():
-        case = json.loads(line)
+        case = translate_handshake(json.loads(line))
         if case["seed"] and not case["with"] and case["id"] not in WITHOUT_TOKENS:
             got = answer(gateway, case, before)
             if got != case["answer"]:

@@ -111,7 +111,7 @@ def test_bcrypt_and_the_user_placeholder(plugged: Plugged) -> None:
 def test_name_patterns(plugged: Plugged) -> None:
     reply = b"HTTP/1.1 200 OK\r\nContent-Length: 0\r\nX-User-Id: anna\r\nX-Other: 1\r\n\r\n"
     with closing(Upstream(answering(reply))) as service:
-        login = {"url": f"http://127.0.0.1:{service.port}/", "fields": ["X-User-*"]}
+        login = {"url": f"http://127.0.0.1:{service.port}/", "copy_headers": ["X-User-*"]}
         remove = {"request": {"remove": ["X-Debug-*", "Ho*"]}, "response": {"remove": ["Cont*"]}}
         host = plugged.app([{"forward_auth": login}, {"headers": remove}])
         answer = get(plugged, host, "/", "X_User_Role: admin", "x-debug-a: 1", "X-Debugger: 1")

@@ -97,7 +97,7 @@ def test_answers_of_plugins(plugged: Plugged) -> None:
         {
             "name": "far",
             "match": [{"path": "/far"}],
-            "plugins": [{"addresses": {"allow": ["::1"]}}],
+            "plugins": [{"ip_filter": {"allow": ["::1"]}}],
         },
     ]
     host = plugged.app({"routes": routes})
@@ -140,7 +140,7 @@ def test_where_clients_are_sent(plugged: Plugged) -> None:
 
 def test_a_large_body_is_refused(plugged: Plugged) -> None:
     """15.13: by its length before it comes, or as soon as it is too large."""
-    host = plugged.app([{"body": {"most": 1_000}}])
+    host = plugged.app([{"body_limit": {"max_bytes": 1_000}}])
     assert json.loads(ask(plugged, host, method="PUT", body=b"x" * 1_000).body)["body"] == 1_000
     answer = ask(plugged, host, method="PUT", body=b"x" * 1_001)
     assert (answer.status, plugged.reason(answer.body)) == (413, "body_too_large")
@@ -182,7 +182,7 @@ def test_a_password(plugged: Plugged) -> None:
 
 def test_a_limit(plugged: Plugged) -> None:
     """15.13: so many requests of a caller; routes with the same entry share them."""
-    limit = {"limit": {"requests": 3, "window": 3_600}}
+    limit = {"rate_limit": {"requests": 3, "window": 3_600}}
     routes = [
         {"name": name, "match": [{"path": f"/{name}"}], "plugins": [limit]} for name in ("a", "b")
     ]
@@ -204,7 +204,7 @@ def test_limits_with_many_windows(plugged: Plugged) -> None:
         {
             "name": f"r{number}",
             "match": [{"path": f"/{number}"}],
-            "plugins": [{"limit": {"requests": 1, "window": 3_000 + number}}],
+            "plugins": [{"rate_limit": {"requests": 1, "window": 3_000 + number}}],
         }
         for number in range(70)
     ]
@@ -218,7 +218,7 @@ def test_a_limit_of_the_whole_cluster(tmp_path: Path) -> None:
     with Valkey() as valkey:
         store = {"servers": [f"valkey://127.0.0.1:{valkey.port}"], "budget": 1}
         with Plugged(tmp_path, {"store": store, "processes": {"workers": 2}}) as two:
-            host = two.app([{"limit": {"requests": 5, "window": 3_600}}])
+            host = two.app([{"rate_limit": {"requests": 5, "window": 3_600}}])
             wait_until(lambda: two.gateway.ask(host.hostname, "/", "OPTIONS").status == 200)
             statuses = [two.gateway.ask(host.hostname).status for _ in range(20)]
             passed = len(host.upstream.requests)
@@ -249,7 +249,7 @@ def service() -> Iterator[Upstream]:
 
 def test_a_login_service_decides(plugged: Plugged, service: Upstream) -> None:
     """15.13: 2xx passes with the named fields, any other answer goes to the client."""
-    auth = {"url": f"http://127.0.0.1:{service.port}/verify?a=b", "fields": ["Remote-User"]}
+    auth = {"url": f"http://127.0.0.1:{service.port}/verify?a=b", "copy_headers": ["Remote-User"]}
     host = plugged.app([{"forward_auth": auth}])
     answer = ask(plugged, host, "/page?x=1")
     back = f"https://login.test/?rd=http://{host.hostname}/page?x=1"
@@ -319,7 +319,7 @@ def test_what_a_login_service_must_not_answer(plugged: Plugged, answer: str) -> 
     told = f"HTTP/1.1 {answer}\r\nContent-Length: 0\r\n\r\n".encode()
     service = Upstream(each(lambda connection, _: connection.send(told)))
     url = f"http://127.0.0.1:{service.port}"
-    host = plugged.app([{"forward_auth": {"url": url, "fields": ["Remote-User"]}}])
+    host = plugged.app([{"forward_auth": {"url": url, "copy_headers": ["Remote-User"]}}])
     refused = ask(plugged, host)
     service.close()
     assert (refused.status, plugged.reason(refused.body)) == (503, "auth_unavailable")
@@ -346,7 +346,7 @@ def test_a_login_service_may_send_headers_as_large_as_an_app(plugged: Plugged) -
     service = Upstream(each(grant))
     answers = []
     for size in (16_000, 17_000):
-        auth = {"url": f"http://127.0.0.1:{service.port}/{size}", "fields": ["X-Token"]}
+        auth = {"url": f"http://127.0.0.1:{service.port}/{size}", "copy_headers": ["X-Token"]}
         answers.append(ask(plugged, plugged.app([{"forward_auth": auth}])))
     service.close()
     assert got(answers[0])["x-token"] == ["t" * 16_000]

@@ -183,7 +183,7 @@ class Waiting:
 def test_a_refused_request_does_not_go_on(plugged: Plugged) -> None:
     """15.14: while a plugin has the error, another one lets the request pass: it stays refused."""
     first, last = Waiting(plugged, "first", "before_request"), Waiting(plugged, "last", "error")
-    host = plugged.app([{"body": {"most": 9}}, python("last"), python("first")])
+    host = plugged.app([{"body_limit": {"max_bytes": 9}}, python("last"), python("first")])
     with plugged.gateway.downstream() as client:
         head = f"PUT / HTTP/1.1\r\nHost: {host.hostname}\r\nTransfer-Encoding: chunked\r\n\r\n"
         client.send(head.encode(), b"5\r\nhello\r\n")

@@ -233,7 +233,7 @@ def test_immich(site: Site) -> None:
     assert site.websocket("/api/socket.io/?transport=websocket") == 101
     assert site.upload("/api/assets", 50_000 * MIB) == 100
     assert site.upload("/api/assets", 50_000 * MIB + 1) == 413
-    assert site.record()["deadlines"] == {"head": 600, "gap": 600}
+    assert site.record()["timeouts"] == {"response_headers": 600, "idle": 600}
 
 
 def test_authentik(site: Site) -> None:

@@ -259,7 +259,7 @@ def test_a_stall_ends_but_not_a_slow_stream(metered: Metered) -> None:
 
         stream(connection, events())
 
-    host = metered.app(each(slow), budget=BUDGET, deadlines={"gap": 1})
+    host = metered.app(each(slow), budget=BUDGET, timeouts={"idle": 1})
     call = {**HI, "stream": True}
     assert metered.call(host, call).body.count(b"data:") == 6
     with metered.gateway.downstream() as client:
@@ -331,7 +331,7 @@ def test_numbers_out_of_range_are_the_clients_fault(metered: Metered) -> None:
 def test_a_plugin_limits_a_held_body_of_unknown_length(metered: Metered) -> None:
     """14.12, 15.13: below its limit, a large body in chunks passes byte for byte."""
     host = metered.app()
-    rules = {"plugins": [{"body": {"most": 200_000}}]}
+    rules = {"plugins": [{"body_limit": {"max_bytes": 200_000}}]}
     assert metered.gateway.internal(f"/api/v3/apps/{host.app}/rules", "PUT", rules)[0] < 300
     head = f"POST {CHAT} HTTP/1.1\r\nHost: {host.hostname}\r\nTransfer-Encoding: chunked\r\n\r\n"
     for size, status in ((200_000, 413), (100_000, 200)):

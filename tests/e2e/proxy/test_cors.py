@@ -20,8 +20,8 @@ LISTED, OWN, OWN_LISTED, LIMITED = "cors-listed", "cors-own", "cors-own-listed",
 OTHERS_LISTED = "cors-others-listed"
 POLICIES: dict[str, dict[str, Any]] = {
     LISTED: {"origins": [PAGE, "http://localhost:5173"]},
-    OWN: {"own_cors": True},
-    OWN_LISTED: {"own_cors": True, "origins": [PAGE]},
+    OWN: {"cors_passthrough": True},
+    OWN_LISTED: {"cors_passthrough": True, "origins": [PAGE]},
     OTHERS_LISTED: {"origins": ["https://third.example"]},
     LIMITED: {"origins": [PAGE], "limit": 2},
 }

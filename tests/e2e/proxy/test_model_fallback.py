@@ -516,7 +516,7 @@ def test_fallbacks_and_cooldowns_are_counted(models: Models) -> None:
 
 
 def test_a_timeout_causes_no_fallback(models: Models) -> None:
-    hostname = models.catalog("a", "b", deadlines={"head": 1})
+    hostname = models.catalog("a", "b", timeouts={"response_headers": 1})
     models.failing["a"] = Connection.ended
     answer, hosts = models.call(hostname)
     assert answer.status == 504

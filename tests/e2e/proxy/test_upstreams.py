@@ -312,8 +312,8 @@ def test_a_server_that_does_not_prove_its_name_gets_nothing(
     assert len(server.upstream.requests) == (fault == "none")
     told = explained(two.gateways["c1"], hostname)["attempts"][0]["hosts"][0]
     assert (told["host_id"], told["address"]) == (server.url, server.url)
-    assert FAULTS[fault] in told["fault"]
-    assert bool(told["fault"]) == (fault != "none")
+    assert FAULTS[fault] in told["error"]
+    assert bool(told["error"]) == (fault != "none")
 
 
 def test_addresses_of_others_are_never_dialed(two: Ruled) -> None:
@@ -323,7 +323,7 @@ def test_addresses_of_others_are_never_dialed(two: Ruled) -> None:
         hostname = two.sent_to({"urls": [url]})
         # Explained before any request, as by a worker that has not tried the URL.
         host = explained(two.gateways["c2"], hostname)["attempts"][0]["hosts"][0]
-        assert host["fault"].startswith("address_refused: "), url
+        assert host["error"].startswith("address_refused: "), url
         answer = two.gateways["c2"].ask(hostname)
         assert (answer.status, b"upstream_unverified" in answer.body) == (502, True), url
 

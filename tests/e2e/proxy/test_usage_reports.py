@@ -110,7 +110,7 @@ def test_a_tenant_sees_only_its_own_usage(site: Site) -> None:
     for query in ("app=acme", "tenant=acme", f"caller={site.key_id}"):
         report = site.usage(query, tenants=["beta"]).body
         assert (report["usage"], report["total"]["calls"]) == ([], 0)
-    assert site.usage(tenants=["acme"], may=["write"]).status == 403
+    assert site.usage(tenants=["acme"], permissions=["write"]).status == 403
 
 
 def test_the_next_owner_of_an_app_does_not_get_its_usage(site: Site) -> None:

@@ -101,7 +101,7 @@ def test_requests_that_go_wrong_roll_it_back(pair: Pair, app: str) -> None:
     begun = rollout.reach("paused", "start")
     wait_until(lambda: "404" not in marks(pair[1], app).values())
     ended = rollout.reach("rolled_back")
-    assert "went wrong under the new rules" in ended["why"]
+    assert "went wrong under the new rules" in ended["reason"]
     assert ended["generation"] > begun["generation"]
     assert {rollout.act(act) for act in ("start", "promote", "retry")} == {"over"}
     assert served(pair, app) == [{"old"}, {"old"}]
@@ -112,7 +112,7 @@ def test_a_refusal_stops_it_until_it_is_mended(pair: Pair, app: str, plugins: Pa
     """16.13, 16.14: the gateway keeps the old rules, and says why."""
     rules = {"plugins": [{"python": {"file": "late.py"}}]}
     rollout = Rolling(pair[0], only(pair[1], on_failure="stop"), rules={app: rules})
-    assert "missing_plugin: no file late.py" in rollout.reach("stopped", "start")["why"]
+    assert "missing_plugin: no file late.py" in rollout.reach("stopped", "start")["reason"]
     assert served(pair, app) == [{"old"}, {"old"}]
     wait_until(lambda: "rollout_stuck" in pair[0].problems())
     (plugins / "late.py").write_text("def before_request(request):\n    return None\n")
@@ -271,7 +271,7 @@ def test_an_untried_wave_is_not_promoted(pair: Pair, app: str, tmp_path: Path) -
     file.write_text(json.dumps({"rules": {app: NOWHERE}}))
     endpoint = ("--endpoint", f"127.0.0.1:{pair[0].internal_port}")
     rollout = Rolling(pair[0], {"strategy": "canary", "promote_after": 0}, rules={app: NOWHERE})
-    why = rollout.reach("paused", "start")["why"]
+    why = rollout.reach("paused", "start")["reason"]
     assert why.startswith("0 of the 200 requests")
     assert why.endswith(f"smartgw rollouts promote {rollout.id}")
     wait_until(lambda: all(why in str(call(gateway, "GET", "problems")) for gateway in pair))

@@ -36,7 +36,7 @@ def test_others_approve_and_strangers_see_nothing(platform: Platform) -> None:
     """16.15, 16.16, 16.17: each act needs its right; the audit log has who has approved."""
 
     def acme(name: str, *may: str) -> str:
-        return issuing.token(sub=name, tenants=["acme"], may=may)
+        return issuing.token(sub=name, tenants=["acme"], permissions=may)
 
     change = {"apps": {"new": {}}, "rollout": {"strategy": "immediate", "approvals": 1}}
     author, reviewer = acme("ann", "write", "rollout"), acme("bob", "approve")
@@ -73,7 +73,7 @@ def test_no_rollout_opens_an_app(platform: Platform) -> None:
     rollout.reach("paused", "start")
     platform.done("PUT", "apps/blog?wait=30", {**STICKY, "state": "suspended"})
     assert served([gateway], "blog") == [{"503"}]
-    assert "suspended or closed" in rollout.reach("rolled_back")["why"]
+    assert "suspended or closed" in rollout.reach("rolled_back")["reason"]
     swap: dict[str, Any] = {"rules": {"blog": marked("guarded")}, "rollout": "canary"}
     swap["apps"] = {"blog": {"state": "active"}}
     assert platform.call("POST", "changes", swap).outcome == (409, "would_expose_app")
@@ -151,7 +151,7 @@ def test_it_completes_without_a_removed_gateway() -> None:
     with platform_of() as own:
         other = own.cluster.gateway(own.settings)
         acquainted([own.gateway, other])
-        strategy = {"strategy": "immediate", "max_failures": 1, "answer_within": 5}
+        strategy = {"strategy": "immediate", "max_failures": 1, "ack_timeout": 5}
         rollout = Rolling(own.gateway, strategy, apps={"late": {}})
         other.kill()
         rollout.act("start")

@@ -126,7 +126,7 @@ def test_guarded_headers_do_not_pass_as_trailers(
         "request": {"remove": ["X-Admin"], "set": {"X-Plan": "free"}},
         "response": {"remove": ["X-Debug"]},
     }
-    login = {"url": f"{server.address}/login", "fields": ["X-User"]}
+    login = {"url": f"{server.address}/login", "copy_headers": ["X-User"]}
     hostname = new_app(platform, server, {"forward_auth": login}, {"headers": changes})
     head = f"POST / HTTP/1.1\r\nHost: {hostname}\r\nTE: trailers\r\nTransfer-Encoding: chunked\r\n"
     start = head.encode() + b"\r\n1\r\na\r\n"

@@ -74,7 +74,9 @@ def with_headers(values: list[str]) -> dict[str, Any]:
 
 
 def with_limits(entries: int, windows: int) -> dict[str, Any]:
-    limits = [{"limit": {"requests": 1_000 + n, "window": 1 + n % windows}} for n in range(entries)]
+    limits = [
+        {"rate_limit": {"requests": 1_000 + n, "window": 1 + n % windows}} for n in range(entries)
+    ]
     routes = [
         {"name": f"r{n}", "match": [{"path": f"/{n}"}], "plugins": limits[n * 50 : n * 50 + 50]}
         for n in range((entries + 49) // 50)
@@ -130,7 +132,7 @@ class NoisyTenant:
         self.fill("secrets", lambda n: self.call("PUT", f"secrets/s{n}", secret))
         self.fill("domains", lambda n: self.call("PUT", claim.format(n), {}))
         remote = {"tenants": ["noisy"]}
-        self.fill("remote_gateways", lambda n: self.call("PUT", f"gateways/g{n}", remote))
+        self.fill("remote_gateways", lambda n: self.call("PUT", f"remote-gateways/g{n}", remote))
         self.fill("checked_urls", checked, start=100)
         self.fill("limit_windows", lambda n: self.rules("n2", with_limits(n, n)), start=8)
         self.fill("limit_entries", lambda n: self.rules("n2", with_limits(n, 8)), start=1_000)
@@ -200,7 +202,7 @@ def test_a_noisy_tenant_does_not_affect_another_and_can_be_suspended() -> None:
         gateway = platform.gateway
         platform.done("PUT", "tenants/noisy", RECORD | {"quotas": LOWERED})
         platform.done("PUT", "tenants/quiet", RECORD)
-        limit = {"limit": {"requests": 100_000, "window": 1}}
+        limit = {"rate_limit": {"requests": 100_000, "window": 1}}
         rules = {
             "routes": [{"name": "all", "to": "u", "plugins": [limit]}],
             "upstreams": {"u": {"urls": [upstream.address], "check": "/"}},

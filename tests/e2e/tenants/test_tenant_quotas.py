@@ -100,7 +100,7 @@ def test_concurrent_writes_do_not_exceed_a_quota(platform: Platform) -> None:
 
 
 def test_names_are_authorized_before_records_are_parsed(platform: Platform) -> None:
-    bearer = token(tenants=["reader"], may=["read"])
+    bearer = token(tenants=["reader"], permissions=["read"])
     huge = {"dry_run": True, "note": "x" * (1 << 20)}
     answer = platform.call("POST", "changes", huge, bearer)
     assert (answer.status, answer.body["error"]["quota"]) == (413, "write_bytes")

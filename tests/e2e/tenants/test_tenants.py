@@ -38,7 +38,7 @@ def things_of(platform: Platform, name: str) -> dict[str, Any]:
     generation = platform.done("POST", "changes", change)["generation"]
     platform.done("PUT", f"apps/{name}/domains/shop.example.com", {})
     platform.done("PUT", f"secrets/{name}?tenant={name}", {"value": "v"})
-    platform.done("PUT", f"gateways/{name}", {"tenants": [name]})
+    platform.done("PUT", f"remote-gateways/{name}", {"tenants": [name]})
     key = platform.done("POST", "keys", {"apps": ["*"], "tenant": name})
     held = {"apps": {f"{name}-2": {"tenant": name}}, "rollout": "canary"}
     rollout = platform.done("POST", "changes", held)["rollout"]
@@ -71,7 +71,7 @@ class Described:
         body = {
             "put_app": {"tenant": tenant},
             "put_secret": {"value": "other"},
-            "put_gateway": {"tenants": [tenant]},
+            "put_remote_gateway": {"tenants": [tenant]},
             "apply_change": {"rules": {things["app_id"]: {"literal_paths": True}}},
             "roll_back": {"generation": things["generation"]},
             **{name: {"apps": ["*"], "tenant": tenant} for name in ("create_key", "put_key")},
@@ -100,11 +100,16 @@ def test_each_operation_with_each_kind_of_token(platform: Platform) -> None:
 
     for one in operations:
         others = [right for right in Right if right != one.right]
-        for outsider in ("none", token("session"), token(tenants="mine"), token(may="read")):
+        for outsider in (
+            "none",
+            token("session"),
+            token(tenants="mine"),
+            token(permissions="read"),
+        ):
             assert one.call(platform, own, outsider).status == 401, one.name
-        for lacking in (token(may=others), token(may=others, tenants=["mine"])):
+        for lacking in (token(permissions=others), token(permissions=others, tenants=["mine"])):
             assert one.call(platform, own, lacking).outcome == (403, "not_allowed"), one.name
-        for bearer in (mine, token(tenants=[]), token(tenants=["mine"], may=[one.right])):
+        for bearer in (mine, token(tenants=[]), token(tenants=["mine"], permissions=[one.right])):
             told = one.call(platform, theirs, bearer)
             if one.about == "platform":
                 assert told.outcome == (403, "not_allowed"), one.name
@@ -118,7 +123,7 @@ def test_each_operation_with_each_kind_of_token(platform: Platform) -> None:
     # Deletions last, and that of the app after what belongs to it.
     for one in sorted(operations, key=lambda one: (one.method == "DELETE", -len(one.path))):
         if one.about != "platform" and one.name != "check_domain":
-            told = one.call(platform, own, token(tenants=["mine"], may=[one.right]))
+            told = one.call(platform, own, token(tenants=["mine"], permissions=[one.right]))
             assert told.status in (200, 201, 204, 409), (one.name, told.body)
 
 
@@ -140,9 +145,9 @@ def test_a_tenant_takes_nothing_of_another(platform: Platform) -> None:
     assert platform.call("POST", "changes", {"plugins": []}, ACME).outcome == (403, "not_allowed")
     taken = platform.call("PUT", "apps/shop", {"hostnames": ["bank.example"]}, ACME)
     assert (taken.status, taken.body["error"].get("holder")) == (409, None)
-    assert platform.call("POST", "/page/code", token=ACME).status == 403
-    code = platform.done("POST", "/page/write", token=token(may=["read"]))["code"]
-    page = platform.done("POST", "/page/token", token=code)["token"]
+    assert platform.call("POST", "/dashboard/code", token=ACME).status == 403
+    code = platform.done("POST", "/dashboard/write", token=token(permissions=["read"]))["code"]
+    page = platform.done("POST", "/dashboard/token", token=code)["token"]
     assert platform.call("DELETE", "apps/bank", token=page).outcome == (403, "not_allowed")
 
 
@@ -287,7 +292,7 @@ def test_the_record_of_a_tenant_bounds_it(platform: Platform) -> None:
         smartgw(platform, "tenants set small --apps 2 --routes 1 --hostnames 0 --plugins headers")
         == 0
     )
-    small, body = {"tenant": "small"}, [{"body": {"most": 1}}]
+    small, body = {"tenant": "small"}, [{"body_limit": {"max_bytes": 1}}]
     platform.done("PUT", "apps/s1", small)
     platform.done("POST", "changes", {"apps": {"big": {}}, "rules": {"big": {"plugins": body}}})
     for method, path, wanted in (
@@ -322,7 +327,10 @@ def test_refused_rules_leave_no_parts(platform: Platform) -> None:
 
 def test_a_tenant_registers_few_gateways(platform: Platform) -> None:
     """16.9: each costs the platform."""
-    made = (platform.call("PUT", f"gateways/b{n}", {"tenants": ["beta"]}, BETA) for n in range(11))
+    made = (
+        platform.call("PUT", f"remote-gateways/b{n}", {"tenants": ["beta"]}, BETA)
+        for n in range(11)
+    )
     assert [told.status for told in made] == [201] * 10 + [403]
 
 
@@ -332,7 +340,9 @@ def test_a_dry_run_is_a_read(platform: Platform, tenants: list[str] | None) -> N
     change = {"apps": {"dry": {}}, "dry_run": True}
     for right, status in (("read", 200), ("write", 403)):
         assert (
-            platform.call("POST", "changes", change, token(may=[right], tenants=tenants)).status
+            platform.call(
+                "POST", "changes", change, token(permissions=[right], tenants=tenants)
+            ).status
             == status
         )
 

@@ -142,7 +142,7 @@ async def test_an_app_is_registered_changed_and_forgotten(run: Run) -> None:
         "60",
         "--labels",
         "tier=gold",
-        "--own-cors",
+        "--cors-passthrough",
         "no",
     )
     assert (code, out) == (0, "shop is registered and active, served as shop.smart-app.test\n")
@@ -163,7 +163,7 @@ async def test_an_app_is_registered_changed_and_forgotten(run: Run) -> None:
     await run("apps", "set", "shop", "--timeout", "300", "--idle-timeout", "20")
     await run("apps", "set", "shop", "--idle-timeout", "default")
     code, out, _ = await run("apps", "show", "shop")
-    assert "deadlines  head=300\n" in out
+    assert "timeouts  response_headers=300\n" in out
     for words, shown in (
         ("cookie", "cookie"),
         ("cookie:sid", "cookie=sid"),
@@ -419,11 +419,11 @@ async def test_what_would_serve_it_is_shown(run: Run, gateway: Gateway) -> None:
         "steps": [{"step": "plan", "result": "west serves the app"}],
         "attempts": [
             {
-                **{"place": "owner", "cluster": "west", "set_aside": True},
+                **{"role": "owner", "cluster": "west", "circuit_open": True},
                 **{"hosts": [], "hosts_total": None},
             },
             {
-                **{"place": "local", "cluster": "east", "set_aside": False},
+                **{"role": "local", "cluster": "east", "circuit_open": False},
                 **{"hosts": [host], "hosts_total": 3},
             },
         ],

@@ -145,7 +145,7 @@ async def test_a_full_window_table_refuses_no_caller_of_another_tenant(
 ) -> None:
     monkeypatch.setattr(limit, "_MAX_WINDOWS", 1_000)
     monkeypatch.setattr(table, "SHARED", 4)
-    rules = plugin(limit={"requests": 1, "window": 300}) if by_plugin else None
+    rules = plugin(rate_limit={"requests": 1, "window": 300}) if by_plugin else None
     async with running(rates={"callers": 1_000, "requests": 600 if by_plugin else 1}) as gateway:
         gateway.put_app("filler", "noisy", rules)
         gateway.put_app("shop", "quiet", rules)
@@ -165,7 +165,7 @@ async def test_overflow_windows_refuse_only_if_redis_cannot_decide(
         async with asking(at(server)) as asker, running() as gateway:
             asker.shared._tenant_keys = tenant_keys
             gateway.proxy.limits.store = asker.shared
-            gateway.put_app("shop", "acme", plugin(limit={"requests": 1, "window": 300}))
+            gateway.put_app("shop", "acme", plugin(rate_limit={"requests": 1, "window": 300}))
             gateway.put_app("blog", "beta")
             outcomes = [
                 await outcome(gateway, start(gateway, "shop", client=address(number % 20)))

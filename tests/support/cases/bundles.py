@@ -13,6 +13,7 @@ from typing import Any
 
 from tests.support.api import issuer as issuing
 from tests.support.cases.domains import Outcome, lines, run
+from tests.support.cases.former_names import translate_fields
 from tests.support.gateway import Cluster
 from tests.support.tenant_gateways import FileSource, Platform, gateway_apart, platform_of
 
@@ -57,7 +58,11 @@ def rights_at(platform: Platform, folder: Path) -> Iterator[Outcome]:
     """Make a thing for each case, and act on it."""
     for number, case in enumerate(lines(folder / "rights.jsonl")):
         claims, tenant, name = case["token"], case["tenant"], f"case-{number}"
-        token = "none" if claims is None else issuing.token(**{"sub": "another", **claims})
+        token = (
+            "none"
+            if claims is None
+            else issuing.token(**{"sub": "another", **translate_fields(claims)})
+        )
         match case["act"]:
             case "read" | "write":
                 path, body = (f"apps/{name}", {"tenant": tenant}) if tenant else ("plugins", {})
@@ -65,12 +70,15 @@ def rights_at(platform: Platform, folder: Path) -> Iterator[Outcome]:
                 method, sent = ("GET", None) if case["act"] == "read" else ("PUT", body)
                 told = platform.call(method, path, sent, token)
             case "gateways" if tenant:
-                platform.done("PUT", f"gateways/{name}", {"tenants": [tenant]})
-                told = platform.call("POST", f"gateways/{name}/rotate", token=token)
+                platform.done("PUT", f"remote-gateways/{name}", {"tenants": [tenant]})
+                told = platform.call("POST", f"remote-gateways/{name}/rotate", token=token)
             case "gateways":
                 told = platform.call("GET", "bundle", token=token)
             case act:
-                apps, plugins = {name: {"tenant": tenant}}, [{"body": {"most": number + 1}}]
+                apps, plugins = (
+                    {name: {"tenant": tenant}},
+                    [{"body_limit": {"max_bytes": number + 1}}],
+                )
                 change = {"apps": apps} if tenant else {"plugins": plugins}
                 made = platform.done("POST", "changes", {**change, "rollout": "canary"})
                 path = f"rollouts/{made['rollout']['id']}"

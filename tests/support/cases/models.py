@@ -76,7 +76,7 @@ class Client:
 
 
 class Catalogs:
-    """The data path of a gateway with the apps of `catalogs.json`."""
+    """The data path of a gateway with the apps of `catalogues.json`."""
 
     def __init__(self, described: Mapping[str, Any]) -> None:
         loop = asyncio.get_running_loop()
@@ -91,7 +91,7 @@ class Catalogs:
         table = RoutingTable(settings.base_domains, ())
         updates = [
             *(self._app(app, found["state"], {}) for app, found in described["apps"].items()),
-            *(self._catalog(app, found) for app, found in described["catalogs"].items()),
+            *(self._catalog(app, found) for app, found in described["catalogues"].items()),
         ]
         table.register(updates, ())
         table.publish()

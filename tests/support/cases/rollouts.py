@@ -14,6 +14,7 @@ from smartgw.features.rollouts.machine import ACTS, ActRefused, RolloutMachine, 
 from smartgw.features.rollouts.records import WaveAnswer
 from smartgw.features.rollouts.strategy import Strategy
 from tests.support.cases.domains import Outcome, lines, run
+from tests.support.cases.former_names import translate_fields
 from tests.support.cases.reasons import with_current_reason
 
 ANSWERS = {"ack": WaveAnswer.ACKED, "nack": WaveAnswer.REFUSED, "silent": WaveAnswer.SILENT}
@@ -41,7 +42,7 @@ def happen(machine: RolloutMachine, step: Mapping[str, Any], author: str) -> str
 
 def rollouts(folder: Path) -> Iterator[Outcome]:
     """16.10 to 16.15: the state after each event, and who has the new rules."""
-    for case in lines(folder / "rollouts.jsonl"):
+    for case in map(translate_fields, lines(folder / "rollouts.jsonl")):
         strategy = Strategy(**{name: case[name] for name in Strategy.model_fields if name in case})
         progress = planned(case["rollout"], strategy, case["gateways"], case["generation"], 0)
         for number, step in enumerate(case["steps"], 1):

@@ -19,6 +19,7 @@ from urllib.parse import urlsplit
 
 from smartgw_certs.local import new_authority
 from tests.support.cases.domains import Outcome, lines, run
+from tests.support.cases.former_names import translate_rules, translate_write
 from tests.support.cases.reasons import with_current_reason
 from tests.support.gateway import Cluster, Config, Gateway, wait_until
 from tests.support.raw_http import Answer
@@ -157,7 +158,7 @@ def requests(gateway: RouteGateway, folder: Path) -> Iterator[Outcome]:
         if case["table"] != table:
             table = case["table"]
             rules = {name: value for name, value in tables[table].items() if name != "app_id"}
-            status, body = gateway.write(rules)
+            status, body = gateway.write(translate_rules(rules))
             assert status in (200, 201), f"{table}: {body}"
         answers.append((case, *gateway.ask(case)))
     log = gateway.logged([request_id for _, request_id, _ in answers])
@@ -182,7 +183,7 @@ def outcome(gateway: RouteGateway, answer: Answer, line: Mapping[str, Any]) -> d
 
 def writes(gateway: RouteGateway, folder: Path) -> Iterator[Outcome]:
     """15.8: where rules are wrong, or which routes no request reaches."""
-    for case in lines(folder / "writes.jsonl"):
+    for case in map(translate_write, lines(folder / "writes.jsonl")):
         status, body = gateway.write(case["rules"])
         if status == 400:
             at, wanted = body["error"]["pointer"], case["at"]

@@ -32,6 +32,7 @@ from smartgw_hosts.protocol.enrollment import Enrollment
 from smartgw_hosts.protocol.identity import Identity, PublicKey
 from smartgw_hosts.tunnel.opening import OpeningRefused, opening_length, read_opening
 from tests.support.cases.domains import Outcome, Part, lines, rows, run
+from tests.support.cases.former_names import translate_handshake
 from tests.support.cases.models import Catalogs
 from tests.support.cases.reasons import OUTCOMES, REASONS, with_current_reason
 
@@ -51,7 +52,7 @@ def openings(folder: Path) -> Iterator[Outcome]:
     if not (folder / "openings.jsonl").exists():
         return
     gateway = json.loads((folder / "gateway.json").read_text())
-    for case in lines(folder / "openings.jsonl"):
+    for case in map(translate_handshake, lines(folder / "openings.jsonl")):
         request = base64.b64decode(case["request"])
         yield (
             f"{case['id']}: {case['why']}",
@@ -75,7 +76,7 @@ def opened(gateway: Mapping[str, Any], request: bytes) -> dict[str, Any]:
     except OpeningRefused as refused:
         return {"status": refused.status, "reason": refused.fault.value}
     answer: dict[str, Any] = {"status": 101, "apps": [*admission.apps]}
-    return answer | ({"enrolls": True} if admission.token else {})
+    return answer | ({"enrols": True} if admission.token else {})
 
 
 def trust_of(gateway: Mapping[str, Any]) -> TunnelTrust:
@@ -88,7 +89,7 @@ def trust_of(gateway: Mapping[str, Any]) -> TunnelTrust:
             tuple(one["apps"]),
             one["expires"],
         )
-        for one in gateway["enrollments"]
+        for one in gateway["enrolments"]
     }
     tokens = {
         one["id"]: EnrollmentToken(
@@ -206,7 +207,7 @@ def models(folder: Path) -> Iterator[Outcome]:
     """13.14, 13.16, 13.17: who gets the calls of catalogs, and what is answered to others."""
 
     async def found() -> list[Outcome]:
-        gateway = Catalogs(json.loads((folder / "catalogs.json").read_text()))
+        gateway = Catalogs(json.loads((folder / "catalogues.json").read_text()))
         return [
             (f"{case['id']}: {case['why']}", case["answer"], _answered(case, gateway.call(case)))
             for case in lines(folder / "models.jsonl")

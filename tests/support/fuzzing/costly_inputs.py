@@ -473,7 +473,7 @@ def hard_rules() -> dict[str, object]:
             {"prefix": f"/v/{'a' * (number % 25)}{{v}}{'a' * (number // 25)}"},
         ]
     routes = [{"name": f"r{n}", "match": matches[n : n + 16]} for n in range(0, len(matches), 16)]
-    guard = {"addresses": {"deny": ["192.0.2.0/24"]}}
+    guard = {"ip_filter": {"deny": ["192.0.2.0/24"]}}
     closed = {"name": "closed", "match": [{"path": "/Closed/"}], "plugins": [guard]}
     return {"routes": [*routes, closed, {"name": "all"}]}
 

@@ -33,7 +33,7 @@ def test_a_new_zone_takes_names_over_from_the_one_above() -> None:
         "records": ["mail.sub.z. 300 MX 1 www.z."],
     }
     assert shown["after"] == {"status": "NXDOMAIN", "records": []}
-    assert shown["by"] == "z."
+    assert shown["caused_by"] == "z."
     assert found.complete
 
 

@@ -39,7 +39,7 @@ def test_models_have_budgets_and_longer_deadlines() -> None:
     terms = read_terms({"protocol": "llm"})
     assert terms is not None
     assert (terms.budget, terms.max_body) == (LLM_BUDGETS, 32 << 20)
-    policy = register(app_id="chat", deadlines={"gap": 5}, terms=terms).policy
+    policy = register(app_id="chat", timeouts={"idle": 5}, terms=terms).policy
     assert (policy.head, policy.gap) == (600, 5)
 
 

@@ -56,7 +56,9 @@ def test_a_session_is_known_by_its_id() -> None:
 
 
 def test_the_store_learns_no_identity() -> None:
-    """8.5, 14.20: the keys of budgets and of the plugin `limit` have a word for each caller."""
+    """8.5, 14.20: the keys of budgets and of the plugin `rate_limit` have a word for
+    each caller.
+    """
     client = SimpleNamespace(client_address=SimpleNamespace(peer="192.0.2.1"))
     exchange = Exchange(cast("Downstream", client), no_request(), 0.0, 30.0)
     assert exchange.caller_word == "192.0.2.1"

@@ -12,7 +12,7 @@ from smartgw.routing.policy import DEFAULT_POLICY, AppPolicy
 SHOP = b"https://shop.example"
 LISTED = AppPolicy(origins=frozenset((SHOP, b"http://localhost:5173")))
 UNLISTED = AppPolicy(origins=frozenset((b"https://other.example",)))
-OPTED_OUT = AppPolicy(origins=frozenset((SHOP,)), own_cors=True)
+OPTED_OUT = AppPolicy(origins=frozenset((SHOP,)), cors_passthrough=True)
 
 REFUSED = [
     *(b"https://shop.example.", b"https://SHOP.example", b"HTTPS://shop.example"),

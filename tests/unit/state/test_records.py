@@ -21,11 +21,11 @@ SHOP = register(
     hostnames=["www.example.com", "Faß.de", "www.example.com"],
     state="suspended",
     origins=["https://Example.com:443", "http://localhost:3000"],
-    own_cors=True,
+    cors_passthrough=True,
     limit=50,
     labels={"team": "checkout", "a/b": ""},
 )
-SLOW = register(app_id="slow", deadlines={"head": 300})
+SLOW = register(app_id="slow", timeouts={"response_headers": 300})
 ENROLLMENT = Enrollment("shop-1", KEY, "eu-1", ("shop", "shop-*"), 1_900_000_000.0)
 ENROLLMENT_KEY = enrollment_key("eu-1", "shop-1")
 
@@ -74,7 +74,7 @@ def test_keys_are_safe_in_a_subject_and_sort_as_ids_do() -> None:
     assert all(key.removeprefix("apps.").isalnum() and key.isascii() for key in keys)
     by_bytes = sorted(ids, key=str.encode)
     assert sorted(keys) == [app_key(app_id) for app_id in by_bytes]
-    assert enrollment_key("eu-1", "shop-1") == "enrollments.eu-1.shop-1"
+    assert enrollment_key("eu-1", "shop-1") == "enrolments.eu-1.shop-1"
 
 
 def changed(record: App | Enrollment, **members: object) -> bytes:

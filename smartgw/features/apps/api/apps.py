@@ -32,8 +32,8 @@ from smartgw.features.apps.records import (
     RULE_PARTS,
     STICKY_DESCRIPTION,
     App,
-    AppDeadlines,
     AppStateName,
+    AppTimeouts,
     StickyName,
     app_key,
     register,
@@ -54,9 +54,9 @@ class PolicyResource(Model):
 
     state: AppStateName | Literal["unreadable"] = Field(examples=["active"])
     origins: list[str] = Field(examples=[["https://app.example"]])
-    own_cors: bool = Field(examples=[False])
+    cors_passthrough: bool = Field(examples=[False])
     limit: int | None = Field(examples=[600])
-    deadlines: AppDeadlines = Field(examples=[{"head": 300, "gap": None}])
+    timeouts: AppTimeouts = Field(examples=[{"response_headers": 300, "idle": None}])
     sticky: StickyName = Field(examples=["cookie"], description=STICKY_DESCRIPTION)
     plain_http: bool = Field(examples=[False])
 
@@ -195,7 +195,7 @@ class AppsApi(Endpoints, tag="apps"):
         bases = self._context.settings.base_domains
         below = () if label is None else (f"{label}.{base}" for base in bases)
         return {
-            **APP_CODEC.dump(app, include_defaults=True),
+            **APP_CODEC.dump(app, include_defaults=True, by_alias=False),
             **write_terms(app.terms),
             "internal": is_internal_app(desired, app.app_id),
             "served": [*below, *hostnames],

@@ -105,7 +105,8 @@ class ExplainedRoute(Model):
         description="The upstream selected for this caller, or null if none is available.",
     )
     plugins: list[str] = Field(
-        examples=[["headers", "limit"]], description="The plugins in execution order."
+        examples=[["headers", "rate_limit"]],
+        description="The plugins in execution order.",
     )
 
 
@@ -115,7 +116,7 @@ class ExplainedSticky(Model):
     host_id: str | None = Field(
         examples=["shop-1"], description="The sticky host, or null if any host may be selected."
     )
-    why: str = Field(examples=["its cookie smartgw_host names it"])
+    reason: str = Field(examples=["its cookie smartgw_host names it"])
 
 
 class ExplainedLimit(Model):
@@ -169,7 +170,7 @@ class ExplainedHost(Model):
         examples=[False],
         description="The host's recent responses were all failures, so it receives less traffic.",
     )
-    fault: str = Field(
+    error: str = Field(
         examples=[""],
         description="For an address configured in the rules, the last connection error.",
     )
@@ -178,9 +179,9 @@ class ExplainedHost(Model):
 class ExplainedAttempt(Model):
     """One delivery attempt. The next attempt is made only if this one fails."""
 
-    place: Literal["local", "owner", "peer"] = Field(examples=["local"])
+    role: Literal["local", "owner", "peer"] = Field(examples=["local"])
     cluster: str = Field(examples=["eu-1"])
-    set_aside: bool = Field(examples=[False])
+    circuit_open: bool = Field(examples=[False])
     hosts: list[ExplainedHost]
     hosts_total: int | None = Field(examples=[1])
     deployment: str | None = Field(
@@ -285,7 +286,7 @@ class Explain(Endpoints, tag="gateway"):
         if found["reason"] == "unknown_host" and (name := hostname_of(query.host.encode())):
             found = {**found, "steps": [*found["steps"], *self._claimed(name.decode())]}
         app_id = found["app_id"]
-        local = any(attempt["place"] == "local" for attempt in found["attempts"])
+        local = any(attempt["role"] == "local" for attempt in found["attempts"])
         unrouted = [] if app_id is None or local else await self._unrouted(app_id)
         durable = self._gateway.durable
         registered = owner = None

@@ -108,7 +108,7 @@ class ShownRoute(Model):
 
     name: str = Field(examples=["beta"])
     priority: int = Field(examples=[0])
-    fits: str = Field(examples=["The requests that match."], description="Which requests.")
+    match: str = Field(examples=["The requests that match."], description="Which requests.")
     to: str = Field(examples=["hosts 95, v2 5"], description="The upstreams and their weights.")
     plugins: list[str] = Field(examples=[["basic_auth"]])
 
@@ -399,7 +399,7 @@ def _in_short(app_id: str, document: bytes) -> dict[str, Any]:
             {
                 "name": row.route.name,
                 "priority": row.route.priority,
-                "fits": match_text(row),
+                "match": match_text(row),
                 "to": target_text(row.route),
                 "plugins": [plugin.name for plugin in row.route.plugins],
             }

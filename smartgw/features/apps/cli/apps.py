@@ -98,7 +98,7 @@ def _table(apps: Sequence[Mapping[str, Any]], suspended: set[str]) -> Iterator[s
     show_tenants = any(app.get("tenant") for app in apps)
     rows = []
     for app in apps:
-        origins = "its own CORS" if app["own_cors"] else _short(app["origins"])
+        origins = "its own CORS" if app["cors_passthrough"] else _short(app["origins"])
         limit = "-" if app["limit"] is None else str(app["limit"])
         state = "tenant suspended" if app.get("tenant") in suspended else app["state"]
         row = [app["app_id"], state, _short(app["served"]), limit, origins]

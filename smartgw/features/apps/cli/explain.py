@@ -204,7 +204,7 @@ def followed(found: Sequence[Mapping[str, Any]]) -> list[Mapping[str, Any]]:
 
 
 def _has_no_host(found: Mapping[str, Any]) -> bool:
-    local = any(attempt["place"] == "local" for attempt in found["attempts"])
+    local = any(attempt["role"] == "local" for attempt in found["attempts"])
     return not local and (found["outcome"] == "forwarded" or found["reason"] == "no_upstream")
 
 
@@ -216,9 +216,9 @@ def _text(found: Mapping[str, Any]) -> Iterator[str]:
         yield f"  app        {found['app_id']}{_about(found)}"
     for number, attempt in enumerate(found["attempts"]):
         word = "first" if not number else "then"
-        aside = ", circuit open after repeated failures" if attempt["set_aside"] else ""
+        aside = ", circuit open after repeated failures" if attempt["circuit_open"] else ""
         deployment = f", deployment {attempt['deployment']}" if attempt.get("deployment") else ""
-        yield f"  {word:<10} {attempt['place']}: {attempt['cluster']}{deployment}{aside}"
+        yield f"  {word:<10} {attempt['role']}: {attempt['cluster']}{deployment}{aside}"
         if attempt["hosts"]:
             rows = [("HOST", "ADDRESS", "WEIGHT", "IN FLIGHT", "")]
             rows += [
@@ -242,7 +242,7 @@ def _text(found: Mapping[str, Any]) -> Iterator[str]:
 
 
 def _trouble(host: Mapping[str, Any]) -> str:
-    if fault := host.get("fault"):
+    if fault := host.get("error"):
         return str(fault)
     return "suspect" if host["suspect"] else "failing" if host.get("failing") else ""
 

@@ -24,7 +24,8 @@ class Option:
     """An option that sets one field of an app.
 
     Args:
-        field: The field's name in the API. A nested field is written as `deadlines.head`.
+        field: The field's name in the API. A nested field is written as
+            `timeouts.response_headers`.
         convert: Returns the JSON value for the parsed argument, or None for the field's default.
         flag: The flag, if it is not the field's name with hyphens.
         **settings: Passed to `add_argument`.
@@ -222,7 +223,7 @@ OPTIONS: Final = (
         metavar="ORIGIN",
         help="origins whose pages may read its answers",
     ),
-    _switch("own_cors", "whether it does its own CORS"),
+    _switch("cors_passthrough", "whether it does its own CORS"),
     Option(
         "limit",
         metavar="N",
@@ -230,14 +231,14 @@ OPTIONS: Final = (
         help='requests of one caller in 60 s, or "default"',
     ),
     Option(
-        "deadlines.head",
+        "timeouts.response_headers",
         flag="--timeout",
         metavar="SECONDS",
         type=partial(_limit, maximum=3_600),
         help='to the answer\'s head, or "default"',
     ),
     Option(
-        "deadlines.gap",
+        "timeouts.idle",
         flag="--idle-timeout",
         metavar="SECONDS",
         type=partial(_limit, maximum=3_600),

@@ -75,7 +75,7 @@ def run(args: argparse.Namespace) -> int:
         answer = api.request(
             "PUT", path + query, body, headers={"Content-Type": "application/json"}
         )
-        if faults := answer.detail("faults"):
+        if faults := answer.detail("errors"):
             raise file.invalid((one["pointer"], one["message"]) for one in faults)
         if pointer := answer.detail("pointer"):
             raise file.invalid([(pointer, answer.error.removeprefix(f"{pointer}: "))])

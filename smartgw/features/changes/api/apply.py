@@ -29,7 +29,7 @@ from smartgw.control.context import Context
 from smartgw.control.health.events import named
 from smartgw.features.apps.api.rules import advice_for, read_body
 from smartgw.features.apps.queries import app_tenant, get_app, is_closed_app
-from smartgw.features.apps.records import App, app_key, app_of_key, rules_key
+from smartgw.features.apps.records import App, app_fields, app_key, app_of_key, rules_key
 from smartgw.features.changes.api.deletions import (
     Deletions,
     assignments_for_apply,
@@ -140,7 +140,7 @@ async def apply_zones(
 
 def _answers(result: Mapping[str, Any], when: str) -> dict[str, Any]:
     """Return the records of the DNS answers that change, by name and type."""
-    return {f"{one['name']} {one['type']}": one[when]["records"] for one in result["own"]}
+    return {f"{one['name']} {one['type']}": one[when]["records"] for one in result["direct"]}
 
 
 async def authorize_names(call: Call, body: ChangeWrite, durable: DurableState) -> None:
@@ -668,6 +668,8 @@ def _shown(content: Content, whole: bool) -> Any:
     if isinstance(content, bytes):
         # Plugins may have secrets.
         return json.loads(content) if whole else {"digest": sha256(content).hexdigest()[:16]}
+    if isinstance(content, App):
+        return app_fields(content)
     members = json.loads(encode(content))
     del members["v"]
     return members

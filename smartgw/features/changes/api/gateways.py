@@ -56,8 +56,8 @@ class ReportingGateway(Model):
         examples=[42], description="The generation up to which all changes are applied."
     )
     version: str | None = Field(examples=[_VERSION], description="A hash of the applied records.")
-    wanted_generation: int | None = Field(examples=[42])
-    wanted_version: str | None = Field(
+    desired_generation: int | None = Field(examples=[42])
+    desired_version: str | None = Field(
         examples=[_VERSION],
         description="The target version, or null if the gateway rejected that generation's bundle.",
     )
@@ -153,8 +153,8 @@ class GatewaysApi(Endpoints, tag="changes"):
             "degraded": late or status in ("silent", "refusing"),
             "generation": generation,
             "version": state and state.version,
-            "wanted_generation": state and state.wanted_generation,
-            "wanted_version": (state and state.wanted_version) or None,
+            "desired_generation": state and state.desired_generation,
+            "desired_version": (state and state.desired_version) or None,
             "last_good_version": state and state.last_good_version,
             "counts": {} if state is None else dict(state.counts),
             "refused": [one.model_dump(exclude={"since"}) for one in refused],

@@ -62,7 +62,7 @@ class FullChange(ListedChange):
 
     before: Any = Field(examples=[{"limit": 600}])
     after: Any = Field(examples=[{"limit": 60}])
-    cut: bool = Field(
+    truncated: bool = Field(
         examples=[False],
         description="Whether `before` and `after` are available only in the audit log.",
     )
@@ -117,7 +117,7 @@ class ChangesApi(Endpoints, tag="gateway"):
             message = f"no recent change has the request ID {request_id}; see the audit log"
             raise ApiError(404, "unknown_change", message, parameter="request_id")
         full = [
-            {**_listed(one), "before": one.before, "after": one.after, "cut": one.cut}
+            {**_listed(one), "before": one.before, "after": one.after, "truncated": one.cut}
             for one in changes
         ]
         return Reply({"changes": full})

@@ -76,7 +76,7 @@ class ChangeFiles:
         answer = _post(api, query, document | ({"manager": default} if default else {}))
         if default and answer.detail("pointer") == "/manager":
             answer = _post(api, query, document)  # the gateway is too old to have managers
-        if faults := answer.detail("faults"):
+        if faults := answer.detail("errors"):
             lines = [
                 self._at(one["pointer"], f"{one['pointer']}: {one['message']}") for one in faults
             ]

@@ -25,7 +25,7 @@ examples:
 
 def run(args: argparse.Namespace) -> int:
     api = connect(args)
-    code = api.post(f"/page/{'write' if args.write else 'code'}")["code"]
+    code = api.post(f"/dashboard/{'write' if args.write else 'code'}")["code"]
     address = api.responder.address.rstrip("/")
     origin = address if "://" in address else f"http://{address}"
     link = f"{origin}/#code={code}"

@@ -22,7 +22,7 @@ async function ask(path, options) {
 export async function listen(paths, take, own) {
   let quiet = setTimeout(() => own.abort(), QUIET);
   try {
-    const response = await ask(`live?of=${encodeURIComponent(paths)}`, { signal: own.signal });
+    const response = await ask(`live?paths=${encodeURIComponent(paths)}`, { signal: own.signal });
     const reader = response.body.pipeThrough(new TextDecoderStream()).getReader();
     for (let text = ""; ; ) {
       const { done, value } = await reader.read();
@@ -49,7 +49,7 @@ export const isSignedIn = () => sessionStorage.getItem(TOKEN) !== null;
 
 // Exchanges the code of a link for a token. This tab keeps it to itself.
 export async function signIn(code) {
-  const response = await fetch("page/token", {
+  const response = await fetch("dashboard/token", {
     method: "POST",
     headers: { Authorization: `Bearer ${code}` },
   });

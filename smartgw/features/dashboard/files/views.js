@@ -88,7 +88,7 @@ const BY_HOST = [
     aria-label=${`Only this: ${one.host_id}`} @click=${() => show({ host: route.host === one.host_id ? "" : one.host_id })}>Only this</button>` : "")],
 ];
 
-const ROUTES = [["Route", "name"], ["Priority", "priority"], ["Requests", "fits"], ["Go to", "to"], ["Plugins", "plugins", one => one.plugins.join(", ")]];
+const ROUTES = [["Route", "name"], ["Priority", "priority"], ["Requests", "match"], ["Go to", "to"], ["Plugins", "plugins", one => one.plugins.join(", ")]];
 const UPSTREAMS = [["Upstream", "name"], ["Requests go to", "to"]];
 
 function rules({ error, routes, found, upstreams, plugins }) {
@@ -145,9 +145,9 @@ const HOSTS = [
 ];
 
 const TUNNELS = [
-  ["Process of this gateway", "place"],
+  ["Process of this gateway", "replica"],
   ["For", "since", one => since(one.since)],
-  ["Round trip", "round_trip", one => milliseconds(one.round_trip && 1000 * one.round_trip)],
+  ["Round trip", "rtt_seconds", one => milliseconds(one.rtt_seconds && 1000 * one.rtt_seconds)],
 ];
 
 function host(one, requests, events, { present }) {
@@ -255,13 +255,13 @@ const CERTIFICATES = [
   ["Name", "name"],
   ["State", "state", one => state(["failing", "missing"].includes(one.state), one.state)],
   ["Ends in", "not_after", one => (one.not_after ? lasting((Date.parse(one.not_after) - clock.now) / 1000) : "")],
-  ["Next attempt (UTC)", "next_at", one => moment(one.next_at)],
+  ["Next attempt (UTC)", "next_order_at", one => moment(one.next_order_at)],
   ["What to do", "hint", one => [one.reason, one.hint].filter(Boolean).join(": ")],
   ["To renew it", "", renew],
 ];
 const ZONES = [["Zone", "zone"], ["Serial", "serial"], ["Records", "records"]];
 const RECORDS = [["Type", "type"], ["Host", "host"], ["Value", "value"], ["What it does", "text"]];
-const SEEN = [["Cluster", "cluster"], ["At (UTC)", "at", one => moment(one.at)], ["Result", "verdict"], ["Why", "reason"], ["Seen", "seen"]];
+const SEEN = [["Cluster", "cluster"], ["At (UTC)", "at", one => moment(one.at)], ["Result", "verdict"], ["Why", "reason"], ["Observed", "observed"]];
 
 const tabs = (title, view, kinds) => html`<nav aria-label=${title}>${Object.entries(kinds).map(([name, text], place) =>
   html`<a href=${to(view, name)} aria-current=${(route.ids[0] ?? (place ? "" : name)) === name ? "page" : nothing}>${text}</a>`)}</nav>`;
@@ -292,7 +292,7 @@ const domain = (one, { present }) => html`<h2>${one.domain}</h2>
     ["To look now", check(one)],
   ])}
   ${section(`Any one of these records in ${one.zone} proves it`, table("Records", RECORDS, one.expected.map(each => ({ ...each, key: `${each.type} ${each.name}` }))))}
-  ${section("What was seen", table("What was seen", SEEN, Object.entries(one.seen).map(([cluster, seen]) => ({ cluster, ...seen }))))}`;
+  ${section("What was seen", table("What was seen", SEEN, Object.entries(one.checks).map(([cluster, seen]) => ({ cluster, ...seen }))))}`;
 
 // ---- changes ----
 
@@ -326,7 +326,7 @@ function compared({ before, after }) {
 const change = ({ changes }) => html`<h2>${[...new Set(changes.map(one => `${one.action} of ${one.subject}`))].join(", ")}</h2>
   ${changes.map(one => html`
     ${facts([["At", `${moment(one.time)} UTC, at ${one.gateway}`], ["By", one.author], ["Request id", one.request_id]])}
-    ${one.cut ? html`<p>It is too large to be kept here. The audit log has it.</p>` : table("Before and after", COMPARED, compared(one))}`)}`;
+    ${one.truncated ? html`<p>It is too large to be kept here. The audit log has it.</p>` : table("Before and after", COMPARED, compared(one))}`)}`;
 
 // ---- search ----
 
@@ -352,7 +352,7 @@ const explained = (one, present) => section("A request to it now", html`<p>${ver
   ${about(present, "domain", one.hostname)}
   ${table("Steps", STEPS, one.steps.map((each, number) => ({ ...each, key: number })))}
   ${one.attempts.length ? table("Who is asked, in this order", ATTEMPTS, one.attempts.map(each =>
-    ({ ...each, key: `${each.place} ${each.cluster}`, note: each.set_aside ? "set aside, for it keeps failing" : "" }))) : nothing}`);
+    ({ ...each, key: `${each.role} ${each.cluster}`, note: each.circuit_open ? "set aside, for it keeps failing" : "" }))) : nothing}`);
 
 function find(explanation, host, { requests = [] }, registered, { apps = [] }, overview, { present }) {
   const text = route.ids[0] ?? "";
@@ -375,7 +375,7 @@ function find(explanation, host, { requests = [] }, registered, { apps = [] }, o
 
 // ---- rollouts ----
 
-const stage = one => state(one.why, one.state.replace("_", " "));
+const stage = one => state(one.reason, one.state.replace("_", " "));
 const records = ({ records, record_count }, most) =>
   records.slice(0, most).join(", ") + (record_count > most ? ` and ${record_count - most} more` : "");
 const ROLLOUTS = [
@@ -390,12 +390,12 @@ const WAVES = [
   ["Gateway", "gateway"],
   ["From wave", "wave"],
   ["Callers with the new rules", "callers", one => html`<progress aria-hidden="true" max="100" value=${one.callers}></progress> ${one.callers} %`],
-  ["Answer", "answer", one => html`${state(["refused", "silent"].includes(one.answer), one.answer)} ${one.refusal}`],
+  ["Answer", "status", one => html`${state(["refused", "silent"].includes(one.status), one.status)} ${one.error}`],
 ];
 const SIDES = [
   ["Rules", "side"],
   ["Requests", "requests"],
-  ["Went wrong", "wrong", one => `${one.wrong} (${((100 * one.wrong) / (one.requests || 1)).toFixed(1)} %)`],
+  ["Went wrong", "errors", one => `${one.errors} (${((100 * one.errors) / (one.requests || 1)).toFixed(1)} %)`],
 ];
 
 const underWay = some => (some.length ? section("Rollouts under way", table("Rollouts under way", ROLLOUTS, some)) : nothing);
@@ -407,7 +407,7 @@ function rollout(one) {
   return html`<h2>Rollout ${one.id}</h2>
     ${facts([
       ["State", html`${stage(one)}, for ${since(one.changed_at)}`],
-      ["Why", one.why],
+      ["Why", one.reason],
       ["Wave", `${one.wave} of ${one.waves}`],
       ["Goes on by itself", pause !== null && one.state === "paused" ? `after ${lasting(pause)} and ${one.strategy.min_requests} requests under the new rules` : ""],
       ["Changes", records(one, 20)],
@@ -415,7 +415,7 @@ function rollout(one) {
       ["Note", one.note],
       ["Approvals", approvals ? `${one.approved_by.length} of ${approvals} ${one.approved_by.join(", ")}` : ""],
       ["Led by", one.leader],
-      ...one.acts.map(act => [`To ${act} it`, steer(one, act)]),
+      ...one.actions.map(act => [`To ${act} it`, steer(one, act)]),
       ["To undo it", one.state === "complete" ? advice(`smartgw rollback ${one.generation}`) : ""],
     ])}
     ${sides.length ? section("Requests in this wave", table("Requests in this wave", SIDES, sides)) : nothing}

@@ -82,7 +82,7 @@ class DnssecApi(Endpoints, tag="zones"):
         self._audit = audit
 
     @endpoint("GET", _PATH, _STATE, _AWAY)
-    async def read_signing(self, call: Call) -> Reply:
+    async def read_dnssec(self, call: Call) -> Reply:
         """Get a zone's DNSSEC status.
 
         Includes the DS record for the registrar. Private keys are never returned.
@@ -170,20 +170,20 @@ class DnssecApi(Endpoints, tag="zones"):
         dns.hasten(origin)
         now = self._zone(origin)
         servers = [
-            {"server": server, "serial": said.serial, "fault": _serial_fault(said, zone, now)}
+            {"server": server, "serial": said.serial, "error": _serial_fault(said, zone, now)}
             for server, said in (named | secondaries).items()
         ]
         above = [
             {
                 "server": server,
                 "key_tags": sorted({int.from_bytes(ds[:2]) for ds in said.ds}),
-                "fault": _ds_fault(said, now),
+                "error": _ds_fault(said, now),
             }
             for server, said in parent.items()
         ]
-        problems = [f"{one['server']} {one['fault']}" for one in servers if one["fault"]]
+        problems = [f"{one['server']} {one['error']}" for one in servers if one["error"]]
         problems += [
-            f"parent server {one['server']} {one['fault']}" for one in above if one["fault"]
+            f"parent server {one['server']} {one['error']}" for one in above if one["error"]
         ]
         problems += _own_problems(dns, now, parent_found=bool(parent))
         body = {"serial": zone.serial, "servers": servers, "parent": above, "problems": problems}
@@ -204,12 +204,12 @@ class DnssecApi(Endpoints, tag="zones"):
             "keys": []
             if signing is None
             else [_key_json(origin, key, wanted=key is signing.wanted) for key in signing.keys],
-            "own_parent": ours,
+            "parent_managed": ours,
             "renews_at": signing and rfc3339(signing.renewed + WEEK),
             "expires_at": rfc3339(zone.signer.validity[1])
             if isinstance(zone, SignedZone)
             else None,
-            "next": signing and next_step(signing, dns.keys.wall(), own_parent=ours),
+            "next_step": signing and next_step(signing, dns.keys.wall(), own_parent=ours),
         }
 
 
@@ -223,7 +223,7 @@ def _key_json(origin: bytes, key: ZoneKey, *, wanted: bool) -> dict[str, Any]:
         "flags": int.from_bytes(key.dnskey[:2]),
         "public_key": base64.b64encode(key.dnskey[4:]).decode(),
         "ds": f"{tag} {ALGORITHM} {SHA256} {digest}",
-        "wanted": wanted,
+        "ds_required": wanted,
         "at_parent": key.at_parent,
     }
 

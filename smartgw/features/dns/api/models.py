@@ -77,7 +77,7 @@ class ZoneAtSecondary(Model):
             "Seconds since the oldest change that the secondary lacks, or null if it is up to date."
         ),
     )
-    fault: str | None = Field(examples=[None], description="Why the secondary is behind, if known.")
+    error: str | None = Field(examples=[None], description="Why the secondary is behind, if known.")
     last_transfer: TransferBrief | None = Field(
         examples=[None], description="The last transfer from this gateway that used this key."
     )
@@ -93,9 +93,9 @@ class SigningKey(Model):
     flags: int = Field(examples=[257])
     public_key: str = Field(examples=[_KEY])
     ds: str = Field(
-        examples=["The data of the key's DS record."], description="The rdata of its DS."
+        examples=[f"55648 13 2 {_DIGEST}"], description="The data of the key's DS record."
     )
-    wanted: bool = Field(
+    ds_required: bool = Field(
         examples=[True], description="Whether the parent zone should publish this DS record now."
     )
     at_parent: AtParent = Field(
@@ -112,7 +112,7 @@ class SigningResource(Model):
     keys: list[SigningKey] = Field(
         description="The zone's key, or the old and new keys during a rollover."
     )
-    own_parent: bool = Field(
+    parent_managed: bool = Field(
         examples=[False],
         description=(
             "Whether the gateways host the parent zone and manage the DS record automatically."
@@ -124,7 +124,7 @@ class SigningResource(Model):
     expires_at: Time | None = Field(
         examples=[None], description="When the current signatures expire."
     )
-    next: str | None = Field(
+    next_step: str | None = Field(
         examples=["Nothing to do."],
         description="The next automatic step, or the action that you need to take.",
     )
@@ -135,7 +135,7 @@ class ServerCheck(Model):
 
     server: str = Field(examples=["ns1.example.net"])
     serial: int | None = Field(examples=[1_800_000_000])
-    fault: str | None = Field(examples=[None])
+    error: str | None = Field(examples=[None])
 
 
 class ParentCheck(Model):
@@ -145,7 +145,7 @@ class ParentCheck(Model):
     key_tags: list[int] = Field(
         examples=[[55_648]], description="The key tags of the DS records that the server returned."
     )
-    fault: str | None = Field(examples=[None])
+    error: str | None = Field(examples=[None])
 
 
 class ZoneCheck(Model):
@@ -366,7 +366,7 @@ class AnswerChange(Model):
         examples=[None],
         description="Why the answer changes, or null if the request sets it directly.",
     )
-    by: str | None = Field(
+    caused_by: str | None = Field(
         examples=[None],
         description="The wildcard, delegation, DNAME or zone that causes the change.",
     )
@@ -400,8 +400,8 @@ class ZoneWriteResult(Model):
     changed: bool = Field(
         examples=[True], description="False if the zone already had the requested content."
     )
-    own: list[AnswerChange] = Field(description="The answers that the request changes directly.")
-    others: list[AnswerChange] = Field(
+    direct: list[AnswerChange] = Field(description="The answers that the request changes directly.")
+    indirect: list[AnswerChange] = Field(
         examples=[[]], description="Answers for other names or types that change as a side effect."
     )
     complete: bool = Field(

@@ -419,8 +419,8 @@ def _reply(attempt: _Attempt, now: Version | None, status: int = 200) -> Reply:
         "etag": etag,
         "dry_run": attempt.change.dry_run,
         "changed": told is not _NOTHING,
-        "own": own,
-        "others": others,
+        "direct": own,
+        "indirect": others,
         "complete": told.complete and (len(own), len(others)) == (len(told.own), len(told.others)),
         "advice": [
             {"advice": one.advice.value, "name": text_of(one.name), "message": one.message}

@@ -72,7 +72,7 @@ def run(api: ApiClient, zone: str, path: str, args: argparse.Namespace) -> int:
         show(_checked(found))
     else:
         _show_signing(found)
-        if found["state"] == "unsigned" and not found["own_parent"]:
+        if found["state"] == "unsigned" and not found["parent_managed"]:
             show(["If you gave the registrar a DS record that is not published yet, withdraw it."])
     return 1 if found.get("problems") else 0
 
@@ -92,10 +92,10 @@ def _show_signing(found: Mapping[str, Any]) -> None:
     if not found["keys"]:
         return
     *old, key = found["keys"]
-    if found["own_parent"] or found["state"] == "unsigning":
-        show([f"key tag: {key['key_tag']}", f"next: {found['next']}"])
+    if found["parent_managed"] or found["state"] == "unsigning":
+        show([f"key tag: {key['key_tag']}", f"next: {found['next_step']}"])
         return
-    if not key["wanted"]:
+    if not key["ds_required"]:
         show(["", "Do NOT set this DS yet: resolvers would fail. See `next` below."])
     # Do not wrap these lines, because users copy the values.
     print(
@@ -110,15 +110,15 @@ def _show_signing(found: Mapping[str, Any]) -> None:
         "",
         sep="\n",
     )
-    show([f"next: {found['next']}"])
+    show([f"next: {found['next_step']}"])
 
 
 def _checked(found: Mapping[str, Any]) -> Iterator[str]:
     servers = [
-        (one["server"], str(one["serial"] or "-"), one["fault"] or "ok") for one in found["servers"]
+        (one["server"], str(one["serial"] or "-"), one["error"] or "ok") for one in found["servers"]
     ]
     parent = [
-        (one["server"], ", ".join(map(str, one["key_tags"])) or "-", one["fault"] or "ok")
+        (one["server"], ", ".join(map(str, one["key_tags"])) or "-", one["error"] or "ok")
         for one in found["parent"]
     ]
     own = ("this gateway", str(found["serial"]), "ok")

@@ -134,7 +134,7 @@ def _lag(secondary: Mapping[str, Any]) -> str:
     behind, last = secondary["behind_seconds"], secondary["last_transfer"]
     state = "current" if behind is None else f"behind for {duration(behind)}"
     transfer = last and f"{last['kind'].upper()} {duration(last['age_seconds'])} ago"
-    return "; ".join(filter(None, (state, secondary["fault"], transfer)))
+    return "; ".join(filter(None, (state, secondary["error"], transfer)))
 
 
 def _show(api: ApiClient, args: argparse.Namespace) -> None:
@@ -260,9 +260,9 @@ def _send_file(api: ApiClient, zone: str, data: bytes, query: str) -> ApiAnswer:
 def _effects(written: Sequence[Mapping[str, Any]]) -> Iterator[str]:
     """Yield the output lines that describe the effects of a change."""
     for one in written:
-        yield from (_headline(one), *_lines(one["own"]))
-        if one["others"]:
-            yield from ("other answers that change:", *_lines(one["others"], messages=True))
+        yield from (_headline(one), *_lines(one["direct"]))
+        if one["indirect"]:
+            yield from ("other answers that change:", *_lines(one["indirect"], messages=True))
         if not one["complete"]:
             yield "... and more"
         yield from (f"advice: {advice['message']}" for advice in one["advice"])

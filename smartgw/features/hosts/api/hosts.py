@@ -190,10 +190,10 @@ def host_json(
         "boot": host.boot,
         "tunnels": [
             {
-                "place": place,
+                "replica": place,
                 "since": rfc3339(tunnel.since + offset),
                 "seconds": round(now - tunnel.since, 3),
-                "round_trip": round(tunnel.round_trip, 4) or None,
+                "rtt_seconds": round(tunnel.round_trip, 4) or None,
             }
             for (place, _), tunnel in tunnels.items()
         ],

@@ -44,10 +44,10 @@ class RefusedApp(Model):
 class HostTunnel(Model):
     """A connection that a host has opened to a process of this gateway."""
 
-    place: str = Field(examples=["6823ecc60d4b29a6"], description="The id of the process.")
+    replica: str = Field(examples=["6823ecc60d4b29a6"], description="The id of the process.")
     since: Time
     seconds: float = Field(examples=[12.5], description="How long it has stood.")
-    round_trip: float | None = Field(examples=[0.012], description="Seconds of the last PING.")
+    rtt_seconds: float | None = Field(examples=[0.012], description="Seconds of the last PING.")
 
 
 class HostFull(HostBrief):

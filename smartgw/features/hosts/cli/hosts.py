@@ -102,9 +102,9 @@ def _lines(hosts: Sequence[Mapping[str, Any]], args: argparse.Namespace) -> Iter
 
 
 def _tunnel(tunnel: Mapping[str, Any]) -> str:
-    far = tunnel["round_trip"]
+    far = tunnel["rtt_seconds"]
     how_far = "" if far is None else f", {far * 1000:.1f} ms away"
-    return f"{tunnel['place']} for {duration(tunnel['seconds'])}{how_far}"
+    return f"{tunnel['replica']} for {duration(tunnel['seconds'])}{how_far}"
 
 
 COMMAND = Command(

@@ -33,7 +33,7 @@ def _list(args: argparse.Namespace) -> int:
     found = api.list_all(_PATH, "secrets")
     for one in found["secrets"] if args.action == "reencrypt" else ():
         query = _query(one["tenant"], platform=one["tenant"] is None)
-        one.update(api.post(f"{_PATH}/{one['name']}/reseal?{query}"))
+        one.update(api.post(f"{_PATH}/{one['name']}/reencrypt?{query}"))
     return print_list(args, found, _table(found["secrets"]))
 
 
@@ -62,7 +62,7 @@ def _query(tenant: str | None, *, platform: bool) -> str:
 
 def _table(secrets: Sequence[Mapping[str, Any]]) -> Iterator[str]:
     rows = [
-        (one["name"], one["tenant"] or "(platform)", one["sealed_by"], one["updated_at"])
+        (one["name"], one["tenant"] or "(platform)", one["encryption_key_id"], one["updated_at"])
         for one in secrets
     ]
     nothing = "there is no secret; smartgw secrets set NAME"

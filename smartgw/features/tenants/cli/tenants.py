@@ -26,7 +26,7 @@ and Python plugins only if --plugins includes python.
 
 {WHERE}
 examples:
-  smartgw tenants set acme --apps 10 --routes 50 --plugins headers,limit
+  smartgw tenants set acme --apps 10 --routes 50 --plugins headers,rate_limit
   smartgw tenants set acme --networks 10.20.0.0/16
   smartgw tenants set acme --quota checked_urls=500 --quota api_keys=default
   smartgw tenants show acme

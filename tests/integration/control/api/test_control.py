@@ -28,10 +28,10 @@ FULL = {
     "hostnames": ["WWW.Shop.example", "faß.example"],
     "state": "suspended",
     "origins": ["HTTPS://app.example:443", "http://localhost:3000"],
-    "own_cors": True,
+    "cors_passthrough": True,
     "limit": 60,
     "labels": {"tier": "gold"},
-    "deadlines": {"head": 300},
+    "timeouts": {"response_headers": 300},
     "sticky": {"header": "X-Tenant"},
 }
 
@@ -104,10 +104,10 @@ async def test_an_app_is_registered_read_replaced_and_deleted(call: Caller) -> N
         "hostnames": ["www.shop.example", "xn--fa-hia.example"],
         "state": "suspended",
         "origins": ["http://localhost:3000", "https://app.example"],
-        "own_cors": True,
+        "cors_passthrough": True,
         "limit": 60,
         "labels": {"tier": "gold"},
-        "deadlines": {"head": 300, "gap": None},
+        "timeouts": {"response_headers": 300, "idle": None},
         "sticky": {"header": "x-tenant"},
         "plain_http": False,
         "tenant": None,
@@ -199,11 +199,15 @@ async def test_a_value_has_one_spelling(call: Caller, path: str, parameter: str)
         ({"limit": "60"}, "/limit", "valid integer"),
         ({"limit": 1.5}, "/limit", "valid integer"),
         ({"limit": True}, "/limit", "valid integer"),
-        ({"deadlines": {"head": 0}}, "/deadlines/head", "greater than or equal to 1"),
-        ({"deadlines": {"gap": 3601}}, "/deadlines/gap", "less than or equal to 3600"),
+        (
+            {"timeouts": {"response_headers": 0}},
+            "/timeouts/response_headers",
+            "greater than or equal to 1",
+        ),
+        ({"timeouts": {"idle": 3601}}, "/timeouts/idle", "less than or equal to 3600"),
         ({"sticky": "cookies"}, "/sticky", 'must be "cookie", '),
         ({"sticky": {"cookie": "a b"}}, "/sticky", "characters of a token"),
-        ({"own_cors": "yes"}, "/own_cors", "valid boolean"),
+        ({"cors_passthrough": "yes"}, "/cors_passthrough", "valid boolean"),
         ({"origins": "https://a.example"}, "/origins", "valid array"),
         ({"origins": ["https://a.example", "a.example"]}, "/origins/1", "scheme://host"),
         ({"origins": ["https://a.example/x"]}, "/origins/0", "no path"),
@@ -233,7 +237,7 @@ async def test_a_fault_is_told_with_its_place(
 async def test_all_faults_are_told_at_once(call: Caller) -> None:
     """10.3: whoever wrote several things wrong hears of all of them."""
     answer = await call("PUT", "/api/v3/apps/shop", {"state": 1, "limit": -1, "x": 1})
-    pointers = [fault["pointer"] for fault in answer.error["faults"]]
+    pointers = [fault["pointer"] for fault in answer.error["errors"]]
     assert pointers == ["/state", "/limit", "/x"]
     body = {
         "label": "a.b",
@@ -243,7 +247,7 @@ async def test_all_faults_are_told_at_once(call: Caller) -> None:
         "labels": {"a b/~": "x", "[key]": "x", "c": "\u0007", "d": "x"},
     }
     answer = await call("PUT", "/api/v3/apps/shop", body)
-    faults = {fault["pointer"]: fault["message"] for fault in answer.error["faults"]}
+    faults = {fault["pointer"]: fault["message"] for fault in answer.error["errors"]}
     assert list(faults) == [
         *("/label", "/hostnames/1", "/hostnames/2", "/state", "/origins/0"),
         *("/labels/a b~1~0", "/labels/[key]", "/labels/c"),
@@ -253,11 +257,11 @@ async def test_all_faults_are_told_at_once(call: Caller) -> None:
     assert answer.error["message"] == f"/label: {faults['/label']}"
     wrong = {"key": "x", "apps": ["a\u0007", "b", ""], "expires": "soon", "y": 1}
     answer = await call("PUT", "/api/v3/enrollments/east/shop-1", wrong)
-    assert [fault["pointer"] for fault in answer.error["faults"]] == [
+    assert [fault["pointer"] for fault in answer.error["errors"]] == [
         *("/key", "/apps/0", "/apps/2", "/expires", "/y")
     ]
     many = {"hostnames": ["x"] * 50}
-    assert len((await call("PUT", "/api/v3/apps/shop", many)).error["faults"]) == 20
+    assert len((await call("PUT", "/api/v3/apps/shop", many)).error["errors"]) == 20
     assert call.store.writes == 0
 
 
@@ -588,7 +592,7 @@ async def test_all_faults_of_rules_are_told(call: Caller) -> None:
     routes = [{"name": "A b", "match": [{"path": "/a*"}]}, {"plugins": [{"cors": {}}]}]
     await call("PUT", "/api/v3/apps/shop", {})
     refused = await call("PUT", "/api/v3/apps/shop/rules", {"routes": routes})
-    assert [fault["pointer"] for fault in refused.error["faults"]] == [
+    assert [fault["pointer"] for fault in refused.error["errors"]] == [
         *("/routes/0/name", "/routes/0/match/0/path", "/routes/1", "/routes/1/plugins/0"),
     ]
     refused = await call("PUT", "/api/v3/apps/shop/rules", data=b'{"routes": [], "routes": []}')

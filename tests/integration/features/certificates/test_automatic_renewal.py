@@ -307,10 +307,10 @@ async def test_renewal_is_planned_with_a_third_of_the_lifetime_left(
         await until(lambda: NAME not in gateway.scheduler._attempts)  # noqa: B023 - awaited here
         listed = await gateway.listed()
         assert listed["state"] == "valid"
-        assert 0.599 < life_fraction(record, listed["next_at"]) < 0.667
+        assert 0.599 < life_fraction(record, listed["next_order_at"]) < 0.667
         assert gateway.pending.get(KEY) is None
         assert not gateway.problems()
-        planned.add(listed["next_at"])
+        planned.add(listed["next_order_at"])
     assert len(planned) == 1
     assert pebble.orders() == orders_before + 1
 
@@ -334,7 +334,7 @@ async def test_an_uploaded_certificate_is_replaced_only_in_its_last_sixth(fleet:
 
     await gateway.orders.upload(name, *issue(name, age=0.75))
     uploaded = await gateway.wait_for(lambda record: record.by_operator, name)
-    next_at = (await gateway.listed(name))["next_at"]
+    next_at = (await gateway.listed(name))["next_order_at"]
     assert life_fraction(uploaded, next_at) == pytest.approx(5 / 6, abs=0.001)
 
     await gateway.orders.upload(name, *issue(name, age=0.9))
@@ -390,7 +390,7 @@ async def test_the_ca_moves_a_renewal_forward(
         start, end = first.window
         assert life_fraction(first, start) == pytest.approx(0.2, abs=0.01)
         assert end == start + DAY
-        assert start <= (await gateway.listed())["next_at"] <= end
+        assert start <= (await gateway.listed())["next_order_at"] <= end
 
         ca.kill()
         set_renewal_info(ca, renewalthreshold_pctg=-10, renewal_window_duration=DAY)
@@ -664,7 +664,7 @@ async def test_the_order_of_a_dead_gateway_is_taken_over_when_its_lease_expires(
     entry = gateway.bucket.records.get(certificate_key(name))
     assert entry is not None
     gateway.serve_hostnames(name)
-    assert (await gateway.listed(name))["next_at"] == entry.time + 60
+    assert (await gateway.listed(name))["next_order_at"] == entry.time + 60
     with pytest.raises(Conflict):
         await gateway.orders.renew(name)
 

@@ -69,7 +69,7 @@ class Visitor:
 
     async def follow(self, *paths: str) -> ClientResponse:
         """Open a stream."""
-        url = f"http://{self.address}/api/v3/live?of={quote(' '.join(paths))}"
+        url = f"http://{self.address}/api/v3/live?paths={quote(' '.join(paths))}"
         headers = {"Authorization": f"Bearer {self.operator}"}
         return await self.session.get(url, headers=headers)
 
@@ -110,12 +110,12 @@ async def test_a_stream_ends_when_its_token_expires(
 
 async def test_a_link_signs_in_once_and_only_to_read(visitor: Visitor) -> None:
     """17.18, 17.19: a code is good once, only who may use the API gets one; the page may read."""
-    assert (await visitor.ask("POST", "/page/code"))[0] == 401
-    _, made = await visitor.ask("POST", "/page/code", visitor.operator)
-    status, signed = await visitor.ask("POST", "/page/token", made["code"])
+    assert (await visitor.ask("POST", "/dashboard/code"))[0] == 401
+    _, made = await visitor.ask("POST", "/dashboard/code", visitor.operator)
+    status, signed = await visitor.ask("POST", "/dashboard/token", made["code"])
     assert status == 200
     for code in (made["code"], "", "x"):
-        status, refused = await visitor.ask("POST", "/page/token", code)
+        status, refused = await visitor.ask("POST", "/dashboard/token", code)
         assert (status, refused["error"]["reason"]) == (403, "invalid_login_code")
     token = signed["token"]
     own = f"http://{visitor.address}"
@@ -124,7 +124,7 @@ async def test_a_link_signs_in_once_and_only_to_read(visitor: Visitor) -> None:
         assert (await visitor.ask("GET", path, f"{token[:-1]}x"))[0] == 401
     for method, path in (
         *(("POST", "/api/v3/drain"), ("PUT", "/api/v3/apps/shop"), ("DELETE", "/api/v3/apps/shop")),
-        ("POST", "/page/code"),
+        ("POST", "/dashboard/code"),
     ):
         status, refused = await visitor.ask(method, path, token, Origin=own)
         assert (status, refused["error"]["reason"]) == (403, "read_only")
@@ -156,13 +156,13 @@ async def test_who_may_read_changes_nothing(visitor: Visitor) -> None:
 
 async def test_a_page_may_do_what_its_maker_may(visitor: Visitor) -> None:
     """17.19: only where somebody asked for that, and it opens no further page."""
-    _, made = await visitor.ask("POST", "/page/write", visitor.operator)
-    _, signed = await visitor.ask("POST", "/page/token", made["code"])
+    _, made = await visitor.ask("POST", "/dashboard/write", visitor.operator)
+    _, signed = await visitor.ask("POST", "/dashboard/token", made["code"])
     url = f"http://{visitor.address}/api/v3/drain"
     fields = {"Authorization": f"Bearer {signed['token']}", "Origin": f"http://{visitor.address}"}
     async with visitor.session.post(url, json={}, headers=fields) as response:
         assert await response.json() == {"phase": "unready"}
-    for path in ("/page/code", "/page/write"):
+    for path in ("/dashboard/code", "/dashboard/write"):
         assert (await visitor.ask("POST", path, signed["token"]))[0] == 403
 
 
@@ -199,13 +199,13 @@ async def test_a_page_of_another_site_gets_nothing(
     visitor: Visitor, fields: Mapping[str, str]
 ) -> None:
     """17.21: neither the page, nor a code, nor a token, nor what the API knows."""
-    _, made = await visitor.ask("POST", "/page/code", visitor.operator)
+    _, made = await visitor.ask("POST", "/dashboard/code", visitor.operator)
     for method, path, token in (
-        *(("GET", "/", ""), ("POST", "/page/code", visitor.operator)),
-        *(("POST", "/page/token", made["code"]), ("GET", "/api/v3/hosts", visitor.operator)),
+        *(("GET", "/", ""), ("POST", "/dashboard/code", visitor.operator)),
+        *(("POST", "/dashboard/token", made["code"]), ("GET", "/api/v3/hosts", visitor.operator)),
     ):
         assert (await visitor.ask(method, path, token, **fields))[0] == 403
-    assert (await visitor.ask("POST", "/page/token", made["code"]))[0] == 200
+    assert (await visitor.ask("POST", "/dashboard/token", made["code"]))[0] == 200
 
 
 async def test_a_proxy_in_front_may_offer_the_page(visitor: Visitor) -> None:
@@ -225,9 +225,9 @@ async def test_the_page_stands_in_no_frame_and_loads_nothing_from_elsewhere(
     assert "frame-ancestors 'none'" in policy
     assert "unsafe" not in policy
     assert "Set-Cookie" not in fields
-    status, fields = await visitor.fields("/page/lit-html/directives/repeat.js")
+    status, fields = await visitor.fields("/dashboard/lit-html/directives/repeat.js")
     assert (status, fields["Content-Type"]) == (200, "text/javascript; charset=utf-8")
-    for path in ("/page/..%2F__init__.py", "/page/README.md", "/page/"):
+    for path in ("/dashboard/..%2F__init__.py", "/page/README.md", "/dashboard/"):
         assert (await visitor.fields(path))[0] == 404
 
 
@@ -376,7 +376,7 @@ async def test_a_change_is_shown_with_what_was_before(visitor: Visitor) -> None:
 
 async def test_the_page_is_small(visitor: Visitor) -> None:
     """17.13: at most 100 KiB for a browser that takes compressed files."""
-    names = [f"/page/{name}" for name in page._FILES if not name.endswith(".html")]
+    names = [f"/dashboard/{name}" for name in page._FILES if not name.endswith(".html")]
     fields = [(await visitor.fields(path))[1] for path in ("/", *names)]
     assert sum(int(each["Content-Length"]) for each in fields) < 100 << 10
 

@@ -144,7 +144,7 @@ def test_a_handover_is_no_leaving(then: str, stays: bool) -> None:
 
 def test_a_killed_gateway_can_be_removed() -> None:
     """16.11: it counts no more, until it returns."""
-    led = Led(answer_within=20)
+    led = Led(ack_timeout=20)
     machine = RolloutMachine(led.rollout.strategy, led.rollout.progress, 1, 20)
     with pytest.raises(ActRefused, match="not been silent"):
         led.hearing.remove(machine, led.rollout, "c/c", 19)

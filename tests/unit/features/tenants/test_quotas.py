@@ -54,7 +54,7 @@ def referencing(count: int, app_id: str = "shop") -> Record:
 
 
 def limited(*entries: tuple[int, int], app_id: str = "shop") -> Record:
-    plugins = [{"limit": {"requests": count, "window": seconds}} for count, seconds in entries]
+    plugins = [{"rate_limit": {"requests": count, "window": seconds}} for count, seconds in entries]
     return rules(app_id, routes=[{"name": "all", "plugins": plugins}])
 
 

@@ -85,8 +85,8 @@ def test_an_unknown_key_id_selects_only_a_single_key_without_an_id() -> None:
         ({}, UNBOUNDED),
         ({"tenants": []}, ServiceRights(frozenset())),
         ({"tenants": ["acme"]}, ServiceRights(frozenset({"acme"}))),
-        ({"may": []}, ServiceRights(may=frozenset())),
-        ({"may": ["read", "unknown"]}, ServiceRights(may=frozenset({Right.READ}))),
+        ({"permissions": []}, ServiceRights(may=frozenset())),
+        ({"permissions": ["read", "unknown"]}, ServiceRights(may=frozenset({Right.READ}))),
     ],
 )
 def test_claims_narrow_the_rights_of_a_service(
@@ -98,7 +98,7 @@ def test_claims_narrow_the_rights_of_a_service(
 
 
 def test_a_token_cannot_exceed_the_rights_of_its_issuer() -> None:
-    caller = verify(sign(may=["read", "write"]), may=frozenset({Right.READ}))
+    caller = verify(sign(permissions=["read", "write"]), may=frozenset({Right.READ}))
     assert isinstance(caller, Caller)
     assert caller.rights.may == {Right.READ}
 
@@ -109,7 +109,8 @@ def test_a_token_cannot_exceed_the_rights_of_its_issuer() -> None:
         {"tenants": "acme"},
         {"tenants": None},
         {"tenants": ["acme", 1]},
-        {"may": "read"},
+        {"permissions": "read"},
+        {"may": ["read"]},
         {"iat": "yesterday"},
         {"sub": "", "sid": "session"},
     ],

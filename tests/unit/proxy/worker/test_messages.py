@@ -127,9 +127,9 @@ def test_registered_apps_come_in_parts() -> None:
             label="store",
             state="suspended",
             origins=["https://a.example"],
-            own_cors=True,
+            cors_passthrough=True,
             limit=7,
-            deadlines={"head": 300, "gap": 20},
+            timeouts={"response_headers": 300, "idle": 20},
             sticky={"cookie": "sid"},
         )
     )

@@ -12,6 +12,7 @@ from smartgw.proxy.app_rules import read
 from smartgw.routing.rules.document import RulesRefused
 from smartgw.routing.rules.table import FoundRoute, RouteTable
 from smartgw.routing.rules.weights import upstreams_of
+from tests.support.cases.former_names import translate_rules, translate_write
 from tests.support.cases.reasons import with_current_reason
 from tests.support.paths import DATA_DIR
 
@@ -26,6 +27,7 @@ def lines(name: str) -> list[dict[str, Any]]:
 def test_requests_get_their_route() -> None:
     """15.3 to 15.7: each request gets its route, or the reason why it has none."""
     texts = json.loads((CASES / "tables.json").read_text())
+    texts = {name: translate_rules(rules) for name, rules in texts.items()}
     tables = {
         name: RouteTable("shop", read({k: v for k, v in table.items() if k != "app_id"}))
         for name, table in texts.items()
@@ -55,7 +57,11 @@ def test_requests_get_their_route() -> None:
     assert wrong == []
 
 
-@pytest.mark.parametrize("case", lines("writes.jsonl"), ids=lambda case: case["at"] or "accepted")
+@pytest.mark.parametrize(
+    "case",
+    [*map(translate_write, lines("writes.jsonl"))],
+    ids=lambda case: case["at"] or "accepted",
+)
 def test_faults_are_told_where_they_are(case: dict[str, Any]) -> None:
     """15.8: a fault has its pointer and a remedy; a route that another hides is told."""
     if case["at"] is None:

@@ -15,9 +15,9 @@ REPORTED: dict[str, tuple[list[dict[str, Any]], str, str]] = {
     # The longer prefix won only until another host got a route.
     "Kong 7687": (
         [
-            {"match": [{"prefix": "/v1", "hosts": ["foo.test"]}]},
-            {"match": [{"prefix": "/", "hosts": ["foo.test"]}]},
-            {"match": [{"path": "/{any}", "hosts": ["bar.test"]}]},
+            {"match": [{"prefix": "/v1", "hostnames": ["foo.test"]}]},
+            {"match": [{"prefix": "/", "hostnames": ["foo.test"]}]},
+            {"match": [{"path": "/{any}", "hostnames": ["bar.test"]}]},
         ],
         "foo.test",
         "/v1/xxx",
@@ -25,11 +25,11 @@ REPORTED: dict[str, tuple[list[dict[str, Any]], str, str]] = {
     # The priorities of b.test decided about the requests of a.test.
     "Kong 9529": (
         [
-            {"priority": 100, "match": [{"prefix": "/v{n}/srv/internal", "hosts": ["a.test"]}]},
-            {"match": [{"prefix": "/v{n}/srv", "hosts": ["a.test"]}]},
-            {"match": [{"prefix": "/v{n}/srv/other", "hosts": ["a.test"]}]},
-            {"priority": 110, "match": [{"prefix": "/v{n}/srv", "hosts": ["b.test"]}]},
-            {"priority": 100, "match": [{"prefix": "/v{n}/srv/internal", "hosts": ["b.test"]}]},
+            {"priority": 100, "match": [{"prefix": "/v{n}/srv/internal", "hostnames": ["a.test"]}]},
+            {"match": [{"prefix": "/v{n}/srv", "hostnames": ["a.test"]}]},
+            {"match": [{"prefix": "/v{n}/srv/other", "hostnames": ["a.test"]}]},
+            {"priority": 110, "match": [{"prefix": "/v{n}/srv", "hostnames": ["b.test"]}]},
+            {"priority": 100, "match": [{"prefix": "/v{n}/srv/internal", "hostnames": ["b.test"]}]},
         ],
         "a.test",
         "/v1/srv/internal",
@@ -57,8 +57,8 @@ REPORTED: dict[str, tuple[list[dict[str, Any]], str, str]] = {
     # Many hostnames made a route more special than a path did.
     "Traefik 1663": (
         [
-            {"match": [{"prefix": path, "hosts": NAMES[:2]} for path in ("/api/v2/", "/o/")]},
-            {"match": [{"hosts": NAMES}]},
+            {"match": [{"prefix": path, "hostnames": NAMES[:2]} for path in ("/api/v2/", "/o/")]},
+            {"match": [{"hostnames": NAMES}]},
         ],
         "one.test",
         "/api/v2/",
@@ -75,7 +75,7 @@ def test_neither_order_nor_other_hosts_decide(report: str) -> None:
     own = [
         route
         for route in named
-        if any(hostname in match.get("hosts", [hostname]) for match in route["match"])
+        if any(hostname in match.get("hostnames", [hostname]) for match in route["match"])
     ]
     for order in (*permutations(named), own):
         table = RouteTable("shop", read({"routes": [*order]}))

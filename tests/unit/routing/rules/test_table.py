@@ -98,7 +98,7 @@ def naive(
     fitting: list[Row] = []
     for number, route in enumerate(routes):
         for match in route["match"]:
-            for host in match.get("hosts", [""]):
+            for host in match.get("hostnames", [""]):
                 if fits(match, host, asked):
                     fitting.append((route, number, match, host))
     allowed: set[str] = set()

@@ -167,7 +167,7 @@ async def test_a_batch_is_answered_in_its_order(api: Api) -> None:
     assert (status, body["error"]["pointer"]) == (400, "/queries/2/name")
     queries[0]["type"] = "NONE"
     status, body, _ = await api.call(BATCH, method="POST", json={"queries": queries})
-    wrong = [fault["pointer"] for fault in body["error"]["faults"]]
+    wrong = [fault["pointer"] for fault in body["error"]["errors"]]
     assert (status, wrong) == (400, ["/queries/0/type", "/queries/2/name"])
 
 

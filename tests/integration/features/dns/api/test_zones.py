@@ -161,7 +161,7 @@ async def test_a_zone_is_made_read_and_deleted(api: Api) -> None:
     assert (shown["contact"], shown["minimum"]) == (r"dns\.admin.example.net.", 60)
     gone = await api.done("DELETE", f"{ZONES}/example.com")
     assert (gone["serial"], gone["records"]) == (None, 0)
-    assert {one["after"]["status"] for one in gone["own"]} == {"REFUSED"}
+    assert {one["after"]["status"] for one in gone["direct"]} == {"REFUSED"}
     assert (await api.refused("GET", f"{ZONES}/example.com"))[1]["reason"] == "unknown_zone"
     assert api.ask("example.com. NS") == "REFUSED"
     later = await api.done("PUT", f"{ZONES}/example.com", wanted)
@@ -222,9 +222,11 @@ async def test_an_rrset_is_set_read_and_deleted(example: Api) -> None:
     wanted = {"ttl": 60, "rdata": ["192.0.2.2", "192.0.2.3", "192.0.2.2"]}
     status, written, fields = await example.call("PUT", path, wanted)
     assert (status, written["serial"]) == (201, 8)
-    assert [(one["name"], one["effect"]) for one in written["own"]] == [("www.example.com.", None)]
-    assert written["own"][0]["before"]["records"] == ["www.example.com. 300 A 192.0.2.1"]
-    assert len(written["own"][0]["after"]["records"]) == 2
+    assert [(one["name"], one["effect"]) for one in written["direct"]] == [
+        ("www.example.com.", None)
+    ]
+    assert written["direct"][0]["before"]["records"] == ["www.example.com. 300 A 192.0.2.1"]
+    assert len(written["direct"][0]["after"]["records"]) == 2
     status, shown, read = await example.call("GET", path)
     assert shown == {
         **{"name": "www.example.com.", "type": "A", "ttl": 60},
@@ -248,9 +250,9 @@ async def test_a_write_names_other_names_whose_answers_change(example: Api) -> N
     path = f"{ZONES}/example.com/rrsets/_443._tcp.www.example.com/TLSA"
     wanted = {"ttl": 300, "rdata": ["3 1 1 " + "ab" * 32]}
     told = await example.done("PUT", path, wanted)
-    others = {(one["name"], one["type"]): one for one in told["others"]}
+    others = {(one["name"], one["type"]): one for one in told["indirect"]}
     shadowed = others["www.example.com.", "A"]
-    assert (shadowed["effect"], shadowed["by"]) == ("wildcard_shadowed", "*.example.com.")
+    assert (shadowed["effect"], shadowed["caused_by"]) == ("wildcard_shadowed", "*.example.com.")
     assert shadowed["message"] == "www.example.com. A is no longer answered by *.example.com."
     assert shadowed["before"]["records"] == ["www.example.com. 300 A 192.0.2.1"]
     assert shadowed["after"] == {"status": "NOERROR", "records": []}
@@ -258,7 +260,7 @@ async def test_a_write_names_other_names_whose_answers_change(example: Api) -> N
     cut = {"ttl": 300, "rdata": ["ns.elsewhere.test."]}
     told = await example.done("PUT", f"{ZONES}/example.com/rrsets/ns1.example.com/NS", cut)
     assert ("ns1.example.com.", "A", "occluded") in [
-        (one["name"], one["type"], one["effect"]) for one in told["others"]
+        (one["name"], one["type"], one["effect"]) for one in told["indirect"]
     ]
 
 
@@ -281,8 +283,8 @@ async def test_a_dry_run_tells_the_same_and_stores_nothing(example: Api) -> None
     assert (await example.done("GET", f"{ZONES}/example.com")) == before
     assert example.store.writes == writes
     real = await example.done("PUT", path, wanted)
-    assert (real["own"], real["others"], real["serial"]) == (
-        *(dry["own"], dry["others"], dry["serial"]),
+    assert (real["direct"], real["indirect"], real["serial"]) == (
+        *(dry["direct"], dry["indirect"], dry["serial"]),
     )
     status, error = await example.refused("PUT", f"{path}?dry_run=maybe", wanted)
     assert (status, error["parameter"]) == (400, "dry_run")
@@ -441,7 +443,7 @@ async def test_what_becomes_of_long_records_is_told_beside_the_loop(
     text = FILE + "".join(f"big{number} TXT {record}\n" for number in range(6))
     await api.done("PUT", f"{ZONES}/example.com/file", text.encode())
     gone = await api.done("DELETE", f"{ZONES}/example.com")
-    assert (len(gone["own"]), gone["complete"]) == (9, False)
+    assert (len(gone["direct"]), gone["complete"]) == (9, False)
     assert threads
     assert threading.main_thread() not in threads
 
@@ -551,11 +553,11 @@ async def test_an_import_replaces_the_zone_and_tells_what_changes(example: Api) 
     changed = FILE.replace("* A 192.0.2.1\n", "www A 192.0.2.9\n")
     told = await example.done("PUT", f"{ZONES}/example.com/file", changed.encode())
     assert told["serial"] == 8
-    assert {(one["name"], one["type"]) for one in told["own"]} >= {
+    assert {(one["name"], one["type"]) for one in told["direct"]} >= {
         *(("*.example.com.", "A"), ("www.example.com.", "A")),
     }
     assert ("alias.example.com.", "A", "follows") in [
-        (one["name"], one["type"], one["effect"]) for one in told["others"]
+        (one["name"], one["type"], one["effect"]) for one in told["indirect"]
     ]
     higher = changed.replace(" 7 7200", " 100 7200")
     told = await example.done("PUT", f"{ZONES}/example.com/file", higher.encode())
@@ -657,10 +659,10 @@ async def test_a_large_zone_is_imported_and_changed(api: Api) -> None:
     """8.6: the number of records does not matter, what is listed is bounded."""
     text = FILE + "".join(f"h{n} A 10.0.{n >> 8}.{n & 255}\n" for n in range(5_000))
     told = await api.done("PUT", f"{ZONES}/example.com/file", text.encode())
-    assert (told["records"], len(told["own"]), told["complete"]) == (5_005, 500, False)
+    assert (told["records"], len(told["direct"]), told["complete"]) == (5_005, 500, False)
     path = f"{ZONES}/example.com/rrsets/h17.example.com/A"
     told = await api.done("PUT", path, {"ttl": 1, "rdata": ["192.0.2.2"]})
-    assert (told["records"], len(told["own"]), told["complete"]) == (5_005, 1, True)
+    assert (told["records"], len(told["direct"]), told["complete"]) == (5_005, 1, True)
     _, exported, _ = await api.call("GET", f"{ZONES}/example.com/file")
     assert exported.count(b"\n") == 5_006
     page = await api.done("GET", f"{ZONES}/example.com/rrsets?limit=1000")
@@ -738,9 +740,9 @@ async def test_all_that_is_wrong_is_told(
     """10.3: whoever wrote several things wrong hears of all of them, each with its place."""
     status, error = await example.refused(method, path, body)
     assert (status, error["reason"]) == (400, "bad_body")
-    assert [fault["pointer"] for fault in error["faults"]] == pointers
+    assert [fault["pointer"] for fault in error["errors"]] == pointers
     assert error["pointer"] == pointers[0]
-    assert error["message"] == f"{pointers[0]}: {error['faults'][0]['message']}"
+    assert error["message"] == f"{pointers[0]}: {error['errors'][0]['message']}"
 
 
 async def test_what_is_done_of_several_zones_is_told(

@@ -63,7 +63,7 @@ def test_the_nearest_hostname(typed: str, meant: str | None) -> None:
 
 def test_who_answers_comes_first() -> None:
     """10.4: A request is followed to the cluster that answers it, whose word is the first line."""
-    attempts = [{"cluster": "west", "place": "owner"}, {"cluster": "east", "place": "local"}]
+    attempts = [{"cluster": "west", "role": "owner"}, {"cluster": "east", "role": "local"}]
     sent_on = {"outcome": "forwarded", "reason": None, "attempts": attempts}
     east, north = ({"cluster": cluster, **sent_on} for cluster in ("east", "north"))
     west = {"cluster": "west", "outcome": "refused", "reason": "rate_limited", "attempts": []}
@@ -80,7 +80,7 @@ def test_no_cluster_has_a_host() -> None:
             "cluster": here,
             "outcome": "forwarded",
             "reason": None,
-            "attempts": [{"cluster": there, "place": "peer"}],
+            "attempts": [{"cluster": there, "role": "peer"}],
         }
         for here, there in (("west", "east"), ("east", "west"))
     )
