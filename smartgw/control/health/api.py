@@ -521,7 +521,7 @@ class Observed(Endpoints, tag="health"):
         self.bounds = relay.extend(self.bounds)
 
     @endpoint(
-        "GET", "The process is alive.", ResponseSpec(200, "It is.", Alive), access=Access.OPEN
+        "GET", "/healthz", ResponseSpec(200, "The process is alive.", Alive), access=Access.OPEN
     )
     async def healthz(self, call: Call) -> Reply:
         """Check liveness.
@@ -729,7 +729,7 @@ class ProblemsApi(Endpoints, tag="gateway"):
             }
         )
 
-    @endpoint("GET", "The time series.", ResponseSpec(200, "The steps.", GatewayTraffic))
+    @endpoint("GET", "/api/v3/traffic", ResponseSpec(200, "The time series.", GatewayTraffic))
     async def read_gateway_traffic(self, call: Call) -> Reply:
         """Get this gateway's traffic.
 
