@@ -34,7 +34,7 @@ from smartgw.features.hosts.trust import Trust
 from smartgw.features.rollouts.api import RolloutsApi
 from smartgw.features.rollouts.data.split import SideChooser, TrialTable
 from smartgw.features.rollouts.machine import ActRefused, RolloutMachine
-from smartgw.features.rollouts.records import Rollout, WaveAnswer, under_way
+from smartgw.features.rollouts.records import Rollout, WaveStatus, under_way
 from smartgw.features.rollouts.reports import Hearing
 from smartgw.features.rollouts.service import advance, finish, reauthorize, trial_of
 from smartgw.features.rollouts.writes import check_pins, pending_changes
@@ -172,7 +172,7 @@ class TenantWrites:
             try:
                 machine.act("promote" if rollout.progress.wave else "start", "ann", "ann")
             except ActRefused:
-                machine.hear({GATEWAY: WaveAnswer.ACKED}, {})
+                machine.hear({GATEWAY: WaveStatus.ACKED}, {})
 
         await advance(self.store, rollout_id, events)
 

@@ -196,7 +196,7 @@ MAX_WAIT: Final = 60
 """The maximum number of seconds that a write can wait for the gateways."""
 
 
-class RefusingGateway(Model):
+class RejectingGateway(Model):
     """A gateway that rejected a change."""
 
     gateway: str = Field(examples=["eu-1/gw-2"])
@@ -204,7 +204,7 @@ class RefusingGateway(Model):
     detail: str = Field(examples=["rules of app shop: no such file in plugins.dir"])
 
 
-class AwaitedWrite(Model):
+class WriteAcknowledgments(Model):
     """The response to a write with `wait`: the usual fields plus these."""
 
     model_config = ConfigDict(frozen=True, extra="allow")
@@ -213,5 +213,5 @@ class AwaitedWrite(Model):
     acked: list[str] = Field(
         examples=[["eu-1/gw-1"]], description="Gateways that have persisted and applied the change."
     )
-    refused: list[RefusingGateway]
+    refused: list[RejectingGateway]
     silent: list[str] = Field(examples=[[]], description="Gateways that did not respond in time.")

@@ -8,7 +8,7 @@ from typing import Any, Final
 from pydantic import BaseModel
 from pydantic.json_schema import models_json_schema
 
-from smartgw.control.api.models import MAX_WAIT, AwaitedWrite, Error
+from smartgw.control.api.models import MAX_WAIT, Error, WriteAcknowledgments
 from smartgw.control.api.operations import MAX_BODY, About, Access, Operation, ResponseSpec
 from smartgw.control.feature import Feature, PathParameter, Tag
 
@@ -142,7 +142,9 @@ def _implied(operation: Operation, internal: bool) -> Iterable[ResponseSpec]:
     if operation.writes:
         yield ResponseSpec(409, "The change conflicts with the current state.", Error)
         if operation.outcomes[0].status == 204:
-            yield ResponseSpec(200, "With `wait`: the result for each gateway.", AwaitedWrite)
+            yield ResponseSpec(
+                200, "With `wait`: the result for each gateway.", WriteAcknowledgments
+            )
     if operation.parameters or operation.concerns is About.TENANTS:
         yield ResponseSpec(404, "The resource does not exist.", Error)
     if operation.versioned:
@@ -162,8 +164,8 @@ def _response(operation: Operation, outcome: ResponseSpec, first: int) -> dict[s
     described: dict[str, Any] = {"description": outcome.text}
     if outcome.model is not None:
         schema: dict[str, Any] = {"$ref": _REF.format(model=outcome.model.__name__)}
-        if operation.writes and outcome.status < 300 and outcome.model is not AwaitedWrite:
-            schema = {"anyOf": [schema, {"$ref": _REF.format(model=AwaitedWrite.__name__)}]}
+        if operation.writes and outcome.status < 300 and outcome.model is not WriteAcknowledgments:
+            schema = {"anyOf": [schema, {"$ref": _REF.format(model=WriteAcknowledgments.__name__)}]}
         described["content"] = {"application/json": {"schema": schema}}
         example = _example(outcome.model)
         if example and outcome.model is not Error:
@@ -264,7 +266,7 @@ def _schemas(operations: Iterable[Operation]) -> dict[str, Any]:
     for operation in operations:
         models.update(outcome.model for outcome in operation.outcomes if outcome.model)
         if operation.writes:
-            models.add(AwaitedWrite)
+            models.add(WriteAcknowledgments)
         if operation.body is not None:
             models.add(operation.body)
     ordered = sorted(models, key=lambda model: model.__name__)

@@ -49,7 +49,7 @@ from smartgw.control.context import Context
 from smartgw.features.apps.records import AppStateName
 from smartgw.features.dashboard.tables import AppTable, Column, HostTable, SortableTable
 from smartgw.features.hosts.api.hosts import host_json
-from smartgw.features.hosts.api.models import HostFull
+from smartgw.features.hosts.api.models import HostDetail
 from smartgw.features.hosts.feature import HostsFeature
 from smartgw_hosts.registry.records import HostRecord
 
@@ -116,7 +116,7 @@ async def _file(name: str) -> web.Response:
 T = TypeVar("T")
 
 
-class TablePart(models.Model):
+class TableQuery(models.Model):
     """Which rows of a table, and in which order."""
 
     sort: str = Field(
@@ -130,7 +130,7 @@ class TablePart(models.Model):
     limit: models.PageSize = models.DEFAULT_PAGE
 
 
-class HostTablePart(TablePart):
+class HostTableQuery(TableQuery):
     """Which hosts, and in which order."""
 
     app: str = Field(default="", max_length=256, description="Only hosts of this app.")
@@ -163,7 +163,7 @@ class AppRows(models.Model):
     total: int = Field(examples=[1])
 
 
-class HostRow(HostFull):
+class HostRow(HostDetail):
     """A host with its requests of the last minute."""
 
     requests: int = Field(examples=[602])
@@ -231,7 +231,7 @@ class OverviewApi(Endpoints, tag="gateway"):
         f"{_BASE}overview/apps",
         ResponseSpec(200, "The first rows.", AppRows),
     )
-    async def overview_apps(self, call: Call, query: TablePart) -> Reply:
+    async def overview_apps(self, call: Call, query: TableQuery) -> Reply:
         """Apps, what is wrong first.
 
         Registered apps and announced ones, with their hosts and the requests of the last minute.
@@ -258,7 +258,7 @@ class OverviewApi(Endpoints, tag="gateway"):
         f"{_BASE}overview/hosts",
         ResponseSpec(200, "The first rows.", HostRows),
     )
-    async def overview_hosts(self, call: Call, query: HostTablePart) -> Reply:
+    async def overview_hosts(self, call: Call, query: HostTableQuery) -> Reply:
         """Hosts, what is wrong first.
 
         The hosts of this cluster, with the requests of the last minute.
@@ -328,7 +328,7 @@ async def _first(
     name: str,
     rows: Iterable[T],
     table: SortableTable[T],
-    asked: TablePart,
+    asked: TableQuery,
     make: Callable[[T], dict[str, Any]],
 ) -> dict[str, Any]:
     """Return the first rows under a name, and how many there are."""
@@ -373,7 +373,7 @@ _PASSING: Final = re.compile(r'seconds":[0-9.]+|\.[0-9]{3}Z"')
 """What time alone changes: durations, and the last digits of times, which come from two clocks."""
 
 
-class Followed(models.Model):
+class LiveQuery(models.Model):
     """The answers that a stream has."""
 
     paths: str = Field(
@@ -433,7 +433,7 @@ class LiveStreams(Endpoints, tag="gateway"):
         f"{_BASE}live",
         ResponseSpec(200, "The events."),
         ResponseSpec(503, f"{MAX_STREAMS} streams are open, or the gateway ends.", models.Error),
-        query=Followed,
+        query=LiveQuery,
         media_type="text/event-stream",
         internal=True,
     )

@@ -70,7 +70,7 @@ from smartgw_hosts.protocol.ids import check_app_id
 _DOMAIN_CURSOR = 2_000
 
 
-class DomainsPage(Page):
+class DomainListQuery(Page):
     """Selects a page of domains."""
 
     cursor: Annotated[
@@ -122,7 +122,7 @@ class ExpectedRecord(Model):
     text: str = Field(description="An explanation of the record's purpose.")
 
 
-class SeenProof(Model):
+class DomainCheck(Model):
     """The most recent change in the result of one cluster's checks."""
 
     at: Time
@@ -154,7 +154,7 @@ class Domain(Model):
         description="The hostname that resolves to the gateways' addresses for this domain.",
         examples=["k5h2m7q4x6w3t2r7n5p4b6c3d2f7g5j4.verify.smart-app.example"],
     )
-    checks: dict[str, SeenProof] = Field(description="The check results, keyed by cluster.")
+    checks: dict[str, DomainCheck] = Field(description="The check results, keyed by cluster.")
     reason: ProofFault | None = Field(description="Why verification is failing.")
     hint: str = Field(description="What to do next. Empty if no action is needed.")
     next_check_at: Time | None
@@ -217,7 +217,7 @@ class Domains(Endpoints, tag="domains"):
         UNAVAILABLE,
         about=About.TENANTS,
     )
-    async def list_domains(self, call: Call, query: DomainsPage) -> Reply:
+    async def list_domains(self, call: Call, query: DomainListQuery) -> Reply:
         """List custom domains.
 
         Results are sorted by domain. Hostnames that a service set directly on an app are not

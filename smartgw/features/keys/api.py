@@ -76,7 +76,7 @@ class KeyResource(StoredObject):
     revoked_at: Time | None
 
 
-class KeyMade(KeyResource):
+class CreatedKey(KeyResource):
     """An API key with its text."""
 
     key: str = Field(
@@ -91,7 +91,7 @@ class KeyList(StoredPage):
     keys: list[KeyResource]
 
 
-class RotationForm(Model):
+class KeyRotationRequest(Model):
     """How a key gets another text."""
 
     overlap: int = Field(
@@ -148,7 +148,7 @@ class KeysApi(Endpoints, tag="keys"):
     @endpoint(
         "POST",
         "/api/v3/keys",
-        ResponseSpec(201, "The key, with its text.", KeyMade),
+        ResponseSpec(201, "The key, with its text.", CreatedKey),
         _CLASH,
         UNAVAILABLE,
         body=KeyWrite,
@@ -188,13 +188,13 @@ class KeysApi(Endpoints, tag="keys"):
     @endpoint(
         "POST",
         "/api/v3/keys/{key_id}/rotate",
-        ResponseSpec(200, "The key, with its new text.", KeyMade),
+        ResponseSpec(200, "The key, with its new text.", CreatedKey),
         _CLASH,
         UNAVAILABLE,
         versioned=True,
         about=About.TENANTS,
     )
-    async def rotate_key(self, call: Call, body: RotationForm) -> Reply:
+    async def rotate_key(self, call: Call, body: KeyRotationRequest) -> Reply:
         """Give an API key another text.
 
         The text before counts for some time more, so that callers can change it one by one.

@@ -36,7 +36,7 @@ from smartgw.features.rollouts.records import (
     MAX_KEPT,
     Rollout,
     RolloutState,
-    WaveAnswer,
+    WaveStatus,
     generation_of,
     rollout_in,
     rollouts_in,
@@ -97,7 +97,7 @@ class RolloutGateway(Model):
     gateway: str = Field(examples=["eu-1/gw-1"])
     wave: int = Field(examples=[1], description="The first wave that it is in.")
     callers: int = Field(examples=[10], description="Percent that should have the new rules now.")
-    status: WaveAnswer = Field(examples=["acked"])
+    status: WaveStatus = Field(examples=["acked"])
     error: str = Field(examples=[""], description="Why it refuses the change.")
 
 

@@ -7,7 +7,7 @@ from collections.abc import Collection, Iterable, Mapping
 from typing import Final
 
 from smartgw.features.rollouts.data.traffic import SideCount, is_worse
-from smartgw.features.rollouts.records import RolloutProgress, RolloutState, WaveAnswer, WaveMember
+from smartgw.features.rollouts.records import RolloutProgress, RolloutState, WaveMember, WaveStatus
 from smartgw.features.rollouts.strategy import ALL, Strategy, shares_by_wave
 
 ACTS: Final = ("start", "approve", "promote", "retry", "abort")
@@ -96,7 +96,7 @@ class RolloutMachine:
 
     # ---- gateways ----
 
-    def hear(self, answers: Mapping[str, WaveAnswer], refusals: Mapping[str, str]) -> None:
+    def hear(self, answers: Mapping[str, WaveStatus], refusals: Mapping[str, str]) -> None:
         """Take answers by gateway, and why some refuse. Who was told nothing cannot fail."""
         if not self.progress.state.over:
             self._note({name: answers[name] for name in self._told() if name in answers})
@@ -107,7 +107,7 @@ class RolloutMachine:
         progress = self.progress
         if gateway in progress.members or progress.state.over or progress.state.undone:
             return
-        answer = WaveAnswer.PENDING if progress.wave == progress.waves else WaveAnswer.NOT_STARTED
+        answer = WaveStatus.PENDING if progress.wave == progress.waves else WaveStatus.NOT_STARTED
         member = WaveMember(shares=(*[0] * progress.waves, ALL), answer=answer, joined=self._now)
         self._set(members={**progress.members, gateway: member})
 
@@ -133,10 +133,10 @@ class RolloutMachine:
         """Count the gateways as silent whose time for an answer is up."""
         progress = self.progress
         late = {
-            name: WaveAnswer.SILENT
+            name: WaveStatus.SILENT
             for name, member in progress.members.items()
-            if member.answer is WaveAnswer.PENDING
-            or (member.answer is WaveAnswer.REFUSED and progress.state.undone)
+            if member.answer is WaveStatus.PENDING
+            or (member.answer is WaveStatus.REFUSED and progress.state.undone)
             if self._now - max(progress.since, member.joined) >= self._strategy.ack_timeout
         }
         self.hear(late, {})
@@ -157,7 +157,7 @@ class RolloutMachine:
         progress = self.progress
         answers = {member.answer for member in progress.members.values()}
         if progress.state is RolloutState.ROLLING_BACK:
-            if not answers & {WaveAnswer.PENDING, WaveAnswer.REFUSED}:
+            if not answers & {WaveStatus.PENDING, WaveStatus.REFUSED}:
                 self._enter(RolloutState.ROLLED_BACK)
         elif progress.state in _JUDGED:
             wave = self._wave()
@@ -165,9 +165,9 @@ class RolloutMachine:
             if self._too_many(len(failed), len(wave)):
                 self._fail(self._blame(failed, refusals))
             elif progress.wave == progress.waves:
-                if answers <= {WaveAnswer.ACKED}:
+                if answers <= {WaveStatus.ACKED}:
                     self._enter(RolloutState.COMPLETE)
-            elif all(progress.members[name].answer is not WaveAnswer.PENDING for name in wave):
+            elif all(progress.members[name].answer is not WaveStatus.PENDING for name in wave):
                 self._enter(RolloutState.PAUSED)
 
     def _too_many(self, failed: int, of: int) -> bool:
@@ -177,7 +177,7 @@ class RolloutMachine:
     def _blame(self, failed: list[str], refusals: Mapping[str, str]) -> str:
         first, *others = failed
         text = f"{first} was silent for {self._strategy.ack_timeout:g} s"
-        if self.progress.members[first].answer is WaveAnswer.REFUSED:
+        if self.progress.members[first].answer is WaveStatus.REFUSED:
             text = f"{first} refused it: {refusals.get(first, 'see its log')}"
         return f"{text}; {len(others)} more failed" if others else text
 
@@ -201,14 +201,14 @@ class RolloutMachine:
 
     def _tell(self, state: RolloutState, gateways: Iterable[str]) -> None:
         self._set(state=state, step=self.progress.step + 1, since=self._now)
-        self._note(dict.fromkeys(gateways, WaveAnswer.PENDING))
+        self._note(dict.fromkeys(gateways, WaveStatus.PENDING))
         self._judge({})
 
     def _enter(self, state: RolloutState) -> None:
         if state is not self.progress.state:
             self._set(state=state, since=self._now)
 
-    def _note(self, answers: Mapping[str, WaveAnswer]) -> None:
+    def _note(self, answers: Mapping[str, WaveStatus]) -> None:
         members = self.progress.members
         changed = {
             name: members[name].model_copy(update={"answer": answer})
@@ -226,7 +226,7 @@ class RolloutMachine:
 
     def _told(self) -> list[str]:
         members = self.progress.members.items()
-        return [name for name, member in members if member.answer is not WaveAnswer.NOT_STARTED]
+        return [name for name, member in members if member.answer is not WaveStatus.NOT_STARTED]
 
     def _failed(self, gateways: Iterable[str]) -> list[str]:
         return [name for name in gateways if self.progress.members[name].answer.failed]

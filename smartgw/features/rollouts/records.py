@@ -54,7 +54,7 @@ class RolloutState(StrEnum):
         return self in (RolloutState.ROLLING_BACK, RolloutState.ROLLED_BACK)
 
 
-class WaveAnswer(StrEnum):
+class WaveStatus(StrEnum):
     """What a gateway has said to the last thing that it was told."""
 
     NOT_STARTED = "not_started"
@@ -66,7 +66,7 @@ class WaveAnswer(StrEnum):
     @property
     def failed(self) -> bool:
         """Whether the gateway counts against its wave."""
-        return self in (WaveAnswer.REFUSED, WaveAnswer.SILENT)
+        return self in (WaveStatus.REFUSED, WaveStatus.SILENT)
 
 
 class WaveMember(RolloutValue):
@@ -78,7 +78,7 @@ class WaveMember(RolloutValue):
     """
 
     shares: tuple[Annotated[int, Field(ge=0, le=ALL)], ...]
-    answer: WaveAnswer = WaveAnswer.NOT_STARTED
+    answer: WaveStatus = WaveStatus.NOT_STARTED
     joined: UnixTime = 0
 
     def is_in(self, wave: int) -> bool:
@@ -119,7 +119,7 @@ class RolloutProgress(RolloutValue):
     def untried(self) -> bool:
         """Whether it is paused although no gateway has the change: they have left or failed."""
         answers = (member.answer for member in self.members.values())
-        return self.state is RolloutState.PAUSED and WaveAnswer.ACKED not in answers
+        return self.state is RolloutState.PAUSED and WaveStatus.ACKED not in answers
 
     def share(self, gateway: str) -> int:
         """Return the percent of a gateway's callers that should have the change now."""

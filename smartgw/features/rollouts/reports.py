@@ -15,7 +15,7 @@ from smartgw.control.health.heartbeat import (
 )
 from smartgw.features.rollouts.data.traffic import SideCount, total
 from smartgw.features.rollouts.machine import ActRefused, RolloutMachine, is_pause_over
-from smartgw.features.rollouts.records import Rollout, RolloutState, WaveAnswer, takes_part
+from smartgw.features.rollouts.records import Rollout, RolloutState, WaveStatus, takes_part
 
 _REPORTS_A_SECOND: Final = 25
 """Of all gateways together, during a rollout. Each gateway verifies each of them."""
@@ -88,7 +88,7 @@ class Hearing:
         lately = _MISSED * report_seconds(len(progress.members))
         quiet = {name: self._quiet(name, now) for name in progress.members}
         answers = {
-            name: WaveAnswer.REFUSED if one.refusal else WaveAnswer.ACKED
+            name: WaveStatus.REFUSED if one.refusal else WaveStatus.ACKED
             for name, one in said.items()
             if now - self._heard[name][1] < patience
         }
@@ -100,9 +100,9 @@ class Hearing:
             silent = (
                 name
                 for name, member in progress.members.items()
-                if member.answer is not WaveAnswer.PENDING or progress.step > 1
+                if member.answer is not WaveStatus.PENDING or progress.step > 1
             )
-            answers |= {name: WaveAnswer.SILENT for name in silent if quiet[name] >= patience}
+            answers |= {name: WaveStatus.SILENT for name in silent if quiet[name] >= patience}
         elif min(others) >= patience:
             # They may come back one by one.
             self.interrupt(now)
@@ -171,7 +171,7 @@ class Hearing:
         return not rollout.progress.untried and all(
             name in said and self._heard[name][1] >= since
             for name, member in rollout.progress.members.items()
-            if member.answer is WaveAnswer.ACKED
+            if member.answer is WaveStatus.ACKED
         )
 
 

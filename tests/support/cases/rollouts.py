@@ -11,13 +11,13 @@ from typing import Any
 
 from smartgw.features.rollouts.data.traffic import SideCount, has_new_rules
 from smartgw.features.rollouts.machine import ACTS, ActRefused, RolloutMachine, planned
-from smartgw.features.rollouts.records import WaveAnswer
+from smartgw.features.rollouts.records import WaveStatus
 from smartgw.features.rollouts.strategy import Strategy
 from tests.support.cases.domains import Outcome, lines, run
 from tests.support.cases.former_names import translate_fields
 from tests.support.cases.reasons import with_current_reason
 
-ANSWERS = {"ack": WaveAnswer.ACKED, "nack": WaveAnswer.REFUSED, "silent": WaveAnswer.SILENT}
+ANSWERS = {"ack": WaveStatus.ACKED, "nack": WaveStatus.REFUSED, "silent": WaveStatus.SILENT}
 
 
 def happen(machine: RolloutMachine, step: Mapping[str, Any], author: str) -> str | None:

@@ -23,7 +23,7 @@ from smartgw.control.health.heartbeat import GatewayReport, Presence
 _VERSION = "5f1d7a84db735b3a1b1d9c2a"
 
 
-class RefusedGeneration(Model):
+class RejectedGeneration(Model):
     """A change that a gateway has rejected."""
 
     generation: int = Field(examples=[42])
@@ -67,7 +67,7 @@ class ReportingGateway(Model):
     counts: dict[str, int] = Field(
         examples=[{"apps": 12}], description="The number of records of each kind."
     )
-    refused: list[RefusedGeneration]
+    refused: list[RejectedGeneration]
 
 
 class ReportingGateways(Model):

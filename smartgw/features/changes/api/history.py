@@ -33,7 +33,7 @@ class ChangesAsked(models.Model):
     limit: models.PageSize = models.DEFAULT_PAGE
 
 
-class ListedChange(models.Model):
+class ChangeSummary(models.Model):
     """A change made through the API."""
 
     request_id: str = Field(examples=["4be1c0a8d2f3e596-2a"])
@@ -50,14 +50,14 @@ class ListedChange(models.Model):
     note: str = Field(examples=["ticket 4711"])
 
 
-class ListedChanges(models.Model):
+class ChangeList(models.Model):
     """A list of changes, newest first."""
 
-    changes: list[ListedChange]
+    changes: list[ChangeSummary]
     found: int = Field(examples=[1], description="The total number of matching changes.")
 
 
-class FullChange(ListedChange):
+class ChangeDetail(ChangeSummary):
     """A change with the details from the audit log."""
 
     before: Any = Field(examples=[{"limit": 600}])
@@ -68,10 +68,10 @@ class FullChange(ListedChange):
     )
 
 
-class FullChanges(models.Model):
+class ChangeDetailList(models.Model):
     """The changes made by one API request."""
 
-    changes: list[FullChange]
+    changes: list[ChangeDetail]
 
 
 class ChangesApi(Endpoints, tag="gateway"):
@@ -84,7 +84,7 @@ class ChangesApi(Endpoints, tag="gateway"):
     @endpoint(
         "GET",
         "/api/v3/changes",
-        ResponseSpec(200, "The changes, newest first.", ListedChanges),
+        ResponseSpec(200, "The changes, newest first.", ChangeList),
     )
     async def list_changes(self, call: Call, query: ChangesAsked) -> Reply:
         """List recent changes.
@@ -104,7 +104,9 @@ class ChangesApi(Endpoints, tag="gateway"):
         with contextlib.suppress(StateUnavailable):
             self._gateway.changes.add_past(await last_changes(durable))
 
-    @endpoint("GET", "/api/v3/changes/{request_id}", ResponseSpec(200, "The changes.", FullChanges))
+    @endpoint(
+        "GET", "/api/v3/changes/{request_id}", ResponseSpec(200, "The changes.", ChangeDetailList)
+    )
     async def read_change(self, call: Call) -> Reply:
         """Get the changes made by a request.
 

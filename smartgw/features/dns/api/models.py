@@ -52,7 +52,7 @@ _DIGEST = "b4c8c1fe2e7477127b27115656ad6256f424625bf5c1e2770ce6d6e37df61d17"
 _KEY = "GojIhhXUN/u4v54ZQqGSnyhWJwaubCvTmeexv7bR6edbkrSqQpF64cYbcB7wNcP+e+MAnLr+Wi9xMWyQLc8NAA=="
 
 
-class TransferBrief(Model):
+class TransferSummary(Model):
     """A completed zone transfer."""
 
     kind: Literal["axfr", "ixfr"] = Field(examples=["ixfr"])
@@ -63,7 +63,7 @@ class TransferBrief(Model):
     age_seconds: float = Field(examples=[12.5])
 
 
-class ZoneAtSecondary(Model):
+class SecondaryStatus(Model):
     """A zone's replication status on one secondary, as seen by this gateway."""
 
     name: str = Field(examples=["ns2"], description="The name of the secondary's TSIG key.")
@@ -78,7 +78,7 @@ class ZoneAtSecondary(Model):
         ),
     )
     error: str | None = Field(examples=[None], description="Why the secondary is behind, if known.")
-    last_transfer: TransferBrief | None = Field(
+    last_transfer: TransferSummary | None = Field(
         examples=[None], description="The last transfer from this gateway that used this key."
     )
 
@@ -207,20 +207,20 @@ class ZoneExport(Model):
     )
 
 
-class ZoneBrief(StoredObject):
+class ZoneSummary(StoredObject):
     """A summary of a zone."""
 
     zone: str = Field(examples=["example.com."])
     serial: int = Field(ge=0, examples=[1_800_000_000])
     records: int = Field(ge=0, examples=[42])
     dnssec: SigningState = Field(examples=["unsigned"])
-    secondaries: list[ZoneAtSecondary]
+    secondaries: list[SecondaryStatus]
 
 
 class ZoneList(StoredPage):
     """A page of zones, sorted by name."""
 
-    zones: list[ZoneBrief]
+    zones: list[ZoneSummary]
 
 
 class ZoneWrite(Model):
@@ -254,7 +254,7 @@ class ZoneWrite(Model):
     )
 
 
-class ZoneResource(ZoneBrief):
+class ZoneResource(ZoneSummary):
     """A zone as this gateway currently serves it."""
 
     nameservers: list[str] = Field(examples=[_SERVERS])
@@ -275,7 +275,7 @@ class RRsetResource(Model):
     rdata: list[str] = Field(examples=[["192.0.2.10"]])
 
 
-class RRsetsPage(Page):
+class RRsetListQuery(Page):
     """Selects a page of a zone's record sets, in canonical order."""
 
     name: Name | None = Field(
@@ -347,7 +347,7 @@ class AppWildcards(Model):
     )
 
 
-class AnswerBrief(Model):
+class AnswerSummary(Model):
     """The answer to one DNS query."""
 
     status: str = Field(examples=["NOERROR"])
@@ -371,8 +371,8 @@ class AnswerChange(Model):
         description="The wildcard, delegation, DNAME or zone that causes the change.",
     )
     message: str = Field(examples=["www.example.com. A is what the write sets"])
-    before: AnswerBrief
-    after: AnswerBrief
+    before: AnswerSummary
+    after: AnswerSummary
 
 
 class ZoneAdvice(Model):
@@ -412,7 +412,7 @@ class ZoneWriteResult(Model):
     )
 
 
-class WrittenZones(Model):
+class ZoneWriteResults(Model):
     """The effects of a change on several zones."""
 
     zones: list[ZoneWriteResult]

@@ -80,7 +80,7 @@ class DohQuestion(Model):
     type: int = Field(ge=0, le=65_535, examples=[1])
 
 
-class ShownRecord(Model):
+class DohRecord(Model):
     """One record of an answer."""
 
     name: str = Field(examples=["shop.smart-app.example."])
@@ -100,9 +100,9 @@ class DohAnswer(Model):
     AD: bool = Field(examples=[False])
     CD: bool = Field(examples=[False])
     Question: list[DohQuestion]
-    Answer: list[ShownRecord] | None = Field(default=None)
-    Authority: list[ShownRecord] | None = Field(default=None, examples=[None])
-    Additional: list[ShownRecord] | None = Field(default=None, examples=[None])
+    Answer: list[DohRecord] | None = Field(default=None)
+    Authority: list[DohRecord] | None = Field(default=None, examples=[None])
+    Additional: list[DohRecord] | None = Field(default=None, examples=[None])
 
 
 class DohAnswers(Model):

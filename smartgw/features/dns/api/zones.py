@@ -271,7 +271,7 @@ class ZonesApi(Endpoints, tag="zones"):
         ResponseSpec(200, "A page of rrsets.", zone_forms.RRsets),
         _AWAY,
     )
-    async def list_rrsets(self, call: Call, query: zone_forms.RRsetsPage) -> Reply:
+    async def list_rrsets(self, call: Call, query: zone_forms.RRsetListQuery) -> Reply:
         """List a zone's record sets.
 
         Record sets are sorted by name in canonical order, then by type.
@@ -494,7 +494,7 @@ class ZonesApi(Endpoints, tag="zones"):
     @endpoint(
         "PUT",
         "/api/v3/dns/app-wildcards",
-        ResponseSpec(200, "The effects of the change on each zone.", zone_forms.WrittenZones),
+        ResponseSpec(200, "The effects of the change on each zone.", zone_forms.ZoneWriteResults),
         _CLASH,
         _AWAY,
         description=(

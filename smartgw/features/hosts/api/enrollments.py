@@ -17,9 +17,9 @@ from smartgw.control.api.resources import CONFLICT, DELETED, UNAVAILABLE, Record
 from smartgw.control.api.responses import ApiError, parameter, rfc3339
 from smartgw.control.context import Context
 from smartgw.features.hosts.api.models import (
+    EnrollmentListQuery,
     EnrollmentResource,
     Enrollments,
-    EnrollmentsPage,
     EnrollmentWrite,
     TokenResource,
     Tokens,
@@ -64,7 +64,7 @@ ENROLLMENTS_API = Resource(
     model=EnrollmentResource,
     shown=_enrollment_json,
     checks={"cluster": _check_cluster, "host_id": partial(check_id, "host id")},
-    query=EnrollmentsPage,
+    query=EnrollmentListQuery,
     page=Enrollments,
     docs={
         "list": (

@@ -23,7 +23,7 @@ from smartgw.control.api.operations import (
 from smartgw.control.api.relay import ReadCall
 from smartgw.control.api.responses import ApiError, json_body, rfc3339
 from smartgw.control.context import Context
-from smartgw.features.hosts.api.models import HostBriefs, HostFull, HostFulls
+from smartgw.features.hosts.api.models import HostDetail, HostDetailList, HostSummaryList
 from smartgw.features.hosts.dialed import TunneledHosts
 from smartgw.features.hosts.known_hosts import KnownHosts
 from smartgw.features.hosts.status import HOSTS_AT_ONCE
@@ -56,7 +56,7 @@ class HostsApi(Endpoints, tag="hosts"):
     @endpoint(
         "GET",
         "/api/v3/hosts",
-        ResponseSpec(200, "A page of hosts, by id.", HostFulls),
+        ResponseSpec(200, "A page of hosts, by id.", HostDetailList),
         relayed=True,
     )
     async def list_hosts(self, call: ReadCall, query: Page) -> Reply:
@@ -78,7 +78,7 @@ class HostsApi(Endpoints, tag="hosts"):
         )
 
     @endpoint(
-        "GET", "/api/v3/hosts/{host_id}", ResponseSpec(200, "The host.", HostFull), relayed=True
+        "GET", "/api/v3/hosts/{host_id}", ResponseSpec(200, "The host.", HostDetail), relayed=True
     )
     async def read_host(self, call: ReadCall) -> Reply:
         """One host in full.
@@ -94,7 +94,7 @@ class HostsApi(Endpoints, tag="hosts"):
     @endpoint(
         "GET",
         "/api/v3/discovery/hosts",
-        ResponseSpec(200, "A page of hosts, by id.", HostBriefs),
+        ResponseSpec(200, "A page of hosts, by id.", HostSummaryList),
         tag="discovery",
         access=Access.OPEN,
     )

@@ -19,7 +19,7 @@ from smartgw.features.hosts.tokens import EnrollmentToken
 from smartgw_hosts.protocol.enrollment import Enrollment
 
 
-class HostBrief(Model):
+class HostSummary(Model):
     """A verified host, in brief."""
 
     host_id: str = Field(examples=["shop-1"])
@@ -27,10 +27,10 @@ class HostBrief(Model):
     region: str = Field(examples=["fra"])
 
 
-class HostBriefs(Model):
+class HostSummaryList(Model):
     """A page of hosts in brief."""
 
-    hosts: list[HostBrief]
+    hosts: list[HostSummary]
     next_cursor: NextCursor
 
 
@@ -50,7 +50,7 @@ class HostTunnel(Model):
     rtt_seconds: float | None = Field(examples=[0.012], description="Seconds of the last PING.")
 
 
-class HostFull(HostBrief):
+class HostDetail(HostSummary):
     """A host in full."""
 
     reason: str = Field(examples=["verified"])
@@ -76,10 +76,10 @@ class HostFull(HostBrief):
     last_tunnel_end: Literal["drained", "replaced", "lost", "revoked"] | None
 
 
-class HostFulls(Model):
+class HostDetailList(Model):
     """A page of hosts in full."""
 
-    hosts: list[HostFull]
+    hosts: list[HostDetail]
     next_cursor: NextCursor
 
 
@@ -104,7 +104,7 @@ class Enrollments(StoredPage):
     enrollments: list[EnrollmentResource]
 
 
-class EnrollmentsPage(Page):
+class EnrollmentListQuery(Page):
     """Selects a page of enrollments."""
 
     cluster: Id | None = Field(
