@@ -43,15 +43,15 @@ def run(args: argparse.Namespace) -> int:
         f"smartgw {facts['version']}",
         f"commit  {shown.commit or 'unknown'}",
         f"source  {shown.digest}",
-        f"build   {tools or 'none, it runs from the source'}",
+        f"build   {tools or 'none (running from source)'}",
         f"python  {facts['python']} on {platform.machine()}, data path {compiled}",
         *(f"{how:<7} {name}" for name, how in (differences or {}).items()),
     ]
     if differences == {}:
-        lines.append(f"all {len(shown.sources) + len(shown.compiled)} files are as they were built")
+        lines.append(f"all {len(shown.sources) + len(shown.compiled)} files match the build record")
     print_result(args, facts, "\n".join(lines))
     if differences:
-        raise CommandError("the files are not as they were built; install the wheel again")
+        raise CommandError("the installed files differ from the build record; reinstall the wheel")
     return 0
 
 

@@ -1,7 +1,4 @@
-"""`smartgw worker`: runs one worker process of `smartgw serve` (11.1).
-
-Only `smartgw serve` starts it.
-"""
+"""`smartgw worker`: an internal command that `smartgw serve` runs for each worker (11.1)."""
 
 import argparse
 import logging
@@ -27,14 +24,16 @@ def run(args: argparse.Namespace) -> int:
     from smartgw.proxy.worker.main import Worker, inherited
 
     if not exit_with_parent(args.parent):
-        raise CommandError("only `smartgw serve` starts workers, and it has ended")
+        raise CommandError(
+            "the parent process has exited; workers must be started by `smartgw serve`"
+        )
     log_to_stderr("info", as_json=args.json)
     open_many_files()
     try:
         end = socket.socket(fileno=args.channel)
         listeners = [inherited(name, fd) for name in LISTENERS for fd in getattr(args, name)]
     except OSError as error:
-        raise CommandError(f"a descriptor is not there: {error.strerror}") from None
+        raise CommandError(f"cannot use an inherited file descriptor: {error.strerror}") from None
 
     async def work() -> None:
         quiet_loop(logging.getLogger("smartgw"))

@@ -1,1 +1,1 @@
-"""The shared state of all gateways, and the files that outlive a restart."""
+"""The state that all gateways share, and its on-disk copy that survives restarts."""

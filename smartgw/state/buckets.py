@@ -8,9 +8,9 @@ from enum import Enum
 from typing import Final
 
 RESTORE_KEY: Final = "restore"
-"""Has a value while `smartgw restore` writes the bucket. Gateways ignore the bucket until then."""
+"""Set while `smartgw restore` is writing the bucket. Gateways ignore the bucket meanwhile."""
 LOST_KEY: Final = "lost"
-"""Has a value in a usage bucket that gateways recreated after its predecessor was lost."""
+"""Set in a usage bucket that the gateways recreated after the original was lost."""
 
 
 class BucketKind(Enum):
@@ -41,7 +41,7 @@ class BucketKind(Enum):
 
     @property
     def label(self) -> str:
-        """The name in backup files and on the command line."""
+        """The name used in backup files and on the command line."""
         return self.name.lower()
 
     def bucket(self, base: str) -> str:

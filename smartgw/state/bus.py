@@ -1,7 +1,7 @@
-"""Creates the gateway's NATS connections from its settings, and tells when they are down.
+"""Creates the gateway's NATS connections from its settings, and reports NATS outages.
 
-This is a separate module, because workers need no bus. Without the client library they start a
-third faster.
+This is a separate module because workers do not use NATS, and start about a third faster without
+importing the client library.
 """
 
 import ssl
@@ -19,7 +19,7 @@ _RECOVERY_SECONDS = 15.0
 def make_bus(
     settings: Settings, purpose: str, before: Callable[[], None], on_state: Callable[[bool], None]
 ) -> Bus:
-    """Return a connection to the bus, not started. `purpose` is a part of its name."""
+    """Create a NATS client without starting it. `purpose` is included in the connection name."""
     seed, ca = settings.bus.nkey_seed_file, settings.bus.tls_ca
     return Bus(
         settings.bus.servers,
@@ -32,11 +32,11 @@ def make_bus(
 
 
 def outage(bus: Bus, hosts: int) -> Iterator[PartFault]:
-    """Yield a fault if no server could be reached. `hosts` is the number of healthy ones."""
+    """Yield a finding if no NATS server is reachable. `hosts` is the number of healthy hosts."""
     if bus.connected or not bus.fault:
         return
     addresses = bus.addresses
-    faults = {bus.failing.get(address, "does not answer") for address in addresses}
+    faults = {bus.failing.get(address, "not responding") for address in addresses}
     refused = all("refused" in fault or "Connect call failed" in fault for fault in faults)
     why = "refused" if refused else "; ".join(sorted(faults))
     facts = {"why": why, "addresses": ", ".join(addresses), "hosts": hosts}
@@ -45,10 +45,10 @@ def outage(bus: Bus, hosts: int) -> Iterator[PartFault]:
 
 
 def bucket_faults(bus: Bus, faults: Iterable[PartFault]) -> Iterable[PartFault]:
-    """Filter the faults of a bucket, hiding those that follow from a current or recent outage."""
+    """Filter a bucket's findings, hiding those caused by a current or recent NATS outage."""
     if not bus.connected:
         return ()
     if bus.back_at is not None and time.monotonic() - bus.back_at < _RECOVERY_SECONDS:
-        # NATS itself has answered that the bucket is gone, so waiting would only hide the loss.
+        # NATS itself has confirmed that the bucket is gone, so waiting would only hide the loss.
         return (fault for fault in faults if fault.type is BUCKET_LOST)
     return faults

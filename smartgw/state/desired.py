@@ -1,7 +1,8 @@
-"""The shared state as an immutable value, with the owner of each name.
+"""The shared state as an immutable value, including which record owns each name.
 
-Each write of the store creates the next `Desired`, at a cost that depends on the change. If two
-records claim a name, the one with the lower revision gets it, so all gateways agree (contract 3.3).
+Each write produces a new `ConfigState`, in time proportional to the size of the change. If two
+records claim the same name, the record with the lower revision wins, so all gateways agree
+(contract 3.3).
 """
 
 import base64
@@ -19,22 +20,25 @@ from smartgw.state.kinds import Kind, Record, Unreadable, decode, encode, kind_a
 
 T = TypeVar("T")
 StateChange = Mapping[str, Record | None]
-"""Records that are written as one, by key. None deletes a record (contract 16.2)."""
+"""Records to write atomically, by key. A value of None deletes the record (contract 16.2)."""
 
 _DIGEST_BYTES: Final = 16
 _MODULUS: Final = 1 << (8 * _DIGEST_BYTES)
 _EMPTY: Final[PersistentMap[str, Any]] = PersistentMap()
 _ENCODED: Final = b"~"
-"""Begins a value in base64, in place of one that does not fit on a line."""
+"""The prefix of a value that is base64-encoded because it cannot be written on one line."""
 
 
 @dataclass(frozen=True, slots=True)
 class KeyValueEntry:
-    """An entry of the bucket. `value` is None if the key was deleted.
+    """An entry in a key-value bucket.
 
-    `revision` increases with each write of the bucket. `time` is the time of the write in Unix
-    seconds. Together they identify a write, even if the bucket is created again.
-    `commit` is the last revision of the batch that the write belongs to, 0 without one.
+    Attributes:
+        value: The stored bytes, or None if the key was deleted.
+        revision: The bucket's sequence number for this write.
+        time: The Unix time of the write. Together with `revision`, it identifies the write even if
+            the bucket is recreated.
+        commit: The last revision of the batch that contains the write, or 0 if there is no batch.
     """
 
     key: str
@@ -46,7 +50,7 @@ class KeyValueEntry:
 
 @dataclass(frozen=True, slots=True)
 class Stored:
-    """A record in force. `mark` is its part of the digest."""
+    """A decoded, active record. `digest_part` is its contribution to the state digest."""
 
     record: Record
     revision: int
@@ -56,9 +60,9 @@ class Stored:
 
 @dataclass(frozen=True, slots=True)
 class Skipped:
-    """A record that this version cannot read. It stays in the store, and usually has no effect.
+    """A record that this version cannot read. It stays in the bucket and usually has no effect.
 
-    `newer`: a newer version wrote it.
+    `newer` is true if a newer gateway version wrote the record.
     """
 
     value: bytes
@@ -78,25 +82,26 @@ def record_of(entry: Entry | None) -> Record | None:
 
 
 def is_newer(entry: Entry | None) -> bool:
-    """Return whether a newer version wrote an entry, so that this version must not change it."""
+    """Return whether a newer version wrote the entry, in which case it must not be modified."""
     return isinstance(entry, Skipped) and entry.newer
 
 
 class Index(Generic[T]):
     """Identifies a table that `Kind.index` hooks derive from the records.
 
-    `Draft.index` changes the table, and `Desired.index` reads it.
+    `Draft.index` updates the table, and `ConfigState.index` reads it.
     """
 
 
 @dataclass(frozen=True, slots=True)
 class StateDifference:
-    """The difference between two versions of the shared state, removed records included.
+    """The difference between two versions of the shared state, including removed records.
 
     Attributes:
-        changed: The changed keys by the prefix of their kind, and the names that `Kind.index` hooks
-            have marked by their group. A key is omitted if neither of its versions is readable.
-        written: The keys that each change wrote, by its last revision. 0: the change is unknown.
+        changed: The changed keys by kind prefix, and the names marked by `Kind.index` hooks by
+            group. A key is omitted if both its old and new values are unreadable.
+        written: The keys that each change wrote, by the change's last revision, or under 0 if the
+            change is unknown.
     """
 
     changed: Mapping[str, frozenset[str]] = field(default_factory=dict)
@@ -107,7 +112,7 @@ class StateDifference:
         return self.changed.get(group, frozenset())
 
     def __or__(self, other: "StateDifference") -> "StateDifference":
-        """Return what differs in either, without `written`."""
+        """Return the union of both diffs. `written` is not carried over."""
         groups = {*self.changed, *other.changed}
         return StateDifference({group: self.of(group) | other.of(group) for group in groups})
 
@@ -116,7 +121,7 @@ class StateDifference:
 
 
 def value_of(stored: Entry | None) -> bytes | None:
-    """Return the value of a record as bundles have it, on one line. None without a record."""
+    """Serialize an entry to the single-line form used in bundles, or return None for None."""
     if stored is None:
         return None
     if isinstance(stored, Stored):
@@ -126,7 +131,7 @@ def value_of(stored: Entry | None) -> bytes | None:
 
 
 def stored_of(key: str, value: bytes, revision: int, time: float) -> Entry:
-    """Return the record of a value from `value_of`."""
+    """Parse a value produced by `bundle_value` into an entry."""
     if value.startswith(_ENCODED):
         with suppress(ValueError):
             value = base64.b64decode(value[1:], validate=True)
@@ -134,10 +139,10 @@ def stored_of(key: str, value: bytes, revision: int, time: float) -> Entry:
 
 
 class _LastSummed:
-    """The checksums that were last asked of a state or of its successors. Threads may share it."""
+    """A thread-safe cache of the latest checksums, shared by a state and its successors."""
 
     _AT_ONCE: Final = 20_000
-    """Records in one step: to sort more would keep other threads waiting."""
+    """Records per step. Sorting more at once would block other threads for too long."""
 
     def __init__(self) -> None:
         self._last: tuple[PersistentMap[str, Entry], Checksums] | None = None
@@ -158,17 +163,18 @@ class Desired:
     """The shared state at one revision.
 
     Attributes:
-        records: the records by key.
-        claims: for each label or hostname, the keys of the records that claim it, the holder first.
-            Only contradictory records cause more than one. A label has no dot, a hostname has.
-        revision: the last included write, 0 before any.
-        bucket: identity of the bucket that the revisions belong to.
-        total: see `digest`.
-        unreadable: keys of the `Skipped` records.
-        newer: the number of records that a newer version wrote, and that may claim unknown names.
-        contested: the number of names that several records claim.
-        lift: see `generation`.
-        indexes: see `index` and `listed`.
+        records: The entries, by key.
+        claims: For each label or hostname, the keys of the records that claim it, starting with the
+            holder. There are several only if records conflict. Hostnames contain a dot, and labels
+            do not.
+        revision: The revision of the last write included, or 0 if there is none.
+        bucket: The identity of the bucket that the revisions belong to.
+        total: The sum of the records' digest parts. See `digest`.
+        unreadable: The keys of the `Skipped` records.
+        newer: The number of records written by a newer version, which may claim unknown names.
+        contested: The number of names that several records claim.
+        generation_offset: The amount added to `revision` to get `generation`.
+        indexes: The derived tables. See `index` and `listed`.
     """
 
     records: PersistentMap[str, Entry] = field(default_factory=PersistentMap)
@@ -185,11 +191,11 @@ class Desired:
 
     @property
     def generation(self) -> int:
-        """The number of the last change. A restored backup lowers the revision, but not this."""
+        """The number of the last change. Unlike the revision, a restore never lowers it."""
         return self.revision + self.lift
 
     def after(self, change: StateChange) -> "tuple[Desired, StateDifference]":
-        """Return the state with a change, and its difference. The generation stays the same."""
+        """Return the state with a change applied, and the diff. The generation is unchanged."""
         draft, revision = Draft(self), self.revision + 1
         for key, record in change.items():
             draft.keep(key, None if record is None else unstored(key, record, revision))
@@ -200,7 +206,7 @@ class Desired:
         return record_of(self.records.get(key))
 
     def differing(self, change: StateChange) -> dict[str, Record | None]:
-        """Return a change without the records that are already as it wants them."""
+        """Return only the parts of a change that would modify this state."""
         return {
             key: record
             for key, record in change.items()
@@ -209,20 +215,20 @@ class Desired:
 
     @property
     def checksums(self) -> Checksums:
-        """The checksums of the records (16.5), at the cost of what changed since the last use.
+        """The checksums of the records (16.5), updated incrementally since the last access.
 
-        Use it in a thread: the first time takes seconds for 100,000 records.
+        Access this from a thread, because the first access takes seconds for 100,000 records.
         """
         return self.summed.of(self.records)
 
     @property
     def version(self) -> str:
-        """24 hex digits that are equal for equal records. See `checksums` for the cost."""
+        """A 24-digit hex hash of the records' content. See `checksums` for the cost."""
         return self.checksums.version
 
     @property
     def digest(self) -> str:
-        """32 hex digits that are equal if the same records are in force at the same revisions."""
+        """A 32-digit hex hash of the records and their revisions."""
         return f"{self.total:0{2 * _DIGEST_BYTES}x}"
 
     @property
@@ -231,7 +237,7 @@ class Desired:
         return len(self.unreadable)
 
     def get(self, key: str, model: type[T]) -> T | None:
-        """Return the readable record under a key if it is of this class, or None."""
+        """Return the record under a key if it is readable and an instance of `model`, or None."""
         found = self.records.get(key)
         return (
             found.record if isinstance(found, Stored) and isinstance(found.record, model) else None
@@ -243,11 +249,11 @@ class Desired:
         return found if isinstance(found, Stored) else None
 
     def claimants(self, name: str) -> tuple[str, ...]:
-        """Return the keys of the records that claim a name, the holder's first."""
+        """Return the keys of the records that claim a name, starting with the holder."""
         return _all(self.claims.get(name))
 
     def tenants_of(self, record: Record | None) -> tuple[str, ...]:
-        """Return the tenants that own a record. There are none if it is the platform's."""
+        """Return the tenants that own a record. The result is empty for platform records."""
         if record is None:
             return ()
         kind = kind_for(record)
@@ -255,7 +261,7 @@ class Desired:
         return kind.tenants(record) if parent is None else self.tenants_of(self.record(parent))
 
     def references(self, key: str) -> frozenset[str]:
-        """Return the keys of the records that the record under a key needs."""
+        """Return the keys of the records that the record under `key` depends on."""
         record = self.record(key)
         return frozenset(() if record is None else kind_at(key).references(self, record))
 
@@ -272,13 +278,13 @@ class Desired:
         return filter(None, (self.get(key, model) for key in self.listed(prefix)))
 
     def all_of(self, kind: type[T]) -> Iterator[T]:
-        """Yield all records of a class in arbitrary order; O(n)."""
+        """Yield all records of a class in arbitrary order. This is O(n)."""
         for stored in self.records.values():
             if isinstance(stored, Stored) and isinstance(stored.record, kind):
                 yield stored.record
 
     def whole(self) -> StateDifference:
-        """Return the difference to an empty state; O(n)."""
+        """Return the diff from an empty state to this state. This is O(n)."""
         draft = Draft(Desired())
         for key, entry in self.records.items():
             draft.notify(kind_at(key), key, None, entry)
@@ -286,12 +292,13 @@ class Desired:
 
 
 class FullSync:
-    """One read of the whole bucket. Single changes may arrive meanwhile.
+    """Tracks one full read of the bucket, during which individual changes may also arrive.
 
     Attributes:
-        floor: last revision before the read. A record that is missing and not newer was deleted.
-        replace: the bucket is another one, so old revisions have no meaning.
-        rewound: the bucket is the same, but has lost writes, as after a restore.
+        floor: The last revision before the read. A record at or below it that the read does not
+            return has been deleted.
+        replace: Whether this is a different bucket, which makes the old revisions meaningless.
+        rewound: Whether this is the same bucket but has lost writes, as after a restore.
     """
 
     __slots__ = ("bucket", "deleted", "floor", "replace", "rewound", "seen")
@@ -305,16 +312,16 @@ class FullSync:
         self.deleted: dict[str, int] = {}
 
     def missed(self, key: str, stored: Entry) -> bool:
-        """Return whether a record was deleted, at the end of the read."""
+        """Return whether the completed read shows that a record was deleted."""
         return key not in self.seen and (self.replace or stored.revision <= self.floor)
 
 
 Affected = Callable[[Desired, Set[str]], Iterable[str]]
-"""Returns the names to mark in a finished state, given the causes. See `Draft.mark_later`."""
+"""Computes the names to mark from the finished state and causes. See `Draft.mark_later`."""
 
 
 class Draft:
-    """Builds the next `Desired` in any number of steps."""
+    """A mutable builder for the next `ConfigState`."""
 
     def __init__(self, base: Desired) -> None:
         self._base = base
@@ -334,9 +341,12 @@ class Draft:
     def take(
         self, entry: KeyValueEntry, sweep: FullSync | None = None, *, swept: bool = False
     ) -> bool:
-        """Apply an entry of the bucket. Return False if it is known or outdated.
+        """Apply a bucket entry. Return False if it was already applied or is outdated.
 
-        `sweep` is the present read of the whole bucket. `swept`: the entry comes from it.
+        Args:
+            entry: The entry to apply.
+            full_sync: The full read that is in progress, if any.
+            from_sync: Whether the entry came from that full read.
         """
         key, revision = entry.key, entry.revision
         anew = False
@@ -360,26 +370,23 @@ class Draft:
         return True
 
     def keep(self, key: str, stored: Entry | None) -> None:
-        """Add a record that is already decoded. None removes it."""
+        """Set an already decoded entry, or remove the key if the entry is None."""
         self._written.setdefault(0, []).append(key)
         self._put(key, self._records.get(key), stored)
 
     def forget(self, key: str, sweep: FullSync) -> None:
-        """Remove a record that the full read did not find, unless it was written since."""
+        """Remove a record that the full read did not return, unless it was written since."""
         old = self._records.get(key)
         if old is not None and sweep.missed(key, old):
             self.keep(key, None)
 
     @property
     def replaced(self) -> list[object]:
-        """The old parts that the next state does not share; see `MapBuilder`."""
+        """The old map nodes that the next state no longer shares. See `MapBuilder`."""
         return [*self._records.replaced, *self._claims.replaced]
 
     def done(self, revision: int, bucket: str) -> tuple[Desired, StateDifference]:
-        """Return the next state and its difference to the old one.
-
-        Do not use the draft after that.
-        """
+        """Return the new state and its diff from the base. The draft must not be used afterward."""
         desired = Desired(
             records=self._records.done(),
             claims=self._claims.done(),
@@ -401,42 +408,46 @@ class Draft:
         return desired, self.difference()
 
     def difference(self) -> StateDifference:
-        """Return what has changed so far."""
+        """Return the diff accumulated so far."""
         changed = {group: frozenset(names) for group, names in self._changed.items() if names}
         return StateDifference(changed, self._written)
 
     # ---- for `Kind.index` hooks ----
 
     def index(self, index: Index[T] | str) -> MapBuilder[str, T]:
-        """Return a derived table for changing it. A prefix stands for `Desired.listed`."""
+        """Return a derived table for editing. A kind prefix selects its
+        `ConfigState.listed` table.
+        """
         if index not in self._indexes:
             self._indexes[index] = self._base.indexes.get(index, _EMPTY).edit()
         return self._indexes[index]
 
     def mark(self, group: str, name: str) -> None:
-        """Add a name to a group of the difference. A group must not be the prefix of a kind."""
+        """Add a name to a group in the diff. The group name must not be a kind's prefix."""
         self._changed[group].add(name)
 
     def mark_later(self, group: str, affected: Affected, cause: str) -> None:
-        """Mark what `affected` returns for the finished state. It runs once for all its causes."""
+        """Mark the names that `affected` returns for the finished state, in one call for all
+        causes.
+        """
         self._deferred[group, affected].add(cause)
 
     def notify(self, kind: Kind[Any], key: str, old: Entry | None, new: Entry | None) -> None:
-        """Add a changed key to the difference, and call the `index` hook of its kind."""
+        """Add a changed key to the diff, and call the `index` hook of its kind."""
         # Features parse these keys, and only the key of a readable record is known to be valid.
         if isinstance(old, Stored) or isinstance(new, Stored):
             self._changed[kind.prefix].add(key)
         if kind.index is not None:
             kind.index(self, key, old, new)
 
-    # ---- what was read already ----
+    # ---- reading the draft ----
 
     def stored(self, key: str) -> Entry | None:
-        """Return the present record under a key."""
+        """Return the draft's current entry for a key."""
         return self._records.get(key)
 
     def claimants(self, name: str) -> tuple[str, ...]:
-        """Return the keys of the records that claim a name, the holder's first."""
+        """Return the keys of the records that claim a name, starting with the holder."""
         return _all(self._claims.get(name))
 
     def _put(self, key: str, old: Entry | None, new: Entry | None) -> None:
@@ -475,7 +486,7 @@ class Draft:
                 self._claim(name, key, holds=True)
 
     def _claim(self, name: str, key: str, *, holds: bool) -> None:
-        """Add or remove a claim to a name that is claimed already."""
+        """Add or remove a claim on a name that is already claimed."""
         now = self._claims.get(name)
         if now == key:
             if not holds:
@@ -507,12 +518,12 @@ def _read(entry: KeyValueEntry) -> Entry:
 
 
 def unstored(key: str, record: Record, revision: int) -> Stored:
-    """Return a record as if it was written at a revision."""
+    """Build an entry for a record as if it had been written at `revision`."""
     return Stored(record, revision, 0.0, mark_of(key, revision, encode(record)))
 
 
 def mark_of(key: str, revision: int, value: bytes) -> int:
-    """Return the contribution of a record to the digest."""
+    """Return a record's contribution to the state digest."""
     text = b"%b\0%d\0%b" % (key.encode(), revision, value)
     return int.from_bytes(blake2b(text, digest_size=_DIGEST_BYTES).digest(), "big")
 

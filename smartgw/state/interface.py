@@ -1,4 +1,4 @@
-"""The interface of the shared state for the API, and its errors (contract 7.5, 10.3).
+"""The shared state interface that the API uses, and its errors (contract 7.5, 10.3).
 
 `store.py` implements it.
 """
@@ -14,27 +14,28 @@ from smartgw.state.desired import Desired, StateChange, Stored
 from smartgw.state.kinds import Record, kind_at
 
 MAX_CHANGE: Final = 1_000
-"""Records that NATS stores as one."""
+"""The maximum number of records that NATS can store in one atomic batch."""
 
 ChangePlan = Callable[[Desired], StateChange]
 ChangeCheck = Callable[[Desired, StateChange], None]
-"""Gets the state and a change of it. Raises ChangeRefused to prevent the change."""
+"""Validates a change against the current state. Raises ChangeRefused to reject it."""
 Prerequisite = Callable[[Desired, StateChange], StateChange]
-"""Gets the state and a change of it. Returns records to store with the change, or before it."""
+"""Given the state and a change, returns the records to store with or before the change."""
 
 
 @dataclass(slots=True)
 class Authorship:
-    """A call of the API that writes. The bucket keeps this with each of its changes.
+    """The API call that is making changes. The bucket stores the author with each change.
 
     Attributes:
-        gateway: where it was made, as `cluster/gateway`.
-        generation: that of its last change so far, 0 before any.
-        standing: the generations of the records that were already as it wants them.
-        tenants: whose records it has written. None among them stands for the platform.
-        ended: the call is over. Tasks that it has started write in nobody's name.
-        rights: those of its token. The bucket does not keep them.
-        assigns_managers: it decides who manages the records that it creates. Otherwise nobody does.
+        gateway: The `cluster/gateway` that received the call.
+        generation: The generation of the call's latest change, or 0 if it has made none.
+        unchanged_generations: The generations of records that already had the requested value.
+        tenants: The tenants whose records the call wrote. None stands for the platform.
+        ended: Whether the call has finished. Later writes by its tasks have no author.
+        rights: The permissions of the call's token, which are not stored in the bucket.
+        assigns_managers: Whether the call sets the manager of the records that it creates.
+            Otherwise they are unmanaged.
     """
 
     author: str
@@ -53,14 +54,14 @@ AUTHORSHIP: Final[ContextVar[Authorship | None]] = ContextVar("authorship", defa
 
 
 def authorship() -> Authorship | None:
-    """Return the call of the API that is being answered, or None in the background."""
+    """Return the API call that is being handled, or None in a background task."""
     found = AUTHORSHIP.get()
     return None if found is None or found.ended else found
 
 
 @contextmanager
 def without_authorship() -> Iterator[None]:
-    """Keep writes, and tasks that are started here, from being attributed to the current call."""
+    """Don't attribute writes in this block, or in tasks that it starts, to the current call."""
     token = AUTHORSHIP.set(None)
     try:
         yield
@@ -69,7 +70,7 @@ def without_authorship() -> Iterator[None]:
 
 
 def note_standing(desired: Desired, keys: Iterable[str]) -> None:
-    """Tell the present call that records need no write. A gateway may still refuse them."""
+    """Note on the current call that records need no write. A gateway may still reject them."""
     if (by := authorship()) is not None:
         found = filter(None, map(desired.stored, keys))
         by.standing |= {stored.revision + desired.lift for stored in found}
@@ -77,7 +78,7 @@ def note_standing(desired: Desired, keys: Iterable[str]) -> None:
 
 @dataclass(frozen=True, slots=True)
 class Committed:
-    """A stored change. `change` has only the records that were otherwise `before`."""
+    """A committed change. `change` holds only the records that differ from `before`."""
 
     generation: int
     before: Desired
@@ -86,14 +87,15 @@ class Committed:
 
 @dataclass(frozen=True, slots=True)
 class PastWrite:
-    """A write in the history of the bucket.
+    """A write in the bucket's history.
 
     Attributes:
-        value: None for a deletion.
-        time: Unix seconds.
-        replaces: the revision of the record before, 0 without one. None: the writer did not tell.
-        place: its number within its change, from 1.
-        last: it completes its change. Only such a write tells `by` whom that is.
+        value: The stored bytes, or None for a deletion.
+        time: The Unix time of the write.
+        replaces: The record's previous revision, 0 if it was new, or None if not recorded.
+        position: The 1-based position of the write within its change.
+        last: Whether the write completes its change. Only such a write has an author.
+        author: The API call that made the change, if known.
     """
 
     key: str
@@ -107,7 +109,7 @@ class PastWrite:
 
 
 class ChangeRefused(Exception):
-    """A change is not allowed now. The response has `status`, `reason` and the members `more`."""
+    """A change was rejected. The error response includes `status`, `reason` and `extra_fields`."""
 
     status = 409
 
@@ -118,9 +120,9 @@ class ChangeRefused(Exception):
 
 
 class StateUnavailable(Exception):
-    """The change was not stored, or may not have been. The response is 503, with this message.
+    """The change was not stored, or its outcome is unknown. The API responds with 503.
 
-    `sent`: the change was sent and may still be stored. It is safe to repeat it.
+    If `sent` is true, the change reached NATS and may still be stored. Retrying is safe.
     """
 
     def __init__(self, reason: str, *, sent: bool = False) -> None:
@@ -130,9 +132,9 @@ class StateUnavailable(Exception):
 
 
 class Conflict(Exception):
-    """The record has another revision than the change expected.
+    """The record's revision differs from the one that the change expected.
 
-    `revision` is its present one, 0 if it does not exist.
+    `revision` is the current revision, or 0 if the record does not exist.
     """
 
     def __init__(self, revision: int) -> None:
@@ -141,17 +143,18 @@ class Conflict(Exception):
 
 
 class NameTaken(Exception):
-    """Another app has a name, which is a label or a hostname (contract 3.3).
+    """A label or hostname is not available to an app (contract 3.3).
 
-    `holder` is that app, or None if the name is reserved or lies below the base domain `base`.
-    `key` is that of a record of the holder. It decides which tenants may learn who the holder is.
+    Attributes:
+        holder: The app that holds the name, or None if the name is reserved or under a base domain.
+        key: The key of the holder's record, which determines which tenants may see the holder.
     """
 
     def __init__(
         self, name: str, holder: str | None, *, base: str | None = None, key: str = ""
     ) -> None:
         if base is not None:
-            why = f"below the base domain {base}: give what stands before that as label"
+            why = f"below the base domain {base}: set its first part as the app's label instead"
         else:
             why = "reserved for the gateway" if holder is None else "another app's"
         super().__init__(f"{name} is {why}")
@@ -161,79 +164,80 @@ class NameTaken(Exception):
 
     @classmethod
     def by(cls, name: str, key: str) -> "NameTaken":
-        """Return the error for a name that the record under a key claims."""
+        """Build the error for a name that is claimed by the record under `key`."""
         return cls(name, kind_at(key).claimant(key), key=key)
 
 
 class DurableState(Protocol):
-    """The shared state: reads from memory, writes to the store.
+    """Access to the shared state. Reads come from memory, and writes go to the bucket.
 
-    Each write, deletion and commit must pass the `checks`, so each may raise ChangeRefused.
+    Every write, deletion and commit must pass `checks`, so any of them may raise ChangeRefused.
     """
 
     checks: list[ChangeCheck]
 
     @property
     def desired(self) -> Desired:
-        """The present state. Reads are cheap, and work without the bus."""
+        """The current state. Reads are cheap and work while NATS is unavailable."""
         ...
 
     @property
     def age(self) -> float | None:
-        """The maximum age of `desired` in seconds: 0 while the store is followed, None before the
-        first read.
-        """
+        """The state's maximum age in seconds: 0 while it is live, None before the first read."""
         ...
 
     def lift(self, lift: int) -> None:
-        """Count generations as another gateway does. See `Desired.generation`."""
+        """Adopt another gateway's generation offset. See `ConfigState.generation`."""
         ...
 
     @property
     def bus_time(self) -> float | None:
-        """Unix seconds by the clock of the bus, None if that is unknown."""
+        """The current Unix time on the NATS server's clock, or None if it is unknown."""
         ...
 
     async def changed(self, seconds: float) -> None:
-        """Wait until `desired` is another one, at most so long."""
+        """Wait up to `seconds` for the state to change."""
         ...
 
     async def look(self) -> None:
-        """Wait until `desired` includes all earlier writes. Raises StateUnavailable."""
+        """Wait until the local state includes all earlier writes. Raises StateUnavailable."""
         ...
 
     async def write(self, record: Record, expect: int | None = None) -> Stored:
-        """Store a record, and return it once it is in force here.
+        """Store a record, and return it once this gateway has applied it.
 
-        Other gateways have it within 2 s.
+        Other gateways apply it within 2 s.
 
-        `expect` is the required revision: 0 for a new record, None for any.
+        Args:
+            record: The record to store.
+            expect: The required current revision: 0 for a new record, or None for any.
 
         Raises:
-            Conflict: the record has another revision, or a newer version of the gateway wrote it.
-            NameTaken: its label or one of its hostnames is not free.
-            StateUnavailable: it was not stored, or may not have been.
+            Conflict: The revision does not match, or a newer gateway version wrote the record.
+            NameTaken: The record's label or one of its hostnames is taken.
+            StateUnavailable: The record was not stored, or the outcome is unknown.
         """
         ...
 
     async def delete(self, key: str, expect: int | None = None) -> Stored | None:
-        """Delete a record. Return the old one, or None.
+        """Delete a record and return it, or None if there was no readable record.
 
-        `expect` is as in `write`. Raises Conflict, StateUnavailable.
+        `expect` works as in `write`. Raises Conflict or StateUnavailable.
         """
         ...
 
     async def commit(self, plan: ChangePlan, *, dry_run: bool = False) -> Committed:
-        """Store up to `MAX_CHANGE` records as one, and return once this gateway has them.
+        """Store up to `MAX_CHANGE` records atomically, and return once they are applied locally.
 
-        `plan` returns the change for a state, or raises an error. It is called again if others
-        write first. A `dry_run` makes all checks and stores nothing. Raises the errors of `write`.
+        `plan` computes the change from the current state or raises an error, and is called again
+        after a concurrent write. A `dry_run` runs all checks but stores nothing. Raises the same
+        errors as `write`.
         """
         ...
 
     async def past(self, revision: int, key: str | None = None) -> PastWrite | None:
-        """Return the write with a revision, or the first write of `key` from there on.
+        """Return the write at `revision`, or the first write to `key` at or after that revision.
 
-        Return None if the bucket does not have it any more. Raises StateUnavailable.
+        Returns None if the bucket no longer has the write. Raises StateUnavailable.
         """
         ...

@@ -1,7 +1,6 @@
-"""The JetStream protocol of a key-value bucket (NATS ADR-8, ADR-13, ADR-37, ADR-50).
+"""The JetStream wire protocol for key-value buckets (NATS ADR-8, ADR-13, ADR-37, ADR-50).
 
-`nats kv` can read these buckets, and the gateway can read those of `nats kv`. This module does no
-I/O.
+The buckets are compatible with `nats kv` in both directions. This module does no I/O.
 """
 
 import base64
@@ -19,10 +18,11 @@ from smartgw.state.interface import Authorship, PastWrite
 HISTORY: Final = BucketKind.STATE.history
 """Versions of a record that the bucket keeps, so that changes can be rolled back."""
 ROLLUP: Final = {"Nats-Rollup": "sub"}
-"""With this field, a write removes the earlier versions of its record."""
+"""The header that makes a write purge the earlier versions of its record."""
 MARKER_SECONDS: Final = 14 * 86_400
-"""How long a deletion is remembered, where the bucket lets it be forgotten (NATS 2.11 and later);
-whoever was away for longer learns of it by reading the whole."""
+"""How long a deletion marker is kept if the bucket supports expiry (NATS 2.11 and later). A gateway
+that was offline for longer discovers the deletion with a full read.
+"""
 LARGEST: Final = 65_536
 DELETION: Final = {"KV-Operation": "DEL"}
 
@@ -38,9 +38,9 @@ _LAST = re.compile(r"wrong last sequence: ([0-9]+)")
 _STATUS = re.compile(rb"NATS/1\.0 ([0-9]{3})(?: ([^\r\n]{0,100}))?")
 _GONE = re.compile(rb"\r\n(?:KV-Operation: *(?:DEL|PURGE)|Nats-Marker-Reason:)", re.IGNORECASE)
 LAST_COUNT = re.compile(rb"\r\nNats-Last-Consumer: *([0-9]{1,18})\r\n", re.IGNORECASE)
-"""In a heartbeat: the number of delivered messages."""
+"""Matches the number of delivered messages in a heartbeat."""
 LEFT = re.compile(rb"\r\nNats-Pending-Messages: *([0-9]{1,10})\r\n", re.IGNORECASE)
-"""At the end of a pull: how many of the requested messages will not arrive."""
+"""Matches the number of requested messages that were not delivered when a pull expires."""
 _BATCH_PLACE = re.compile(rb"\r\nNats-Batch-Sequence: *([0-9]{1,10})\r\n")
 _COMMIT = b"\r\nNats-Batch-Commit:"
 _REPLACES = re.compile(rb"\r\nSmartgw-Replaces: *([0-9]{1,18})\r\n")
@@ -53,7 +53,7 @@ _SECOND = 1_000_000_000
 
 
 class JetStreamError(Exception):
-    """An error response of JetStream. `code` is its `err_code`."""
+    """An error response from JetStream. `code` is its `err_code`."""
 
     def __init__(self, code: int, text: str) -> None:
         super().__init__(text)
@@ -66,7 +66,7 @@ class JetStreamError(Exception):
 
     @property
     def last(self) -> int | None:
-        """The present revision, if a write expected another one."""
+        """The current revision, if the error is that a write expected a different revision."""
         found = _LAST.search(str(self))
         return int(found[1]) if self.code in WRONG_SEQUENCE and found else None
 
@@ -76,12 +76,12 @@ class Bucket:
     """The properties of a bucket.
 
     Attributes:
-        identity: differs if a bucket with the same name is created again.
-        revision: revision of its last write.
-        replicas: the number of servers that store it.
-        forgets: the bucket does not keep deletions.
-        writes: prefix of the subjects for writes. It differs for a mirror.
-        atomic: it stores a batch as one. A mirror leaves that to its origin.
+        identity: A value that changes when the bucket is recreated under the same name.
+        revision: The revision of the last write.
+        replicas: The number of servers that store the bucket.
+        expires_deletions: Whether deletion markers can expire.
+        write_prefix: The subject prefix for writes, which points to the origin for a mirror.
+        atomic: Whether batches are stored atomically. A mirror delegates this to its origin.
     """
 
     identity: str
@@ -94,7 +94,7 @@ class Bucket:
 
 @dataclass(frozen=True, slots=True)
 class DeliveryMetadata:
-    """The position of a delivered message: `count` from 1, and `pending` messages after it."""
+    """A delivered message's position. `count` is 1-based, and `pending` messages follow it."""
 
     consumer: str
     count: int
@@ -104,13 +104,13 @@ class DeliveryMetadata:
 
 
 def answer(payload: bytes) -> dict[str, Any]:
-    """Parse a response. Raises JetStreamError if it is an error or invalid."""
+    """Parse a JetStream API response. Raises JetStreamError if it is an error or malformed."""
     try:
         members = json.loads(payload)
     except (ValueError, RecursionError):
         members = None
     if not isinstance(members, dict):
-        raise JetStreamError(0, "not an answer of JetStream")
+        raise JetStreamError(0, "invalid response from JetStream")
     error = members.get("error")
     if isinstance(error, dict):
         text = str(error.get("description", ""))[:200]
@@ -123,7 +123,7 @@ def answer(payload: bytes) -> dict[str, Any]:
 
 
 def stream(bucket: str) -> str:
-    """Return the stream of a bucket."""
+    """Return the name of the stream that backs a bucket."""
     return f"KV_{bucket}"
 
 
@@ -147,7 +147,7 @@ def create_question(
     age = kind.max_age
     config = {
         "name": stream(bucket),
-        "description": "What the platform has decided, as gateways share it",
+        "description": "Smart Gateway shared state",
         "subjects": [subject(bucket, ">")],
         "retention": "limits",
         "storage": "file",
@@ -182,7 +182,7 @@ def direct_entry(key: str, payload: bytes, headers: bytes) -> KeyValueEntry | No
         return None
     stamp = _STAMP.search(headers)
     if code or stamp is None:
-        raise JetStreamError(0, text or "not a message of a bucket")
+        raise JetStreamError(0, text or "invalid key-value message from JetStream")
     time = _write_time(headers, datetime.fromisoformat(stamp[1].decode()).timestamp())
     return KeyValueEntry(key, payload, number(_SEQUENCE, headers), time)
 
@@ -194,7 +194,7 @@ def _write_time(headers: bytes, stored_at: float) -> float:
 
 
 def bucket_of(members: Mapping[str, Any]) -> Bucket:
-    """Parse the description of a stream. Raises JetStreamError if it is invalid."""
+    """Parse a stream info response. Raises JetStreamError if it is malformed."""
     try:
         config, state = members["config"], members["state"]
         return Bucket(
@@ -206,7 +206,7 @@ def bucket_of(members: Mapping[str, Any]) -> Bucket:
             atomic=bool(config.get("allow_atomic") or config.get("mirror")),
         )
     except (KeyError, TypeError, ValueError):
-        raise JetStreamError(0, "not the description of a bucket") from None
+        raise JetStreamError(0, "invalid stream info from JetStream") from None
 
 
 def _written_at(name: str, mirror: Mapping[str, Any] | None) -> str:
@@ -228,8 +228,8 @@ def _written_at(name: str, mirror: Mapping[str, Any] | None) -> str:
 def consumer_question(bucket: str, name: str, start: int | None) -> tuple[str, bytes]:
     """Return the request that creates a consumer.
 
-    It delivers all writes from revision `start`, or with None the last write of each key and all
-    later ones.
+    The consumer delivers all writes from revision `start`. If `start` is None, it delivers the
+    latest write of each key and then all new writes.
     """
     config: dict[str, Any] = {
         "name": name,
@@ -268,26 +268,24 @@ def pull(bucket: str, name: str, count: int, expires: float, beat: float) -> tup
 
 
 def status(headers: bytes) -> tuple[int, str] | None:
-    """Return the status of a message without data: 100 for a heartbeat, 408 for the end of a
-    pull.
-    """
+    """Parse a status message's code and text: 100 for a heartbeat, 408 for an expired pull."""
     found = _STATUS.match(headers)
     return None if found is None else (int(found[1]), (found[2] or b"").decode(errors="replace"))
 
 
 def number(name: re.Pattern[bytes], headers: bytes) -> int:
-    """Return the number in a header, `LAST_COUNT` or `LEFT`, or 0 without it."""
+    """Return the number in the header that the pattern matches, or 0 if it is absent."""
     found = name.search(headers)
     return int(found[1]) if found else 0
 
 
 def place(reply: str) -> DeliveryMetadata:
-    """Parse the position of a delivered message. Raises ValueError."""
+    """Parse the delivery metadata from a message's reply subject. Raises ValueError."""
     tokens = reply.split(".")
     if len(tokens) >= 11:  # with a domain and an account
         tokens = [*tokens[:2], *tokens[4:11]]
     if len(tokens) != 9 or tokens[:2] != ["$JS", "ACK"]:
-        raise ValueError("not delivered by a consumer")
+        raise ValueError("the message was not delivered by a JetStream consumer")
     revision, count, nanoseconds, pending = map(int, tokens[5:9])
     return DeliveryMetadata(
         consumer=tokens[3],
@@ -301,7 +299,7 @@ def place(reply: str) -> DeliveryMetadata:
 def entry(
     bucket: str, name: str, payload: bytes, headers: bytes, where: DeliveryMetadata
 ) -> KeyValueEntry | None:
-    """Return the entry in a delivered message, or None if it belongs to no key."""
+    """Return the entry in a delivered message, or None if its subject is not a bucket key."""
     prefix = subject(bucket, "")
     if not name.startswith(prefix) or len(name) == len(prefix):
         return None
@@ -312,19 +310,19 @@ def entry(
 
 
 def batch_place(headers: bytes) -> tuple[int, bool]:
-    """Return the number of a write within its change, from 1, and whether it is the last."""
+    """Return a write's 1-based position in its batch, and whether it is the last write."""
     found = number(_BATCH_PLACE, headers)
     return found or 1, not found or _COMMIT in headers
 
 
 def past_question(bucket: str, revision: int, key: str | None) -> tuple[str, bytes]:
-    """Return the request for the write with a revision, or for the next write of `key`."""
+    """Return the request for the write at `revision`, or for the next write to `key`."""
     of_key = {} if key is None else {"next_by_subj": subject(bucket, key)}
     return f"$JS.API.STREAM.MSG.GET.{stream(bucket)}", _json({"seq": revision, **of_key})
 
 
 def past_of(bucket: str, members: Mapping[str, Any]) -> PastWrite:
-    """Parse the response to that request. Raises JetStreamError if it is invalid."""
+    """Parse the response to `past_write_request`. Raises JetStreamError if it is malformed."""
     try:
         message = members["message"]
         headers = base64.b64decode(message.get("hdrs", ""))
@@ -339,7 +337,7 @@ def past_of(bucket: str, members: Mapping[str, Any]) -> PastWrite:
             _author_in(headers),
         )
     except (AttributeError, KeyError, TypeError, ValueError):
-        raise JetStreamError(0, "not a message of a bucket") from None
+        raise JetStreamError(0, "invalid key-value message from JetStream") from None
 
 
 def _author_in(headers: bytes) -> Authorship | None:
@@ -358,7 +356,7 @@ def _author_in(headers: bytes) -> Authorship | None:
 def put_headers(
     *fields: Mapping[str, str], of_key: int | None = None, of_bucket: int | None = None
 ) -> bytes:
-    """Return headers with these fields, which allow a write only at these last revisions."""
+    """Encode the headers of a write, optionally conditional on the key's or bucket's revision."""
     merged = {name: value for some in fields for name, value in some.items()}
     if of_key is not None:
         merged["Nats-Expected-Last-Subject-Sequence"] = str(of_key)
@@ -369,32 +367,33 @@ def put_headers(
 
 
 def delete_headers(bucket: Bucket, *fields: Mapping[str, str], of_key: int) -> bytes:
-    """Return the headers of a deletion that leaves nothing behind in the end.
+    """Return the headers for a deletion whose marker eventually expires.
 
-    It removes the earlier versions. Otherwise the last of them would return when it expires.
+    The deletion also purges earlier versions, which would otherwise reappear when the marker
+    expires.
     """
     expiry = {"Nats-TTL": f"{MARKER_SECONDS}s", **ROLLUP} if bucket.forgets else {}
     return put_headers(DELETION, expiry, *fields, of_key=of_key)
 
 
 def history_fields(replaces: int, by: Authorship | None) -> dict[str, str]:
-    """Return the fields from which `past_of` reads what a write replaced, and who made it."""
+    """Return the headers that record a write's author and the revision that it replaces."""
     fields = {"Smartgw-Replaces": str(replaces)}
     if by is not None:
         told = (by.author, by.request_id, by.gateway, by.note)
         text = "\0".join(part[:256].replace("\0", " ") for part in told)
-        # In base64, no text of a caller can look like a field to the server.
+        # Base64 prevents caller-supplied text from injecting headers.
         fields["Smartgw-Author"] = base64.b64encode(text.encode(errors="replace")).decode()
     return fields
 
 
 def written_at(time: float) -> dict[str, str]:
-    """Return the header with which a restored record keeps the Unix time of its original write."""
+    """Return the header that preserves a restored record's original write time."""
     return {"Smartgw-Written": f"{time:.9f}"}
 
 
 def batch_fields(batch: str, place: int, size: int) -> dict[str, str]:
-    """Return the fields of a write in a batch of `size`. `place` counts from 1."""
+    """Return the headers for the write at 1-based `position` in a batch of `size` writes."""
     if size == 1:
         return {}
     fields = {"Nats-Batch-Id": batch, "Nats-Batch-Sequence": str(place)}

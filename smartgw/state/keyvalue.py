@@ -1,8 +1,7 @@
-"""A client for one JetStream key-value bucket, and the NATS requests that it is built on.
+"""A client for a JetStream key-value bucket, built on NATS request-reply.
 
-A request ends with its timeout or with its connection.
-
-The key-value API of nats-py is not used, because it has no atomic batches.
+A request fails when it times out or its connection is lost. The key-value API of nats-py is not
+used, because it does not support atomic batches.
 """
 
 import asyncio
@@ -23,27 +22,28 @@ from smartgw_hosts.bus.client import Bus, BusAway
 from smartgw_hosts.bus.queue import Delivery
 
 WAITING = 10_000
-"""Questions under way at once."""
+"""The maximum number of requests in flight."""
 _NO_RESPONDERS = re.compile(rb"NATS/1\.0 503\b")
 
 
 class AnswerLost(BusAway):
-    """The request was sent, but there was no response. It may have been processed."""
+    """The request was sent but got no response, so it may or may not have been processed."""
 
 
 class Nobody(BusAway):
-    """The subject has no subscriber, so nothing was processed."""
+    """The subject has no subscribers, so the request was not processed."""
 
 
 class BusRequests:
-    """Sends requests over `bus`. Create it before `bus.start()`.
+    """Sends requests over a NATS client. Create it before starting the client.
 
-    `inbox` is a subject of this gateway. Its NATS user must be allowed to subscribe to `<inbox>.>`.
+    `inbox` is this gateway's reply subject. Its NATS user must be allowed to subscribe to
+    `<inbox>.>`.
     """
 
     def __init__(self, bus: Bus, inbox: str) -> None:
         self._bus = bus
-        # Another process of the same name must not take our answers for its own.
+        # The random token keeps another process with the same name from receiving our responses.
         self._prefix = f"{inbox}.{secrets.token_hex(8)}."
         self._waiting: dict[str, asyncio.Future[Delivery]] = {}
         self._count = 0
@@ -54,32 +54,36 @@ class BusRequests:
     ) -> Delivery:
         """Send a request and return the response.
 
-        Raises AnswerLost, Nobody, or BusAway if the request was not sent.
+        Raises:
+            ResponseLost: No response arrived.
+            NoResponders: The subject has no subscribers.
+
+        If the request cannot be sent, their base class is raised instead.
         """
         if len(self._waiting) >= WAITING:
-            raise BusAway("too many questions wait for an answer")
+            raise BusAway("too many NATS requests are pending")
         self._count += 1
         reply = f"{self._prefix}{self._count}"
         answered = asyncio.get_running_loop().create_future()
         self._waiting[reply] = answered
         try:
             if not self._bus.publish(subject, payload, reply=reply, headers=headers):
-                raise BusAway("no connection to the bus")
+                raise BusAway("no connection to NATS")
             async with asyncio.timeout(timeout):
                 delivery: Delivery = await answered
         except TimeoutError:
-            raise AnswerLost(f"no answer within {timeout:g} s") from None
+            raise AnswerLost(f"no response within {timeout:g} s") from None
         finally:
             del self._waiting[reply]
         if _NO_RESPONDERS.match(delivery.headers):
-            raise Nobody("nobody answers there")
+            raise Nobody("no responders for the subject")
         return delivery
 
     def lost(self) -> None:
-        """Fail all requests, because the connection has ended."""
+        """Fail all pending requests after the connection is lost."""
         for answered in self._waiting.values():
             if not answered.done():
-                answered.set_exception(AnswerLost("the connection to the bus was lost"))
+                answered.set_exception(AnswerLost("the connection to NATS was lost"))
 
     def _answered(self, delivery: Delivery) -> None:
         answered = self._waiting.get(delivery.subject)
@@ -131,7 +135,7 @@ class KeyValue:
         return await self.call(subject, request, tolerate={jetstream.NOT_FOUND})
 
     async def create(self, replicas: int, *, after_revision: int = 0) -> Bucket | None:
-        """Create the bucket. Return None if it already exists with another configuration.
+        """Create the bucket. Return None if it already exists with a different configuration.
 
         The first write gets the revision `after_revision` + 1.
         """
@@ -183,7 +187,7 @@ class KeyValue:
         response = await self.call(subject, value, headers, tolerate=tolerate)
         revision = response.get("seq") if response or not tolerate else 0
         if type(revision) is not int:
-            raise JetStreamError(0, "an answer without a revision")
+            raise JetStreamError(0, "JetStream acknowledged the write without a revision")
         return revision
 
     async def call(

@@ -1,7 +1,7 @@
-"""The kinds of records in the shared state, and their stored form (contract 7.5).
+"""The kinds of records in the shared state, and how they are serialized (contract 7.5).
 
-Each feature declares its kinds in `Feature.kinds`. A record is stored as strict JSON in canonical
-form, so that all gateways read it the same way.
+Each feature declares its kinds in `Feature.kinds`. Records are stored as strict, canonical JSON, so
+that all gateways parse them the same way.
 """
 
 import json
@@ -21,7 +21,7 @@ VERSION: Final = 2
 MAX_BYTES: Final = 60_000
 """The size limit of a record. With its headers, it stays below the 64 KiB that NATS accepts."""
 MAX_VALUES: Final = 4096
-"""The approximate limit on JSON values in a record, which is parsed while requests wait."""
+"""The approximate limit on JSON values per record, because parsing blocks the event loop."""
 
 Record: TypeAlias = object
 """An immutable value whose class is the `model` of a `Kind`."""
@@ -31,7 +31,7 @@ HasFile = Callable[[str], bool]
 
 
 class Unreadable(ValueError):
-    """A stored record that this version cannot read. `newer`: a newer version wrote it."""
+    """This version cannot read a stored record. `newer` is true if a newer version wrote it."""
 
     def __init__(self, detail: str, *, newer: bool = False) -> None:
         super().__init__(detail)
@@ -40,20 +40,21 @@ class Unreadable(ValueError):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Staging:
-    """How a gateway holds back a change that it refuses (contract 16.3, 16.4).
+    """How a gateway holds back a change that it rejects (contract 16.3, 16.4).
 
-    The facts of a record are the fields that take effect at once even then. By default there are
-    none.
+    A record's "facts" are the fields that take effect immediately, even while the rest of the
+    change is held back. By default, a record has no such fields.
 
     Attributes:
         with_facts: Returns the first record with the facts of the second.
-        with_narrower_facts: The same, but only with the facts that let fewer requests in.
+        with_narrower_facts: Like `with_facts`, but copies only the facts that restrict access.
         with_later_facts: Returns the first record with the facts that changed between the second
             and the third.
         missing_file: Returns a plugin file that the record under a key needs and the gateway lacks.
-            Only a kind that has this hook can make a worker crash.
-        locked: Yields the key of each secret that the gateway cannot decrypt, with the key of each
-            record that needs it. The second argument tells whether a sealed value can be decrypted.
+            Only kinds with this hook can crash a worker.
+        locked: Yields the key of each secret that the gateway cannot decrypt, paired with the key
+            of each record that needs it. The second argument tests whether a value can be
+            decrypted.
     """
 
     with_facts: Callable[[Any, Any], Record | None] = lambda old, _: old
@@ -149,7 +150,9 @@ def register_kinds(kinds: Iterable[Kind[Any]]) -> None:
     for kind in kinds:
         by_prefix = _BY_PREFIX.setdefault(kind.prefix, kind)
         if by_prefix is not kind or _BY_MODEL.setdefault(kind.model, kind) is not kind:
-            raise ValueError(f"the prefix or model of the record kind {kind.prefix} is taken")
+            raise ValueError(
+                f"the prefix or model of the record kind {kind.prefix} is already registered"
+            )
 
 
 def all_kinds() -> Iterable[Kind[Any]]:
@@ -164,12 +167,12 @@ def all_kinds() -> Iterable[Kind[Any]]:
 
 
 def kind_of(key: str) -> str:
-    """Return the prefix of a key. It may belong to no known kind."""
+    """Return the prefix of a key, which is not necessarily a known kind."""
     return key.partition(".")[0]
 
 
 def kind_at(key: str) -> Kind[Any]:
-    """Return the kind of the record under a key. An unknown kind has only the defaults."""
+    """Return the kind for a key, or a kind with default hooks if its prefix is unknown."""
     kind = _BY_PREFIX.get(key.partition(".")[0])
     if kind is None:
         all_kinds()
@@ -197,7 +200,7 @@ def claims_of(record: Record | None) -> tuple[str, ...]:
 
 
 def form_of(record: Record) -> int:
-    """Return the format version that a gateway must know to read a record."""
+    """Return the format version that a gateway must support to read a record."""
     return kind_for(record).version_of(record)
 
 
@@ -207,7 +210,7 @@ def readable_forms() -> dict[str, int]:
 
 
 def subject_of(key: str) -> str:
-    """Return a description of the record under a key for people, or the key itself."""
+    """Return a human-readable description of the record under a key, or the key itself."""
     if (describe := kind_at(key).describe) is not None:
         with suppress(ValueError):
             return describe(key.partition(".")[2])
@@ -220,7 +223,7 @@ def path_of(key: str) -> str:
 
 
 def encode(record: Record) -> bytes:
-    """Return the stored form of a record. Equal records have equal bytes."""
+    """Serialize a record. Equal records produce identical bytes."""
     kind = kind_for(record)
     fields = {"v": kind.version_of(record), **kind.write(record)}
     return json.dumps(fields, ensure_ascii=False, separators=(",", ":")).encode()
@@ -229,8 +232,10 @@ def encode(record: Record) -> bytes:
 def decode(key: str, value: bytes) -> Record:
     """Parse a stored record.
 
-    Raises Unreadable for a newer version, an unknown kind, or any form that `encode` does not
-    produce. A partly understood record would lose the rest at the next write.
+    Raises:
+        UnreadableRecord: The record has a newer version, an unknown kind, or content that `encode`
+            would not produce. Accepting a partly understood record would lose data at the next
+            write.
     """
     if len(value) > MAX_BYTES:
         raise Unreadable(f"larger than {MAX_BYTES} bytes")
@@ -240,16 +245,19 @@ def decode(key: str, value: bytes) -> Record:
         raise Unreadable(str(error)) from None
     version = members.get("v")
     if type(version) is not int or version < 1:
-        raise Unreadable("v: must be the version of the form, 1 or more")
+        raise Unreadable("v: must be a format version of 1 or more")
     if version > VERSION:
-        raise Unreadable(f"version {version}, this one reads up to {VERSION}", newer=True)
+        raise Unreadable(
+            f"format version {version} is not supported; this gateway reads up to {VERSION}",
+            newer=True,
+        )
     kind = kind_at(key)
     if kind is _UNKNOWN:
         raise Unreadable(f"kind {kind_of(key)[:40]!a} is not known")
     try:
         record = kind.read(members)
         if kind.key(record) != key:
-            raise ValueError("not of the app, host, zone or domain that its key names")
+            raise ValueError("the record's content does not match its key")
     except ValueError as error:
         raise Unreadable(str(error)) from None
     return record

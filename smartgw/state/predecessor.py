@@ -1,7 +1,7 @@
-"""Tells the writers of state files that the previous generation still holds their locks.
+"""Tracks whether the previous gateway process may still hold the state file locks.
 
-Until a handover is complete, a locked file is expected and is not an error (contract 11.1). At any
-other time it means that two gateways were given the same files.
+During a handover, a locked file is expected and is not an error (contract 11.1). At any other time,
+it means that two gateways are configured with the same files.
 """
 
 import contextlib
@@ -13,7 +13,7 @@ _running = threading.Event()
 
 @contextlib.contextmanager
 def running() -> Iterator[None]:
-    """Mark the time during which this process takes over from the previous generation."""
+    """Mark the block during which this process takes over from the previous one."""
     _running.set()
     try:
         yield

@@ -1,4 +1,4 @@
-"""The shared state of a gateway: its connection, its store and its health."""
+"""Runs a gateway's shared state: its NATS connection, store, disk cache and health reporting."""
 
 import logging
 from abc import ABC, abstractmethod
@@ -24,7 +24,7 @@ MakeBus = Callable[[Callable[[bool], None]], Bus]
 
 
 class StateSource(Protocol):
-    """Where the state comes from: the bucket, or bundles. `Store` describes the members."""
+    """A source of state: the bucket or bundles. `JetStreamStore` documents the properties."""
 
     @property
     def desired(self) -> Desired: ...
@@ -48,7 +48,7 @@ class StateSource(Protocol):
 
 
 class FollowedState(ABC):
-    """The state of a gateway, from any source. `kept` is its copy on disk."""
+    """A gateway's state, kept in sync with any source and optionally cached on disk."""
 
     def __init__(self, source: StateSource, kept: BundleWriter[Any] | None) -> None:
         self.source = source
@@ -56,51 +56,51 @@ class FollowedState(ABC):
 
     @abstractmethod
     async def load(self) -> Desired | None:
-        """Return the state from before the restart, if there is one. Never raises."""
+        """Return the state cached before the restart, if any. Never raises."""
 
     async def start(self) -> None:
-        """Start to follow the source in the background."""
+        """Start syncing from the source in the background."""
         if self._kept is not None:
-            # Also that there is nothing: else a start without the source would wait for it.
+            # Persist an empty state too, or a restart without the source would wait for it.
             self._kept.start(lambda: self.loaded)
 
     async def stop(self) -> None:
-        """Stop everything. Further calls do nothing."""
+        """Stop syncing and flush to disk. Later calls do nothing."""
         await self.hand_over()
 
     async def on_disk(self) -> None:
-        """Wait until the present state is in `state.dir`, if there is one. Raises OSError."""
+        """Wait until the current state is saved in `state.dir`, if configured. Raises OSError."""
         if self._kept is not None:
             await self._kept.on_disk()
 
     @property
     def loaded(self) -> bool:
-        """Whether the source was read since the start."""
+        """Whether the source has been read since startup."""
         return self.source.loaded
 
     @property
     def known(self) -> bool:
-        """Whether there is a state to serve with, from the source or from disk."""
+        """Whether a state is available for serving, either from the source or from disk."""
         return self.loaded or (self._kept is not None and self._kept.restored is not None)
 
     def faults(self) -> Iterator[PartFault]:
-        """Yield what is wrong now."""
+        """Yield the current findings for the source and the disk cache."""
         if self.known:
             yield from self.source.faults()
         if self._kept is not None and self._kept.fault:
             yield PartFault(DISK_FULL, {"why": f"the shared state {self._kept.fault}"})
 
     def summary(self) -> dict[str, Any] | None:
-        """Return the digest for `/readyz`, which compares gateways."""
+        """Return the summary that `/readyz` reports for comparing gateways."""
         return self._facts()
 
     async def hand_over(self) -> None:
-        """Write pending changes to disk for the next generation."""
+        """Flush pending changes to disk for the next gateway process."""
         if self._kept is not None:
             await self._kept.stop()
 
     def missing(self) -> Sequence[str]:
-        """Return why there is no state, one reason in each line."""
+        """Return the reasons that no state is available, one per line."""
         if self.known:
             return ()
         kept = () if self._kept is None else (self._kept.missing(),)
@@ -115,7 +115,7 @@ class FollowedState(ABC):
         }
 
     def status(self) -> dict[str, Any]:
-        """Return the section of the status."""
+        """Return the shared state section of the status."""
         desired = self.source.desired
         return {
             **self._facts(),
@@ -128,7 +128,7 @@ class FollowedState(ABC):
         }
 
     def families(self) -> Iterable[Family]:
-        """Return the metrics."""
+        """Yield the metric families for the shared state."""
         desired, counters, age = self.source.desired, self.source.counters, self.source.age
         yield gauge(
             "smartgw_state_records", "Records in the applied shared state.", len(desired.records)
@@ -159,10 +159,11 @@ class FollowedState(ABC):
 
 
 class SharedState(FollowedState):
-    """Create it, call `load`, then `start`. `make_bus(on_state)` returns its own connection.
+    """The shared state backed by a JetStream bucket. Call `load` and then `start`.
 
-    `on_change` is as in `StateCache`. `on_loaded` is called after the first read of the bucket, or
-    if the bus has no JetStream.
+    `create_nats(on_state)` returns a dedicated NATS client. `on_change` works as in `StateCache`.
+    `on_loaded` is called after the first read of the bucket, or when JetStream turns out to be
+    unavailable.
     """
 
     _kept: LastDesired | None
@@ -221,7 +222,7 @@ class SharedState(FollowedState):
 
     @property
     def loaded(self) -> bool:
-        """Whether the bucket was read, or the bus has no JetStream."""
+        """Whether the bucket has been read, or JetStream is known to be unavailable."""
         return self.store.loaded or self._without
 
     def faults(self) -> Iterator[PartFault]:
@@ -231,7 +232,7 @@ class SharedState(FollowedState):
             yield PartFault(STATE_DOWN, _NO_HOST, severity=Severity.CRITICAL)
 
     def summary(self) -> dict[str, Any] | None:
-        """Return None if the bus has no JetStream."""
+        """Return the state summary, or None if JetStream is unavailable."""
         return None if self._off else self._facts()
 
     @property
@@ -239,14 +240,14 @@ class SharedState(FollowedState):
         return self._without and not self.store.loaded
 
     def _absent(self) -> None:
-        """Continue without shared state, because the bus has no JetStream and the settings do not
-        require it.
-        """
+        """Continue without shared state, because JetStream is unavailable and not required."""
         if not self._without and (
             self._restored is None or not len(self._restored.desired.records)
         ):
             self._without = True
-            _log.info("state: the bus has no JetStream, so nothing can be registered")
+            _log.info(
+                "state: JetStream is not enabled in NATS, so apps and hosts cannot be registered"
+            )
             self._on_loaded()
 
     def _changed(self, desired: Desired, difference: StateDifference) -> None:
@@ -256,21 +257,21 @@ class SharedState(FollowedState):
 
 
 _NO_HOST = {
-    "why": "there is no JetStream on the bus",
-    "effect": "No host can be enrolled, so none is trusted.",
+    "why": "JetStream is not enabled in NATS",
+    "effect": "Hosts cannot be enrolled, so no host is trusted.",
     "next": "Start nats-server with -js, or set trust.file.",
 }
 _COUNTED = {
-    "changes": "Shared state changes applied.",
+    "changes": "Changes applied to the shared state.",
     "resyncs": "Full reads of the shared state bucket.",
-    "missed_changes": "Changes that the watch missed and a resync recovered.",
-    "watch_gaps": "Gaps detected in the watch on the shared state bucket.",
+    "missed_changes": "Missed changes found by a full read.",
+    "watch_gaps": "Gaps detected in the bucket's message stream.",
     "writes": "Shared state writes committed by this gateway.",
-    "conflicts": "Shared state writes rejected because of a concurrent write.",
-    "write_failures": "Shared state writes that failed or whose result is unknown.",
+    "conflicts": "Writes rejected because of a concurrent write.",
+    "write_failures": "Writes that failed or whose outcome is unknown.",
 }
 
 
 def reserved(settings: Settings) -> Reserved:
-    """Return the names that no app can have."""
+    """Return the names that no app may claim."""
     return Reserved.of(settings.base_domains, settings.hostnames)

@@ -1,7 +1,8 @@
-"""Reads the shared state from memory, and writes it to the JetStream bucket (7.5).
+"""Serves the shared state from memory, and writes changes to the JetStream bucket (7.5).
 
-Claiming a name is a compare-and-swap on the bucket's last revision. So two gateways never assign
-the same name, and no separate claim record is needed. Many records are one atomic batch (16.2).
+Claiming a name is a compare-and-swap on the bucket's last revision, so two gateways can never
+assign the same name and no separate claim record is needed. A change to several records is written
+as one atomic batch (16.2).
 """
 
 import asyncio
@@ -57,41 +58,42 @@ from smartgw_hosts.bus.client import Bus, BusAway
 from smartgw_hosts.tasks import wait_at_most
 
 ANSWER_TIMEOUT: Final = 2.0
-"""Seconds for the answer to one write."""
+"""The timeout in seconds for the response to a single write."""
 LONGEST: Final = 8.0
-"""Seconds for one change with all its attempts, before it is refused as unavailable."""
+"""The timeout in seconds for a change, including retries, before it fails as unavailable."""
 _MOST_SENT: Final = 32
-"""Writes that the bus is asked for at once: the time of an answer is not that of a long queue."""
+"""The limit on concurrent writes, so that response times do not include a long queue."""
 UNDER_WAY: Final = 0.02
-"""Seconds for somebody else's write of the same key to be stored, before ours is tried again."""
+"""Seconds to let a concurrent write to the same key complete before retrying."""
 SHOWN_RECORDS: Final = 3
-"""Records that a line about them names."""
+"""The number of records to name in a problem message."""
 SHOWN: Final = 20
-"""Looks for a write whose answer was lost, within another `ANSWER_TIMEOUT`."""
+"""How often to poll for a write whose response was lost, over one more response timeout."""
 _UNCONFIRMED: Final = 512 << 10
-"""Bytes of a batch that are sent before an answer is awaited. The bus buffers 1 MiB."""
+"""Bytes of a batch to send before waiting for an acknowledgment. The client buffers 1 MiB."""
 _LOST_BEFORE_TURN: Final = 2
-"""Attempts of a batch that other writes have overtaken, before it asks for a `TURN`."""
+"""The number of conflicts after which a batch asks other writers to pause."""
 
 T = TypeVar("T")
 
 
 @dataclass(slots=True)
 class _Way:
-    """The progress of a change. `sent`: it may be stored, whatever happens later."""
+    """The progress of a change. Once `sent` is true, it may be stored even if the call fails."""
 
     sent: bool = False
 
 
 class Store:
-    """Implements `durable.DurableState`. Create it before `bus.start()`.
+    """Implements `StateStore` on a JetStream bucket. Create it before starting the NATS client.
 
     Args:
-        bus: its own connection, so that a large state does not delay heartbeats.
-        inbox: subject of this gateway for responses.
-        reconcile: seconds between two reads of the whole bucket.
-        on_change, on_loaded: as in `StateCache`.
-        on_absent: as in `BucketFollower`.
+        nats: A dedicated connection, so that reading a large state does not delay heartbeats.
+        inbox: This gateway's subject for responses.
+        reconcile: The interval in seconds between full reads of the bucket.
+        on_change: See `StateCache`.
+        on_loaded: See `StateCache`.
+        on_absent: See `BucketFollower`.
     """
 
     def __init__(
@@ -137,16 +139,18 @@ class Store:
         self._counters = dict.fromkeys(("writes", "conflicts", "write_failures"), 0)
 
     def restore(self, desired: Desired, at: float) -> None:
-        """Apply a state from disk, saved `at` Unix seconds. Call it before `start`."""
+        """Apply a state that was saved to disk at Unix time `saved_at`. Call this
+        before `start`.
+        """
         self._view.restore(desired)
         self._restored_at = at
 
     def start(self) -> None:
-        """Start to follow the bucket in the background."""
+        """Start watching the bucket in the background."""
         self._follower.start()
 
     async def stop(self) -> None:
-        """Stop following the bucket. The bus continues."""
+        """Stop watching the bucket. The NATS connection stays open."""
         await self._follower.stop()
         self._view.stop()
 
@@ -155,40 +159,37 @@ class Store:
         self._on_loaded()
 
     def on_bus(self, connected: bool) -> None:
-        """Process a change of the bus connection."""
+        """Handle a change in the NATS connection state."""
         if not connected:
             self.requests.lost()
             self._follower.disconnected()
 
     def lift(self, lift: int) -> None:
-        """See `StateCache.lift`."""
         self._view.lift(lift)
 
-    # ---- what others read ----
+    # ---- reading ----
 
     @property
     def desired(self) -> Desired:
-        """See `durable.DurableState`."""
         return self._view.desired
 
     @property
     def loaded(self) -> bool:
-        """Whether the bucket was read since the start."""
+        """Whether the bucket has been read since startup."""
         return self._view.loaded
 
     @property
     def live(self) -> bool:
-        """Whether changes arrive as they are made."""
+        """Whether changes are being received in real time."""
         return not self._follower.fault
 
     @property
     def fault(self) -> str:
-        """Why they do not, empty while they do."""
+        """The reason that changes are not being received, or "" while they are."""
         return self._follower.fault
 
     @property
     def age(self) -> float | None:
-        """See `durable.DurableState`."""
         if self.live:
             return 0.0
         if self._follower.lost_at is not None:
@@ -197,24 +198,23 @@ class Store:
 
     @property
     def bus_time(self) -> float | None:
-        """See `durable.DurableState`."""
         offset = self._follower.kv.clock_offset
         return None if offset is None else time.monotonic() + offset
 
     @property
     def counters(self) -> dict[str, int]:
-        """Return the numbers of changes, reads and writes for metrics."""
+        """The change, read and write counters for metrics."""
         return {**self._view.counters, **self._follower.counters, **self._counters}
 
     def faults(self) -> Iterator[PartFault]:
-        """Yield what is wrong now."""
+        """Yield the current findings about the bucket and its records."""
         desired, age, bucket = self.desired, self.age, self._follower.bucket
         if self._follower.needs_restore:
             effect = "Apps are served from the gateways' own copies, and changes are rejected."
             yield bucket_lost(self._name, self.fault, effect)
         elif why := self.fault or self._write_fault:
-            old = f" of {age:.0f} s ago" if age else ""
-            effect = f"Apps are served by the state{old}. It cannot be changed."
+            old = f" from {age:.0f} s ago" if age else ""
+            effect = f"Apps are served from the last known state{old}, and changes are rejected."
             step = "Check that most NATS servers are up. On a gateway's machine: smartgw buckets"
             facts: dict[str, object] = {"why": why, "effect": effect, "next": step}
             yield PartFault(STATE_DOWN, facts)
@@ -232,35 +232,29 @@ class Store:
     # ---- writing ----
 
     async def changed(self, seconds: float) -> None:
-        """See `durable.DurableState`."""
         await wait_at_most(self._view.news, seconds)
 
     async def look(self) -> None:
-        """See `durable.DurableState`."""
         if self.fault:
             raise StateUnavailable(self.fault)
         try:
             async with asyncio.timeout(LONGEST):
                 await self._look()
-                # What was taken comes into force a moment later.
+                # Received entries are applied after a short delay.
                 await self._view.in_force(self._follower.seen, ANSWER_TIMEOUT)
         except (TimeoutError, Lost, BusAway, JetStreamError) as error:
-            raise StateUnavailable(str(error) or f"not within {LONGEST:g} s") from None
+            raise StateUnavailable(str(error) or f"timed out after {LONGEST:g} s") from None
 
     async def write(self, record: Record, expect: int | None = None) -> Stored:
-        """See `durable.DurableState`."""
         return await self._counted(key_of(record), lambda way: self._write(record, expect, way))
 
     async def delete(self, key: str, expect: int | None = None) -> Stored | None:
-        """See `durable.DurableState`."""
         return await self._counted(key, lambda way: self._delete(key, expect, way))
 
     async def commit(self, plan: ChangePlan, *, dry_run: bool = False) -> Committed:
-        """See `durable.DurableState`."""
         return await self._counted("", lambda way: self._commit(plan, way, dry_run))
 
     async def past(self, revision: int, key: str | None = None) -> PastWrite | None:
-        """See `durable.DurableState`."""
         subject, question = jetstream.past_question(self._name, revision, key)
         try:
             async with self._sending:
@@ -272,13 +266,15 @@ class Store:
 
     async def _counted(self, key: str, change: Callable[[_Way], Awaitable[T]]) -> T:
         way = _Way()
-        # Many at once would each have to try again after every write of another.
+        # Serialize writes to a key, because concurrent writers would keep forcing each other to
+        # retry.
         turn = self._turns.setdefault(key, asyncio.Lock())
         by = authorship()
         try:
             async with asyncio.timeout(LONGEST):
                 if self._restored_at is not None:
-                    # The NATS servers may have restarted, too, and elect leaders for some seconds.
+                    # The NATS servers may have restarted too, and need a few seconds to elect
+                    # leaders.
                     await self._read.wait()
                 async with self._tenants.turn(None if by is None else by.rights.tenants), turn:
                     await self._give_way()
@@ -288,7 +284,7 @@ class Store:
             raise
         except (StateUnavailable, TimeoutError, Lost, BusAway, JetStreamError) as error:
             self._counters["write_failures"] += 1
-            reason = str(error) or f"not within {LONGEST:g} s"
+            reason = str(error) or f"timed out after {LONGEST:g} s"
             # The follower reports a lost bucket, and stops doing so once it is restored.
             self._write_fault = "" if self._follower.needs_restore else reason
             raise StateUnavailable(reason, sent=way.sent) from None
@@ -308,13 +304,14 @@ class Store:
                 except (Conflict, NameTaken, ChangeRefused):
                     if fresh:
                         raise
-                    # Not for what another gateway has undone already.
+                    # Sync and retry, because another gateway may have already removed the cause.
                     fresh = await self._look()
                     continue
                 if isinstance(found, Stored) and found.record == record:
                     if fresh:
                         return found
-                    # Another gateway may have written something else meanwhile.
+                    # Sync before skipping the write, because another gateway may have changed the
+                    # record.
                     fresh = await self._look()
                     continue
                 if not prepared and self._prerequisites(
@@ -330,10 +327,10 @@ class Store:
                 if alone and not claiming:
                     await self._claiming.acquire()
                     claiming = True
-                    continue  # what was true before we waited need not be now
+                    continue  # the state may have changed while waiting for the lock
                 base = deleted if found is None else found.revision
                 history = _history(key, found)
-                # Where nobody has written since we looked, nobody has claimed one of the names.
+                # If the bucket is unchanged since our check, no other writer has claimed the names.
                 headers = (
                     jetstream.put_headers(history, of_bucket=self._follower.seen)
                     if alone
@@ -342,14 +339,14 @@ class Store:
                 try:
                     revision = await self._send(key, value, headers, {key: record}, way)
                 except JetStreamError as refused:
-                    # The last write of a key that is not there deleted it.
+                    # If the key does not exist, its last write was a deletion.
                     deleted = await self._catch_up(refused) or deleted
                 else:
                     self._credit(key, revision)
                     found = self._view.at(key)
                     if isinstance(found, Stored) and found.revision == revision:
                         return found
-                    # Written over already, or not heard of yet.
+                    # The record has already been overwritten, or has not been received yet.
                     mark = mark_of(key, revision, value)
                     return Stored(record, revision, time.time(), mark)
         finally:
@@ -417,7 +414,7 @@ class Store:
                 return Committed(revision + desired.lift, desired, change)
 
     async def _write_implied(self, change: StateChange) -> bool:
-        """Write one record that a change implies. Return False if there is none."""
+        """Write one of the records that a change implies. Return False if there are none."""
 
         def plan(desired: Desired) -> StateChange:
             return dict(islice(_implied(desired, change).items(), 1))
@@ -434,28 +431,31 @@ class Store:
         )
 
     async def _ask_for_turn(self) -> int:
-        """Ask all other writers to wait. Return the revision of that request."""
+        """Ask all other writers to pause, and return the revision of that request."""
         headers = jetstream.put_headers(jetstream.DELETION)
         return await self._send(
             key=TURN, value=b"", headers=headers, change={TURN: None}, way=_Way()
         )
 
     async def _give_way(self, mine: int = 0) -> None:
-        """Wait for the end of another writer's turn, but not for the next one's."""
+        """Wait for another writer's current pause request to end, but not for any later request."""
         turn = self._view.turn
         while turn not in (0, mine) and self._view.turn == turn:  # noqa: ASYNC110
             await asyncio.sleep(UNDER_WAY)
 
     def _check_whole(self, desired: Desired, change: StateChange) -> bool:
-        """Check a change. Return whether any other write could make it wrong.
+        """Validate a change, and return whether it requires the entire bucket to be unchanged.
 
-        That is so if it adds or deletes a record, or claims a name, or if a tenant makes it.
+        This is the case if it adds or deletes a record, claims a name, or is made by a tenant.
         """
         if len(change) > MAX_CHANGE:
-            message = f"the change needs {len(change):,} records; write {MAX_CHANGE:,} at most"
+            message = (
+                f"the change needs {len(change):,} records, but the limit is {MAX_CHANGE:,}; "
+                "split it into smaller changes"
+            )
             raise ChangeRefused("too_many_records", message)
         alone = any(_by_tenant(key, record) for key, record in change.items())
-        # Parts are replaced only if they stand alone, and those may depend on each other.
+        # Parts are replaced only when no record lists them, and they may depend on each other.
         alone |= any(kind_at(key).is_part for key in change)
         claimed: dict[str, str] = {}
         for key, record in change.items():
@@ -476,20 +476,24 @@ class Store:
         try:
             if await self._follower.allow_batches():
                 return
-            why = "that needs nats-server 2.12 or later"
+            why = "this requires nats-server 2.12 or later"
         except (BusAway, JetStreamError) as error:
-            why = f"set allow_atomic on the stream KV_{self._name}; the gateway cannot ({error})"
-        raise StateUnavailable(f"the bucket does not store many records as one: {why}")
+            why = (
+                f"set allow_atomic on the stream KV_{self._name}; the gateway failed to set it "
+                f"({error})"
+            )
+        raise StateUnavailable(f"the bucket does not support atomic batches: {why}")
 
     async def _send_batch(
         self, before: Desired, change: StateChange, seen: int | None, way: _Way
     ) -> int:
-        """Write a batch, and return its last revision once it is in force here.
+        """Write a batch, and return its last revision once it is applied locally.
 
-        It needs the bucket at revision `seen`, or with None only its own records as `before`.
+        The write requires the bucket to be at revision `seen`. If `seen` is None, it only requires
+        the changed records to be as they are in `before`.
         """
         bucket, batch, unconfirmed = self._follower.bucket, secrets.token_hex(12), 0
-        assert bucket is not None, "it is followed"
+        assert bucket is not None, "the bucket must have been read before a write"
         for place, (key, record) in enumerate(change.items(), 1):
             found, last = before.records.get(key), place == len(change)
             replaces = 0 if found is None else found.revision
@@ -508,30 +512,30 @@ class Store:
             if place == 1 or unconfirmed > _UNCONFIRMED:
                 unconfirmed = 0
                 delivery = await self.requests.ask(subject, value, headers=headers)
-                if delivery.payload:  # empty while all is well
+                if delivery.payload:  # the payload is empty on success
                     jetstream.answer(delivery.payload)
                     raise StateUnavailable("batches need nats-server 2.12 or later")
             elif not self._bus.publish(subject, value, headers=headers):
-                raise BusAway("no connection to the bus")
+                raise BusAway("no connection to NATS")
         return await self._send(key, value, headers, change, way)
 
     def _credit(self, key: str, revision: int) -> None:
-        """Tell the call that has written which generation it made."""
+        """Record the generation that a write produced on the current API call."""
         if (by := authorship()) is not None and not kind_at(key).is_part:
             by.generation = revision + self.desired.lift
 
     async def _send(
         self, key: str, value: bytes, headers: bytes, change: StateChange, way: _Way
     ) -> int:
-        """Write the last record of a change, and return the revision once it is in force here."""
+        """Write a change's last record, and return its revision once it is applied locally."""
         before, bucket = self._view.at(key), self._follower.bucket
-        assert bucket is not None, "it is followed"
+        assert bucket is not None, "the bucket must have been read before a write"
         try:
             async with self._sending:
                 way.sent = True
                 revision = await self._kv.put(key, value, headers, prefix=bucket.writes)
         except AnswerLost as lost:
-            # Stored or not: that may show yet.
+            # The write may have been stored, in which case the watcher will receive it.
             shown = await self._shown(key, change, 0 if before is None else before.revision)
             if shown is None:
                 raise StateUnavailable(str(lost), sent=True) from None
@@ -540,7 +544,7 @@ class Store:
             way.sent = False
             raise
         except JetStreamError as refused:
-            # What is no answer of JetStream says nothing of what became of it.
+            # A malformed response does not show whether the write was stored.
             way.sent = not refused.code
             raise
         self._counters["writes"] += 1
@@ -560,7 +564,7 @@ class Store:
         return None
 
     async def _look(self) -> bool:
-        """Wait until all earlier writes are known. Return True."""
+        """Wait until all earlier writes have been received. Always returns True."""
         if not self.fault:
             await self._follower.reach((await self._follower.kv.info()).revision)
         return True
@@ -572,20 +576,20 @@ class Store:
             return refused.last
         if refused.code not in jetstream.WRONG_SEQUENCE:
             raise refused
-        # Several NATS servers name none while the other write is on its way among them.
+        # A NATS cluster reports no revision while the other write is still replicating.
         await asyncio.sleep(UNDER_WAY * random.uniform(0.5, 1.5))
         await self._look()
         return 0
 
     def _followed(self) -> None:
-        """Raise StateUnavailable unless the present records are known."""
+        """Raise StateUnavailable unless the local records are up to date."""
         if self.fault:
             raise StateUnavailable(self.fault)
         if self._view.replaced:
-            raise StateUnavailable("the bucket is read anew")
+            raise StateUnavailable("the bucket is being reloaded")
 
     def _found(self, key: str, expect: int | None) -> Stored | Skipped | None:
-        """Return the record to replace. Raises Conflict, StateUnavailable."""
+        """Return the entry that a write would replace. Raises Conflict or StateUnavailable."""
         self._followed()
         found = self._view.at(key)
         revision = 0 if found is None else found.revision
@@ -596,9 +600,9 @@ class Store:
     def _claims(
         self, record: Record, found: Stored | Skipped | None, replaced: Container[str] = ()
     ) -> bool:
-        """Return whether a record claims new names. Raises NameTaken, StateUnavailable.
+        """Return whether a record claims new names. Raises NameTaken or StateUnavailable.
 
-        The names of the records under the keys `replaced` count as free.
+        Names held by the records whose keys are in `replaced` count as free.
         """
         claims = claims_of(record)
         if not claims:
@@ -613,8 +617,8 @@ class Store:
         new = any(name not in had for name in claims)
         if new and (newer := self.desired.newer):
             raise StateUnavailable(
-                "a later version of the gateway has written apps, and this one cannot see which "
-                f"names they have ({newer}): upgrade it"
+                f"a newer gateway version has written app records ({newer}) whose names this "
+                "version cannot check: upgrade this gateway"
             )
         return new
 
@@ -625,10 +629,10 @@ def _implied(desired: Desired, change: StateChange) -> StateChange:
 
 
 def _by_tenant(key: str, record: Record | None) -> bool:
-    """Return whether a tenant's token makes a write that needs the bucket unchanged.
+    """Return whether this is a tenant's write that requires the bucket to be unchanged.
 
-    Otherwise two concurrent writes could exceed a quota together, or leave rules for the next app
-    with that id.
+    Without that condition, two concurrent writes could together exceed a quota, or leave rules
+    behind for the next app with the same ID.
     """
     by = authorship()
     if by is None or by.rights.sees(None) or kind_at(key).is_part:

@@ -1,4 +1,4 @@
-"""A queue in which tenants take turns and the platform never waits (contract 16.16)."""
+"""A fair queue for tenants, in which the platform never waits (contract 16.16)."""
 
 import asyncio
 from collections.abc import AsyncIterator, Callable
@@ -13,10 +13,10 @@ T = TypeVar("T")
 
 
 class TenantQueue:
-    """Admits the work of one tenant at a time, round-robin.
+    """Admits work from one tenant at a time, round-robin.
 
-    Placed in front of a shared lock, it keeps tenants' backlogs out of that lock's queue, so that
-    the platform waits for at most one piece of a tenant's work.
+    When placed in front of a shared lock, it keeps tenants' backlogs out of that lock's queue, so
+    that the platform waits for at most one tenant operation.
     """
 
     def __init__(self) -> None:
@@ -25,7 +25,9 @@ class TenantQueue:
 
     @asynccontextmanager
     async def turn(self, tenants: frozenset[str] | None) -> AsyncIterator[None]:
-        """Wait for the turn of a token's tenants. None stands for the platform."""
+        """Wait until these tenants are admitted. None stands for the platform, which
+        never waits.
+        """
         if tenants is None:
             yield
             return
@@ -48,7 +50,7 @@ class TenantExecutor:
         *args: P.args,
         **kwargs: P.kwargs,
     ) -> T:
-        """Run `work` for a token with these tenants, or with None for the platform."""
+        """Run `work` on the tenants' thread, or on the platform's thread if `tenants` is None."""
         executor = self._platform if tenants is None else self._tenants
         async with self._queue.turn(tenants):
             return await executor.run(work, *args, **kwargs)

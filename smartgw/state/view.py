@@ -1,7 +1,7 @@
-"""The shared state in force, updated by changes of the bucket.
+"""The active in-memory copy of the shared state, updated from the bucket's changes.
 
-A burst of writes becomes one change, and so does a read of the whole bucket. No state has a part of
-a batch (contract 16.2).
+A burst of writes is applied as a single change, as is a full read of the bucket. A partial batch is
+never visible (contract 16.2).
 """
 
 import asyncio
@@ -25,18 +25,19 @@ from smartgw.state.desired import (
 from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
 
 GATHER: Final = 0.02
-"""Seconds for which changes are collected, so that many make one new table."""
+"""Seconds to collect changes, so that a burst produces a single new state."""
 MOST: Final = 0.5
-"""Seconds after which they come into force though more of them are on their way."""
+"""Seconds after which collected changes are applied even if more are still arriving."""
 LIFT: Final = 1_000_000
-"""After a restore, generations go on from a multiple of this, so gateways find the same one."""
+"""After a restore, generations resume at a multiple of this, so that all gateways agree."""
 TURN: Final = "turn"
-"""A writer deletes this key to have all others wait for its batch, at most `TURN_SECONDS`. A batch
-that needs the bucket unchanged would never get through a stream of quicker writes."""
+"""A writer deletes this key to make other writers pause for up to `PAUSE_TIMEOUT` seconds.
+Otherwise, faster writes could starve a batch that requires the bucket to be unchanged.
+"""
 TURN_SECONDS: Final = 2.0
 
 SLICE, PAUSE = 256, 0.001
-"""Records that are looked at in one go, and seconds for others between two of these."""
+"""The number of records to scan in one step, and the seconds to yield between steps."""
 
 OnChange = Callable[[Desired, StateDifference], None]
 _log = logging.getLogger(__name__)
@@ -46,12 +47,12 @@ class StateCache:
     """Collects the entries from `BucketFollower` and applies them.
 
     Attributes:
-        on_change: called on the event loop with each new `Desired` and its difference.
-        on_loaded: called once, after the bucket was read.
-        behind: returns whether more changes are about to arrive.
-        news: wakes those who wait for it at each new `Desired`.
-        loaded: the bucket was read since the start.
-        counters: the numbers of applied changes, and of entries that were missing.
+        on_change: Called on the event loop with each new `ConfigState` and its diff.
+        on_loaded: Called once, after the bucket has been read.
+        behind: Returns whether more changes are about to arrive.
+        updated: An event that wakes its waiters on each new `ConfigState`.
+        loaded: Whether the bucket has been read since startup.
+        counters: The numbers of applied changes and of missed entries.
     """
 
     def __init__(
@@ -80,51 +81,51 @@ class StateCache:
         self._order = 0
 
     def restore(self, desired: Desired) -> None:
-        """Apply a state from disk."""
+        """Apply a state loaded from disk."""
         self.desired = desired
         self._bucket = desired.bucket
         self._revision = desired.revision
         self._told = desired.revision
 
     def lift(self, lift: int) -> None:
-        """Count generations as another gateway does that has seen a restore."""
+        """Adopt the generation offset of another gateway that has observed a restore."""
         if lift > self.desired.lift and self.loaded:
             self._draft = self._draft or Draft(self.desired)
             self._draft.lift = lift
             self._flush()
 
     def current(self) -> Desired | None:
-        """Return the state with all writes that have arrived, or None until more of them do."""
+        """Apply all received writes and return the state, or None if more must arrive first."""
         self._flush()
         return self.desired if self._draft is None else None
 
     def stop(self) -> None:
-        """Apply no more changes."""
+        """Stop applying changes."""
         if self._flushing is not None:
             self._flushing.cancel()
 
-    # ---- what is true by now, in force or not ----
+    # ---- the latest received data, including unapplied changes ----
 
     @property
     def replaced(self) -> bool:
-        """Whether another bucket is being read, so that the state is uncertain."""
+        """Whether a replacement bucket is being read, which makes the state unreliable."""
         return self._sweep is not None and self._sweep.replace
 
     @property
     def turn(self) -> int:
-        """The revision of the `TURN` for whose batch all others wait, or 0."""
+        """The revision of the active pause request, or 0 if there is none."""
         return self._turn if time.monotonic() < self._turn_ends else 0
 
     def at(self, key: str) -> Stored | Skipped | None:
-        """Return the record under a key, or None."""
+        """Return the latest entry for a key, or None."""
         return (self.desired.records.get if self._draft is None else self._draft.stored)(key)
 
     def claimants(self, name: str) -> tuple[str, ...]:
-        """Return the keys of the records that claim a name, the holder's first."""
+        """Return the keys of the records that claim a name, starting with the holder."""
         return (self.desired if self._draft is None else self._draft).claimants(name)
 
     async def in_force(self, revision: int, timeout: float) -> None:
-        """Wait until a write is in force here, at most `timeout` seconds."""
+        """Wait up to `timeout` seconds until the write at `revision` is applied locally."""
         if self.desired.revision >= revision:
             return
         waiting = asyncio.get_running_loop().create_future()
@@ -134,16 +135,16 @@ class StateCache:
             self._flush_in(0)
         await asyncio.wait((waiting,), timeout=timeout)
 
-    # ---- what the follower tells ----
+    # ---- the `BucketSink` interface ----
 
     @property
     def known(self) -> tuple[str, int]:
-        """Return the identity of the bucket, and the last processed revision."""
+        """The identity of the bucket, and the last processed revision."""
         return self._bucket, self._told
 
     @property
     def holds(self) -> int:
-        """Return the number of known records."""
+        """The number of records in the active state."""
         return len(self.desired.records)
 
     def begin(self, sweep: FullSync) -> None:
@@ -159,7 +160,8 @@ class StateCache:
             self._draft = Draft(self.desired)
         self._revision = max(self._revision, entry.revision)
         if not swept:
-            # The bucket has dropped a write for later ones, and only they complete its change.
+            # The bucket dropped a superseded write, so its change is complete only once the later
+            # writes arrive.
             self._partial |= entry.revision > self._told + 1
             self._told = entry.revision
             if entry.commit:
@@ -172,10 +174,10 @@ class StateCache:
             return
         self._settling.note(1)
         if self.replaced:
-            return  # in force as a whole, at its end
+            return  # applied all at once when the read ends
         if swept and entry.revision <= self._told and not gone:
             self.counters["missed_changes"] += 1
-            self._log(logging.WARNING, "healed", "state: a change that was missed was found")
+            self._log(logging.WARNING, "healed", "state: a full read found a missed change")
         if self._flushing is None:
             self._since = time.monotonic()
             self._flush_in(0 if self._awaited else GATHER)
@@ -218,7 +220,7 @@ class StateCache:
             memory.settle()
             self._on_loaded()
 
-    # ---- when it comes into force ----
+    # ---- applying collected changes ----
 
     @property
     def _awaited(self) -> bool:
@@ -238,13 +240,13 @@ class StateCache:
             self._flush()
 
     def _flush(self) -> None:
-        """Apply the collected entries, unless they are a part of an incomplete read."""
+        """Apply the collected entries, unless they are part of an incomplete read."""
         if self._flushing is not None:
             self._flushing.cancel()
             self._flushing = None
         if self._draft is None or self.replaced:
             return
-        # A read of the whole may be ahead of the single writes, with a part of a batch.
+        # A full read can be ahead of the stream of writes, and may contain a partial batch.
         if (self._partial or self._told < self._revision) and self._behind():
             self._flush_in(GATHER)
             return
@@ -260,12 +262,12 @@ class StateCache:
         self.news.set()
         self.news.clear()
         self.counters["changes"] += bool(difference)
-        # Whoever waits for a revision hears of one that changed nothing, too.
+        # Also notify when only the generation changed, because callers may be waiting for it.
         if difference or self.desired.generation != before.generation:
             try:
                 self._on_change(self.desired, difference)
             except Exception as error:
-                self._log(logging.ERROR, "change", "state: a change failed", error=error)
+                self._log(logging.ERROR, "change", "state: failed to apply a change", error=error)
         while self._awaited:
             _, _, waiting = heapq.heappop(self._waiting)
             if not waiting.done():

@@ -1,7 +1,7 @@
-"""Follows the JetStream bucket: each write, and regularly the whole.
+"""Watches a JetStream bucket, streaming each write and periodically rereading everything.
 
-A consumer delivers every write. The whole bucket is read after a lost message, after the bucket was
-replaced, and every `reconcile` seconds. The writes of a batch are passed on together.
+A consumer delivers every write. The full bucket is read after a lost message, after the bucket is
+replaced, and every `reconcile` seconds. The writes of a batch are delivered to the sink together.
 """
 
 import asyncio
@@ -26,62 +26,67 @@ from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
 from smartgw_hosts.tasks import end
 
 BEAT: Final = 0.5
-"""Seconds between two signs of life of a consumer that has nothing to say."""
+"""The heartbeat interval of an idle consumer, in seconds."""
 SILENT: Final = 2.0
-"""Seconds without one after which it is gone: its NATS server ended, or lost its leader."""
+"""Seconds of silence after which a consumer is considered dead, as after a server failure."""
 WINDOW: Final = 32
 FIRST_WINDOW: Final = 256
-"""Messages on their way at once, which are parsed in one go while requests wait; and in the first
-read of a bucket, also a restored one, before whose end no change comes into force."""
+"""The maximum number of messages in flight, which is small because parsing them blocks requests.
+The larger window is for the first read of a new or restored bucket, during which no change is
+applied.
+"""
 BACKLOG: Final = 100
-"""With more writes still to come, they are handled without pauses. With pauses, fewer than 1,000
-pass in a second, and a suspension behind a large import would wait for minutes."""
+"""With more pending writes than this, processing is not throttled. Throttling allows under 1,000
+writes per second, which would delay an app suspension for minutes behind a large import.
+"""
 GENTLY: Final = 0.004
-"""Seconds before half a window more of the whole is asked for, where nothing waits for it: 4,000
-records a second, which traffic does not feel."""
+"""The pause in seconds between pulls during a background full read. This limits the read to 4,000
+records per second, which does not affect traffic.
+"""
 PULL_SECONDS: Final = 30.0
 ANSWER_TIMEOUT: Final = 2.0
-"""Seconds for an answer about bucket or consumers: while NATS servers elect a leader none comes,
-and asking again is what helps."""
+"""The timeout in seconds for bucket and consumer requests. It is short because requests sent during
+a leader election get no response and must be retried.
+"""
 RETRY: Final = (0.1, 2.0)
 RESTORED: Final = 2.0
-"""Seconds without growth after which a bucket that went back counts as restored."""
+"""Seconds without growth after which a rewound bucket is considered fully restored."""
 TORN: Final = 60.0
-"""Seconds after which the missing end of a batch will not come: somebody has purged it."""
+"""Seconds after which the missing end of a batch is assumed to have been purged."""
 SOON: Final = 30.0
-"""Within this the whole is read after the bus was away, by each gateway at a moment of its own."""
+"""After a NATS outage, each gateway does a full read at a random time within this many seconds."""
 _RESTORE: Final = "restore it with `smartgw restore`"
 
 _log = logging.getLogger(__name__)
 
 
 class Lost(Exception):
-    """The consumer must start again. The message says why."""
+    """The consumer must be restarted, for the reason given in the message."""
 
 
 class Gap(Lost):
-    """A message of the consumer did not arrive."""
+    """A message from the consumer was lost."""
 
 
 class BucketLost(Lost):
-    """The bucket lacks its data until an operator restores it."""
+    """The bucket has lost its data, and an operator must restore it."""
 
 
 def bucket_lost(bucket: str, why: str, effect: str) -> PartFault:
-    """Return the problem of a bucket that has to be restored."""
+    """Return the finding for a bucket that must be restored."""
     subject = Subject(SubjectKind.NATS, bucket)
     return PartFault(BUCKET_LOST, {"why": why, "effect": effect}, subject)
 
 
 class BucketConsumer:
-    """One consumer of the bucket, which requests up to `window` messages at a time.
+    """A pull consumer on the bucket, which requests up to `window` messages at a time.
 
     Attributes:
-        pause: minimum seconds between two requests.
-        seen: the last revision of the last complete change.
-        held: the writes of a batch whose end has not arrived.
-        count: the number of delivered messages.
-        pending: the number of messages that are still to come.
+        pause: The minimum number of seconds between pull requests.
+        seen: The last revision of the last complete change.
+        held: The writes of a batch whose end has not arrived yet.
+        count: The number of delivered messages.
+        pending: The number of messages that have not been delivered yet.
     """
 
     def __init__(self, bus: Bus, bucket: str, name: str, inbox: str, seen: int) -> None:
@@ -99,7 +104,7 @@ class BucketConsumer:
         self._asked = 0
 
     def pull(self) -> None:
-        """Request more messages if half of the window is free."""
+        """Request more messages if at least half of the window is free."""
         if self._asked > self.window // 2:
             return
         more = self.window - self._asked
@@ -110,7 +115,7 @@ class BucketConsumer:
             self._asked += more
 
     def told(self, headers: bytes) -> None:
-        """Process a status message. Raises Lost if the consumer has ended."""
+        """Handle a status message. Raises WatchInterrupted if the consumer has failed."""
         self.heard_at = time.monotonic()
         code, text = jetstream.status(headers) or (0, "")
         if code == jetstream.ALIVE:
@@ -124,7 +129,7 @@ class BucketConsumer:
             raise Lost(f"the consumer ended ({code} {text})")
 
     def arrived(self, where: jetstream.DeliveryMetadata) -> None:
-        """Count a message. Raises Lost if an earlier one is missing."""
+        """Count a delivered message. Raises MessageGap if an earlier message is missing."""
         self.heard_at = time.monotonic()
         if where.count != self.count + 1:
             raise Gap(f"{where.count - self.count - 1} messages did not arrive")
@@ -137,22 +142,22 @@ class BucketConsumer:
             asyncio.get_running_loop().call_later(self.pause, self.pull)
 
     def passed(self, revision: int) -> None:
-        """Record that all writes up to this revision are processed."""
+        """Record that all writes up to this revision have been processed."""
         self.seen = max(self.seen, revision)
         self.moved.set()
 
 
 class BucketSink(Protocol):
-    """The receiver of the bucket's entries, on the event loop."""
+    """Receives a bucket's entries. All methods are called on the event loop."""
 
     @property
     def known(self) -> tuple[str, int]:
-        """Return the identity of the bucket, and the last processed revision."""
+        """The identity of the bucket, and the last processed revision."""
         ...
 
     @property
     def holds(self) -> int:
-        """Return the number of known records."""
+        """The number of records that the sink holds."""
         ...
 
     def begin(self, sweep: FullSync) -> None: ...
@@ -163,16 +168,16 @@ class BucketSink(Protocol):
 
 
 class BucketFollower:
-    """Follows `bucket`. Create it before `bus.start()`.
+    """Streams a bucket's entries to a sink. Create it before starting the NATS client.
 
     Attributes:
-        fault: why the bucket is not followed, empty while it is.
-        needs_restore: the fault is that the bucket is missing, empty or partly restored.
-        lost_at: monotonic time since which it is not followed, or None.
-        bucket: the last information from JetStream.
-        kv: the client that sends its requests.
-        on_absent: called if the bus has no JetStream and never had.
-        raw: read the bucket even while it is being restored.
+        fault: The reason that the bucket is not being watched, or "" while it is.
+        needs_restore: Whether the bucket is missing, empty or only partly restored.
+        lost_at: The monotonic time at which the watch was last interrupted, or None.
+        bucket: The latest bucket information from JetStream.
+        kv: The client for requests to the bucket.
+        on_absent: Called if JetStream is unavailable and the bucket has never been found.
+        raw: Whether to read the bucket even while it is being restored.
     """
 
     def __init__(
@@ -215,47 +220,48 @@ class BucketFollower:
 
     @property
     def seen(self) -> int:
-        """The last processed revision, 0 while the bucket is not followed."""
+        """The last processed revision, or 0 while the bucket is not being watched."""
         return 0 if self._tail is None else self._tail.seen
 
     @property
     def behind(self) -> bool:
-        """Whether the bucket may have writes that have not arrived."""
+        """Whether the bucket may have writes that have not been received yet."""
         return self._tail is None or self._tail.pending > 0 or bool(self._tail.held)
 
     def start(self) -> None:
-        """Start to follow the bucket in the background."""
+        """Start watching the bucket in the background."""
         self._task = asyncio.create_task(self._run(), name="durable state")
 
     async def stop(self) -> None:
-        """Stop following the bucket."""
+        """Stop watching the bucket."""
         await end(self._task)
 
     def disconnected(self) -> None:
         """Restart after a lost connection, because messages may be missing."""
-        self.lose(Lost("no connection to the bus"))
+        self.lose(Lost("no connection to NATS"))
 
     def lose(self, error: Exception) -> None:
-        """Begin anew, because of this error."""
+        """Abort the current session with this error, so that a new session starts."""
         if self._lost is not None and not self._lost.done():
             self._lost.set_exception(error)
-            self._lost.exception()  # somebody may not look at it before the session ends
+            self._lost.exception()  # mark it as retrieved in case the session ends first
 
     async def reach(self, revision: int) -> None:
-        """Wait until all writes up to this revision are processed.
+        """Wait until all writes up to this revision have been processed.
 
-        This may wait for ever, so use a timeout. Raises Lost, BusAway, JetStreamError.
+        This can wait forever, so callers must use a timeout. It fails if the watch is interrupted
+        or a NATS request fails.
         """
         while self.seen < revision:
             tail = self._tail
             if tail is None:
-                raise Lost(self.fault or "not followed")
+                raise Lost(self.fault or "the bucket is not being watched")
             await self._further(tail, revision)
 
     async def allow_batches(self) -> bool:
-        """Update a bucket that takes no batches. Return whether it does now.
+        """Enable atomic batches on the bucket if needed, and return whether they are enabled.
 
-        Raises BusAway, JetStreamError.
+        NATS and JetStream errors propagate to the caller.
         """
         if self.bucket is not None and not self.bucket.atomic:
             description = await self.kv.call(jetstream.bucket_question(self._name))
@@ -266,7 +272,7 @@ class BucketFollower:
             self.bucket = replace(self.bucket, atomic=atomic)
         return self.bucket is not None and self.bucket.atomic
 
-    # ---- one session after the other ----
+    # ---- watch sessions ----
 
     async def _run(self) -> None:
         first, longest = RETRY
@@ -278,7 +284,7 @@ class BucketFollower:
                 await self._session()
             except (Lost, BusAway, JetStreamError) as error:
                 self._ended(error)
-            except Exception as error:  # an error of ours must not leave the gateway behind
+            except Exception as error:  # a bug must not stop state updates for good
                 self._ended(Lost("internal error"))
                 self._log(logging.ERROR, "internal", "state: unexpected error", error=error)
             delay = first if time.monotonic() - began > longest else min(longest, 2 * delay)
@@ -290,19 +296,19 @@ class BucketFollower:
             self.bucket = bucket = await self._find()
             identity, revision = self._taker.known
             resume = identity == bucket.identity and revision <= bucket.revision
-            # A restore takes effect as a whole, not write by write.
+            # Apply a restore all at once instead of write by write.
             resume = resume and not self._saw_restore
             if resume:
                 self._tail = await self._open(revision)
                 await self._until(self.reach(bucket.revision))
             else:
                 await self._until(self._restored(bucket.revision, revision))
-                # Before anything is known, nothing is served that could be held up.
+                # With no records yet, there is no traffic to delay, so read at full speed.
                 self._bus.queue.hurry = self._first = not self._taker.holds
                 await self._read_all(replace=True)
             self._bus.queue.hurry = self._first = False
             self.counters["sessions"] += 1
-            _log.info("state: the bucket %s is followed, from revision %d", self._name, self.seen)
+            _log.info("state: watching the bucket %s from revision %d", self._name, self.seen)
             self.fault = ""
             self.needs_restore = self._saw_restore = False
             self._taker.caught_up()
@@ -319,25 +325,28 @@ class BucketFollower:
             self._tail = None
 
     async def _restored(self, revision: int, known: int) -> None:
-        """Wait while a bucket fills that is far below the `known` revision.
+        """Wait for a bucket that is far below the `known` revision to stop growing.
 
-        NATS shows a bucket during its restore. Read then, it would take most apps away.
+        NATS exposes a bucket while it is being restored, and reading it then would remove most
+        apps.
         """
         while revision + BACKLOG < known:
             await asyncio.sleep(RESTORED)
             before, revision = revision, (await self.kv.info()).revision
-            if revision <= before + BACKLOG:  # these few are the writes of other gateways
+            if revision <= before + BACKLOG:  # this few writes come from other gateways
                 return
 
     async def _find(self) -> Bucket:
-        """Return the bucket. Create it only if no earlier one is known."""
+        """Return the bucket, creating it only if this gateway has no records from an
+        earlier one.
+        """
         bucket = await self.kv.find()
         if bucket is None:
             if self._taker.holds:
                 raise BucketLost(f"the bucket {self._name} is gone; {_RESTORE}")
             if bucket := await self.kv.create(self._replicas):
-                _log.info("state: made the bucket %s, replicas: %d", self._name, self._replicas)
-            # Another gateway, or its operator, may have been first.
+                _log.info("state: created the bucket %s, replicas: %d", self._name, self._replicas)
+            # Another gateway or an operator may have created it first.
             bucket = bucket or await self.kv.info()
         replaced = bucket.identity != self._taker.known[0]
         if self._taker.holds and (bucket.revision == 0 or (replaced and await self._is_empty())):
@@ -345,24 +354,24 @@ class BucketFollower:
         return bucket
 
     async def _is_empty(self) -> bool:
-        """Return whether the bucket has nothing but the records that announce gateways.
+        """Return whether the bucket contains only gateway presence records.
 
-        A gateway that starts without a copy recreates a lost bucket and announces itself there.
-        That must not make the other gateways drop their copies.
+        A gateway that starts without a cached copy recreates a lost bucket and announces itself
+        there. That must not make the other gateways drop their copies.
         """
         presence = jetstream.subject(self._name, f"{self._kind.presence}.>")
         state = (await self.kv.describe(subjects_filter=presence)).get("state", {})
         return bool(state.get("num_subjects", 0) == len(state.get("subjects") or ()))
 
     async def _read_all(self, *, replace: bool) -> None:
-        """Read the whole bucket, then continue with each write on the same consumer.
+        """Read the full bucket, then keep streaming writes from the same consumer.
 
-        The asked NATS server may be ahead of the one that delivers. The consumer delivers the
-        missing writes later.
+        The NATS server that reports the revision may be ahead of the one that delivers messages.
+        The consumer delivers the missing writes later.
         """
         bucket = await self.kv.info()
         if self.bucket is None or bucket.identity != self.bucket.identity:
-            raise Lost("the bucket was made anew")
+            raise Lost("the bucket was recreated")
         self.bucket = bucket
         sweep = FullSync(bucket.identity, bucket.revision, replace=replace)
         self._taker.begin(sweep)
@@ -386,26 +395,26 @@ class BucketFollower:
             raise
         self.counters["resyncs"] += 1
         if sweep.rewound:
-            _log.warning("state: the bucket %s went back to an earlier state", self._name)
+            _log.warning("state: the bucket %s was rolled back to an earlier state", self._name)
             await self._read_all(replace=True)
 
     async def _drain(self, reader: BucketConsumer) -> None:
-        """Wait until the consumer has delivered everything that the bucket had at the start."""
+        """Wait until the consumer has delivered everything that was in the bucket at the start."""
         while reader.pending:
             await self._further(reader, reader.seen)
-        # What was overwritten meanwhile follows as a single write.
+        # Records overwritten during the read arrive afterward as individual writes.
         revision = (await self.kv.info()).revision
         while reader.seen < max(revision, self.seen):
             await self._further(reader, max(revision, self.seen))
 
     async def _further(self, reader: BucketConsumer, revision: int) -> None:
-        """Wait for progress of the consumer, or until nothing up to this revision is left."""
+        """Wait until the consumer makes progress, or has nothing left up to this revision."""
         reader.moved.clear()
         try:
             async with asyncio.timeout(0.25):
                 await reader.moved.wait()
         except TimeoutError:
-            # What was written last may be gone again, and then it never comes.
+            # The latest write may have expired or been purged, in which case it never arrives.
             if await self._exhausted(reader):
                 if reader.held and time.time() - reader.held[-1].time < TORN:
                     return
@@ -420,7 +429,7 @@ class BucketFollower:
         return info.get("num_pending") == 0 and count == reader.count
 
     async def _until(self, doing: Coroutine[Any, Any, None]) -> None:
-        """Wait for `doing`. Raises Lost if the bucket is lost meanwhile."""
+        """Run `operation`, raising an error if the watch is interrupted before it finishes."""
         assert self._lost is not None
         task = asyncio.create_task(doing)
         try:
@@ -433,10 +442,10 @@ class BucketFollower:
                     self._lost.result()
                 now = time.monotonic()
                 if now - looked > BEAT:
-                    continue  # we did not run: what was said meanwhile is still to be read
+                    continue  # the loop was stalled, so heartbeats may be waiting unread
                 for reader in (self._tail, self._sweep):
                     if reader is not None and now - reader.heard_at > SILENT:
-                        raise Lost("JetStream has fallen silent")
+                        raise Lost("no heartbeat from the JetStream consumer")
             task.result()
         finally:
             task.cancel()
@@ -444,11 +453,14 @@ class BucketFollower:
     def _ended(self, error: Exception) -> None:
         absent = isinstance(error, Nobody) or (isinstance(error, JetStreamError) and error.disabled)
         if absent:
-            fault = "JetStream is not enabled on the bus (nats-server -js)"
+            fault = "JetStream is not enabled in NATS (nats-server -js)"
         elif isinstance(error, AnswerLost):
-            fault = f"JetStream does not answer: no leader, or no permission to ask it ({error})"
+            fault = (
+                "JetStream is not responding: it has no leader, or this user lacks permission "
+                f"({error})"
+            )
         elif isinstance(error, JetStreamError):
-            fault = f"JetStream refuses: {error}"
+            fault = f"JetStream rejected the request: {error}"
         else:
             fault = str(error)
         if isinstance(error, Gap):
@@ -460,14 +472,12 @@ class BucketFollower:
         if absent and self._on_absent is not None and self.bucket is None:
             self._on_absent()
         else:
-            self._log(logging.WARNING, fault, f"state: not followed: {fault}; trying on")
+            self._log(logging.WARNING, fault, f"state: cannot watch the bucket: {fault}; retrying")
 
     # ---- consumers ----
 
     async def _open(self, after: int | None) -> BucketConsumer:
-        """Create a consumer: for every write after a revision, or for the last write of each key
-        and all later ones.
-        """
+        """Create a consumer for all writes after a revision, or for a full read if it is None."""
         name = f"gw-{secrets.token_hex(8)}"
         start = None if after is None else after + 1
         reader = BucketConsumer(
@@ -494,7 +504,7 @@ class BucketFollower:
             where = jetstream.place(delivery.reply)
             reader = self._reader(where.consumer)
             if reader is None:
-                return  # of a consumer that was given up
+                return  # from an abandoned consumer
             entry = jetstream.entry(
                 bucket=self._name,
                 name=delivery.subject,
@@ -514,7 +524,7 @@ class BucketFollower:
                 self._bus.queue.hurry = self._first or reader.pending > BACKLOG
             place, last = jetstream.batch_place(delivery.headers)
             if reader.held and reader.held[-1].revision <= where.revision - place:
-                self._release(reader)  # the end of that batch was overwritten
+                self._release(reader)  # the end of the held batch was overwritten
             if entry is not None:
                 reader.held.append(entry)
             if last:
@@ -524,10 +534,10 @@ class BucketFollower:
             self.lose(error)
         except Exception as error:
             self.lose(Lost("internal error"))
-            self._log(logging.ERROR, "entry", "state: a message could not be taken", error=error)
+            self._log(logging.ERROR, "entry", "state: failed to process a message", error=error)
 
     def _release(self, reader: BucketConsumer) -> None:
-        """Pass on the writes of one change, with nothing else running in between."""
+        """Deliver the writes of one change to the sink, without yielding to the event loop."""
         held, reader.held = reader.held, []
         for entry in held:
             marked = entry if entry is held[-1] else replace(entry, commit=held[-1].revision)

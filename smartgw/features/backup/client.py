@@ -29,7 +29,7 @@ R = TypeVar("R")
 
 
 class _Collector:
-    """A `follow.BucketSink` that collects the current record of every key."""
+    """A `BucketSink` that collects the current record of every key."""
 
     known = ("", 0)
     holds = 0

@@ -1,7 +1,7 @@
 """Restores a bucket with ordinary writes, because gateways may not delete or replace a stream.
 
-`RESTORE_KEY` is set for the duration. Gateways keep their current state while it is set, and switch
-to the restored state in one step afterward, so an interrupted restore is never served.
+`RESTORE_KEY` is set during the restore. Gateways keep their current state while it is set, and
+switch to the restored state in one step afterward, so an interrupted restore is never served.
 """
 
 import asyncio
@@ -38,8 +38,8 @@ class RestorePlan:
 def plan_restore(kind: BucketKind, wanted: Records, live: Records) -> RestorePlan:
     """Compare a backup with the live data of a bucket.
 
-    The shared state becomes exactly that of the backup. Certificates and usage are merged, because
-    nobody wants an older certificate or a lower count back.
+    The shared state is made identical to the backup. Certificates and usage are merged, so that a
+    restore never brings back an older certificate or a lower count.
     """
     plan = RestorePlan(add=[], overwrite=[], delete=[])
     for key, entry in wanted.items():
@@ -102,9 +102,10 @@ async def restore_bucket(
     marker = await client.put(kind, RESTORE_KEY, b"{}", jetstream.put_headers(jetstream.ROLLUP))
     removal = jetstream.put_headers(jetstream.DELETION, jetstream.ROLLUP)
     if kind is BucketKind.USAGE:
-        # The deletion also keeps gateways that notice the loss only now from reporting it.
+        # The deletion marker also stops gateways that notice the loss late from reporting it.
         await client.put(kind, LOST_KEY, b"", removal)
-    # A gateway's write may have been in flight when the marker was set, so compare until it holds.
+    # A gateway's write may have been in flight when the marker was set, so repeat until the bucket
+    # matches.
     for attempt in range(_ATTEMPTS):
         live = await client.read(kind)
         if live is None:

@@ -1,6 +1,6 @@
-"""The API's operations on API keys (contract 14.5).
+"""API endpoints for managing API keys (contract 14.5).
 
-The text of a key stands in the response that makes it, and nowhere else.
+A key's secret appears only in the response that creates or rotates it.
 """
 
 import secrets
@@ -48,7 +48,7 @@ from smartgw.state.kinds import Record
 OVERLAP_SECONDS: Final = 86_400
 MAX_OVERLAP: Final = 30 * 86_400
 LISTED_SECONDS: Final = 30 * 86_400.0
-"""Time for which a revoked key is listed. Its record is deleted by a later change."""
+"""How long a revoked key stays listed. A later write deletes its record."""
 _AT_ONCE: Final = 20
 _SCAN_SECONDS: Final = 600.0
 """The interval between searches for old revoked keys, each of which reads all records."""
@@ -57,11 +57,11 @@ _KeyId = Annotated[str, Field(examples=["k3v9x0q2m7ab"])]
 
 
 class KeyWrite(request_model(ApiKey, KEY_FIELDS)):  # type: ignore[misc]
-    """What an API key opens."""
+    """The permissions and limits of an API key."""
 
 
 class KeyResource(StoredObject):
-    """An API key, as in force at this gateway."""
+    """An API key, as currently applied on this gateway."""
 
     id: _KeyId
     apps: list[str]
@@ -72,16 +72,18 @@ class KeyResource(StoredObject):
     expires: Time | None
     labels: dict[str, str]
     tenant: str
-    rotating_until: Time | None = Field(description="Until then the text before counts, too.")
+    rotating_until: Time | None = Field(
+        description="The previous secret remains valid until this time."
+    )
     revoked_at: Time | None
 
 
 class CreatedKey(KeyResource):
-    """An API key with its text."""
+    """An API key, including its secret."""
 
     key: str = Field(
         examples=["sgw_k3v9x0q2m7ab_0123456789ABCDEFGHIJabcdefghijXY0lGnDp"],
-        description="Keep it: nobody can read it again.",
+        description="The secret key. Store it now, because it cannot be retrieved later.",
     )
 
 
@@ -92,21 +94,21 @@ class KeyList(StoredPage):
 
 
 class KeyRotationRequest(Model):
-    """How a key gets another text."""
+    """Options for rotating an API key."""
 
     overlap: int = Field(
         default=OVERLAP_SECONDS,
         ge=0,
         le=MAX_OVERLAP,
-        description="Seconds for which the present text still counts.",
+        description="Seconds for which the current secret remains valid.",
     )
 
 
-_CLASH = ResponseSpec(409, "It is revoked, or others changed it at once.", Error)
+_CLASH = ResponseSpec(409, "The key is revoked, or was modified concurrently.", Error)
 
 
 class KeysApi(Endpoints, tag="keys"):
-    """API keys. `durable` returns the store, or None without one."""
+    """The API key endpoints. `store` returns the state store, or None if there is none."""
 
     def __init__(self, durable: DurableSource, audit: Audit) -> None:
         self._durable = durable
@@ -122,9 +124,9 @@ class KeysApi(Endpoints, tag="keys"):
         about=About.TENANTS,
     )
     async def list_keys(self, call: Call) -> Reply:
-        """API keys.
+        """List API keys.
 
-        Without their texts. Revoked ones are listed for 30 days.
+        Secrets are not included. Revoked keys stay listed for 30 days.
         """
         oldest = time.time() - LISTED_SECONDS
         return await self._keys.page(call, "keys", lambda record: not _is_over(record, oldest))
@@ -138,9 +140,9 @@ class KeysApi(Endpoints, tag="keys"):
         about=About.TENANTS,
     )
     async def read_key(self, call: Call) -> Reply:
-        """One API key.
+        """Get an API key.
 
-        Without its text.
+        The secret is not included.
         """
         key_id = _key_id(call)
         return self._keys.read(call, key_key(key_id), key_id)
@@ -148,21 +150,22 @@ class KeysApi(Endpoints, tag="keys"):
     @endpoint(
         "POST",
         "/api/v3/keys",
-        ResponseSpec(201, "The key, with its text.", CreatedKey),
+        ResponseSpec(201, "The key, including its secret.", CreatedKey),
         _CLASH,
         UNAVAILABLE,
         body=KeyWrite,
         about=About.TENANTS,
     )
     async def create_key(self, call: Call) -> Reply:
-        """Make an API key.
+        """Create an API key.
 
-        In force at every gateway within two seconds. Its text is in this answer and never again.
+        The key is active on every gateway within two seconds. Its secret is returned only in this
+        response.
         """
         key_id = "".join(secrets.choice(ID_ALPHABET) for _ in range(12))
         text = _new_text(key_id)
         key = _written(ApiKey(key_id, digest_of(text), ()), call)
-        # First, because keys that were revoked long ago count toward the quota until they are gone.
+        # Purge first, because old revoked keys count toward the quota until they are deleted.
         call.need()
         await self._forget()
         reply = await self._keys.put(call, key, {"key_id": key_id})
@@ -179,25 +182,26 @@ class KeysApi(Endpoints, tag="keys"):
         about=About.TENANTS,
     )
     async def put_key(self, call: Call) -> Reply:
-        """Change what an API key opens.
+        """Update an API key.
 
-        The whole is replaced, but its text stays. Safe to repeat.
+        Replaces all of the key's settings but keeps its secret. This operation is idempotent.
         """
         return await self._change(call, lambda key: _written(key, call))
 
     @endpoint(
         "POST",
         "/api/v3/keys/{key_id}/rotate",
-        ResponseSpec(200, "The key, with its new text.", CreatedKey),
+        ResponseSpec(200, "The key, including its new secret.", CreatedKey),
         _CLASH,
         UNAVAILABLE,
         versioned=True,
         about=About.TENANTS,
     )
     async def rotate_key(self, call: Call, body: KeyRotationRequest) -> Reply:
-        """Give an API key another text.
+        """Rotate an API key.
 
-        The text before counts for some time more, so that callers can change it one by one.
+        Issues a new secret. The previous secret stays valid for `overlap` seconds, so that callers
+        can switch gradually.
         """
         text = _new_text(_key_id(call))
         until = time.time() + body.overlap
@@ -210,7 +214,7 @@ class KeysApi(Endpoints, tag="keys"):
     @endpoint(
         "DELETE",
         "/api/v3/keys/{key_id}",
-        ResponseSpec(204, "It is revoked."),
+        ResponseSpec(204, "The key was revoked."),
         _CLASH,
         UNAVAILABLE,
         versioned=True,
@@ -219,7 +223,7 @@ class KeysApi(Endpoints, tag="keys"):
     async def revoke_key(self, call: Call) -> Reply:
         """Revoke an API key.
 
-        Refused at every gateway within two seconds, and its WebSockets are closed.
+        Within two seconds, every gateway rejects the key and closes its WebSocket connections.
         """
         now = time.time()
 
@@ -238,14 +242,14 @@ class KeysApi(Endpoints, tag="keys"):
         def changed(record: Record | None) -> Record:
             key = _found(call, record)
             if key.revoked is not None:
-                message = f"key {key_id} is revoked; make another one"
+                message = f"key {key_id} is revoked; create a new key"
                 raise ApiError(409, "conflict", message)
             return make(key)
 
         return await self._keys.change(call, key_key(key_id), changed, {"key_id": key_id})
 
     async def _forget(self) -> None:
-        """Delete some records of keys that were revoked long ago."""
+        """Delete a batch of records for keys that were revoked more than 30 days ago."""
         durable = self._durable()
         if durable is None or time.monotonic() < self._next_scan:
             return

@@ -14,11 +14,11 @@ from smartgw.state.desired import Desired, StateDifference
 class KeysFeature(Feature):
     """API keys."""
 
-    api_tags = (Tag("keys", "Who may call apps that are not for everybody."),)
+    api_tags = (Tag("keys", "API keys that control access to non-public apps."),)
     path_parameters = (
         PathParameter(
             "key_id",
-            "The id of an API key: what stands between the first two `_` of its text.",
+            "The ID of an API key: the part between the first two `_` characters of the secret.",
             example="4f1c9ab2d7e0",
             pattern="^[0-9a-z]{12}$",
         ),

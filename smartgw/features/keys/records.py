@@ -14,7 +14,7 @@ from smartgw.routing.access_policy import UnitBudgets
 from smartgw.state.kinds import Kind
 
 KEYS: Final = "keys"
-"""The first word of their keys."""
+"""The prefix of API key records in the shared state."""
 MAX_APPS: Final = 100
 MAX_SCOPES: Final = 100
 MAX_GROUPS: Final = 100
@@ -22,26 +22,26 @@ _ID_LENGTH: Final = 12
 
 
 def key_key(key_id: str) -> str:
-    """Return the key of a record."""
+    """Return the shared state key for an API key's record."""
     return f"{KEYS}.{key_id}"
 
 
 def check_key_id(value: object) -> str:
-    """Return the id of a key. Raises ValueError."""
+    """Validate and return an API key ID. Raises ValueError."""
     if isinstance(value, str) and len(value) == _ID_LENGTH and not {*value} - {*ID_ALPHABET}:
         return value
     raise ValueError(f"key_id: must be {_ID_LENGTH} characters of 0-9 and a-z")
 
 
 class KeyBudget(Model):
-    """Budgets of a key at each app, which replace those of the app for each caller."""
+    """A key's budgets for each app. They override the app's own per-caller budgets."""
 
-    caller: Units | None = Field(default=None, description="Units that refill in 60 s.")
-    day: Units | None = Field(default=None, description="Units in a day (UTC).")
+    caller: Units | None = Field(default=None, description="Units allowed per 60 seconds.")
+    day: Units | None = Field(default=None, description="Units allowed per day (UTC).")
 
 
 class _PreviousDigest(Model):
-    """The digest of a key's text before the last rotation, and when that text expires."""
+    """The digest of a key's previous secret, and when that secret expires."""
 
     digest: Digest
     until: UnixSeconds
@@ -78,7 +78,7 @@ KEY_FIELDS: Final = {
             _Patterns,
             min_length=1,
             examples=[["chat", "team-*"]],
-            description="Apps that it opens; `*` stands for any characters.",
+            description="The apps that the key can access. `*` matches any characters.",
         ),
     ],
     "scopes": Annotated[
@@ -89,7 +89,9 @@ KEY_FIELDS: Final = {
             default=["* /*"],
             min_length=1,
             examples=[["GET,POST /v1/*"]],
-            description="Methods and paths that it may use; `/x/*` is all below `/x/`.",
+            description=(
+                "The methods and paths that the key can use. `/x/*` matches everything under `/x/`."
+            ),
         ),
     ],
     "models": Annotated[
@@ -99,7 +101,7 @@ KEY_FIELDS: Final = {
             _Patterns,
             default=["*"],
             examples=[["small-*"]],
-            description="Models that it may ask for.",
+            description="The models that the key can request.",
         ),
     ],
     "groups": Annotated[
@@ -119,7 +121,7 @@ KEY_FIELDS: Final = {
         Any, sorted_pairs(dict[str, str]), Writable(Labels, default={}, examples=[{"team": "blue"}])
     ],
     "tenant": Annotated[
-        Id, Writable(description="It opens apps of this tenant only.", examples=["acme"])
+        Id, Writable(description="The key can only access apps of this tenant.", examples=["acme"])
     ],
     "before": _Previous | None,
     "revoked": UnixSeconds | None,

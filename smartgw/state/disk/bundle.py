@@ -1,10 +1,10 @@
-"""Signed bundles of records, their checksums and their deltas (contract 11.2, 16.5, 16.6, 16.9).
+"""Signed bundles of records, with their checksums and deltas (contract 11.2, 16.5, 16.6, 16.9).
 
-The lines that a checksum covers are kept sorted and joined, in pieces. A change copies only its own
-pieces, so the next version costs little more than SHA-256 itself.
+The checksummed lines are stored sorted and concatenated in chunks. A change copies only the chunks
+that it touches, so computing the next version costs little more than the SHA-256 itself.
 
-A difference has the head of the later bundle, and only the records that differ. A key without a
-value is deleted. The checksums in the head show whether it was applied to the right bundle.
+A delta has the header of the newer bundle and only the records that differ. A key without a value
+is a deletion. The checksums in the header verify that the delta was applied to the right bundle.
 """
 
 import json
@@ -25,7 +25,7 @@ COUNTS: Final = range(1 << 53)
 
 
 class FileFault(StrEnum):
-    """Why a file was refused. File names and the status show it."""
+    """The reason that a file was rejected. It appears in file names and in the status."""
 
     OVERSIZE = "oversize"
     TRUNCATED = "truncated"
@@ -43,7 +43,7 @@ class FileFault(StrEnum):
 
 
 class SnapshotRefused(ValueError):
-    """An invalid file. `fault` is the reason. `detail` says more, on one line."""
+    """A file is invalid. `fault` is the reason, and `detail` is a one-line explanation."""
 
     def __init__(self, fault: FileFault, detail: str) -> None:
         super().__init__(f"{fault}: {detail}")
@@ -53,12 +53,13 @@ class SnapshotRefused(ValueError):
 
 @dataclass(frozen=True, slots=True)
 class Form:
-    """The format of a file.
+    """A signed file format.
 
     Attributes:
-        context: context of its signature.
-        version: highest version that this gateway can read.
-        most: maximum size in bytes.
+        magic: The bytes that every file starts with.
+        context: The domain separation context for the signature.
+        version: The highest format version that this gateway can read.
+        max_bytes: The maximum file size.
     """
 
     magic: bytes
@@ -72,37 +73,40 @@ class Form:
         object.__setattr__(self, "_head", re.compile(re.escape(self.magic) + pattern))
 
     def seal(self, body: bytes, identity: Identity) -> bytes:
-        """Return the signed file with this body."""
+        """Sign a body and return the complete file."""
         key_id = identity.public_key.key_id.encode()
         lead = b"%b %d %b %d" % (self.magic, self.version, key_id, len(body))
         signature = encode64(identity.sign(self.context, lead + b"\n" + body)).encode()
         return lead + b" " + signature + b"\n" + body
 
     def body(self, data: bytes, *keys: PublicKey) -> bytes:
-        """Return the body of a file that one of the keys has signed. Raises SnapshotRefused."""
+        """Verify that one of `keys` signed the file, and return its body.
+        Raises SnapshotRefused.
+        """
         head, body = self._parts(data)
         key_id = head[2].decode()
         key = next((key for key in keys if key.key_id == key_id), None)
         if key is None:
             ours = " or ".join(key.key_id for key in keys)
             raise SnapshotRefused(
-                FileFault.FOREIGN_KEY, f"signed by key {key_id}, this cluster's is {ours}"
+                FileFault.FOREIGN_KEY, f"signed by key {key_id}, but this cluster's key is {ours}"
             )
         signed = b"\n".join((data[: head.start(4) - 1], body))
         if not key.verify(self.context, signed, decode64(head[4].decode())):
             raise SnapshotRefused(
-                FileFault.BAD_SIGNATURE, "altered, or not written by this cluster's key"
+                FileFault.BAD_SIGNATURE,
+                "the file was modified or was not signed by this cluster's key",
             )
         return body
 
     def unverified(self, data: bytes) -> bytes:
-        """Return the body of a complete file, whoever has signed it. Raises SnapshotRefused."""
+        """Return a file's body without checking its signature. Raises SnapshotRefused."""
         return self._parts(data)[1]
 
     def split(self, data: bytes) -> Iterator[bytes]:
-        """Yield the files that were appended to each other, without a last one that a crash cut.
+        """Split concatenated files, dropping a final file that was truncated by a crash.
 
-        A power cut may leave zeros in its place. Other damage is for `body` to find.
+        Trailing zeros from a power failure are dropped too. `body` detects any other corruption.
         """
         data, start = data.rstrip(b"\0"), 0
         while start < len(data):
@@ -116,50 +120,54 @@ class Form:
     def _parts(self, data: bytes) -> tuple[re.Match[bytes], bytes]:
         head = self._head.match(data)
         if len(data) > self.most or (head is not None and int(head[3]) > self.most):
-            raise SnapshotRefused(FileFault.OVERSIZE, f"more than {self.most} bytes")
+            raise SnapshotRefused(FileFault.OVERSIZE, f"larger than the limit of {self.most} bytes")
         if head is None:
             begun = (self.magic + b" ").startswith(data[: len(self.magic) + 1])
             if len(data) < _MAX_HEAD and b"\n" not in data and begun:
                 raise SnapshotRefused(FileFault.TRUNCATED, f"ends after {len(data)} bytes")
-            raise SnapshotRefused(FileFault.MALFORMED, "does not begin as it should")
+            raise SnapshotRefused(FileFault.MALFORMED, "the header line is invalid")
         form, length, body = int(head[1]), int(head[3]), data[head.end() :]
         if len(body) < length:
-            raise SnapshotRefused(FileFault.TRUNCATED, f"{len(body)} bytes of {length}")
+            raise SnapshotRefused(
+                FileFault.TRUNCATED, f"the body has only {len(body)} bytes of {length}"
+            )
         if len(body) > length:
-            raise SnapshotRefused(FileFault.MALFORMED, "goes on after its end")
+            raise SnapshotRefused(FileFault.MALFORMED, "unexpected data after the end of the body")
         try:
             decode64(head[4].decode())
         except ValueError as error:
             raise SnapshotRefused(FileFault.MALFORMED, f"signature: {error}") from None
         if form > self.version:
             raise SnapshotRefused(
-                FileFault.NEWER_FORMAT, f"format {form}, this version reads up to {self.version}"
+                FileFault.NEWER_FORMAT,
+                f"format {form} is not supported; this version reads up to {self.version}",
             )
         return head, body
 
 
 def malformed(error: ValueError) -> SnapshotRefused:
-    """Return the refusal of an invalid body."""
+    """Convert a parsing error into a SnapshotRefused error."""
     return SnapshotRefused(FileFault.MALFORMED, ascii(str(error)[:200])[1:-1])
 
 
 def signer_of(data: bytes) -> bytes:
-    """Return the id of the key that has signed a valid file."""
+    """Return the ID of the key that signed a valid file."""
     return data[:_MAX_HEAD].split()[2]
 
 
 VERSION_DIGITS: Final = 24
 _PIECE_LINES: Final = 128
 _PIECES_AT_ONCE: Final = 64
-"""About a MiB. Each step gives up the GIL, and a busy event loop keeps that for 5 ms. But all
-pieces at once need fresh pages, which cost more than SHA-256."""
+"""About 1 MiB per hashing step. Each step releases the GIL, which a busy event loop then holds for
+5 ms. Joining all chunks at once would allocate fresh pages, which costs more than the SHA-256.
+"""
 
 RecordValues = Mapping[str, bytes | None]
-"""The stored values of records by their keys. None deletes a record."""
+"""Stored record values by key. A value of None deletes the record."""
 
 
 class _Collection:
-    """The lines `<key> <sha256 of value>` of all keys with one first word."""
+    """The `<key> <sha256 of value>` lines of all keys that share a prefix."""
 
     def __init__(self, pieces: list[bytes], count: int) -> None:
         self.pieces = pieces
@@ -173,7 +181,7 @@ class _Collection:
         return digest.hexdigest()
 
     def changed(self, lines: Mapping[bytes, bytes]) -> "_Collection":
-        """Return the collection with these lines by key. An empty line deletes."""
+        """Return a copy with the given lines replaced by key. An empty line deletes the key."""
         pieces, count = [*self.pieces] or [b""], self.count
         by_piece: dict[int, dict[bytes, bytes]] = {}
         for key, line in lines.items():
@@ -199,13 +207,13 @@ def _key(lines: bytes) -> bytes:
 
 
 class Checksums:
-    """The immutable checksums of some records. Keys have no spaces or control characters."""
+    """Immutable checksums of a set of records. Keys contain no spaces or control characters."""
 
     def __init__(self) -> None:
         self._collections: dict[str, _Collection] = {}
 
     def changed(self, values: RecordValues) -> "Checksums":
-        """Return the checksums after a change, at a cost that depends on the change."""
+        """Return the checksums after a change, in time proportional to the size of the change."""
         if not values:
             return self
         lines: dict[str, dict[bytes, bytes]] = {}
@@ -222,22 +230,22 @@ class Checksums:
 
     @property
     def counts(self) -> dict[str, int]:
-        """The number of records in each collection that has any."""
+        """The number of records in each non-empty collection."""
         return {name: one.count for name, one in self._collections.items()}
 
     @property
     def sha256(self) -> str:
-        """The checksum of all collections, in hex. The first use takes 7 ms for 100,000 records."""
+        """The hex checksum of all collections. The first access takes 7 ms per 100,000 records."""
         lines = "".join(f"{name} {one.sha256}\n" for name, one in self._collections.items())
         return sha256(lines.encode()).hexdigest()
 
     @property
     def version(self) -> str:
-        """24 hex digits that are equal for equal records."""
+        """A 24-digit hex hash that identifies the records' content."""
         return self.sha256[:VERSION_DIGITS]
 
     def members(self) -> dict[str, object]:
-        """Return the members of a bundle's head that follow from its records."""
+        """Return the bundle header fields that are derived from the records."""
         collections = {
             name: {"records": one.count, "sha256": one.sha256}
             for name, one in self._collections.items()
@@ -246,7 +254,7 @@ class Checksums:
 
     def __iter__(self) -> Iterator[str]:
         """Yield the keys in order."""
-        # As keys, `a-b.x` comes before `a.x`.
+        # Sort by the key prefix including its dot, because `a-b.x` sorts before `a.x`.
         for name in sorted(self._collections, key=lambda name: f"{name}."):
             yield from self.keys_in(name)
 
@@ -256,7 +264,7 @@ class Checksums:
             yield from (_key(line).decode() for line in piece.splitlines())
 
     def differing(self, other: "Checksums") -> list[str]:
-        """Return the sorted keys that only one of the two has, or whose values differ."""
+        """Return the sorted keys that are missing from either side or have different values."""
         ours, theirs = self._pieces(), other._pieces()
         lines = {line for piece in ours - theirs for line in piece.splitlines()}
         lines ^= {line for piece in theirs - ours for line in piece.splitlines()}
@@ -267,14 +275,14 @@ class Checksums:
 
 
 BUNDLE: Final = Form(b"smartgw-bundle", b"smartgw/bundle/v1", 1, 512 << 20)
-"""100,000 apps with ten hostnames each are 40 MB."""
+"""The bundle format. For scale, 100,000 apps with ten hostnames each take 40 MB."""
 DIFFERENCE: Final = Form(b"smartgw-difference", b"smartgw/difference/v1", 1, BUNDLE.most)
 MEDIA_TYPE: Final = "application/vnd.smartgw.bundle"
 GENERATION_FIELD: Final = "Smartgw-Generation"
 POLL_SECONDS: Final = 30
-"""Time for which the request of a gateway apart waits for a change."""
+"""How long a remote gateway's long poll waits for a change."""
 ALL_TENANTS: Final = ("*",)
-"""The tenants in the scope of a bundle that has the whole state."""
+"""The `tenants` value in the scope of a bundle that contains the entire state."""
 
 _SUMS: Final = {"collections": dict, "sha256": str, "version": str}
 _HEAD: Final = frozenset(("scope", "generation", "time", *_SUMS))
@@ -285,7 +293,7 @@ _MAX_VALUES: Final = 100_000
 
 @dataclass(frozen=True, slots=True)
 class BundleScope:
-    """Whom a bundle is for."""
+    """The cluster, gateway and tenants that a bundle is intended for."""
 
     cluster: str
     gateway: str
@@ -294,7 +302,7 @@ class BundleScope:
 
 @dataclass(frozen=True, slots=True)
 class HighestSeen:
-    """The highest generation that a gateway has had in force, and its version if that is known."""
+    """The highest generation that a gateway has applied, and its version if known."""
 
     generation: int = 0
     version: str | None = None
@@ -302,9 +310,9 @@ class HighestSeen:
 
 @dataclass(frozen=True, slots=True)
 class BundleHead:
-    """What a bundle says of itself. `time` is in Unix seconds, `sums` as `Checksums.members`.
+    """A bundle's header. `time` is in Unix seconds, and `sums` is from `Checksums.header_fields`.
 
-    Its checks raise SnapshotRefused.
+    The `check_*` methods raise SnapshotRefused.
     """
 
     scope: BundleScope
@@ -314,35 +322,38 @@ class BundleHead:
 
     @property
     def version(self) -> str:
-        """The version of its records."""
+        """The version hash of the bundle's records."""
         return str(self.sums["version"])
 
     def members(self) -> dict[str, Any]:
-        """Return the head as JSON values."""
+        """Return the header as a JSON object."""
         stamp = {"generation": self.generation, "time": self.time}
         return {"scope": asdict(self.scope), **stamp, **self.sums}
 
     def check_scope(self, cluster: str | None, gateway: str | None) -> None:
-        """Refuse the bundle of another cluster or gateway. None accepts any."""
+        """Reject a bundle for another cluster or gateway. None matches any value."""
         scope = self.scope
         if cluster not in (None, scope.cluster) or gateway not in (None, scope.gateway):
-            detail = f"made for gateway {scope.gateway[:64]!a} of cluster {scope.cluster[:64]!a}"
+            detail = f"created for gateway {scope.gateway[:64]!a} of cluster {scope.cluster[:64]!a}"
             raise SnapshotRefused(FileFault.FOREIGN_SCOPE, detail)
 
     def check_sums(self, checksums: Checksums) -> None:
-        """Refuse a head that does not have the checksums of the records."""
+        """Reject a header whose checksums do not match the records."""
         for name, value in checksums.members().items():
             if self.sums[name] != value:
-                detail = f"{name} in its head does not fit its records"
+                detail = f"{name} in the header does not match the records"
                 raise SnapshotRefused(FileFault.BAD_CHECKSUM, detail)
 
     def check_generation(self, seen: HighestSeen) -> None:
-        """Refuse an earlier generation, and another version of the same generation."""
+        """Reject an older generation, or a different version of the same generation."""
         generation = self.generation
         if generation < seen.generation:
-            detail = f"generation {generation}, and {seen.generation} was in force already"
+            detail = (
+                f"generation {generation} is older than the already applied generation "
+                f"{seen.generation}"
+            )
         elif generation == seen.generation and seen.version not in (None, self.version):
-            detail = f"generation {generation} had the version {seen.version} before"
+            detail = f"generation {generation} was already applied with version {seen.version}"
         else:
             return
         raise SnapshotRefused(FileFault.ROLLED_BACK, detail)
@@ -350,7 +361,7 @@ class BundleHead:
 
 @dataclass(frozen=True, slots=True)
 class Bundle:
-    """The content of a bundle, or of a difference."""
+    """The parsed content of a bundle or a delta."""
 
     head: BundleHead
     values: RecordValues
@@ -362,31 +373,35 @@ def write_bundle(
     identity: Identity,
     form: Form = BUNDLE,
 ) -> bytes:
-    """Return the signed file. `values` are sorted by key."""
+    """Serialize and sign a bundle. `values` must be sorted by key."""
     return form.seal(write_lines(head.members(), values), identity)
 
 
 def write_lines(head: Mapping[str, object], values: Iterable[tuple[str, bytes | None]]) -> bytes:
-    """Return a body: a line of JSON, then a line for each key."""
+    """Serialize a body as a JSON header line followed by one line per key."""
     lines = (key.encode() + (b"" if value is None else b" " + value) for key, value in values)
     return b"\n".join((json.dumps(head, separators=(",", ":")).encode(), *lines, b""))
 
 
 def read_lines(body: bytes) -> tuple[dict[str, Any], dict[str, bytes | None]]:
-    """Return the head and the values of `write_lines`. Raises ValueError."""
+    """Parse the output of `write_lines` into its header and values. Raises ValueError."""
     start = body.find(b"\n") + 1
     head = parse_object(body[:start], _MAX_VALUES)
     values: dict[str, bytes | None] = {}
     while start < len(body):
         line = _LINE.match(body, start)
         if line is None or (key := line[1].decode()) in values:
-            raise ValueError(f"record {len(values) + 1}: must be a line with a key of its own")
+            raise ValueError(f"record {len(values) + 1}: must be a line with a unique key")
         values[key], start = line[2], line.end()
     return head, values
 
 
 def read_bundle(data: bytes, keys: Sequence[PublicKey] | None, form: Form = BUNDLE) -> Bundle:
-    """Read a file that one of `keys` has signed, or with None anybody. Raises SnapshotRefused."""
+    """Parse a bundle signed by one of `keys`, or skip the signature check if `keys` is None.
+
+    Raises:
+        SnapshotRefused: The file is invalid or its signature does not verify.
+    """
     body = form.unverified(data) if keys is None else form.body(data, *keys)
     try:
         members, values = read_lines(body)
@@ -403,12 +418,12 @@ def _head(members: Mapping[str, Any]) -> BundleHead:
     check_members(members, _HEAD)
     generation, time = members["generation"], members["time"]
     if type(generation) is not int or generation not in COUNTS[1:]:
-        raise ValueError("generation: must be 1 to 2**53 - 1")
+        raise ValueError("generation: must be an integer from 1 to 2**53 - 1")
     if type(time) not in (int, float) or not 0 <= time < COUNTS.stop:
         raise ValueError("time: must be Unix seconds")
     for name, kind in {"scope": dict, **_SUMS}.items():
         if not isinstance(members[name], kind):
-            raise ValueError(f"{name}: must be {'text' if kind is str else 'an object'}")
+            raise ValueError(f"{name}: must be {'a string' if kind is str else 'an object'}")
     match _NOBODY | members["scope"]:
         case {"cluster": str(cluster), "gateway": str(gateway), "tenants": [*tenants]} if all(
             isinstance(tenant, str) for tenant in tenants

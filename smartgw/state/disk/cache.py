@@ -1,8 +1,8 @@
-"""Keeps the last shared state on disk, for a start without the bus (contract 11.2, 16.8).
+"""Caches the shared state on disk, so that a gateway can start without NATS (contract 11.2, 16.8).
 
-The file is a bundle. Beside it lie signed entries with a line `<key> <revision> <time> <mark>
-<value>` for each record. The first entry has what bundles lack: revisions, and the records that no
-version counts. Each later one has the records that have changed.
+The cache is a bundle plus a journal of signed entries, each with one `<key> <revision> <time>
+<digest part> <value>` line per record. The first entry holds what bundles lack: the revisions and
+the unversioned records. Each later entry holds the records that changed.
 """
 
 import logging
@@ -40,22 +40,22 @@ T = TypeVar("T")
 
 ENTRY: Final = Form(b"smartgw-changes", b"smartgw/changes/v1", 1, BUNDLE.most)
 SMALL: Final = 1_000
-"""A bundle of at most so many records is written anew soon after each change."""
+"""A bundle with at most this many records is rewritten soon after each change."""
 _LEAST_ROOM: Final = 1 << 20
-"""Changes are appended until they have so many bytes, and more than their bundle."""
+"""Changes are appended until the journal exceeds both this size and that of its bundle."""
 _SLICE: Final = 64
 
 
 @dataclass(frozen=True, slots=True)
 class Decisions:
-    """The content of the files: `desired` was in force at `time`, in Unix seconds."""
+    """A state loaded from disk, and the Unix time at which it was active."""
 
     desired: Desired
     time: float
 
 
 def bundle_of(desired: Desired, scope: BundleScope, wall: float, identity: Identity) -> bytes:
-    """Return the bundle of a state. Use it in a thread."""
+    """Serialize and sign a state as a bundle. Call this from a thread."""
     checksums = desired.checksums
     head = BundleHead(scope, max(desired.generation, 1), wall, checksums.members())
     values = ((key, value_of(desired.records.get(key))) for key in in_slices(checksums))
@@ -63,7 +63,7 @@ def bundle_of(desired: Desired, scope: BundleScope, wall: float, identity: Ident
 
 
 def in_slices(items: Iterable[T]) -> Iterator[T]:
-    """Yield the items in a thread, and often give the event loop a chance to run."""
+    """Iterate in a worker thread, periodically releasing the GIL for the event loop."""
     for number, item in enumerate(items, 1):
         yield item
         if number % _SLICE == 0:
@@ -71,7 +71,7 @@ def in_slices(items: Iterable[T]) -> Iterator[T]:
 
 
 def _entry(desired: Desired, before: Desired | None, stamp: Stamp, identity: Identity) -> bytes:
-    """Return the entry that leads from a state to the next. None: from the bundle of `desired`."""
+    """Build the journal entry from `before` to `state`, or the first entry if `before` is None."""
 
     def line(key: str) -> bytes | None:
         if (stored := desired.records.get(key)) is None:
@@ -91,15 +91,15 @@ def _entry(desired: Desired, before: Desired | None, stamp: Stamp, identity: Ide
 
 
 def read(data: bytes, changes: bytes, seen: HighestSeen, cluster: str, key: PublicKey) -> Decisions:
-    """Read a bundle and its entries. Raises SnapshotRefused.
+    """Load the state from a bundle and its journal. Raises SnapshotRefused.
 
-    Unreadable records are no fault here: they have the effect that they have in the bucket.
+    Unreadable records are not an error here, and are treated as they are in the bucket.
     """
     bundle = read_bundle(data, (key,))
-    # Not the gateway: its id may be the machine's name, which changes with a container.
+    # Don't check the gateway ID, which may be a hostname that changes with each container.
     bundle.head.check_scope(cluster, None)
     if bundle.head.scope.tenants != ALL_TENANTS:
-        raise SnapshotRefused(FileFault.FOREIGN_SCOPE, "has only some tenants")
+        raise SnapshotRefused(FileFault.FOREIGN_SCOPE, "the bundle covers only some tenants")
     bundle.head.check_sums(Checksums().changed(bundle.values))
     kept: Decisions | None = None
     for entry in ENTRY.split(changes):
@@ -115,14 +115,14 @@ def read(data: bytes, changes: bytes, seen: HighestSeen, cluster: str, key: Publ
 
 
 def _applied(before: Desired, body: bytes, values: RecordValues, cluster: str) -> Decisions:
-    """Return the state after an entry. `values` are for its lines that have none."""
+    """Apply a journal entry. `values` supplies the values that the entry's lines omit."""
     draft = Draft(before)
     try:
         head, lines = read_lines(body)
         stamp, bucket = stamp_of(head), head.get("bucket")
         revision, draft.lift = _count(head, "revision"), _count({"lift": 0, **head}, "lift")
         if not isinstance(bucket, str) or (head.get("after") or _EMPTY) != before.digest:
-            raise ValueError("does not follow the entry before it")
+            raise ValueError("the journal entry does not follow the previous entry")
         for key, line in in_slices(lines.items()):
             draft.keep(key, None if line is None else _record(key, line, values))
     except ValueError as error:
@@ -137,7 +137,7 @@ _EMPTY: Final = Desired().digest
 def _count(head: Mapping[str, Any], name: str) -> int:
     number = head.get(name)
     if type(number) is not int or number not in COUNTS:
-        raise ValueError(f"{name}: must be 0 to 2**53 - 1")
+        raise ValueError(f"{name}: must be an integer from 0 to 2**53 - 1")
     return number
 
 
@@ -147,12 +147,12 @@ def _record(key: str, line: bytes, values: RecordValues) -> Stored | Skipped:
     if value is None:
         raise ValueError("a record has no value")
     stored = stored_of(key, value, int(revision), float(written))
-    # The bucket may have the record in another spelling.
+    # The bucket may hold a different serialization of the record, so keep the saved digest.
     return stored if stored.mark == int(mark, 16) else replace(stored, mark=int(mark, 16))
 
 
 class LastDesired(BundleWriter[Decisions]):
-    """Writes the result of `desired()` to `folder`. That never changes, so threads may read it."""
+    """Persists the state that a callback returns. The state is immutable and thread-safe."""
 
     def __init__(
         self,
@@ -172,7 +172,11 @@ class LastDesired(BundleWriter[Decisions]):
         kept = self._files.load(lambda data, changes, seen: read(data, changes, seen, cluster, key))
         if kept is not None:
             count, age = len(kept.desired.records), self._wall() - kept.time
-            _log.info("state: %d records of %.0f s ago, until the bucket is read", count, age)
+            _log.info(
+                "state: loaded %d records cached %.0f s ago; using them until the bucket is read",
+                count,
+                age,
+            )
         return kept
 
     def make(self) -> Callable[[float], None]:
@@ -193,13 +197,15 @@ class LastDesired(BundleWriter[Decisions]):
     def _add(self, desired: Desired, wall: float) -> None:
         files, stamp = self._files, Stamp(self._scope.cluster, desired.generation, wall)
         files.lock()
-        # After an error nobody knows how the file of changes ends.
+        # After a failed write, the journal's tail is unknown, so the next write must start over.
         before, self._kept = self._kept, None
         identity = files.identity()
         if before is None or self._room < 0 or desired.generation < before.generation:
             bundle = bundle_of(desired, self._scope, wall, identity)
             if desired.generation < files.seen().generation:
-                files.mark(HighestSeen(desired.generation), wall)  # the bucket is the one source
+                files.mark(
+                    HighestSeen(desired.generation), wall
+                )  # the bucket is the source of truth
             files.replace(bundle, _entry(desired, before=None, stamp=stamp, identity=identity))
             self._room = max(len(bundle), _LEAST_ROOM)
         else:

@@ -1,7 +1,7 @@
-"""The folder for files that outlive a restart (contract 11.2).
+"""The directory for files that survive a restart (contract 11.2).
 
-Files are signed and replaced atomically. Invalid and outdated files are set aside. Only one process
-writes at a time.
+Files are signed and replaced atomically. Invalid and outdated files are quarantined by renaming
+them. Only one process writes at a time.
 """
 
 import asyncio
@@ -32,53 +32,54 @@ _log = logging.getLogger(__name__)
 
 @dataclass(frozen=True, slots=True)
 class Stamp:
-    """The origin of a file: its cluster, its Unix time, and its generation, which increases with
-    each write.
-    """
+    """A file's origin: its cluster, its Unix time and a generation that grows with each write."""
 
     cluster: str
     generation: int
     time: float
 
     def members(self) -> dict[str, Any]:
-        """Return the stamp as JSON values."""
+        """Return the stamp as a JSON object."""
         return {"cluster": self.cluster, "generation": self.generation, "time": self.time}
 
 
 def stamp_of(members: Mapping[str, object]) -> Stamp:
-    """Parse the stamp of a body. Raises ValueError."""
+    """Parse the stamp from a file's JSON header. Raises ValueError."""
     cluster, generation = members.get("cluster"), members.get("generation")
     time = members.get("time")
     if not isinstance(cluster, str):
-        raise ValueError("cluster: must be text")
+        raise ValueError("cluster: must be a string")
     if type(generation) is not int or generation not in COUNTS:
-        raise ValueError("generation: must be 0 to 2**53 - 1")
+        raise ValueError("generation: must be an integer from 0 to 2**53 - 1")
     if type(time) is not int and type(time) is not float:
         raise ValueError("time: must be a number")
     return Stamp(cluster, generation, float(time))
 
 
 def check(stamp: Stamp, cluster: str, seen: int) -> None:
-    """Raise SnapshotRefused for a file of another cluster, or one that is older than `seen`.
+    """Raise SnapshotRefused if a file belongs to another cluster or is older than `seen`.
 
-    `seen` is the highest generation that was written here.
+    `seen` is the highest generation that has been written to this directory.
     """
     if stamp.cluster != cluster:
-        raise SnapshotRefused(FileFault.FOREIGN_CLUSTER, f"not of cluster {cluster}")
+        raise SnapshotRefused(FileFault.FOREIGN_CLUSTER, f"does not belong to cluster {cluster}")
     if stamp.generation < seen:
         raise SnapshotRefused(
-            FileFault.ROLLED_BACK, f"generation {stamp.generation}, and {seen} was written already"
+            FileFault.ROLLED_BACK,
+            f"generation {stamp.generation} is older than the already written generation {seen}",
         )
 
 
 KEPT_ASIDE: Final = 5
-"""Refused files that are kept to be looked at."""
+"""The number of rejected files to keep for diagnosis."""
 _REMEDIES = {
-    FileFault.ROLLED_BACK: "to go back on purpose remove the file named {generation} first",
-    FileFault.FOREIGN_KEY: "a new identity cannot vouch for the old one's files: expected after a "
-    "change of identity.seed_file or state.keys",
-    FileFault.FOREIGN_CLUSTER: "give each cluster a state.dir of its own",
-    FileFault.FOREIGN_SCOPE: "give each gateway a state.dir of its own",
+    FileFault.ROLLED_BACK: "to roll back deliberately, first remove the file named {generation}",
+    FileFault.FOREIGN_KEY: (
+        "files signed by a previous identity cannot be verified; this is expected after changing "
+        "identity.seed_file or state.keys"
+    ),
+    FileFault.FOREIGN_CLUSTER: "give each cluster its own state.dir",
+    FileFault.FOREIGN_SCOPE: "give each gateway its own state.dir",
 }
 
 
@@ -87,12 +88,13 @@ T = TypeVar("T")
 
 @dataclass(frozen=True, slots=True)
 class FileNames:
-    """A kind of file.
+    """Describes one kind of persisted file.
 
     Attributes:
-        prefix: start of the names of the files that go with it.
-        most: maximum size in bytes.
-        lost: the consequence of a refused file, for the log.
+        name: The name of the main file.
+        prefix: The name prefix of its lock and generation files.
+        max_bytes: The maximum file size.
+        consequence: What happens when the file is rejected, for the log message.
     """
 
     name: str
@@ -102,10 +104,10 @@ class FileNames:
 
 
 class KeptFolder:
-    """A folder with one kind of file. It is created if its parent exists.
+    """A directory that holds one kind of file. It is created if its parent exists.
 
-    `refused` is the reason why the last `load` returned nothing. Methods raise OSError or
-    keyfile.KeyFileError if the folder or the identity cannot be used.
+    `refused` is the reason that the last `load` rejected the file, if it did. Methods raise OSError
+    or keyfile.KeyFileError if the directory or the identity cannot be used.
     """
 
     def __init__(self, path: Path, kind: FileNames, seed_file: Path | None) -> None:
@@ -120,7 +122,7 @@ class KeptFolder:
         self._lock: int | None = None
 
     def _load(self, decode: Callable[[], T]) -> T | None:
-        """Return what `decode` reads. An invalid file is set aside and logged."""
+        """Return the result of `decode`. An invalid file is quarantined and logged."""
         self.identity()
         self._remove_left()
         self.refused = None
@@ -145,7 +147,7 @@ class KeptFolder:
             self._lock = None
 
     def identity(self) -> Identity:
-        """Return the key that signs the files. Create the folder and the key if need be."""
+        """Return the key that signs the files, creating the directory and the key if needed."""
         with contextlib.suppress(FileExistsError):
             self.path.mkdir(mode=0o700)
         if self._identity is None:
@@ -158,21 +160,24 @@ class KeptFolder:
         return self._identity
 
     def _make_identity(self, path: Path) -> Identity:
-        # Under another name first: a kill must not leave half a key in the way of every start.
+        # Write to a temporary name first, so that a crash cannot leave a partial key that blocks
+        # every later start.
         fresh = self.path / _FRESH_SEED
         fresh.unlink(missing_ok=True)
         identity = keyfile.generate(fresh)
         os.replace(fresh, path)
         _log.info(
-            "state: made an identity for this gateway, key id %s, in %s; "
-            "name one with identity.seed_file to share it between the gateways of a cluster",
+            (
+                "state: generated an identity for this gateway, key id %s, in %s; set "
+                "identity.seed_file to share one identity between the gateways of a cluster"
+            ),
             identity.public_key.key_id,
             path,
         )
         return identity
 
     def _remove_left(self) -> None:
-        """Remove incomplete files of killed processes, unless another process is writing."""
+        """Remove partial files left by killed processes, unless another process is writing."""
         if self._lock is not None:
             return
         with contextlib.suppress(OSError):
@@ -189,11 +194,11 @@ class KeptFolder:
                 fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
             except OSError as error:
                 os.close(descriptor)
-                raise OSError(error.errno, "another process writes there") from None
+                raise OSError(error.errno, "locked by another process") from None
             self._lock = descriptor
 
     def _reached(self) -> tuple[int, str | None]:
-        """Return the highest generation that was written here or 0, and the word behind it."""
+        """Return the highest generation written here (or 0), and the version stored with it."""
         try:
             text = (self.path / self._generation_file).read_bytes()[:64].strip()
         except OSError:
@@ -202,7 +207,7 @@ class KeptFolder:
         return int(number) if number.isdigit() else 0, word.decode("latin-1") or None
 
     def _replace(self, name: str, data: bytes) -> None:
-        """Write a new file and rename it, so that readers never see a part."""
+        """Write a temporary file and rename it, so that readers never see a partial file."""
         fresh = self.path / f"{name}.new"
         try:
             _write_synced(fresh, data, os.O_CREAT | os.O_TRUNC)
@@ -218,7 +223,7 @@ class KeptFolder:
             os.close(folder)
 
     def _set_aside(self, fault: FileFault, text: str) -> None:
-        """Rename a refused file, to keep it for diagnosis."""
+        """Rename a rejected file, keeping it for diagnosis."""
         self.refused = fault
         path = self.path / self.name
         remedy = _REMEDIES.get(fault, self._kind.lost).format(generation=self._generation_file)
@@ -233,36 +238,40 @@ class KeptFolder:
                 (self.path / aside[old]).unlink()
         except OSError as error:
             _log.error(
-                "%s: refused, %s; cannot be set aside (%s); %s", path, text, error.strerror, remedy
+                "%s: refused, %s; cannot rename the file (%s); %s",
+                path,
+                text,
+                error.strerror,
+                remedy,
             )
 
 
 class BundleFolder(KeptFolder):
-    """Keeps a bundle, and beside it the changes since (contract 16.8).
+    """Stores a bundle and a journal of later changes (contract 16.8).
 
-    The file of changes is named after its bundle, so one rename replaces both.
+    The journal is named after its bundle, so a single rename replaces both.
     """
 
     _CHANGES: Final = "desired.changes-"
     _NO_VERSION: Final = "-"
 
     def __init__(self, path: Path, seed_file: Path | None) -> None:
-        lost = "it will be known when the state has been read"
+        lost = "the state will be available once it has been read from its source"
         super().__init__(path, FileNames("desired", "desired.", BUNDLE.most, lost), seed_file)
         self._changes = ""
 
     def load(self, decode: Callable[[bytes, bytes, HighestSeen], T]) -> T | None:
-        """Return what `decode` makes of the bundle and its changes, or None if it refuses them."""
+        """Decode the bundle and its journal, or return None if they are missing or rejected."""
 
-        # Read the mark first, because another process writes it after the files.
+        # Read the generation file first, because a concurrent writer updates it last.
         seen = self.seen()
         return self._load(lambda: decode(*self.read_files(), seen))
 
     def read_files(self) -> tuple[bytes, bytes]:
-        """Return the bundle and its changes without modifying the folder. Raises OSError."""
+        """Return the bundle and its journal without modifying the directory. Raises OSError."""
         bundle = self._read(self.name)
         if not (self.path / self._changes_of(bundle)).exists():
-            # Another process may just have replaced both.
+            # Another process may have just replaced both files.
             bundle = self._read(self.name)
         changes = b""
         with contextlib.suppress(FileNotFoundError):
@@ -270,19 +279,19 @@ class BundleFolder(KeptFolder):
         return bundle, changes
 
     def seen(self) -> HighestSeen:
-        """Return what was marked last."""
+        """Return the most recently recorded generation and version."""
         generation, version = self._reached()
         return HighestSeen(generation, None if version == self._NO_VERSION else version)
 
     def marked_at(self) -> float:
-        """Return the Unix time of the last mark, or 0."""
+        """Return the Unix time at which the generation was last recorded, or 0."""
         try:
             return (self.path / self._generation_file).stat().st_mtime
         except OSError:
             return 0.0
 
     def lock(self) -> None:
-        """Become the one process that writes. Raises BlockingIOError while another one does."""
+        """Take the write lock. Raises BlockingIOError if another process holds it."""
         self.identity()
         self._take_lock()
 
@@ -296,11 +305,11 @@ class BundleFolder(KeptFolder):
                 path.unlink()
 
     def append(self, changes: bytes) -> None:
-        """Add changes, and return once they are on disk. After an error, use `replace`."""
+        """Append to the journal and sync it to disk. After a failure, call `replace` instead."""
         _write_synced(self.path / self._changes, changes, os.O_APPEND)
 
     def mark(self, seen: HighestSeen, wall: float) -> None:
-        """Note what the files had at a Unix time, so that older ones are refused from now on."""
+        """Record the files' generation as of a Unix time, so that older files are rejected."""
         text = f"{seen.generation} {seen.version or self._NO_VERSION}\n"
         self._replace(self._generation_file, text.encode())
         os.utime(self.path / self._generation_file, (wall, wall))
@@ -311,7 +320,7 @@ class BundleFolder(KeptFolder):
 
 
 def _write_synced(path: Path, data: bytes, flags: int) -> None:
-    """Write to a file that is opened with `flags`, and return once the data is on disk."""
+    """Open a file with `flags`, write the data and sync it to disk."""
     descriptor = os.open(path, flags | os.O_WRONLY | os.O_CLOEXEC | os.O_NOFOLLOW, 0o600)
     with os.fdopen(descriptor, "wb") as file:
         file.write(data)
@@ -325,15 +334,18 @@ def _number(name: str) -> int:
 
 
 SHARE: Final = 20.0
-"""A write is followed by as many times its own duration without one."""
+"""After a write, the writer pauses for this multiple of the time that the write took."""
 
 
 class SnapshotWriter(ABC, Generic[T]):
     """Writes a file in the background.
 
-    It writes after a change, at most every `interval` seconds, and at least every `refresh`
-    seconds, which keeps the file's time current. `fault` is the reason if it cannot write.
-    `restored` is the content at the start.
+    The file is written after a change, at most once every `interval` seconds. It is also rewritten
+    every `refresh` seconds to keep its timestamp current.
+
+    Attributes:
+        restored: The content that was loaded at startup, if any.
+        fault: The reason that the last write failed, or "".
     """
 
     def __init__(
@@ -361,14 +373,14 @@ class SnapshotWriter(ABC, Generic[T]):
 
     @abstractmethod
     def read(self) -> T | None:
-        """Load the file. It runs in a thread."""
+        """Load the file. Runs in a thread."""
 
     @abstractmethod
     def make(self) -> Callable[[float], None]:
-        """Return the function that writes the file at a Unix time. That runs in a thread."""
+        """Return a function that writes the file. It is called in a thread with the Unix time."""
 
     async def restore(self) -> T | None:
-        """Read the file. Return None if there is no valid one. Never raises."""
+        """Load the file, or return None if it is missing or invalid. Never raises."""
         try:
             self.restored = await asyncio.to_thread(self.read)
         except (OSError, KeyFileError) as error:
@@ -376,16 +388,16 @@ class SnapshotWriter(ABC, Generic[T]):
         return self.restored
 
     def start(self, whole: Callable[[], bool]) -> None:
-        """Start to write, as soon as `whole()` returns that the content is complete."""
+        """Start the background writer, which writes only while `is_complete()` is true."""
         self._whole = whole
         self._task = asyncio.create_task(self._run(), name=f"keeping {self.folder.name}")
 
     def mark_dirty(self) -> None:
-        """Write soon, because the content has changed."""
+        """Schedule a write because the content has changed."""
         self._dirty = True
 
     async def stop(self) -> None:
-        """Write pending changes, and release the folder. Further calls do nothing."""
+        """Flush pending changes and release the directory lock. Later calls do nothing."""
         if self._stopped:
             return
         self._stopped = True
@@ -396,13 +408,13 @@ class SnapshotWriter(ABC, Generic[T]):
         await asyncio.to_thread(self._close)
 
     def _close(self) -> None:
-        # A thread goes on writing after its task was cancelled.
+        # Wait for the writer thread, which keeps running after its task is canceled.
         with self._one_write:
             self._closed = True
             self.folder.close()
 
     def status(self) -> dict[str, Any]:
-        """Return the section of the status. Ages are in seconds."""
+        """Return this writer's section of the status. Ages are in seconds."""
         now = self._wall()
         return {
             "dir": str(self.folder.path),
@@ -435,10 +447,12 @@ class SnapshotWriter(ABC, Generic[T]):
         except Exception as error:
             self._dirty = True
             self.fault = "internal error"
-            self._log(logging.ERROR, "internal", "state: not written", error=error)
+            self._log(
+                logging.ERROR, "internal", "state: failed to write the state file", error=error
+            )
         else:
             if self.fault:
-                _log.info("state: written again")
+                _log.info("state: writing to disk has recovered")
             self.fault = ""
             self._written_at = wall
             self._took = time.monotonic() - began
@@ -450,17 +464,17 @@ class SnapshotWriter(ABC, Generic[T]):
 
     def _failed(self, error: OSError | KeyFileError) -> None:
         reason = error.strerror if isinstance(error, OSError) else str(error)
-        self.fault = f"cannot be kept in {self.folder.path} ({reason})"
-        self._log(logging.ERROR, str(reason), f"state: {self.fault}; traffic goes on")
+        self.fault = f"cannot be saved in {self.folder.path} ({reason})"
+        self._log(logging.ERROR, str(reason), f"state: {self.fault}; traffic is not affected")
 
 
 class BundleWriter(SnapshotWriter[T]):
-    """Keeps a state in a `BundleFolder`: at once for `on_disk`, otherwise in the background."""
+    """Persists a state in a `BundleFolder`, in the background or immediately on request."""
 
     _INTERVAL: Final = 3.0
     _REFRESH: Final = 60.0
     _HANDOVER_SECONDS: Final = 30.0
-    """Time for which the process before this one may still hold the folder."""
+    """How long the previous process may still hold the directory lock after a handover."""
 
     def __init__(self, path: Path, seed_file: Path | None) -> None:
         self._files = BundleFolder(path, seed_file)
@@ -471,10 +485,10 @@ class BundleWriter(SnapshotWriter[T]):
 
     @abstractmethod
     def keep(self, wall: float) -> None:
-        """Write what the disk lacks, as fast as possible. It runs in a thread."""
+        """Write unsaved changes as quickly as possible. Runs in a thread."""
 
     async def on_disk(self) -> None:
-        """Wait until the present state is on disk. Raises OSError."""
+        """Wait until the current state is on disk. Raises OSError."""
         while self._whole() and not self._stopped:
             patient = predecessor.holds_locks() or time.monotonic() <= self._patient_until
             try:
@@ -487,9 +501,9 @@ class BundleWriter(SnapshotWriter[T]):
             await asyncio.sleep(0.1)
 
     def missing(self) -> str:
-        """Return why there is no valid file, in one line."""
+        """Return a one-line explanation of why there is no valid file."""
         if self.fault:
             return f"desired: {self.fault}"
         if self.folder.refused is not None:
             return f"desired: refused ({self.folder.refused})"
-        return "desired: none kept yet"
+        return "desired: no saved copy yet"

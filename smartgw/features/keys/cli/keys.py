@@ -42,7 +42,7 @@ MEMBERS: Final = (
     "labels",
     "tenant",
 )
-"""What can be written of a key."""
+"""The writable fields of a key."""
 _PATH: Final = "/api/v3/keys"
 
 
@@ -78,7 +78,7 @@ def _set(args: argparse.Namespace) -> int:
 def _rotate(args: argparse.Namespace) -> int:
     body = {} if args.overlap is None else {"overlap": args.overlap}
     key = connect(args).post(f"{_PATH}/{args.key}/rotate", body, name=args.key)
-    until = f"The text before counts until {key['rotating_until']}."
+    until = f"The previous secret is valid until {key['rotating_until']}."
     return print_result(args, key, [*_shown(key), until])
 
 
@@ -88,7 +88,7 @@ def _revoke(args: argparse.Namespace) -> int:
 
 
 def _tenant_warnings(api: ApiClient, key: Mapping[str, Any]) -> Iterator[str]:
-    """Yield a warning for each named app that the key cannot open because of its tenant."""
+    """Yield a warning for each listed app that the key cannot access because of its tenant."""
     for app_id in key["apps"]:
         if "*" in app_id:
             continue
@@ -107,7 +107,7 @@ def _tenant_warnings(api: ApiClient, key: Mapping[str, Any]) -> Iterator[str]:
 
 
 def _named(args: argparse.Namespace) -> dict[str, Any]:
-    """Return the members that the options set."""
+    """Return the key fields that the command-line options set."""
     lists = {"apps": args.apps, "scopes": args.scopes, "models": args.models, "groups": args.groups}
     found: dict[str, Any] = {name: value for name, value in lists.items() if value is not None}
     budget = {"caller": args.units, "day": args.day}
@@ -124,7 +124,10 @@ def _shown(key: Mapping[str, Any]) -> Iterator[str]:
     yield ""
     tenant = key["tenant"] or DEFAULT_TENANT
     scope = "" if tenant == DEFAULT_TENANT else f" in tenant {tenant}"
-    yield f"Key {key['id']} opens {', '.join(key['apps'])}{scope}. Its text is shown once."
+    yield (
+        f"Key {key['id']} grants access to {', '.join(key['apps'])}{scope}. Its secret is shown "
+        "only once."
+    )
 
 
 def _table(keys: Sequence[Mapping[str, Any]]) -> Iterator[str]:

@@ -60,14 +60,14 @@ def run(args: argparse.Namespace) -> int:
 
 
 def _made(args: argparse.Namespace, key: PublicKey, issuer: str, audience: str) -> int:
-    """Create a key and its public key set, and print the settings for a gateway."""
+    """Write the issuer's JWKS file, and print the settings for a gateway."""
     from smartgw.proxy.auth.jwt import key_set
 
     path = args.path.with_name(f"{args.path.name}.jwks.json")
     try:
         path.write_text(key_set([key]))
     except OSError as error:
-        raise CommandError(f"{path}: cannot be written ({error.strerror})") from None
+        raise CommandError(f"{path}: cannot write the file ({error.strerror})") from None
     values: dict[str, Any] = {
         "issuer": issuer,
         "audience": audience,
@@ -77,14 +77,14 @@ def _made(args: argparse.Namespace, key: PublicKey, issuer: str, audience: str) 
     facts = {"file": str(args.path), "key_set": str(path), "key_id": key.key_id, "issuer": values}
     lines = [
         f"file        {args.path}\nkey set     {path}\nkey id      {key.key_id}\n",
-        "To have a gateway take its tokens, add to the configuration:\n\n[[auth.issuer]]",
+        "To make a gateway accept these tokens, add this to its configuration:\n\n[[auth.issuer]]",
         *(f"{name} = {json.dumps(value, ensure_ascii=False)}" for name, value in values.items()),
     ]
     return print_result(args, facts, "\n".join(lines))
 
 
 def _of_an_issuer(text: str, path: Path) -> str:
-    """Adapt the error message of a key file, which is about hosts, to issuers."""
+    """Rewrite a key file error, which assumes a host key, to refer to an issuer key."""
     place = text.find(", and a key is never overwritten")
     if place >= 0:
         return f"{text[:place]}, and a key is never overwritten; choose another name"
@@ -105,7 +105,7 @@ def _ttl(text: str) -> int:
     except ValueError:
         raise argparse.ArgumentTypeError(f"{text!r} is not a number of seconds") from None
     if not -MAX_TTL <= seconds <= MAX_TTL:
-        raise argparse.ArgumentTypeError("must be a year at most")
+        raise argparse.ArgumentTypeError("must be at most one year")
     return seconds
 
 
