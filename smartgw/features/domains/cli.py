@@ -36,10 +36,10 @@ examples:
   smartgw domains delete shop.example.com
 """
 _EVERY: Final = 1.0
-"""Seconds between two questions to the gateway, which itself looks every `_LOOK`."""
+"""Seconds between polls of the gateway. A new check is requested every `_CHECK_SECONDS`."""
 _LOOK: Final = 10.5
 _AGREED: Final = 6.0
-"""Seconds within which all clusters have looked after one has found a proof."""
+"""Seconds to wait for the remaining clusters after one cluster has found a proof."""
 
 
 _DOMAINS = argument("domains", metavar="DOMAIN", nargs="+")
@@ -65,7 +65,14 @@ def _act(api: ApiClient, args: argparse.Namespace, domain: str) -> dict[str, Any
     if args.action == "delete":
         api.delete(path)
         if not args.json:
-            show([f"{domain} is served no more; claimed again it has the same records"])
+            show(
+                [
+                    (
+                        f"{domain} is no longer served. If you add it again, its DNS records stay "
+                        "the same."
+                    )
+                ]
+            )
         return {"removed": domain}
     found: dict[str, Any] = (
         _look(api, path, quiet=args.json) if args.action == "check" else api.get(path)
@@ -78,7 +85,7 @@ def _act(api: ApiClient, args: argparse.Namespace, domain: str) -> dict[str, Any
 
 
 def _look(api: ApiClient, path: str, *, quiet: bool) -> dict[str, Any]:
-    """Have a domain checked now, and return what the clusters agree on."""
+    """Request a check of a domain, and return the result once the clusters agree."""
     answer = _check(api, path)
     if answer.status == 429:
         # The record may have been corrected since the last check.
@@ -97,14 +104,14 @@ def _look(api: ApiClient, path: str, *, quiet: bool) -> dict[str, Any]:
 
 
 def _half_seen(one: Mapping[str, Any]) -> bool:
-    """Return whether some clusters have found a proof that others must find, too."""
+    """Return whether some clusters have found a proof, but not yet enough of them."""
     found = any(look["verdict"] == "proven" for look in one["checks"].values())
     return found and one["state"] == "pending"
 
 
 def _check(api: ApiClient, path: str) -> ApiAnswer:
-    """Have the gateways check a domain now."""
-    # Name servers that do not answer take longer than a gateway may.
+    """Ask the gateway to check a domain now."""
+    # Unresponsive name servers can make the check outlast the normal API timeout.
     return api.with_timeout(LONG_TIMEOUT).request("POST", f"{path}/check")
 
 
@@ -114,10 +121,10 @@ def _app_of(api: ApiClient, domain: str) -> str:
     claims = [one for one in _all(api, None) if one["domain"] == name]
     live = [one for one in claims if one["state"] not in ("released", "expired")] or claims
     if not live:
-        raise CommandError(f"no app claims {domain}; smartgw domains create {domain} --app APP")
+        raise CommandError(f"no app claims {domain}; run: smartgw domains add {domain} --app APP")
     if len(live) > 1:
         apps = ", ".join(one["app_id"] for one in live)
-        raise CommandError(f"several apps claim {domain}: {apps}; name one with --app")
+        raise CommandError(f"several apps claim {domain}: {apps}; choose one with --app")
     return str(live[0]["app_id"])
 
 
@@ -159,12 +166,12 @@ def _register(api: ApiClient, app: str) -> None:
 def _wait(
     api: ApiClient, args: argparse.Namespace, found: Sequence[dict[str, Any]]
 ) -> list[dict[str, Any]]:
-    """Wait until all domains are served. Report each new result."""
+    """Wait until all domains are served, printing each new result."""
     after = {one["domain"]: one for one in found}
     said: dict[str, str] = {}
     for domain, one in after.items():
         if one["checks"] and not one["served"]:
-            # Claimed before: the record may have been set since the last look.
+            # The claim already existed, so the record may have been set since the last check.
             path = _path(args.app, domain)
             _check(api, path)
             after[domain] = api.get(path)
@@ -185,7 +192,7 @@ def _wait(
         for domain in missing:
             path = _path(args.app, domain)
             if after[domain]["state"] == "proven":
-                # Another app has it: this says what stands in the way, and ends the command.
+                # Another app has the domain. Claiming it again fails with an explanation.
                 after[domain] = _claim(api, args.app, domain)
                 continue
             if again:
@@ -193,11 +200,11 @@ def _wait(
             after[domain] = api.get(path)
 
 
-# ---- what is shown ----
+# ---- output ----
 
 
 def _records(found: Sequence[Mapping[str, Any]], *, every: bool) -> Iterator[str]:
-    """Show the records to set: all that are possible, or the simplest, to fit a terminal."""
+    """Yield instructions for the DNS records: all options, or only the simplest one."""
     for one in found:
         possible = one["expected"]
         if not possible:
@@ -214,22 +221,25 @@ def _records(found: Sequence[Mapping[str, Any]], *, every: bool) -> Iterator[str
             else:
                 yield from _form(record["type"], "Name", record["host"], record["value"])
         if possible[0]["type"] != "CNAME":
-            yield "  and this one brings its traffic here:"
+            yield "  and this record routes its traffic to the gateways:"
             if domain == zone:
                 yield from _form(
-                    "ALIAS, or CNAME where the form allows it", "Name", "@", one["target"]
+                    "ALIAS, or CNAME if your provider allows it", "Name", "@", one["target"]
                 )
             else:
                 yield from _form("CNAME", "Name", domain.removesuffix(f".{zone}"), one["target"])
         elif not every:
-            yield f"  live elsewhere, or behind a CDN? smartgw domains show {domain}"
+            yield (
+                "  If the site is live elsewhere or behind a CDN, see: smartgw domains show "
+                f"{domain}"
+            )
             yield ""
 
 
 def _form(kind: str, what: str, name: str, value: str) -> Iterator[str]:
     yield f"    Type   {kind}"
     yield f"    {what:<5}  {name}"
-    # Without the last dot many providers take it for a name within the zone.
+    # Without the trailing dot, many providers treat the value as relative to the zone.
     yield f"    Value  {value}{'' if kind in ('TXT', 'file') else '.'}"
     yield ""
 
@@ -239,11 +249,13 @@ def _seen(one: Mapping[str, Any]) -> Iterator[str]:
     if one["served"] and state == "active":
         yield f"{domain} is served by {one['app_id']}"
     elif one["served"]:
-        yield f"{domain} is still served by {one['app_id']}, but its proof is gone: {one['hint']}"
+        yield (
+            f"{domain} is still served by {one['app_id']}, but its proof is missing: {one['hint']}"
+        )
     elif one["checks"]:
         yield f"{domain} is {state}: {one['hint'] or 'nothing is missing'}"
     else:
-        yield f"{domain} is {state}, and nobody has looked yet"
+        yield f"{domain} is {state} and has not been checked yet"
 
 
 def _all(api: ApiClient, app: str | None) -> Iterator[dict[str, Any]]:
@@ -255,7 +267,7 @@ def _list(args: argparse.Namespace) -> int:
     api = connect(args)
     found = list(_all(api, args.app))
     rows = [(one["domain"], one["app_id"], one["state"], one["hint"] or "-") for one in found]
-    nothing = "no app has a domain of its own; smartgw domains create DOMAIN --app APP"
+    nothing = "No custom domains. To add one, run: smartgw domains add DOMAIN --app APP"
     lines = listing(("DOMAIN", "APP", "STATE", "MISSING"), rows, nothing)
     return print_result(args, {"domains": found}, lines) or api.report_absent("domains")
 

@@ -29,7 +29,7 @@ class DomainsFeature(Feature):
     path_parameters = (
         PathParameter(
             "domain",
-            "A hostname of the tenant's own, or `*.` and one; Unicode or A-labels.",
+            "A custom hostname, optionally prefixed with `*.`, in Unicode or as A-labels.",
             example="shop.example.com",
             max_length=300,
         ),
@@ -64,10 +64,10 @@ class DomainsFeature(Feature):
             await self.running_watcher.stop()
 
     def watcher(self) -> "DomainWatcher | None":
-        """Return the checker of ownership proofs, created on first use; None without a store."""
+        """Return the domain watcher, creating it on first use. None if there is no state store."""
         context = self.context
         if self.running_watcher is None and context.durable is not None:
-            # Imported late, because most gateways have no custom domain.
+            # Imported lazily, because most gateways have no custom domains.
             from smartgw.features.domains.prober import ProofProber
             from smartgw.features.domains.service import DomainWatcher
             from smartgw_dns.authority import Authority

@@ -1,4 +1,4 @@
-"""The DNS records that prove a domain, and remedies for wrong ones (7.7)."""
+"""The DNS records that prove domain ownership, and advice for common mistakes (contract 7.7)."""
 
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -10,12 +10,12 @@ from smartgw.features.domains.proofs import DomainProof, ProofFault, ProofFindin
 
 @dataclass(frozen=True, slots=True)
 class Expected:
-    """A DNS record in the form that DNS providers ask for. For a file, its URL and content.
+    """A DNS record as DNS providers ask for it, or the URL and content of a proof file.
 
     Attributes:
-        host: the name within its zone, "@" for the zone itself.
-        name: the whole name.
-        text: its purpose besides the proof.
+        host: The name relative to its zone, or "@" for the apex.
+        name: The fully qualified name.
+        text: A description of what the record does.
     """
 
     proof: DomainProof
@@ -27,28 +27,28 @@ class Expected:
 
 
 def expected(domain: str, app_id: str, token: str, base: str, zone: str) -> tuple[Expected, ...]:
-    """Return the records that can prove a domain, the simplest first. One is enough."""
+    """Return the records that can prove a domain, simplest first. Any one of them is enough."""
     name = proven_at(domain)
     txt = Expected(
         DomainProof.TXT,
         "TXT",
         *_places(proofs.txt_name(domain), zone),
         proofs.txt_value(token),
-        "proves the domain, wherever its traffic goes",
+        "proves ownership without changing where traffic goes",
     )
     delegation = Expected(
         DomainProof.DELEGATION,
         "CNAME",
         *_places(proofs.delegation_name(domain), zone),
         proofs.delegation_target(token, base),
-        "proves the domain, and will get its certificates",
+        "proves ownership and lets the gateways obtain certificates",
     )
     cname = Expected(
         DomainProof.CNAME,
         "CNAME",
         *_places(name, zone),
         proofs.cname_target(token, base),
-        "proves the domain and brings its traffic here",
+        "proves ownership and routes traffic to the gateways",
     )
     file = Expected(
         proof=DomainProof.FILE,
@@ -56,16 +56,16 @@ def expected(domain: str, app_id: str, token: str, base: str, zone: str) -> tupl
         host="",
         name=f"http://{name}{proofs.FILE_FOLDER}{token}",
         value=proofs.file_content(token, app_id),
-        text="proves the domain where you cannot change its DNS",
+        text="proves ownership if you cannot change DNS",
     )
-    # The apex of a zone can have no CNAME beside its other records (RFC 1034 3.6.2).
+    # A CNAME cannot coexist with the other records at a zone apex (RFC 1034 3.6.2).
     found = (txt, delegation, file) if name == zone else (cname, txt, delegation, file)
     possible = proofs.possible_proofs(domain)
     return tuple(record for record in found if record.proof in possible)
 
 
 def hint(finding: ProofFinding, proof: DomainProof, records: Sequence[Expected]) -> str:
-    """Return the remedy for the result of a check, or "" for a proven domain."""
+    """Return advice for a failed check, or "" if the domain is proven."""
     if finding.reason is None or not records:
         return ""
     wanted = next((record for record in records if record.proof is proof), records[0])
@@ -73,38 +73,50 @@ def hint(finding: ProofFinding, proof: DomainProof, records: Sequence[Expected])
     set_it = _set(wanted)
     match finding.reason:
         case ProofFault.NOTHING_THERE:
-            return f"no record is there yet: {_set(records[0])}"
+            return f"no record was found yet: {_set(records[0])}"
         case ProofFault.OTHER_VALUE:
-            return f"{wanted.name} has another value, {seen}: {set_it}"
+            return f"{wanted.name} has the wrong value {seen}: {set_it}"
         case ProofFault.ALTERED:
-            return f"the value was changed on its way, it is {seen}: {set_it}, without quotes"
+            return f"the value was altered to {seen}: {set_it}, without quotes"
         case ProofFault.WRONG_NAME:
-            return f"the record stands at {seen}, the wrong name: delete it there, and {set_it}"
+            return f"the record has the wrong name {seen}: delete it, and {set_it}"
         case ProofFault.SHARED_TARGET:
-            return f"{seen} is a name that all apps share and proves nothing: {set_it}"
+            return f"{seen} is shared by all apps and does not prove ownership: {set_it}"
         case ProofFault.NO_CNAME:
             return (
-                "the name has addresses and no CNAME, as a CDN or a flattened CNAME makes them: "
-                + _dns(records)
-            )
+                "the name has address records but no CNAME, which is typical of a CDN or "
+                "CNAME flattening: "
+            ) + _dns(records)
         case ProofFault.LOOP:
-            return f"the aliases of {wanted.name} do not end: {set_it}"
+            return f"the CNAME chain of {wanted.name} loops or is too long: {set_it}"
         case ProofFault.NOT_EVERYWHERE:
             return (
-                f"not all name servers have the record, {seen} has not: wait, or ask the provider"
+                f"the record is missing on some name servers ({seen}): wait, or contact your DNS "
+                "provider"
             )
         case ProofFault.REMEMBERED:
-            return "all name servers have it, resolvers still the old answer: wait for its TTL"
+            return (
+                "all name servers have the record, but resolvers still cache the old answer: "
+                "wait for its TTL to expire"
+            )
         case ProofFault.NO_ANSWER:
-            return "the domain's name servers do not answer: is it registered, are they running?"
+            return (
+                "the domain's name servers do not answer: check that the domain is registered "
+                "and that they are running"
+            )
         case ProofFault.DNSSEC_BOGUS:
-            return "the domain's DNSSEC signatures are wrong: sign the zone anew, or remove its DS"
+            return (
+                "the domain's DNSSEC signatures are invalid: sign the zone again, or remove its "
+                "DS record"
+            )
         case ProofFault.HTTP_ANSWER:
-            return f"{wanted.name} answers {seen}: it must be 200 with the one line of the file"
+            return (
+                f"{wanted.name} returned {seen}: make it return 200 with the expected file content"
+            )
         case ProofFault.HTTP_UNREACHABLE:
             return f"no web server answers for {wanted.name} ({seen}): start it, or {_dns(records)}"
         case ProofFault.ADDRESS_REFUSED:
-            return f"the domain leads to {seen}, which is not a public address: {_dns(records)}"
+            return f"the domain resolves to {seen}, which is not a public address: {_dns(records)}"
 
 
 def _dns(records: Sequence[Expected]) -> str:
@@ -112,12 +124,12 @@ def _dns(records: Sequence[Expected]) -> str:
 
 
 def _set(record: Expected) -> str:
-    """Return what to do with a record. Without its last dot a name may end up within the zone."""
+    """Return the instruction for a record. A trailing dot keeps a CNAME target absolute."""
     return f"set {record.type} {record.host} to {record.value}{'.' * (record.type == 'CNAME')}"
 
 
 def _places(name: str, zone: str) -> tuple[str, str]:
-    """Return a name relative to its zone, and the whole name."""
+    """Return a name both relative to its zone and fully qualified."""
     if name == zone:
         return "@", name
     return name.removesuffix(f".{zone}"), name

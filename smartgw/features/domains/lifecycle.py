@@ -1,4 +1,4 @@
-"""The states of a claim, their changes, and the times of its checks (contract 7.4, 7.8)."""
+"""The state machine and check schedule of a domain claim (contract 7.4, 7.8)."""
 
 from dataclasses import dataclass, replace
 from enum import StrEnum
@@ -13,10 +13,10 @@ FIRST_WAIT: Final = 60
 WAIT_FACTOR: Final = 1.5
 LONGEST_WAIT: Final = 4 * HOUR
 EXPIRES: Final = 7 * DAY
-"""How long a claim may wait for its first proof, and an active one be without."""
+"""How long a claim may wait for its first proof, or stay served after losing its proof."""
 FORGOTTEN: Final = 30 * DAY
 ASKED_EVERY: Final = 10
-"""Seconds between two looks at a domain that somebody asks for."""
+"""The minimum number of seconds between two manually requested checks of a domain."""
 
 
 class ClaimState(StrEnum):
@@ -37,15 +37,15 @@ OVER: Final = frozenset((ClaimState.EXPIRED, ClaimState.RELEASED))
 
 @dataclass(frozen=True, slots=True)
 class Life:
-    """A claim at one moment. Times are Unix seconds.
+    """The lifecycle state of a claim. Times are in Unix seconds.
 
     Attributes:
-        mapped: a service has assigned the domain to the app.
-        since: start of the state. For `pending`, the time of the request.
-        next_look: time of the next check, or None.
-        looks: number of failed checks in the present series.
-        proof: the last successful proof.
-        token: empty if the next request gets a new one.
+        mapped: Whether a service has assigned the domain to the app.
+        since: When the state began. For `pending`, this is the time of the request.
+        next_check: The time of the next check, or None.
+        failed_checks: The number of consecutive failed checks.
+        proof: The last successful proof.
+        token: The verification token, or empty if the next request gets a new one.
     """
 
     state: ClaimState
@@ -62,15 +62,15 @@ class Life:
         return self.state in SERVED
 
     def forgotten(self, now: float) -> bool:
-        """Return whether the claim can be deleted."""
+        """Return whether the claim ended long enough ago to be deleted."""
         over = self.state in OVER or self.state is ClaimState.MOVED
         return over and now >= self.since + FORGOTTEN
 
 
 def ask(life: Life | None, now: float, token: str, *, mapped: bool, held: bool = False) -> Life:
-    """Return a claim after an app has requested its domain.
+    """Return a claim's state after an app requests its domain.
 
-    `token` is for a new claim. `held` is as in `look`.
+    `token` is used if the claim needs a new one. `held` means that another app keeps the domain.
     """
     if life is None or life.forgotten(now):
         return Life(state=ClaimState.PENDING, mapped=mapped, since=now, next_look=now, token=token)
@@ -98,9 +98,11 @@ def look(
     asked: bool = False,
     held: bool = False,
 ) -> Life | None:
-    """Return a claim after a check, or None if it can be deleted.
+    """Return a claim's state after a check, or None if the claim can be deleted.
 
-    `asked`: the check was requested. `held`: another app keeps the domain.
+    Args:
+        requested: Whether the check was requested manually.
+        held: Whether another app keeps the domain.
     """
     if life.state in OVER:
         return None if life.forgotten(now) else life
@@ -128,10 +130,10 @@ def look(
 
 
 def release(life: Life, now: float, *, app_deleted: bool = False) -> Life:
-    """Return a claim after its app has released it.
+    """Return a claim's state after its app releases it.
 
-    If the app was deleted, its token becomes invalid. So old DNS records prove nothing for a later
-    app with the same id.
+    Deleting the app also invalidates the token, so that old DNS records cannot prove ownership for
+    a new app with the same ID.
     """
     token = "" if app_deleted else life.token
     if life.state in OVER:
@@ -140,10 +142,10 @@ def release(life: Life, now: float, *, app_deleted: bool = False) -> Life:
 
 
 def resume(life: Life, now: float) -> Life:
-    """Return a stored claim with the time of its next check.
+    """Compute the next check time for a claim that was loaded from the store.
 
-    Checks without a new result are not stored. So after a restart the series begins again at
-    `since`, with the same times at all gateways.
+    Checks with an unchanged result are not stored, so the schedule is replayed from `since`. That
+    gives the same times on all gateways.
     """
     if life.state in OVER:
         return replace(life, next_look=None)
@@ -152,7 +154,7 @@ def resume(life: Life, now: float) -> Life:
         while due < now - LONGEST_WAIT:
             looks += 1
             pause = _pause(looks)
-            # Pauses that are alike are passed at once, for a record may say any time.
+            # Skip equal intervals in one step, because `since` can be arbitrarily old.
             alike = int((now - due) // pause) if pause == LONGEST_WAIT else 1
             looks += alike - 1
             due += alike * pause
@@ -171,7 +173,7 @@ def _wait(life: Life, now: float, *, gone: bool, asked: bool = False) -> Life:
 
 
 def _pause(looks: int) -> float:
-    """Return the interval after this number of failed checks."""
+    """Return the backoff interval after this many failed checks."""
     return min(LONGEST_WAIT, FIRST_WAIT * WAIT_FACTOR ** min(looks - 1, 50))
 
 
@@ -186,13 +188,13 @@ def moves(
     same_tenant: bool = False,
     named: bool = False,
 ) -> bool:
-    """Return whether a domain goes to the app that has just proven it by DNS.
+    """Return whether a domain moves to the app that has just proven it through DNS.
 
     Args:
-        holder: the claim of the present app, or None.
-        seen: the present result for the holder's own proof.
-        vouched: the domain is in the `hostnames` of the present app.
-        named: the request names the app that gives up the domain.
+        holder: The claim of the app that currently has the domain, or None.
+        holder_verdict: The current result for the holder's own proof.
+        vouched: Whether the domain is in the current app's `hostnames`.
+        named: Whether the request names the app that gives up the domain.
     """
     if same_tenant and named:
         return True
@@ -200,5 +202,5 @@ def moves(
         return False
     if holder is None or not holder.served:
         return True
-    # A file proves nothing here: while the name leads to us we would answer for ourselves.
+    # A file proof does not count here, because the holder itself serves the domain.
     return holder.proof is DomainProof.FILE or seen is not ProofVerdict.PROVEN

@@ -13,7 +13,7 @@ from smartgw.base.reserved_names import Reserved
 SPECIAL_USE: Final = frozenset(
     ("local", "localhost", "internal", "onion", "alt", "invalid", "arpa")
 )
-"""Top-level names that mean nothing, or another thing, in each network (RFC 6761, RFC 6762)."""
+"""Special-use top-level domains, which are not part of the public DNS (RFC 6761, RFC 6762)."""
 
 _FULL_STOPS = str.maketrans("\u3002\uff0e\uff61", "...")
 # WHATWG URL 3.5: a host whose last label is a number is an IPv4 address, or an error.
@@ -21,7 +21,7 @@ _ENDS_IN_NUMBER = re.compile(r"(?:[^\s/:?#@\[\]%\\<>^|]*\.)?(?:[0-9]+|0x[0-9a-f]
 
 
 class NameFault(StrEnum):
-    """Why a domain is refused. The first matching reason applies."""
+    """The reason why a domain name is rejected. The first matching reason applies."""
 
     IP_ADDRESS = "ip_address"
     BAD_NAME = "bad_name"
@@ -32,7 +32,7 @@ class NameFault(StrEnum):
 
 
 class NameRefused(ValueError):
-    """An invalid domain. `fault` is the reason."""
+    """The domain name is invalid."""
 
     def __init__(self, fault: NameFault, detail: str) -> None:
         super().__init__(detail)
@@ -40,34 +40,43 @@ class NameRefused(ValueError):
 
 
 def canonical_domain(text: str, reserved: Reserved, is_public_suffix: Callable[[str], bool]) -> str:
-    """Return a domain in canonical form: A-labels, lower case, no trailing dot.
+    """Return a domain in canonical form: lowercase A-labels without a trailing dot.
 
-    `is_public_suffix` gets a name in this form. Raises NameRefused.
+    `is_public_suffix` is called with a name in this form. Raises NameRefused.
     """
     if len(text) > MAX_HOSTNAME:
-        raise NameRefused(NameFault.BAD_NAME, f"longer than {MAX_HOSTNAME} characters")
+        raise NameRefused(
+            NameFault.BAD_NAME, f"the domain is longer than {MAX_HOSTNAME} characters"
+        )
     if _reads_as_address(text):
         raise NameRefused(
-            NameFault.IP_ADDRESS, f"{text!a} is an IP address, or browsers take it for one"
+            NameFault.IP_ADDRESS, f"{text!a} is an IP address, or browsers would parse it as one"
         )
     wildcard = WILDCARD if text.startswith(WILDCARD) else ""
     name = _labels(text.removeprefix(wildcard).removesuffix("."))
     if len(wildcard + name) > HOSTNAME_BYTES:
-        raise NameRefused(NameFault.BAD_NAME, f"longer than {HOSTNAME_BYTES} bytes as A-labels")
+        raise NameRefused(
+            NameFault.BAD_NAME, f"the domain is longer than {HOSTNAME_BYTES} bytes as A-labels"
+        )
     top = name.rpartition(".")[2]
     if top in SPECIAL_USE:
         raise NameRefused(NameFault.SPECIAL_USE, f"names in .{top} are not in the public DNS")
     if top == name:
         raise NameRefused(
-            NameFault.SINGLE_LABEL, f"{name} has one label; write the whole name: shop.example.com"
+            NameFault.SINGLE_LABEL,
+            f"{name} has only one label; use a full domain name such as shop.example.com",
         )
     if reserved.has_hostname(name):
         raise NameRefused(
-            NameFault.OWN_NAME, f"{name} is a name of the gateways; an app's label gives it one"
+            NameFault.OWN_NAME,
+            (
+                f"{name} is reserved for the gateways; to use a name under a base domain, set the "
+                "app's label"
+            ),
         )
     if is_public_suffix(name):
         raise NameRefused(
-            NameFault.PUBLIC_SUFFIX, f"anybody can have names below {name}; give one of those"
+            NameFault.PUBLIC_SUFFIX, f"{name} is a public suffix; use a domain registered under it"
         )
     return wildcard + name
 
@@ -78,7 +87,7 @@ def is_wildcard(domain: str) -> bool:
 
 
 def proven_at(domain: str) -> str:
-    """Return the name where a domain is proven. For a wildcard, this is the name below the star."""
+    """Return the name at which ownership is proven: the domain without any leading `*.`."""
     return domain.removeprefix(WILDCARD)
 
 
@@ -90,9 +99,7 @@ def _labels(name: str) -> str:
 
 
 def _reads_as_address(text: str) -> bool:
-    """Return whether browsers would read a name as an IP address, possibly with full-width
-    digits.
-    """
+    """Return whether browsers would parse a name as an IP address, including full-width digits."""
     host = unicodedata.normalize("NFKC", text.translate(_FULL_STOPS)).lower()
     if _ENDS_IN_NUMBER.match(host):
         return True

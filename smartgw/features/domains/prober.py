@@ -31,7 +31,7 @@ from smartgw_dns.authority import Authority
 from smartgw_dns.dns_answer import DnsAnswer
 
 SECONDS: Final = 5.0
-"""For the file with all redirects."""
+"""Seconds allowed for fetching the file, including redirects."""
 _HEAD_BYTES: Final = 8_190
 
 Resolve = Callable[[str], Awaitable[tuple[str, ...]]]
@@ -39,14 +39,14 @@ Judge = Callable[[str], str | None]
 
 
 class DestinationRefused(OSError):
-    """A name without an allowed address."""
+    """The name resolves only to addresses that must not be dialed."""
 
 
 async def fetch(look: FileLook, resolve: Resolve, judge: Judge) -> ProofFinding:
-    """Run a check to its end.
+    """Fetch a proof file, following redirects, and return the result.
 
-    Each request has its own connection, without cookies, proxies or decoding. The certificate is
-    not checked, because the file itself is the proof.
+    Each request uses a new connection without cookies, proxies or decompression. The TLS
+    certificate is not verified, because the file itself is the proof.
     """
 
     async def judged(host: str) -> list[str]:
@@ -56,7 +56,7 @@ async def fetch(look: FileLook, resolve: Resolve, judge: Judge) -> ProofFinding:
             raise DestinationRefused(found[0]) if found else OSError("the name has no address")
         return allowed
 
-    # A context of our own would take tens of milliseconds to make, in which traffic waits.
+    # Creating an SSL context here would block the event loop for tens of milliseconds.
     connector = aiohttp.TCPConnector(
         force_close=True, resolver=GivenAddresses(judged), use_dns_cache=False, ssl=False
     )
@@ -77,14 +77,14 @@ async def fetch(look: FileLook, resolve: Resolve, judge: Judge) -> ProofFinding:
                         return finding
         except TimeoutError:
             finding = look.take(HttpAnswer(fault="timeout"))
-            assert finding is not None, "silence ends a look"
+            assert finding is not None, "a timeout always ends the check"
             return finding
 
 
 async def _get(session: aiohttp.ClientSession, url: str) -> HttpAnswer:
     try:
         async with session.get(url, allow_redirects=False) as answer:
-            # One more than a file may have, whatever follows.
+            # Read at most one byte over the limit, which is enough to detect an oversized file.
             body = bytearray()
             while len(body) <= MAX_FILE_BYTES:
                 part = await answer.content.read(MAX_FILE_BYTES + 1 - len(body))
@@ -101,12 +101,12 @@ async def _get(session: aiohttp.ClientSession, url: str) -> HttpAnswer:
 
 
 LONGEST: Final = 60.0
-"""Seconds for one look at all proofs, with the turns that it waits for at busy name servers."""
+"""Seconds allowed for checking all proofs, including time queued for busy name servers."""
 _CUT_SHORT: Final = ProofFinding(ProofVerdict.UNCLEAR, ProofFault.NO_ANSWER)
 
 
 class Claim(Protocol):
-    """The facts about a claim that a check needs."""
+    """The attributes of a claim that a check needs."""
 
     @property
     def domain(self) -> str: ...
@@ -120,7 +120,7 @@ class Claim(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class Seen:
-    """The result of a check: the decisive proof, and the domain's zone."""
+    """The result of a check: the deciding proof, its finding and the domain's zone."""
 
     proof: DomainProof
     finding: ProofFinding
@@ -128,9 +128,10 @@ class Seen:
 
 
 class ProofProber:
-    """Runs the checks.
+    """Checks the proofs of domain claims.
 
-    `bases` and `reserved` return the gateways' names. `judge` refuses addresses.
+    `bases` and `reserved` return the gateway's own names. `check_address` rejects addresses that
+    must not be dialed.
     """
 
     def __init__(
@@ -146,11 +147,10 @@ class ProofProber:
         self._reserved = reserved
 
     async def look(self, claim: Claim, only: DomainProof | None = None) -> Seen:
-        """Check the previous proof of a claim, then the others until one succeeds.
+        """Check a claim's last successful proof, then the others until one succeeds.
 
-        `only`: check just this one.
-
-        After `LONGEST`, missing results are unclear, and the present ones count.
+        `only` restricts the check to one proof. On timeout, the unfinished proof is unclear and the
+        results so far are used.
         """
         possible = proofs.possible_proofs(claim.domain) if only is None else (only,)
         zones: set[str] = set()
@@ -214,7 +214,7 @@ class ProofProber:
             zone, answers = await self._ask(look.name, rdtype, zones if first else None)
             finding = look.take(answers)
         if finding == PROVEN:
-            # Of the name's addresses the resolver may remember those from before the alias.
+            # Query the CNAME, because the resolver may still cache the name's old addresses.
             return look.confirm(await self._authority.resolve(name, "CNAME"))
         if finding.reason is ProofFault.NOTHING_THERE and proof is DomainProof.CNAME:
             _, answers = await self._ask(name, "AAAA")
@@ -229,7 +229,7 @@ class ProofProber:
         return finding
 
     async def _file(self, claim: Claim) -> ProofFinding:
-        """Fetch the file from where the name servers say, and only then as the resolver says."""
+        """Fetch the file from the authoritative addresses first, and then via the resolver."""
         was_proven = claim.proof is DomainProof.FILE
         if not was_proven:
             addresses = await self._addresses(claim.domain)
@@ -249,9 +249,9 @@ class ProofProber:
         return await fetch(look, resolve, self._judge)
 
     async def _addresses(self, domain: str) -> tuple[str, ...]:
-        """Return the addresses of a domain, without asking the resolver for the domain itself.
+        """Return a domain's addresses without querying the resolver for the domain itself.
 
-        It would cache the old answer, and not find the CNAME record that the tenant sets next.
+        The resolver would cache the old answer and miss the CNAME record that the tenant sets next.
         """
         found, targets = dict[str, None](), set[str]()
         for rdtype in ("A", "AAAA"):
@@ -271,7 +271,7 @@ class ProofProber:
         return told.zone, told.servers
 
     async def _leads_here(self, claim: Claim) -> bool:
-        """Return whether a domain leads to the gateways themselves, which cannot serve its file."""
+        """Return whether a domain resolves to the gateways, which cannot serve its proof file."""
         there = set(await self._authority.addresses(claim.domain))
         for base in self._bases():
             here = await self._authority.addresses(proofs.cname_target(claim.token, base))

@@ -1,11 +1,11 @@
-"""Problems of custom domains."""
+"""Problem types for custom domains."""
 
 from smartgw.base.telemetry.problem import ProblemType, Severity
 
 DOMAIN_UNVERIFIED = ProblemType(
     id="domain_unverified",
     severity=Severity.INFO,
-    message="{domain} is not served, for its proof is missing: {why}.",
-    effect="Clients of this domain get no answer from {app}.",
+    message="{domain} is not served because ownership is not proven: {why}.",
+    effect="Clients cannot reach {app} through this domain.",
     next="{next}",
 )

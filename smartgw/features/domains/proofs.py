@@ -1,6 +1,6 @@
-"""The proofs of a domain, and the evaluation of each check (contract 7.2, 7.6, 7.7).
+"""Defines domain ownership proofs and evaluates their checks (contract 7.2, 7.6, 7.7).
 
-These are state machines without I/O: they return the next question, and take its answer.
+The checks are state machines without I/O: each one exposes the next query and consumes its answer.
 """
 
 from collections.abc import Iterable, Mapping, Sequence
@@ -29,7 +29,7 @@ _QUOTES: Final = dict.fromkeys(map(ord, "\"'`\\\u2018\u2019\u201c\u201d\u201e\u0
 
 
 class DomainProof(StrEnum):
-    """A way to prove a domain."""
+    """A method of proving domain ownership."""
 
     TXT = "txt"
     CNAME = "cname"
@@ -38,7 +38,7 @@ class DomainProof(StrEnum):
 
 
 class ProofVerdict(StrEnum):
-    """The result for a proof. An unclear result changes nothing."""
+    """The outcome of checking a proof. An unclear outcome leaves the claim unchanged."""
 
     PROVEN = "proven"
     GONE = "gone"
@@ -46,7 +46,7 @@ class ProofVerdict(StrEnum):
 
 
 class ProofFault(StrEnum):
-    """Why a proof is missing. The first ones help a tenant most."""
+    """The reasons why a proof fails, with the most actionable first."""
 
     ALTERED = "altered"
     WRONG_NAME = "wrong_name"
@@ -66,7 +66,7 @@ class ProofFault(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class ProofFinding:
-    """The result of one check of one proof. `seen` is the wrong value, name, server or address."""
+    """The result of checking one proof. `seen` is the unexpected value, name, server or address."""
 
     verdict: ProofVerdict
     reason: ProofFault | None = None
@@ -77,7 +77,7 @@ PROVEN: Final = ProofFinding(ProofVerdict.PROVEN)
 
 
 _WRONG_FILE: Final = ProofFinding(
-    ProofVerdict.GONE, ProofFault.HTTP_ANSWER, "200 with another content"
+    ProofVerdict.GONE, ProofFault.HTTP_ANSWER, "200 with different content"
 )
 
 
@@ -95,7 +95,7 @@ def txt_name(domain: str) -> str:
 
 
 def delegation_name(domain: str) -> str:
-    """Return the name that must be a CNAME of `delegation_target`."""
+    """Return the name that must have a CNAME record pointing to `delegation_target`."""
     return f"{DELEGATION_LABEL}.{proven_at(domain)}"
 
 
@@ -105,7 +105,7 @@ def txt_value(token: str) -> str:
 
 
 def cname_target(token: str, base: str) -> str:
-    """Return the CNAME target of a domain. It has the addresses of the gateways."""
+    """Return a domain's CNAME target, which resolves to the gateways' addresses."""
     return f"{token}.{PROOF_LABEL}.{base}"
 
 
@@ -115,14 +115,15 @@ def delegation_target(token: str, base: str) -> str:
 
 
 def file_content(token: str, app_id: str) -> str:
-    """Return the content of the file."""
+    """Return the expected content of the proof file."""
     return f"{token}.{sha256(app_id.encode()).hexdigest()}"
 
 
 def possible_proofs(domain: str) -> tuple[DomainProof, ...]:
-    """Return the proofs that are possible for a domain.
+    """Return the proof methods available for a domain.
 
-    A wildcard needs a proof for all its names. Records with a too long name are omitted.
+    A wildcard needs a proof that covers all of its names. Methods whose record name would be too
+    long are omitted.
     """
     names = {DomainProof.TXT: txt_name(domain), DomainProof.DELEGATION: delegation_name(domain)}
     if not is_wildcard(domain):
@@ -131,9 +132,9 @@ def possible_proofs(domain: str) -> tuple[DomainProof, ...]:
 
 
 def wrong_names(domain: str, zone: str, proof: DomainProof) -> tuple[str, ...]:
-    """Return names where a record is often set by mistake.
+    """Return the names at which a record is often created by mistake.
 
-    These are the name with the zone twice, the domain itself, and the domain above it.
+    These are the name with the zone appended twice, the domain itself and its parent domain.
     """
     name = proven_at(domain)
     if proof is DomainProof.CNAME:
@@ -150,11 +151,10 @@ def wrong_names(domain: str, zone: str, proof: DomainProof) -> tuple[str, ...]:
 
 
 def judge_servers(token: str, answers: Mapping[str, DnsAnswer]) -> ProofFinding | None:
-    """Evaluate the answers of the zone's name servers.
+    """Evaluate the answers from the zone's name servers.
 
-    Return None if all that responded have the proof.
-
-    Only then ask the resolver, because it would cache a negative answer.
+    Returns None if every server that responded has the proof. Query the resolver only after that,
+    because it would cache a negative answer.
     """
     heard = {server: answer for server, answer in answers.items() if answer.answers}
     if not heard:
@@ -177,7 +177,7 @@ def judge_resolver(token: str, answer: DnsAnswer) -> ProofFinding:
 def misplaced(
     token: str, finding: ProofFinding, texts: Mapping[str, Iterable[bytes]]
 ) -> ProofFinding:
-    """Return a better reason for a missing record if it exists at another name."""
+    """Refine the reason for a missing record if the record exists under another name."""
     if finding.verdict is ProofVerdict.GONE and finding.reason is not ProofFault.ALTERED:
         for name, found in texts.items():
             if any(_shows(token, (text,)) or _resembles(token, text) for text in found):
@@ -219,10 +219,10 @@ def _shown(text: bytes) -> str:
 
 
 class AliasLook:
-    """Follows the aliases of a name to the target of a claim.
+    """Follows a name's CNAME chain to a claim's target.
 
-    Ask the name servers of `name` for its CNAME and pass the answers to `take`. Repeat this while
-    `take` returns None.
+    Query the name servers of `name` for its CNAME and pass the answers to `feed`. Repeat while
+    `feed` returns None.
     """
 
     def __init__(self, name: str, targets: Iterable[str], reserved: Reserved) -> None:
@@ -262,7 +262,9 @@ class AliasLook:
         return None
 
     def confirm(self, answer: DnsAnswer) -> ProofFinding:
-        """Evaluate the resolver's answer for the first name, after `take` has returned PROVEN."""
+        """Evaluate the resolver's answer for the original name, after `feed` has
+        returned PROVEN.
+        """
         fault = _resolver_fault(answer)
         if fault is not None:
             return fault
@@ -279,9 +281,11 @@ def _plain(name: str) -> str:
 
 @dataclass(frozen=True, slots=True)
 class HttpAnswer:
-    """A response of a web server.
+    """The outcome of an HTTP request.
 
-    `fault`: there was none. `refused`: an address that is not allowed.
+    Attributes:
+        error: Why there was no response, or "".
+        blocked_address: The address that was not allowed to be dialed, or "".
     """
 
     status: int = 0
@@ -292,14 +296,14 @@ class HttpAnswer:
 
 
 def proof_file(domain: str, token: str, app_id: str) -> "FileLook":
-    """Return the check of the file that proves a domain."""
+    """Create the check for a domain's proof file."""
     return FileLook(domain, f"{FILE_FOLDER}{token}", file_content(token, app_id))
 
 
 class FileLook:
-    """Follows redirects from a domain to its file.
+    """Follows redirects from a domain to its proof file.
 
-    GET `url` and pass the response to `take`.
+    Send a GET request to `url` and pass the response to `feed`.
     """
 
     def __init__(self, domain: str, path: str, content: str, port: int = 80) -> None:
@@ -309,7 +313,7 @@ class FileLook:
         self._redirects = 0
 
     def take(self, answer: HttpAnswer) -> ProofFinding | None:
-        """Evaluate a response. None: continue with the new `url`."""
+        """Evaluate a response. Return None to continue with the updated `url`."""
         if answer.refused:
             return _gone(ProofFault.ADDRESS_REFUSED, answer.refused)
         if answer.fault or answer.status >= 500:
@@ -332,7 +336,7 @@ class FileLook:
         return None
 
     def _allowed(self, location: str) -> bool:
-        """Return whether a redirect stays on this host and on a web server's port."""
+        """Return whether a redirect stays on the same host and uses a standard web port."""
         if not location.isascii() or not location.isprintable() or " " in location:
             return False
         try:
@@ -349,16 +353,16 @@ class FileLook:
         )
 
 
-# ---- all proofs of one claim, and all clusters ----
+# ---- combining proofs and clusters ----
 
 
 def best(
     findings: Mapping[DomainProof, ProofFinding], proof: DomainProof | None
 ) -> tuple[DomainProof, ProofFinding]:
-    """Return the decisive result for a claim. `proof` is its last successful proof.
+    """Return the deciding result for a claim. `proof` is its last successful proof.
 
-    Any proof is enough. Without one, the result for the previous proof counts. A web server that is
-    down says nothing about a deleted DNS record.
+    Any successful proof is enough. Otherwise the result for the previous proof is used, because an
+    unreachable web server, for example, says nothing about a deleted DNS record.
     """
     for kind, finding in findings.items():
         if finding.verdict is ProofVerdict.PROVEN:
@@ -378,7 +382,7 @@ def _rank(finding: ProofFinding) -> float:
 
 
 def verdict_of(verdicts: Iterable[ProofVerdict], quorum: int) -> ProofVerdict:
-    """Return the combined result of several clusters. At least `quorum` must agree."""
+    """Combine the verdicts of several clusters. At least `quorum` of them must agree."""
     every = list(verdicts)
     sees, misses = every.count(ProofVerdict.PROVEN), every.count(ProofVerdict.GONE)
     if sees >= quorum and sees > misses:

@@ -1,4 +1,4 @@
-"""Looks up names in Mozilla's list of public suffixes (publicsuffix.org)."""
+"""Looks up names in Mozilla's Public Suffix List (publicsuffix.org)."""
 
 from functools import cache
 from typing import TYPE_CHECKING
@@ -9,20 +9,20 @@ if TYPE_CHECKING:
 
 @cache
 def _suffixes() -> "PublicSuffixList":
-    # Reading the list takes tenths of a second and megabytes: only gateways with domains do.
+    # Loaded lazily, because the list takes megabytes and a few hundred milliseconds.
     from publicsuffixlist import PublicSuffixList
 
     return PublicSuffixList()
 
 
 def registered(name: str) -> str:
-    """Return the registered domain of a name in A-labels."""
+    """Return the registered domain of a name given as A-labels."""
     return _suffixes().privatesuffix(name) or name
 
 
 def is_public_suffix(name: str) -> bool:
-    """Return whether anyone can register names directly below `name`, in A-labels.
+    """Return whether anyone can register names directly under `name`, given as A-labels.
 
-    The first call loads the list, which takes some tenths of a second.
+    The first call loads the list, which takes a few hundred milliseconds.
     """
     return bool(_suffixes().is_public(name))

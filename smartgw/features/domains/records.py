@@ -1,7 +1,7 @@
 """The stored claims to custom domains (contract 7.4).
 
-A check without a new result is not written. So a record has the present state, and the last new
-result of each cluster.
+A check is written only when its result changes, so a record holds the current state and each
+cluster's most recently changed result.
 """
 
 from collections.abc import Iterator, Set
@@ -33,7 +33,7 @@ DOMAINS: Final = "domains"
 PROBERS: Final = "probers"
 MAX_CLUSTERS: Final = 64
 MAX_SEEN: Final = 300
-"""Characters of what a look has found in place of a proof."""
+"""The maximum length of the unexpected value stored with a failed check."""
 TOKEN_BYTES: Final = 20
 
 _Time = Annotated[float, Field(ge=0, lt=1 << 40)]
@@ -42,7 +42,7 @@ _Text = Annotated[str, Field(max_length=MAX_SEEN)]
 
 @dataclass(frozen=True, slots=True)
 class Look:
-    """The last new result of a cluster's checks. `proof` is the decisive one."""
+    """A cluster's most recently changed check result. `proof` is the deciding proof."""
 
     at: float
     proof: DomainProof
@@ -50,7 +50,7 @@ class Look:
 
 
 class _StoredLook(Model):
-    """A `Look`, with the fields of its finding inlined."""
+    """The stored form of a `ClusterCheck`, with the fields of its finding inlined."""
 
     at: _Time
     proof: DomainProof
@@ -61,7 +61,7 @@ class _StoredLook(Model):
 
 def _check_domain(domain: str) -> None:
     if not is_hostname(domain.removeprefix(WILDCARD)):
-        raise ValueError("must be A-labels in lower case")
+        raise ValueError("must consist of lowercase A-labels")
 
 
 _Look = Annotated[
@@ -81,14 +81,14 @@ class DomainClaim:
     """An app's claim to a domain.
 
     Attributes:
-        domain: in the form of `names.canonical_domain`.
-        token: empty after the app is deleted, so that a later claim gets a new one.
-        since: start of the state, Unix seconds.
-        asked: when a check was last requested. The intervals between checks start again then.
-        proof: the last successful proof.
-        zone: the domain's DNS zone, if known.
-        looks: the last new result of each cluster by its id.
-        taken: another app has proven the domain and took it over.
+        domain: The domain, as returned by `names.canonical_domain`.
+        token: The verification token. Cleared when the app is deleted.
+        since: When the current state began, in Unix seconds.
+        asked: When a check was last requested. The backoff restarts from this time.
+        proof: The last successful proof.
+        zone: The domain's DNS zone, if known.
+        looks: Each cluster's latest check result, by cluster ID.
+        taken: Whether another app has proven the domain and taken it over.
     """
 
     domain: Annotated[str, judged(_check_domain)]
@@ -113,12 +113,12 @@ class DomainClaim:
 
     @property
     def claims(self) -> tuple[str, ...]:
-        """The unique names of this record."""
+        """The names that this record holds exclusively."""
         return (self.domain,) if self.served else ()
 
     @property
     def life(self) -> Life:
-        """Return the claim as a `Life`, without the time of its next check."""
+        """The claim's lifecycle state, without the time of its next check."""
         return Life(
             self.state, self.mapped, self.since, next_look=None, token=self.token, proof=self.proof
         )
@@ -126,9 +126,9 @@ class DomainClaim:
 
 @dataclass(frozen=True, slots=True)
 class DomainProber:
-    """A gateway that checks domains. It renews this record every few hours, `at` Unix seconds.
+    """A gateway that checks domains. It refreshes `at` (Unix seconds) every few hours.
 
-    The gateways of a cluster divide the daily checks by these records.
+    A cluster's gateways use these records to divide the daily checks among themselves.
     """
 
     cluster: Id
@@ -142,9 +142,7 @@ def prober_key(cluster: str, gateway: str) -> str:
 
 
 def domain_key(domain: str, app_id: str) -> str:
-    """Return the key of a claim, with both parts in hex, because NATS subjects allow few
-    characters.
-    """
+    """Return a claim's key. Both parts are hex-encoded to be valid in a NATS subject."""
     return f"{DOMAINS}.{domain.encode().hex()}.{app_id.encode().hex()}"
 
 
@@ -165,7 +163,7 @@ _PROBER: Final = Codec(DomainProber)
 
 
 def get_claim(desired: Desired, domain: str, app_id: str) -> DomainClaim | None:
-    """Return the claim of an app to a domain, or None."""
+    """Return an app's claim to a domain, or None."""
     return desired.get(domain_key(domain, app_id), DomainClaim)
 
 
@@ -213,7 +211,7 @@ KINDS: Final = (
 
 
 def suspended_holder(desired: Desired, claim: DomainClaim) -> str | None:
-    """Return the suspended app of the same tenant that gets the requests for a claim's domain."""
+    """Return the app that serves a claim's domain, if it is suspended and has the same tenant."""
     app = get_app(desired, serving_app(desired, claim.domain) or "")
     if app is None or app.state is not AppState.SUSPENDED:
         return None

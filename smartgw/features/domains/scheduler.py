@@ -1,7 +1,7 @@
-"""Shares the slots for domain checks and certificate orders by tenant, and then by app.
+"""Shares the slots for domain checks and certificate orders fairly by tenant, then by app.
 
-A tenant may hold as many slots as are still free. So a tenant with slow servers never holds all of
-them, and five such tenants leave one of 32 slots to a sixth.
+A tenant may hold only as many slots as remain free, so a tenant with slow servers can never hold
+all of them. With 32 slots, five such tenants still leave one for a sixth.
 """
 
 from collections import Counter, OrderedDict
@@ -10,9 +10,9 @@ from smartgw.base.fair_share import may_have_more
 
 
 class LookTurns:
-    """The queues of due jobs. `slots` is the maximum number of concurrent jobs.
+    """A fair queue of due jobs. `slots` is the maximum number of concurrent jobs.
 
-    A holder is whoever gets one share of the slots, usually a tenant.
+    A holder is the entity that gets one share of the slots, usually a tenant.
     """
 
     def __init__(self, slots: int) -> None:
@@ -22,17 +22,17 @@ class LookTurns:
         self._waiting: dict[str, dict[str, OrderedDict[str, None]]] = {}
 
     def wait(self, holder: str, key: str, *, app_id: str = "", first: bool = False) -> None:
-        """Queue a job behind or before the others of its app. A queued job keeps its position."""
+        """Queue a job at the back of its app's queue, or at the front if `first` is set."""
         keys = self._waiting.setdefault(holder, {}).setdefault(app_id, OrderedDict())
         keys[key] = None
         if first:
             keys.move_to_end(key, last=False)
 
     def begin(self) -> tuple[str, str] | None:
-        """Return holder and key of the next job, which has a slot until `end`; None: not now."""
+        """Take a slot and return the next job's holder and key, or None if no job can start."""
         if self._running == self._slots:
             return None
-        # Each holder that is passed over has a slot, so there are few.
+        # Every skipped holder occupies a slot, so this loop is short.
         for holder, apps in self._waiting.items():
             if may_have_more(self._slots, self._running, self._taken[holder]):
                 app_id = next(iter(apps))

@@ -1,6 +1,6 @@
-"""Checks the claims of custom domains when they are due, and stores new results.
+"""Checks custom domain claims when they are due, and stores changed results.
 
-`smartgw/features/domains/lifecycle.py` decides the effect on a claim.
+`smartgw/features/domains/lifecycle.py` decides how a result affects a claim.
 """
 
 import asyncio
@@ -55,40 +55,40 @@ from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
 from smartgw_hosts.tasks import end
 
 AT_ONCE: Final = 32
-"""Looks under way."""
+"""The maximum number of concurrent checks."""
 MAX_REQUESTED: Final = 4
-"""Concurrent checks that one tenant has requested through the API. Further ones wait."""
+"""The maximum number of concurrent checks that one tenant may request through the API."""
 ATTEMPTS: Final = 6
 SHOWN: Final = 3
-"""Domains that status names."""
+"""The maximum number of domains listed in the status."""
 MOST_FAULTS: Final = 20
-"""Domains that are looked at for a problem to report."""
+"""The maximum number of domains examined when reporting problems."""
 SPREAD: Final = 2.0
-"""Seconds within which the gateways of a cluster begin a look, each at a moment of its own."""
+"""Seconds over which a cluster's gateways stagger the start of a check."""
 SLICE, PAUSE = 50, 0.002
-"""Claims that are taken in, or due, in one go, and seconds for traffic between two of these."""
+"""Claims processed per batch, and seconds to yield to traffic between batches."""
 PRESENT: Final = 6 * 3_600.0
-"""Seconds between two writes by which a gateway tells that it looks; after two it is gone."""
+"""Seconds between a gateway's presence writes. After two missed writes it is considered gone."""
 AGAIN: Final = 30.0
-"""Seconds until a look is repeated whose result could not be stored."""
+"""Seconds until a check is retried after its result could not be stored."""
 MOST_STALE: Final = 1_000
-"""Moments in the queue that claims have no more, before they are taken out."""
+"""Outdated entries that the queue may hold before it is rebuilt."""
 SOONEST: Final = 0.0
-"""When a look is due that comes before all others of its app."""
+"""The due time that puts a check ahead of its app's other checks."""
 LONGEST_SLEEP: Final = 60.0
-"""Seconds after which the clock is read again, which may have been set."""
+"""The longest sleep in seconds, so that changes to the system clock are noticed."""
 
 _log = logging.getLogger(__name__)
 
 
 @dataclass(slots=True)
 class _Watched:
-    """The schedule of a claim.
+    """The check schedule of a claim.
 
     Attributes:
-        record: the record that it was computed from.
-        due: time of the next check.
-        checked: when a check was last requested.
+        record: The record that the schedule was computed from.
+        due: The time of the next check.
+        checked: When a check was last requested.
     """
 
     record: DomainClaim
@@ -98,9 +98,9 @@ class _Watched:
 
 
 class DomainWatcher:
-    """Create it in its loop, pass each change of the shared state, and `stop` it.
+    """Schedules and runs the checks of all domain claims. Create it on its event loop.
 
-    `quorum` returns how many clusters must agree. `gateway` is the id of this one.
+    `quorum` returns how many clusters must agree. `gateway` is this gateway's ID.
     """
 
     def __init__(
@@ -135,7 +135,7 @@ class DomainWatcher:
         self._say = RateLimitedLogger(60.0, _log)
 
     def status(self) -> dict[str, Any]:
-        """Return the section of the status. `missing` has the domains that cannot be served yet."""
+        """Return the domains section of the status. `missing` counts domains not yet served."""
         names = {self._watched[key].record.domain for key in islice(self._missing, SHOWN)}
         return {
             "claims": len(self._watched),
@@ -145,11 +145,11 @@ class DomainWatcher:
         }
 
     def faults(self, base: str) -> Iterator[PartFault]:
-        """Yield domains that are not served, with the remedy. `base` is the first base domain."""
+        """Yield findings for domains that are not served. `base` is the first base domain."""
         for key in islice(self._missing, MOST_FAULTS):
             claim = self._watched[key].record
             looks = [look for _, look in claim.looks if look.finding.reason is not None]
-            # Before there is any record, its owner has just begun.
+            # No record at all means that the owner has not started yet, which is not a problem.
             if not looks or looks[0].finding.reason is ProofFault.NOTHING_THERE:
                 continue
             zone = claim.zone or registered(proven_at(claim.domain))
@@ -169,7 +169,7 @@ class DomainWatcher:
         return sorted(self._of_domain.get(domain, ()))
 
     def of_app(self, app_id: str) -> int:
-        """Return how many domains an app has claimed, whatever became of them."""
+        """Return the number of domains that an app has claimed, in any state."""
         return len(self._of_app.get(app_id, ()))
 
     def next_look(self, key: str) -> float | None:
@@ -180,7 +180,7 @@ class DomainWatcher:
         return max(watched.due, self._wall())
 
     def hurry(self, key: str) -> None:
-        """Check a new claim without waiting for other gateways."""
+        """Check a new claim immediately, without the usual stagger."""
         if key in self._watched:
             self._plan(key, SOONEST)
 
@@ -203,7 +203,7 @@ class DomainWatcher:
         """Stop all checks."""
         await end(*self._looking.values(), self._task)
 
-    # ---- what there is to look at ----
+    # ---- tracking claims ----
 
     def follow(self, desired: Desired, difference: StateDifference) -> None:
         """Apply a change of the shared state."""
@@ -223,7 +223,7 @@ class DomainWatcher:
         apps, ours = changed_apps(difference), self._of_app
         for app_id in apps if len(apps) < len(ours) else tuple(ours):
             if app_id in apps and app_id in ours and _is_gone(app_id, desired):
-                # Its names are free at once, and its records prove nothing for the next one.
+                # Free the deleted app's domains at once, and invalidate its tokens.
                 for key in self._of_app[app_id]:
                     self._plan(key, SOONEST)
         if (self._watched or self._untaken) and self._task is None:
@@ -273,20 +273,20 @@ class DomainWatcher:
                 del index[name]
 
     def _differs(self, claim: DomainClaim) -> bool:
-        """Return whether another cluster has another result, so that this one checks again."""
+        """Return whether another cluster disagrees with this one, which calls for a recheck."""
         verdicts = {cluster: look.finding.verdict for cluster, look in claim.looks}
         own = verdicts.get(self._cluster)
         return own is not None and any(verdict is not own for verdict in verdicts.values())
 
     def _tell_others(self, free: DomainClaim) -> None:
-        """Check other claims to a domain at once after its app has released it."""
+        """Immediately check the other claims to a domain that has just been released."""
         for key in self._of_domain.get(free.domain, ()):
             other = self._watched[key].record
             if other.state is ClaimState.PROVEN and other.mapped:
                 self._plan(key, SOONEST)
 
     def _own_moment(self, key: str, due: float) -> float:
-        """Spread due checks among gateways. The first one stores a new result for all."""
+        """Stagger a due time by gateway, so that only the first one stores a new result."""
         return due + SPREAD * _rank(key, self._gateway)
 
     def _plan(self, key: str, due: float) -> None:
@@ -298,9 +298,9 @@ class DomainWatcher:
         self._wake.set()
 
     def _plan_next(self, key: str, planned: float, due: float | None) -> None:
-        """Plan the check after a `planned` one, or an earlier one if it was requested meanwhile.
+        """Schedule the next check, keeping an earlier one that was requested in the meantime.
 
-        A running check may have seen the old DNS.
+        The check that just ran may have seen outdated DNS records.
         """
         if (watched := self._watched.get(key)) is None:
             return
@@ -310,10 +310,10 @@ class DomainWatcher:
         if wanted:
             self._plan(key, min(wanted))
 
-    # ---- looking ----
+    # ---- checking ----
 
     async def _run(self) -> None:
-        # Reading the list of suffixes takes longer than traffic may wait.
+        # Load the public suffix list in a thread, because it would block the event loop.
         await asyncio.to_thread(is_public_suffix, "com")
         while True:
             self._wake.clear()
@@ -347,21 +347,21 @@ class DomainWatcher:
         while (turn := self._turns.begin()) is not None:
             holder, key = turn
             watched = self._watched.get(key)
-            # While it waited somebody may have looked, or it may be gone.
+            # The claim may have been checked or deleted while it was queued.
             if watched is None or watched.due > now or key in self._looking:
                 self._turns.end(holder)
             else:
                 self._looking[key] = asyncio.create_task(self._look(holder, key), name="domain")
 
     def _slot_holder(self, app_id: str) -> str:
-        """Return whose share a check uses: the tenant's, or the app's own if it has no tenant."""
+        """Return the holder that a check is charged to: the tenant, or the app if it has none."""
         app = get_app(self._durable.desired, app_id)
         if app is None or app.belongs_to == DEFAULT_TENANT:
             return f"app {app_id}"
         return f"tenant {app.tenant}"
 
     async def _be_present(self, now: float) -> None:
-        """Report to the other gateways that this one checks its share of domains."""
+        """Announce to the other gateways that this one checks its share of domains."""
         self._present_until = now + PRESENT
         try:
             await self._durable.write(DomainProber(self._cluster, self._gateway, now))
@@ -369,10 +369,10 @@ class DomainWatcher:
             self._present_until = now + AGAIN
 
     def _is_ours(self, key: str, claim: DomainClaim) -> bool:
-        """Return whether this gateway checks a claim.
+        """Return whether this gateway is responsible for checking a claim.
 
-        All gateways check claims without a proof, because a stopped gateway is only noticed after
-        hours.
+        All gateways check claims that lack a proof, because it takes hours to notice that a gateway
+        has stopped.
         """
         if claim.state in (ClaimState.PENDING, ClaimState.FAILING):
             return True
@@ -389,8 +389,13 @@ class DomainWatcher:
                 due = await self.look(watched.record) if ours else self._wall() + lifecycle.DAY
         except StateUnavailable:
             due = self._wall() + AGAIN
-        except Exception as error:  # one domain must not end the looks at all others
-            self._say(logging.ERROR, "internal", "domains: a look failed", error=error)
+        except Exception as error:  # one domain's failure must not stop the other checks
+            self._say(
+                logging.ERROR,
+                "internal",
+                "domains: a check failed with an unexpected error",
+                error=error,
+            )
             due = self._wall() + AGAIN
         finally:
             del self._looking[key]
@@ -419,14 +424,14 @@ class DomainWatcher:
                 return now
             last = dict(before.looks).get(self._cluster)
             if last is not None and last.at > began:
-                # Another gateway began later, or was quicker, and has seen something new.
+                # Another gateway has stored a newer result since this check began.
                 return now + AGAIN
             record = self._with(before, seen, now)
             verdict = verdict_of((one.finding.verdict for _, one in record.looks), self._quorum())
             wants = verdict is ProofVerdict.PROVEN and before.mapped and not before.served
             holder = suspended_holder(self._durable.desired, before)
             if wants and holder not in (None, claim.app_id):
-                held = True  # else a claim from before the suspension would get round it (16.16)
+                held = True  # or an older claim could bypass the suspension (16.16)
             try:
                 held = held or (wants and await self.held(before, seen.proof))
             except Conflict:
@@ -473,7 +478,8 @@ class DomainWatcher:
     async def held(self, claim: DomainClaim, proof: DomainProof) -> bool:
         """Return whether another app keeps the domain that `claim` has just proven (7.8).
 
-        If its own proof is gone, its claim is released. Raises StateUnavailable, Conflict.
+        If the other app's proof is gone, its claim is released. Raises StateUnavailable or
+        Conflict.
         """
         desired = self._durable.desired
         holder = name_holder(desired, claim.domain)
@@ -532,7 +538,9 @@ class DomainWatcher:
         return self._wall() + AGAIN
 
     def _with(self, claim: DomainClaim, seen: Seen, now: float) -> DomainClaim:
-        """Return a claim with this cluster's result, or the same object if that is not new."""
+        """Return the claim with this cluster's result, keeping the stored one if it
+        is unchanged.
+        """
         finding = replace(seen.finding, seen=seen.finding.seen[:MAX_SEEN])
         looks = dict(claim.looks)
         last = looks.get(self._cluster)
@@ -553,11 +561,11 @@ def _is_gone(app_id: str, desired: Desired) -> bool:
 
 
 def _course(claim: DomainClaim) -> tuple[object, ...]:
-    """Return the facts that determine the times of the checks."""
+    """Return the fields that determine a claim's check schedule."""
     verdicts = [(cluster, look.finding.verdict) for cluster, look in claim.looks]
     return claim.state, claim.mapped, claim.since, claim.asked, claim.token, verdicts
 
 
 def _row(claim: DomainClaim) -> float:
-    """Return the start of the present series of checks: that of the state, or the last request."""
+    """Return when the current backoff began: at the state change or the last requested check."""
     return max(claim.since, claim.asked) if claim.state is ClaimState.PENDING else claim.since

@@ -29,11 +29,11 @@ async def addresses_of(
             return await system.resolve(hostname), ""
         except OSError as error:
             return (), resolver_error(error)
-    # Imported late, because dnspython takes memory that most gateways need not spend.
+    # Imported lazily, because dnspython uses memory that most gateways do not need.
     from smartgw_dns.authority import Authority
     from smartgw_dns.zones.catalog import Catalog
 
-    # The catalog is empty, because a probe must see what clients see rather than our own zones.
+    # Use an empty catalog, because a probe must see what clients see, not our own zones.
     authority = Authority(Catalog, resolvers, lambda _: None)
     answers = await asyncio.gather(*(authority.resolve(hostname, kind) for kind in ("A", "AAAA")))
     found = [address for answer in answers for address in answer.addresses]

@@ -1,4 +1,4 @@
-"""The API's operations for the look from outside (contract 16.18)."""
+"""API endpoints for external reachability probes (contract 16.18)."""
 
 from collections.abc import Callable
 from dataclasses import asdict
@@ -22,18 +22,22 @@ from smartgw.features.probes.service import Probes
 
 
 class ProbeTicketView(Model):
-    """What a probe asks for, and what it should see."""
+    """The nonce that a probe requests and the results that it should expect."""
 
     hostname: str = Field(examples=["shop.example.com"])
-    nonce: str = Field(examples=["006b2d3f10c4"], description=f"For `{PATH}<nonce>`.")
+    nonce: str = Field(
+        examples=["006b2d3f10c4"], description=f"The nonce to request at `{PATH}<nonce>`."
+    )
     generation: int = Field(examples=[42])
-    certificate: str | None = Field(examples=[None], description="Its SHA-256 in hex.")
+    certificate: str | None = Field(
+        examples=[None], description="The SHA-256 fingerprint of the expected certificate, in hex."
+    )
     https: bool = Field(examples=[True])
     port: int = Field(examples=[443])
 
 
 class ProbeFinding(Model):
-    """Something that does not fit."""
+    """A difference between the expected and the observed result."""
 
     address: str = Field(examples=["203.0.113.7"])
     finding: str = Field(examples=["old_generation"])
@@ -42,13 +46,13 @@ class ProbeFinding(Model):
 
 
 class ProbeResult(Model):
-    """The last look at a hostname."""
+    """The latest probe result for a hostname."""
 
     hostname: str = Field(examples=["shop.example.com"])
     state: Literal["verified", "unverified"] = Field(examples=["unverified"])
     expected: dict[str, Any] | None = Field(
         examples=[{"generation": 42, "certificate": None}],
-        description="null before the first look.",
+        description="The expected values, or null before the first probe.",
     )
     observed: list[dict[str, Any]] = Field(
         examples=[[{"address": "203.0.113.7", "gateway": "eu-1/gw-2", "generation": 17}]]
@@ -57,7 +61,7 @@ class ProbeResult(Model):
 
 
 class ProbeList(Model):
-    """The unverified hostnames first."""
+    """Probe results, with unverified hostnames first."""
 
     probes: list[ProbeResult]
 
@@ -66,29 +70,35 @@ _STARTING = ResponseSpec(503, "The gateway is starting.", Error)
 
 
 class ProbesApi(Endpoints, tag="changes"):
-    """Probes of hostnames."""
+    """Endpoints for hostname probes."""
 
     def __init__(self, service: Callable[[], Probes | None]) -> None:
         self._service = service
 
-    @endpoint("GET", "/api/v3/probes", ResponseSpec(200, "The last results.", ProbeList), _STARTING)
+    @endpoint(
+        "GET",
+        "/api/v3/probes",
+        ResponseSpec(200, "The latest probe results.", ProbeList),
+        _STARTING,
+    )
     async def list_probes(self, call: Call) -> Reply:
-        """What changed hostnames really serve.
+        """List probe results.
 
-        This gateway looks at each hostname that is new or has a new certificate, until it fits.
+        This gateway probes each hostname that is new or has a new certificate until it is verified.
         """
         return Reply({"probes": self._probes().results()})
 
     @endpoint(
         "GET",
         "/api/v3/probes/{hostname}/ticket",
-        ResponseSpec(200, "The nonce, and what is expected.", ProbeTicketView),
+        ResponseSpec(200, "The nonce and the expected results.", ProbeTicketView),
         _STARTING,
     )
     async def probe_ticket(self, call: Call) -> Reply:
-        """A nonce for a look from outside.
+        """Get a ticket for an external probe.
 
-        For a minute at least, each gateway answers it with its name and its generation.
+        For at least one minute, every gateway answers the ticket's nonce with its name and
+        generation.
         """
         try:
             hostname = canonical_hostname(call.path["hostname"])
@@ -100,5 +110,5 @@ class ProbesApi(Endpoints, tag="changes"):
 
     def _probes(self) -> Probes:
         if (probes := self._service()) is None:
-            raise unavailable("the gateway is starting; ask again")
+            raise unavailable("the gateway is starting; try again")
         return probes

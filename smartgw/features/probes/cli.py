@@ -1,4 +1,4 @@
-"""`smartgw probe`: looks from this machine at what a hostname really serves (contract 16.18)."""
+"""`smartgw probe`: checks from this machine what a hostname actually serves (contract 16.18)."""
 
 import argparse
 import asyncio
@@ -34,13 +34,13 @@ _PATH: Final = "/api/v3/probes"
 _PORTS: Final = {"https": 443, "http": 80}
 _PASSING: Final = frozenset(("old_generation", "unknown_gateway"))
 _SPREAD_SECONDS: Final = 2.0
-"""A change or a nonce may need so long to a gateway, which causes the `_PASSING` findings."""
+"""Seconds for a change or nonce to reach all gateways. Until then, findings may be transient."""
 
 
 def _place(text: str) -> SplitResult:
     place = urlsplit(text if "://" in text else f"//{text}")
     if not place.hostname or place.scheme not in ("", *_PORTS) or place.port == 0:
-        raise ValueError("must be a hostname, or a URL as https://shop.example.com:8443")
+        raise ValueError("must be a hostname, or a URL such as https://shop.example.com:8443")
     return place
 
 
@@ -54,7 +54,7 @@ def run(args: argparse.Namespace) -> int:
     if place.scheme:
         ticket = replace(ticket, https=place.scheme == "https", port=_PORTS[place.scheme])
     ticket = replace(ticket, port=place.port or ticket.port)
-    with progress.waiting(f"asking {ticket.hostname} ..."):
+    with progress.waiting(f"probing {ticket.hostname} ..."):
         result = asyncio.run(_probe(ticket, args.address))
     return print_result(args, result, _lines(ticket, result), failed=result["state"] != "verified")
 
@@ -101,11 +101,14 @@ def _table(results: Sequence[Mapping[str, Any]]) -> Iterator[str]:
             result["hostname"],
             result["state"],
             "; ".join(f"{one['finding']}: {one['observed']}" for one in result["findings"][:3])
-            or ("-" if result["expected"] else "not looked at yet"),
+            or ("-" if result["expected"] else "not probed yet"),
         )
         for result in results
     ]
-    nothing = "no hostname has changed since this gateway started; smartgw probe HOSTNAME"
+    nothing = (
+        "No hostname has changed since this gateway started. To probe one, run: smartgw probe "
+        "HOSTNAME"
+    )
     return listing(("HOSTNAME", "STATE", "SEEN"), rows, nothing)
 
 

@@ -1,4 +1,4 @@
-"""Asks one address for the nonce of a probe. Nothing that comes back is trusted."""
+"""Requests a probe nonce from one address. The response is untrusted."""
 
 import asyncio
 import contextlib
@@ -18,21 +18,21 @@ SECONDS: Final = 5.0
 MAX_ADDRESSES: Final = 16
 _MAX_BYTES: Final = 16_384
 _OF_OTHERS: Final = ("Server", "Via", "X-Cache", "X-Served-By", "CF-Ray")
-"""Fields that a gateway does not put on its answer to a nonce."""
+"""Response headers that reveal a proxy, because a gateway never sets them on a probe response."""
 
 
 class _Received(io.BytesIO):
-    """Received bytes, as the socket that `http.client` reads."""
+    """Presents received bytes as a socket that `http.client` can read."""
 
     def makefile(self, mode: str) -> "_Received":
         return self
 
 
 async def look(ticket: ProbeTicket, address: str) -> Sighting:
-    """Return what answers at an IP address within `SECONDS`. It follows no redirect."""
+    """Probe one IP address within `PROBE_TIMEOUT`, without following redirects."""
     tls = None
     if ticket.https:
-        # Any certificate is taken, to be compared afterwards. The request has no credential.
+        # Accept any certificate and compare it afterward. The request carries no credentials.
         tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         tls.check_hostname = False
         tls.verify_mode = ssl.CERT_NONE
@@ -62,7 +62,7 @@ async def look(ticket: ProbeTicket, address: str) -> Sighting:
 
 def _why(error: OSError) -> str:
     if isinstance(error, ssl.SSLError):
-        return f"no TLS handshake ({error.reason})"
+        return f"TLS handshake failed ({error.reason})"
     if isinstance(error, TimeoutError):
         return f"no answer within {SECONDS:g} s"
     return os.strerror(error.errno).lower() if error.errno else "the connection was closed"
@@ -73,7 +73,7 @@ def _read(seen: Sighting, data: bytes, nonce: str) -> Sighting:
     try:
         response.begin()
     except (http.client.HTTPException, ValueError):
-        return replace(seen, fault="an answer that is no HTTP")
+        return replace(seen, fault="the response is not valid HTTP")
     fields = response.headers
     between = tuple(f"{name}: {fields[name]!s:.60}" for name in _OF_OTHERS if name in fields)
     ours = str(fields.get("Proxy-Status", "")).startswith("smartgw")
@@ -82,7 +82,7 @@ def _read(seen: Sighting, data: bytes, nonce: str) -> Sighting:
         told = parse_object(response.read(_MAX_BYTES))
         gateway, generation, added = map(told.get, ("gateway", "generation", "added"))
         if told.get("nonce") == nonce and isinstance(gateway, str) and isinstance(generation, int):
-            between += (f"the request got {added!s:.200}",) if added else ()
+            between += (f"added request headers: {added!s:.200}",) if added else ()
             seen = replace(seen, gateway=gateway[:200], generation=generation, between=between)
             return replace(seen, served=bool(told.get("served")), trusted=bool(told.get("trusted")))
     return seen

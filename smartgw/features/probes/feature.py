@@ -18,7 +18,9 @@ class ProbesFeature(Feature):
     service: Probes | None = None
     """None before `load`."""
     https_port: Callable[[], int | None]
-    """Returns the HTTPS port that clients use, if it is another one. Set by certificates."""
+    """Returns the public HTTPS port if it differs from the listener's. Set by the certificates
+    feature.
+    """
 
     def routes(self) -> Iterable[Bound]:
         return ProbesApi(lambda: self.service).bounds

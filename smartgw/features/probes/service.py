@@ -1,6 +1,6 @@
-"""Issues probe nonces, and probes hostnames whose names or certificates have changed.
+"""Issues probe nonces, and probes hostnames that are new or have a new certificate.
 
-Each gateway looks for itself, until a hostname fits (contract 16.18).
+Each gateway probes independently until the hostname is verified (contract 16.18).
 """
 
 import asyncio
@@ -42,12 +42,12 @@ from smartgw_hosts.tasks import end
 
 @dataclass(slots=True)
 class Probed:
-    """A changed hostname.
+    """The probe state of a changed hostname.
 
     Attributes:
-        result: the last result, as JSON values.
-        due: monotonic time of the next probe, infinite once the hostname is verified.
-        pause: seconds between the last two probes.
+        result: The last result, as JSON values.
+        due: The monotonic time of the next probe, or infinity once the hostname is verified.
+        pause: The current backoff in seconds.
     """
 
     result: dict[str, Any]
@@ -56,7 +56,7 @@ class Probed:
 
 
 class ProbeQueue:
-    """At most `limit` hostnames. The tenant with the most hostnames makes room for new ones."""
+    """Holds at most `limit` hostnames, evicting from the tenant that has the most."""
 
     def __init__(self, limit: int) -> None:
         self._limit = limit
@@ -85,7 +85,7 @@ class ProbeQueue:
                 del self._by_tenant[tenant]
 
     def next_due(self, now: float) -> tuple[str, Probed] | None:
-        """Return the most overdue hostname of the tenant whose turn it is, or None."""
+        """Return the most overdue hostname of the next tenant in round-robin order, or None."""
         for tenant, names in self._by_tenant.items():
             name, probed = min(names.items(), key=lambda item: item[1].due)
             if probed.due <= now:
@@ -97,14 +97,14 @@ class ProbeQueue:
 MAX_NAMES: Final = 1_000
 _NONCE_SECONDS: Final = 120.0
 _SPREAD_SECONDS: Final = 0.3
-"""For a new nonce to reach the other gateways."""
+"""Seconds for a new nonce to reach the other gateways."""
 _FIRST_SECONDS, _MOST_SECONDS = 5.0, 3600.0
-"""Before the first look at a changed name, and between two looks. The pause doubles."""
+"""The initial and maximum delay between probes of a changed name. The delay doubles each time."""
 _log = logging.getLogger(__name__)
 
 
 class Probes:
-    """Create it in its loop, let it `follow` the state in force, and `stop` it."""
+    """The probe service. Create it on its event loop and pass it each applied state change."""
 
     def __init__(
         self, gateway: Context, plane: DataPlane, https_port: Callable[[], int | None]
@@ -114,7 +114,7 @@ class Probes:
         self._plane = plane
         self._name = f"{gateway.settings.cluster}/{gateway.settings.gateway}"
         self._identity = identity_of(gateway.settings)
-        # A gateway apart has only the public keys of its cluster.
+        # A remote gateway has only its cluster's public keys.
         self._keys = [*map(PublicKey.parse, gateway.settings.state.keys)]
         if self._identity is not None:
             self._keys.append(self._identity.public_key)
@@ -133,7 +133,9 @@ class Probes:
         await end(self._task)
 
     async def ticket(self, hostname: str) -> ProbeTicket:
-        """Return what a probe should see, and a nonce that all gateways answer for a minute."""
+        """Return the expected results and a nonce that all gateways answer for at least
+        a minute.
+        """
         settings, now = self._gateway.settings, time.time()
         generation = self._gateway.acceptance.desired.generation
         if end_of(self._nonce) < now + _NONCE_SECONDS / 2:
@@ -183,10 +185,10 @@ class Probes:
             self._told = told
             self._plane.publish(PROBED_GATEWAY, told)
 
-    # ---- what has changed ----
+    # ---- tracking changes ----
 
     def follow(self, desired: Desired, difference: StateDifference) -> None:
-        """Take a change of the state in force. A state that is read anew has changed no name."""
+        """Queue probes for the hostnames that a state change adds. Full reloads are ignored."""
         before, self._desired = self._desired, desired
         if before is not None and len(changed_apps(difference)) <= MAX_CHANGE:
             had, has = (_hostnames(state, changed_apps(difference)) for state in (before, desired))
@@ -195,7 +197,7 @@ class Probes:
             self._doubt(has - had)
 
     def ordered(self, changes: Mapping[str, PendingOrder | None]) -> None:
-        """Take changed orders of certificates. None ends one."""
+        """Track certificate orders, and probe their hostnames when they finish (value None)."""
         for key, order in changes.items():
             if order is not None:
                 self._orders[key] = order
@@ -215,7 +217,7 @@ class Probes:
             return ""
         return app_tenant(self._desired, name_holder(self._desired, hostname) or "") or ""
 
-    # ---- looking ----
+    # ---- probing ----
 
     async def _run(self) -> None:
         certificates = self._plane.local.listeners.certificates
@@ -230,7 +232,7 @@ class Probes:
             name, probed = due
             try:
                 probed.result = await self._probe(name.replace("*.", ANY_LABEL))
-            except Exception:  # an error of ours must not leave the other names unseen
+            except Exception:  # an unexpected error must not stop the other probes
                 _log.exception("%s could not be probed", name)
             probed.pause = min(2 * probed.pause, _MOST_SECONDS)
             fits = probed.result["state"] == "verified"
@@ -244,19 +246,21 @@ class Probes:
         return result_of(ticket, await asyncio.gather(*looks), error)
 
     async def _look(self, ticket: ProbeTicket, address: str) -> Sighting:
-        # A tenant's DNS could name any of our machines.
+        # A tenant's DNS records could point to our internal machines.
         if (
             addresses.public(
                 address, networks=self._gateway.settings.section(DomainsConfig).networks
             )
             is not None
         ):
-            return Sighting(address, "not asked: a private address outside domains.networks")
+            return Sighting(
+                address, "not probed: the address is private and outside domains.networks"
+            )
         return await look(ticket, address)
 
 
 def _hostnames(desired: Desired, changed: Iterable[str]) -> set[str]:
-    """Return the hostnames of some apps and domains. Labels need no record of their own."""
+    """Return the custom hostnames of these apps and domains. Labels need no DNS record."""
     names: set[str] = set()
     for app_id in changed:
         if (domain := domain_of(app_id)) is not None and name_holder(desired, domain) is not None:

@@ -1,4 +1,4 @@
-"""Answers a probe with who this gateway is, and how the request reached it (contract 16.18)."""
+"""Answers probes with the gateway's identity and how the request arrived (contract 16.18)."""
 
 import json
 import time
@@ -12,15 +12,15 @@ from smartgw.transport import headers
 from smartgw.transport.exchange import Exchange
 
 PROBED_GATEWAY: Final = Topic[ProbedGateway]("probed gateway", Stage.AFTER_APPS)
-"""Which probes are answered, and with what. It names a generation, so it follows the apps."""
+"""The data for answering probes. It includes a generation, so it is published after the apps."""
 _OF_PROXIES: Final = {
     b"via": headers.VIA,
     b"forwarded": headers.FORWARDED,
     b"x-forwarded-for": headers.FORWARDED_FOR,
 }
-"""Fields that the parser takes out of the lines."""
+"""Proxy headers that the parser removes from the raw header lines."""
 _SENT: Final = frozenset((b"host", b"user-agent", b"connection"))
-"""The fields that a probe sends."""
+"""The headers that a probe sends."""
 
 
 def install(plane: LocalDataPlane) -> None:
@@ -33,7 +33,7 @@ def install(plane: LocalDataPlane) -> None:
 
 
 def answer_probe(gateway: ProbedGateway, exchange: Exchange) -> bytes | None:
-    """Return the body of the answer, or None unless the request has a nonce that we wait for."""
+    """Return the response body, or None if the request does not carry a valid nonce."""
     request = exchange.request
     before, _, nonce = request.target.decode("latin-1").partition(PATH)
     if before or not gateway.awaits(nonce, time.time()):

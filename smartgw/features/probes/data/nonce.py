@@ -1,7 +1,7 @@
-"""Decides which nonces a gateway answers at the path of probes (contract 16.18).
+"""Decides which probe nonces a gateway answers (contract 16.18).
 
-A gateway tells its nonce to the others in its report. It also signs it with its cluster's key, so
-that one which is cut off from the bus answers too. That is the one that a probe must find.
+A gateway publishes its nonce in its heartbeat. It also signs the nonce with the cluster key, so
+that a gateway cut off from NATS answers too, since those are the gateways a probe must detect.
 """
 
 from collections.abc import Iterable
@@ -19,7 +19,7 @@ _SIGNED: Final = _END_BYTES + CHANCE_BYTES
 
 @dataclass(frozen=True, slots=True)
 class ProbedGateway:
-    """What a process tells a probe, and how it knows one: by a nonce it has heard, or by a key."""
+    """The identity that a process reports to probes, and the nonces and keys it accepts."""
 
     name: str
     generation: int
@@ -27,18 +27,18 @@ class ProbedGateway:
     keys: tuple[PublicKey, ...]
 
     def awaits(self, nonce: str, now: float) -> bool:
-        """Return whether a gateway waits for the answer to a nonce. `now` is in Unix seconds."""
+        """Return whether a nonce is unexpired and known or signed. `now` is in Unix seconds."""
         return now < end_of(nonce) and (nonce in self.nonces or _is_signed(nonce, self.keys))
 
 
 def make_nonce(end: float, chance: bytes, identity: Identity | None) -> str:
-    """Return a nonce that is good until `end`, in Unix seconds."""
+    """Return a nonce that is valid until `expires_at`, in Unix seconds."""
     data = int(end).to_bytes(_END_BYTES, "big") + chance
     return (data if identity is None else data + identity.sign(_CONTEXT, data)).hex()
 
 
 def end_of(nonce: str) -> int:
-    """Return when a nonce ends, or 0 if it is none."""
+    """Return a nonce's expiry time, or 0 if the nonce is malformed."""
     try:
         return int.from_bytes(bytes.fromhex(nonce)[:_END_BYTES], "big")
     except ValueError:
