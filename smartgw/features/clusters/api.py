@@ -31,16 +31,16 @@ from smartgw_hosts.protocol.ids import check_app_id
 
 
 class ListedCluster(Model):
-    """One cluster of the list."""
+    """A cluster in the directory."""
 
     id: Id = Field(examples=["eu-1"])
     gateways: list[str] = Field(
         examples=[["https://gw-1.eu.example:8443"]],
-        description="Where its gateways are reached by those of other clusters.",
+        description="The URLs that other clusters use to reach this cluster's gateways.",
     )
     keys: list[str] = Field(
         examples=[["ed25519:11qYAYKxCrfVS_7TyWQHOg7hcvPapiMlrwIaaPcHURo"]],
-        description="Its public keys: one, or two during a rotation.",
+        description="The cluster's public keys: one, or two during a rotation.",
     )
     state: Literal["active", "draining", "gone"] = Field(examples=["active"])
 
@@ -51,22 +51,29 @@ class ClusterListing(Model):
     epoch: str = Field(
         pattern="^[0-9a-f]{16}$",
         examples=["ac4a0bb3c8d2bca3"],
-        description="Of the ids that are active or draining; two lists of one epoch have the "
-        "same owners.",
+        description=(
+            "A hash of the active and draining cluster IDs. Lists with the same epoch assign the "
+            "same owners."
+        ),
     )
-    affinity: bool = Field(examples=[True], description="Requests go to the owner.")
-    failover: bool = Field(examples=[True], description="Other clusters stand in.")
+    affinity: bool = Field(
+        examples=[True], description="Whether requests are forwarded to the app's owner cluster."
+    )
+    failover: bool = Field(
+        examples=[True],
+        description="Whether other clusters take over when the owner is unavailable.",
+    )
     clusters: list[ListedCluster]
 
 
 class OwnerOf(Model):
-    """The app whose owner is requested."""
+    """Query parameters for looking up an app's owner."""
 
     app: str = Field(min_length=1, max_length=256, description="The app's id.", examples=["shop"])
 
 
 class Owner(Model):
-    """The owner of an app. It is null if it is unknown: then each cluster serves the app itself."""
+    """An app's owner cluster. If it is unknown (null), each cluster serves the app itself."""
 
     app_id: str = Field(examples=["shop"])
     owner: str | None = Field(examples=["eu-1"])
@@ -75,7 +82,7 @@ class Owner(Model):
 
 
 class ClustersApi(Endpoints, tag="discovery"):
-    """The directory of clusters, and the owners of apps."""
+    """Endpoints for the cluster directory and app ownership."""
 
     def __init__(self, directory: DirectoryFollower) -> None:
         self._directory = directory
@@ -84,23 +91,23 @@ class ClustersApi(Endpoints, tag="discovery"):
     @endpoint(
         "GET",
         PATH,
-        ResponseSpec(200, "The list.", ClusterListing),
-        ResponseSpec(404, "This gateway has no directory of clusters.", Error),
-        ResponseSpec(503, "No list is in force: owners are unknown.", Error),
+        ResponseSpec(200, "The cluster list.", ClusterListing),
+        ResponseSpec(404, "This gateway has no cluster directory.", Error),
+        ResponseSpec(503, "No cluster list is available, so owners are unknown.", Error),
         access=Access.OPEN,
     )
     async def discover_clusters(self, call: Call) -> web.Response:
-        """Clusters.
+        """List clusters.
 
-        The list of clusters that is in force, and how old it is, in Age.
+        Returns the active cluster list. The Age header gives its age in seconds.
         """
         directory = self._directory
         if directory.view.mode is Mode.NONE:
-            message = "this gateway has no directory of clusters; it serves one alone"
+            message = "this gateway has no cluster directory because it runs as a single cluster"
             raise ApiError(404, "no_directory", message)
         clusters, age = directory.view.clusters, directory.confirmed_ago
         if clusters is None or age is None:
-            message = "no list of clusters is in force, so owners are unknown; ask again"
+            message = "no cluster list is available, so owners are unknown; try again"
             raise ApiError(503, "directory_unknown", message, fields={"Retry-After": "5"})
         if self._made is None or self._made[0] is not clusters:
             self._made = clusters, clusters.text() + b"\n"
@@ -110,13 +117,14 @@ class ClustersApi(Endpoints, tag="discovery"):
     @endpoint(
         "GET",
         "/api/v3/discovery/owner",
-        ResponseSpec(200, "The owner, null when it is unknown.", Owner),
+        ResponseSpec(200, "The owner, or null if it is unknown.", Owner),
         access=Access.OPEN,
     )
     async def discover_owner(self, call: Call, query: OwnerOf) -> Reply:
-        """The owner of an app.
+        """Get an app's owner cluster.
 
-        The cluster that answers for an app when it can; any other passes requests on to it.
+        The owner serves the app whenever it can, and other clusters forward the app's requests to
+        it.
         """
         app_id = parameter(check_app_id, query.app, "app")
         view = self._directory.view

@@ -1,4 +1,4 @@
-"""`smartgw owner`: shows owner clusters, and what a change of clusters would move (12.4, 4.1)."""
+"""`smartgw owner`: shows owner clusters, and forecasts ownership changes (12.4, 4.1)."""
 
 import argparse
 from collections.abc import Sequence
@@ -44,7 +44,7 @@ MAX_FILE_BYTES = 64 << 20
 class CountedClusters:
     """The clusters that can own apps.
 
-    `mode` is that of the directory, None for clusters from the command line.
+    `mode` is the directory's mode, or None if the clusters came from the command line.
     """
 
     ids: tuple[str, ...]
@@ -57,7 +57,7 @@ def run(args: argparse.Namespace) -> int:
     if args.clusters:
         return _tell(args, apps, CountedClusters(args.clusters, None))
     api = connect(args)
-    # The one that answers is asked all else, too.
+    # Send all remaining requests to the gateway that responded.
     gateway, clusters = _running(api)
     _tell(args, [*apps, *(_known(gateway) if args.forecast else [])], clusters)
     _doubt(args.apps, gateway)
@@ -86,7 +86,10 @@ def _running(api: ApiClient) -> tuple[ApiEndpoint, CountedClusters]:
     answer = api.request("GET", PATH)
     gateway = api.responder
     if answer.status != 200:
-        raise CommandError(f"{gateway.address}: {answer.error}; or write the ids: --clusters a,b,c")
+        raise CommandError(
+            f"{gateway.address}: {answer.error}; you can also pass the cluster IDs with "
+            "--clusters a,b,c"
+        )
     ids = [each["id"] for each in answer.body["clusters"] if each["state"] != "gone"]
     if not ids:
         raise CommandError(
@@ -97,26 +100,26 @@ def _running(api: ApiClient) -> tuple[ApiEndpoint, CountedClusters]:
 
 
 def _known(gateway: ApiEndpoint) -> list[str]:
-    """Return the first thousand apps of a gateway, or none without permission."""
+    """Return a gateway's first 1,000 apps, or an empty list if they cannot be read."""
     try:
         status = ApiClient(gateway).get("/api/v3/status")
         return [app["app_id"] for app in status["apps"]["items"]]
     except CommandError as error:
-        complain("smartgw owner", f"without the gateway's apps: {error}")
+        complain("smartgw owner", f"could not list the gateway's apps: {error}")
         return []
 
 
 def _doubt(apps: Sequence[str], gateway: ApiEndpoint) -> None:
-    """Warn of unknown apps, which may be mistyped. The formula gives them an owner too."""
+    """Warn about unknown apps that may be typos. Any ID hashes to an owner."""
     for app in apps[:MAX_DOUBTED]:
         if ask(gateway, "GET", f"/api/v3/apps/{segment(app)}").status != 404:
             continue
         there = {app for app, _ in ApiClient(gateway).app_hostnames()}
         if app not in there and (meant := did_you_mean(app, there)):
-            complain("smartgw owner", f"no app {app} is known{meant}")
+            complain("smartgw owner", f"unknown app {app}{meant}")
 
 
-# ---- what is told ----
+# ---- output ----
 
 
 def _tell_forecast(
@@ -148,25 +151,25 @@ def _named(ids: Sequence[str]) -> str:
     return f"{plural(len(ids), 'clusters')}: {abbreviate(ids, 8)} · epoch {epoch(ids)}"
 
 
-# ---- what is asked ----
+# ---- input ----
 
 
 def _check_usage(args: argparse.Namespace) -> None:
-    """Exit with 2 for contradictory options."""
+    """Exit with status 2 if the options conflict."""
     if args.forecast and not (args.add or args.remove):
-        args.usage_error("--forecast needs --add ID or --remove ID")
+        args.usage_error("--forecast requires --add ID or --remove ID")
     if not args.forecast and (args.add or args.remove):
-        args.usage_error("--add and --remove go with --forecast")
+        args.usage_error("--add and --remove require --forecast")
     if not (args.forecast or args.apps or args.apps_file):
-        args.usage_error("name an APP, or use --forecast")
+        args.usage_error("specify an APP, or use --forecast")
     if both := set(args.add) & set(args.remove):
-        args.usage_error(f"{min(both)} is to come and to go; keep one of the two")
+        args.usage_error(f"{min(both)} cannot be both added and removed")
 
 
 def _changed(args: argparse.Namespace, before: CountedClusters) -> tuple[str, ...]:
     for added in args.add:
         if added in before.ids:
-            raise CommandError(f"{added} is among the clusters already")
+            raise CommandError(f"{added} is already one of the clusters")
     for removed in args.remove:
         if removed not in before.ids:
             raise CommandError(f"{removed} is not among the clusters: {', '.join(before.ids)}")
@@ -183,7 +186,7 @@ def _from_file(path: Path | None) -> list[str]:
         with path.open("rb") as file:
             data = file.read(MAX_FILE_BYTES + 1)
         if len(data) > MAX_FILE_BYTES:
-            raise CommandError(f"{path}: more than {MAX_FILE_BYTES >> 20} MiB")
+            raise CommandError(f"{path}: the file is larger than {MAX_FILE_BYTES >> 20} MiB")
         lines = (line.removesuffix("\r") for line in data.decode().split("\n"))
         return [line for line in lines if line]
     except OSError as error:
@@ -203,7 +206,7 @@ def _text(value: str) -> str:
 def _ids(text: str) -> tuple[str, ...]:
     found = [check_cluster(part.strip()) for part in text.split(",")]
     if len(set(found)) < len(found):
-        raise ValueError(f"{text!a} names a cluster twice")
+        raise ValueError(f"{text!a} lists a cluster twice")
     return sorted_ids(found)
 
 

@@ -44,12 +44,12 @@ from smartgw_hosts.resolver import CachingResolver
 from smartgw_hosts.tasks import end
 
 TIMEOUT = 2.0
-"""Seconds for one validator's whole answer."""
+"""Seconds to wait for a validator's complete response."""
 
 
 @dataclass(frozen=True, slots=True)
 class Found:
-    """A valid list. `age`: seconds since its origin confirmed it."""
+    """A valid cluster list. `age` is the seconds since its origin confirmed it."""
 
     clusters: ClusterList
     age: float
@@ -57,7 +57,7 @@ class Found:
 
 @dataclass(frozen=True, slots=True)
 class Failure:
-    """The reason why a source gave no list, and a line for people."""
+    """A failed read of a source, with a reason code and a human-readable message."""
 
     reason: SourceFault | ClusterListFault
     text: str
@@ -74,10 +74,10 @@ class Source(Protocol):
 
 
 class ListFile:
-    """A file, read when it changes.
+    """A cluster list in a file, which is reread when it changes.
 
-    An invalid file counts only after it was unchanged between two reads, because it may be
-    incomplete.
+    An invalid file is reported only if it is unchanged between two reads, because a write may be in
+    progress.
     """
 
     def __init__(self, path: Path) -> None:
@@ -89,13 +89,14 @@ class ListFile:
         self._told: Found | Failure | None = None
 
     async def read(self) -> Found | Failure:
-        # In a thread: a disk may be slow, and traffic does not wait for it.
+        # Read in a thread so that a slow disk does not block traffic.
         return await asyncio.to_thread(self._look)
 
     def _look(self) -> Found | Failure:
         changed = self._watch.changed() or self._found is None
         if changed or not self._still:
-            # Twice, for two writes within one tick of the file system's clock have one stamp.
+            # Read twice, because two writes within one file system clock tick have the same
+            # timestamp.
             self._still = not changed
             found = self._parsed()
             if found != self._found:
@@ -116,7 +117,7 @@ class ListFile:
 
 
 class Validator:
-    """A list over HTTP. `url` is a complete URL, or an origin, to which `PATH` is added."""
+    """A cluster list served over HTTP. If `url` is only an origin, `PATH` is appended."""
 
     def __init__(self, url: str, tls: ssl.SSLContext | None = None) -> None:
         self.name = url
@@ -128,23 +129,25 @@ class Validator:
 
     async def read(self) -> Found | Failure:
         try:
-            # Redirects are not followed: who may say which clusters there are, the settings say.
+            # Don't follow redirects, because only configured sources may define the clusters.
             status, data, age = await fetch(
                 self._url, self._resolver, most=MAX_BYTES, seconds=TIMEOUT, tls=self._tls
             )
         except TimeoutError:
-            return Failure(SourceFault.TIMED_OUT, f"no whole answer within {TIMEOUT:g} s")
+            return Failure(SourceFault.TIMED_OUT, f"no complete response within {TIMEOUT:g} s")
         except (aiohttp.ClientError, OSError, ValueError) as error:
             said = error.strerror if isinstance(error, OSError) else None
             text = said or str(error) or type(error).__name__
             return Failure(SourceFault.UNREACHABLE, ascii(text[:200]).strip("'\""))
         if status != 200:
-            return Failure(SourceFault.STATUS, f"answered {status}")
+            return Failure(SourceFault.STATUS, f"returned status {status}")
         if len(data) > MAX_BYTES:
-            return Failure(ClusterListFault.TOO_LARGE, f"more than {MAX_BYTES} bytes")
+            return Failure(
+                ClusterListFault.TOO_LARGE, f"the response is larger than {MAX_BYTES} bytes"
+            )
         if data != self._read[0]:
             try:
-                # In a thread: a list of many clusters takes longer than traffic may wait.
+                # Parse in a thread, because a large list would block traffic for too long.
                 self._read = data, await asyncio.to_thread(parse, data)
             except ListRefused as error:
                 return Failure(error.fault, str(error))
@@ -152,16 +155,16 @@ class Validator:
 
 
 FILE_SECONDS = 0.5
-"""How often a file is looked at, so that a change is in force within a second."""
+"""Polling interval for a file, so that a change takes effect within a second."""
 AGAIN_SECONDS = 1.0
-"""How soon after a poll `refresh` may cause the next: requests of strangers may ask for it."""
+"""Minimum interval between polls, because unauthenticated requests can trigger `refresh`."""
 START_SECONDS = 5.0
 
 _log = logging.getLogger(__name__)
 
 
 class DirectoryFollower:
-    """Follows the directory. `view` is the present one. `changed` is called with each new one.
+    """Keeps `view` in sync with the cluster directory, and calls `changed` with each new view.
 
     `own_key` is this cluster's key, which the directory should list.
     """
@@ -190,26 +193,29 @@ class DirectoryFollower:
         self.view = self._current()
         self._entered[self.view.mode] = 1
 
-    # ---- life ----
+    # ---- lifecycle ----
 
     async def start(self) -> None:
-        """Start, and wait for the first result, but not for long. Errors do not raise."""
+        """Start polling, and wait briefly for the first result. Read errors are not raised."""
         self._tasks = [
             asyncio.create_task(self._run(), name="directory"),
-            asyncio.create_task(self._watch_grace(), name="directory's grace"),
+            asyncio.create_task(self._watch_grace(), name="directory grace period"),
         ]
         if self._sources:
             try:
                 async with asyncio.timeout(START_SECONDS):
                     await self._polled.wait()
             except TimeoutError:
-                _log.warning("the directory of clusters is slow: it is followed while we serve")
+                _log.warning(
+                    "the cluster directory is slow to load; starting without it and retrying in "
+                    "the background"
+                )
 
     async def stop(self) -> None:
         await end(*self._tasks)
 
     def configure(self, settings: PeersConfig) -> None:
-        """Apply other settings. The present list stays in force until there is a new one."""
+        """Apply new settings. The current list stays active until a new one is read."""
         if settings != self._settings:
             self._follow(settings)
             self._tell()
@@ -219,7 +225,7 @@ class DirectoryFollower:
         """Read the sources soon, because a host knows a newer list (4.8)."""
         self._wake.set()
 
-    # ---- what others read ----
+    # ---- status ----
 
     @property
     def confirmed_ago(self) -> float | None:
@@ -230,7 +236,7 @@ class DirectoryFollower:
         return max(0.0, time.monotonic() - directory.confirmed)
 
     def faults(self) -> Iterator[PartFault]:
-        """Yield what is wrong now."""
+        """Yield the current findings."""
         source, why = self._source, ""
         if self._faults:
             source, failure = next(iter(self._faults.items()))
@@ -238,7 +244,7 @@ class DirectoryFollower:
         yield from directory_faults(self.view, self._own_key, source, why)
 
     def status(self) -> dict[str, Any]:
-        """Return the section `peers` of the status."""
+        """Return the `peers` section of the gateway status."""
         view, directory = self.view, self._directory
         listed = () if view.clusters is None else view.clusters.clusters
         age = self.confirmed_ago
@@ -291,7 +297,7 @@ class DirectoryFollower:
         clusters = 0 if self.view.clusters is None else len(self.view.clusters.voters)
         yield gauge("smartgw_clusters", "Clusters that are active or draining.", clusters)
 
-    # ---- following ----
+    # ---- polling ----
 
     def _follow(self, settings: PeersConfig) -> None:
         before, self._settings = self._settings, settings
@@ -315,8 +321,8 @@ class DirectoryFollower:
             try:
                 await self._poll()
             except Exception:
-                # Whatever it was, the next poll is another chance, and the grace goes on.
-                _log.exception("the directory of clusters could not be followed; again soon")
+                # Keep polling after any error. The grace period continues to run.
+                _log.exception("failed to poll the cluster directory; retrying")
             self._polled.set()
             began = time.monotonic()
             try:
@@ -332,7 +338,7 @@ class DirectoryFollower:
     def _pause(self) -> float:
         if self._settings.file is not None:
             return FILE_SECONDS
-        # Gateways that were started together do not ask together for ever.
+        # Add jitter so that gateways started together do not poll in lockstep.
         return self._settings.interval * random.uniform(0.9, 1.0)
 
     async def _poll(self) -> None:
@@ -342,7 +348,7 @@ class DirectoryFollower:
         for source in self._sources:
             found = await source.read()
             if directory is not self._directory or source not in self._sources:
-                return  # other settings came in meanwhile
+                return  # the settings changed during the read
             if not isinstance(found, Failure) and directory.too_old(found.age):
                 text = f"its list was last confirmed {found.age:g} s ago"
                 found = Failure(SourceFault.STALE, text)
@@ -361,13 +367,13 @@ class DirectoryFollower:
             return
         directory.refused(failure.reason)
         self._faults[source.name] = failure
-        text = f"no list of clusters from {source.name}: {failure.text}"
+        text = f"cannot get the cluster list from {source.name}: {failure.text}"
         self._log(logging.WARNING, f"{source.name} {failure.reason}", text)
 
     def _worked(self, source: Source) -> None:
         self._source = source.name
         if self._faults.pop(source.name, None) is not None:
-            text = f"{source.name} gives the list of clusters again"
+            text = f"{source.name} is providing the cluster list again"
             self._log(logging.INFO, source.name, text)
 
     async def _watch_grace(self) -> None:
@@ -384,7 +390,7 @@ class DirectoryFollower:
         return ClusterView(Mode.NONE, self._own_id) if directory is None else directory.view
 
     def _tell(self) -> None:
-        """Pass on a new view. Repeat it with the next read if the receiver fails."""
+        """Publish the view if it has changed. If the callback fails, the next poll retries."""
         view = self._current()
         if view == self.view:
             return
@@ -393,7 +399,9 @@ class DirectoryFollower:
             self._entered[view.mode] += 1
         if view.epoch != self.view.epoch:
             count = 0 if view.clusters is None else len(view.clusters.voters)
-            _log.info("clusters: %d in force, epoch %s, %s", count, view.epoch, view.mode.value)
+            _log.info(
+                "clusters: %d active or draining, epoch %s, %s", count, view.epoch, view.mode.value
+            )
         self.view = view
 
 

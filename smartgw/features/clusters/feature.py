@@ -28,7 +28,7 @@ from smartgw_hosts.tasks import end
 class ClustersFeature(Feature):
     """The cluster directory, and the owner cluster of each app."""
 
-    api_tags = (Tag("discovery", "What anybody may know of clusters and hosts."),)
+    api_tags = (Tag("discovery", "Public information about clusters and hosts."),)
     problems = (CLUSTER_UNREACHABLE, DIRECTORY_DOWN, DIRECTORY_MISMATCH)
 
     def __init__(self, context: Context) -> None:
@@ -53,7 +53,7 @@ class ClustersFeature(Feature):
     def started(self) -> None:
         reach = PeerReach(self.context.data_plane.local.links, lambda: self.context.view)
         self.context.heartbeat.unreachable = reach.unreachable
-        self._probing = asyncio.create_task(reach.run(), name="reach of peers")
+        self._probing = asyncio.create_task(reach.run(), name="peer probes")
 
     async def reload(self) -> None:
         self.directory.configure(self.context.settings.peers)

@@ -9,7 +9,7 @@ from smartgw_hosts.ownership.clusters import owner, sorted_ids
 
 @dataclass(frozen=True, slots=True)
 class Move:
-    """An app that would get another owner."""
+    """An app whose owner would change."""
 
     app_id: str
     owner: str

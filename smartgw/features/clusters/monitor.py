@@ -1,4 +1,4 @@
-"""Reports the clusters of which no gateway answers (contract 17.3)."""
+"""Reports clusters in which no gateway is reachable (contract 17.3)."""
 
 import asyncio
 from dataclasses import dataclass
@@ -10,7 +10,7 @@ from smartgw.control.health.events import named
 from smartgw.features.clusters.problems import CLUSTER_UNREACHABLE
 
 MAX_COUNTED: Final = 10_000
-"""Apps whose owner is computed to estimate the share of an unreachable cluster."""
+"""Number of apps sampled to estimate the share that an unreachable cluster owns."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -30,7 +30,7 @@ class ClusterMonitor:
         self._outages: dict[str, _Outage] = {}
 
     async def check(self) -> list[PartFault]:
-        """Return a fault for each unreachable cluster."""
+        """Return a finding for each unreachable cluster."""
         unreachable = self._context.heartbeat.unreachable
         for cluster in self._outages.keys() - unreachable.keys():
             del self._outages[cluster]
@@ -54,7 +54,7 @@ class ClusterMonitor:
         counts = f" So far {lost:,} requests failed, and {moved:,} were served elsewhere."
         facts = {
             "cluster": cluster,
-            "gateways": f"{len(failed)} of {len(failed)} gateways fail",
+            "gateways": f"{len(failed)} of {len(failed)} gateways are failing",
             "why": ", ".join(sorted(set(failed.values()))),
             "addresses": named(url.partition("://")[2] for url in failed),
             "apps": outage.apps,
@@ -69,7 +69,7 @@ class ClusterMonitor:
         )
 
     def _apps_of(self, cluster: str) -> str:
-        """Return the active apps that a cluster owns, as text. The others get 503 anyway."""
+        """Describe the active apps that a cluster owns. Inactive apps return 503 anyway."""
         context = self._context
         found: list[str] = []
         for seen, app_id in enumerate(context.apps.ids(), 1):

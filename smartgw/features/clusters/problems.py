@@ -1,4 +1,4 @@
-"""Problems of other clusters and of the cluster directory."""
+"""Problem types for peer clusters and the cluster directory."""
 
 from collections.abc import Iterator
 
@@ -10,50 +10,50 @@ from smartgw_hosts.protocol.identity import PublicKey
 CLUSTER_UNREACHABLE = ProblemType(
     id="cluster_unreachable",
     severity=Severity.CRITICAL,
-    message="{cluster} does not answer: {gateways} ({why}).",
+    message="Cluster {cluster} is unreachable: {gateways} ({why}).",
     effect="Writes to {apps} get 502 or 504. Reads go to other clusters' hosts.{counts}",
     next="On its machines ({addresses}): systemctl status 'smartgw@*'",
 )
 DIRECTORY_DOWN = ProblemType(
     id="directory_down",
     severity=Severity.WARNING,
-    message="The directory of clusters cannot be read: {why}.",
+    message="The cluster directory cannot be read: {why}.",
     effect="{effect}",
     next="Make {source} readable again; smartgw status --gateways shows the mode.",
 )
 DIRECTORY_MISMATCH = ProblemType(
     id="directory_mismatch",
     severity=Severity.WARNING,
-    message="The directory of clusters does not match this cluster: {why}.",
-    effect="Peers refuse requests from here, or send none.",
-    next="Correct the entry of {cluster} in the directory.",
+    message="The cluster directory does not match this cluster: {why}.",
+    effect="Peers reject requests from this cluster, or do not forward any to it.",
+    next="Correct the directory entry for {cluster}.",
 )
 
 
 def directory_faults(
     view: ClusterView, own_key: PublicKey | None, source: str, why: str
 ) -> Iterator[PartFault]:
-    """Yield what is wrong with the directory.
+    """Yield findings about the cluster directory.
 
     Args:
-        own_key: the key of this cluster, which the directory should list.
-        source: the name of the source in use, or of a failing one.
-        why: why that one fails, or empty.
+        own_key: This cluster's key, which the directory should list.
+        source: The name of the source in use, or of a failing source.
+        error: The failing source's error, or "" if no source is failing.
     """
     if view.mode is Mode.NONE:
         return
     if view.clusters is None or view.mode is Mode.UNKNOWN:
         why = why or "its list of clusters is empty"
-        effect = "No owner is known, so every cluster serves all apps itself."
+        effect = "Owners are unknown, so every cluster serves all apps itself."
         facts = {"why": why, "effect": effect, "source": source}
         yield PartFault(DIRECTORY_DOWN, facts, severity=Severity.CRITICAL)
         return
     if why:
         grace = view.mode is Mode.GRACE
         effect = (
-            "Nothing fails yet: the last good list is in force."
+            "No requests are affected yet, because the last good list is still in use."
             if grace
-            else "Nothing: another source gives the list."
+            else "No requests are affected, because another source provides the list."
         )
         facts = {"why": why, "effect": effect, "source": source}
         yield PartFault(DIRECTORY_DOWN, facts)

@@ -75,30 +75,34 @@ from smartgw_hosts.protocol.ids import check_id
 PATH: Final = "/api/v3/remote-gateways/{gateway}"
 _SYNC_PATH: Final = "/api/v3/gateways/{gateway}"
 """The prefix of the endpoints that a remote gateway itself calls."""
-"""Each costs its source a look at the whole state, and all gateways a report."""
 
 
 class GatewayWrite(request_model(GatewayApart)):  # type: ignore[misc]
-    """What a gateway apart gets, and what it must show beside its token."""
+    """A remote gateway's tenants and optional client certificate."""
 
 
 class GatewayResource(GatewayWrite, StoredObject):
-    """The registration of a gateway apart."""
+    """The registration of a remote gateway."""
 
     gateway: str = Field(examples=["edge-1"])
-    rotating_until: Time | None = Field(description="The token before counts until then at most.")
+    rotating_until: Time | None = Field(
+        description="When the previous token expires, if a rotation is in progress."
+    )
 
 
 class GatewayMade(GatewayResource):
-    """A gateway apart with its token, and what else its settings need."""
+    """A remote gateway with its new token and the other values needed to configure it."""
 
-    token: str = Field(examples=["sgwa_0123"], description="Keep it: nobody can read it again.")
+    token: str = Field(
+        examples=["sgwa_0123"],
+        description="The gateway's token. Save it now, because it cannot be retrieved later.",
+    )
     cluster: str = Field(examples=["eu-1"])
     key: str = Field(description="The public key that signs the bundles of this cluster.")
 
 
 class GatewayList(StoredPage):
-    """A page of gateways apart."""
+    """A page of remote gateways."""
 
     gateways: list[GatewayResource]
 
@@ -125,9 +129,9 @@ class RegistrationsApi(Endpoints, tag="bundles"):
         about=About.TENANTS,
     )
     async def list_remote_gateways(self, call: Call) -> Reply:
-        """Registered gateways apart.
+        """List remote gateways.
 
-        Whether they run or not.
+        Includes all registered gateways, whether or not they are running.
         """
         return await self._records.page(call, "gateways")
 
@@ -140,9 +144,9 @@ class RegistrationsApi(Endpoints, tag="bundles"):
         about=About.TENANTS,
     )
     async def read_remote_gateway(self, call: Call) -> Reply:
-        """The registration of a gateway apart.
+        """Get a remote gateway.
 
-        Without its token.
+        The response does not include the token.
         """
         name = _name(call)
         return self._records.read(call, gateway_key(name), name)
@@ -150,7 +154,7 @@ class RegistrationsApi(Endpoints, tag="bundles"):
     @endpoint(
         "PUT",
         PATH,
-        ResponseSpec(200, "Replaced, or the same as before.", GatewayResource),
+        ResponseSpec(200, "Replaced or unchanged.", GatewayResource),
         ResponseSpec(201, "Registered.", GatewayMade),
         REFUSED,
         AWAY,
@@ -160,9 +164,9 @@ class RegistrationsApi(Endpoints, tag="bundles"):
         about=About.TENANTS,
     )
     async def put_remote_gateway(self, call: Call) -> Reply:
-        """Register a gateway apart, or change its tenants.
+        """Register or update a remote gateway.
 
-        The token is in the first answer and never again. Later changes keep it.
+        The token is returned only when the gateway is first registered. Updates do not change it.
         """
         name, tenants = _name(call), tuple(sorted({*call.body.tenants}))
         for tenant in sorted(tenants, key=call.sees):
@@ -189,9 +193,9 @@ class RegistrationsApi(Endpoints, tag="bundles"):
         about=About.TENANTS,
     )
     async def rotate_remote_gateway(self, call: Call) -> Reply:
-        """Give a gateway apart another token.
+        """Rotate a remote gateway's token.
 
-        The token before counts until the new one is used, for 24 hours at most.
+        The previous token remains valid until the new one is used, for at most 24 hours.
         """
         name, access = _name(call), self._access()
 
@@ -207,7 +211,7 @@ class RegistrationsApi(Endpoints, tag="bundles"):
     @endpoint(
         "DELETE",
         PATH,
-        ResponseSpec(204, "It is removed."),
+        ResponseSpec(204, "The gateway was removed."),
         REFUSED,
         AWAY,
         versioned=True,
@@ -215,15 +219,16 @@ class RegistrationsApi(Endpoints, tag="bundles"):
         about=About.TENANTS,
     )
     async def delete_remote_gateway(self, call: Call) -> Reply:
-        """Remove a gateway apart.
+        """Remove a remote gateway.
 
-        It gets no more bundles, and nobody waits for it. It serves its last bundle until it ends.
+        The gateway receives no more bundles, and changes no longer wait for it. It keeps serving
+        its last bundle until it is stopped.
         """
         name = _name(call)
         return await self._records.delete(call, gateway_key(name), {"apart": name})
 
     def _access(self) -> dict[str, str]:
-        """Return the members of `GatewayMade` for a new token."""
+        """Generate a token, and return the extra fields of `GatewayCredentials`."""
         return {
             "token": f"sgwa_{secrets.token_hex(32)}",
             "cluster": self._gateway.settings.cluster,
@@ -232,21 +237,20 @@ class RegistrationsApi(Endpoints, tag="bundles"):
 
 
 def signer(gateway: Context) -> Identity:
-    """Return the key that signs bundles. Raises ApiError without one."""
+    """Return the key that signs bundles. Raises ApiError if none is configured."""
     if (identity := own_identity(gateway.settings)) is None:
         message = (
             "this gateway has no key to sign bundles; run `smartgw keypairs create "
-            "cluster.seed`, and name "
-            "the file as identity.seed_file at all gateways of the cluster"
+            "cluster.seed`, and set identity.seed_file to that file on all gateways in the cluster"
         )
         raise ApiError(409, "no_key", message)
     return identity
 
 
 def check_free(gateway: Context, name: str) -> None:
-    """Raise ApiError if a gateway with the bucket has this id. Nobody may report in its name."""
+    """Raise ApiError if a regular gateway has this ID, which prevents impersonation."""
     if any(one.gateway == name and not one.tenants for one, _ in gateway.heartbeat.sharing()):
-        message = f"{name} is the id of a gateway that does not stand apart; choose another one"
+        message = f"{name} is already the ID of a regular gateway; choose a different ID"
         raise ApiError(409, "name_taken", message)
 
 
@@ -264,28 +268,37 @@ def _json(_: Desired, record: GatewayApart) -> dict[str, Any]:
 
 
 _MAX_POLLS: Final = 4
-"""Of one gateway at one time. It has two during a handover."""
+"""Maximum concurrent polls per gateway. A gateway has two during a handover."""
 _LOOK_SECONDS: Final = 1.0
-"""A poll notices so soon that its caller has gone, or that this gateway ends."""
+"""How often a long poll checks whether its client disconnected or this gateway is stopping."""
 
 
 class BundleHad(Model):
-    """What the caller has in force."""
+    """Query parameters that describe the caller's current bundle."""
 
-    have: str = Field(default="", pattern="^([0-9a-f]{24})?$", description="Its version.")
+    have: str = Field(
+        default="", pattern="The version that the caller has applied.", description="Its version."
+    )
     generation: int | None = Field(
         default=None,
         ge=0,
-        description="Its generation. A later one then ends the wait too, so that the caller can "
-        "acknowledge changes of other tenants.",
+        description=(
+            "The generation that the caller has applied. If set, any newer generation also ends "
+            "the wait, so that the caller can acknowledge other tenants' changes."
+        ),
     )
 
 
 class WhoseBundle(Model):
-    """Which bundle to make."""
+    """Query parameters that select a bundle."""
 
     gateway: Id | None = Field(
-        default=None, examples=["edge-1"], description="A gateway apart. Without it, all records."
+        default=None,
+        examples=["edge-1"],
+        description=(
+            "The remote gateway to build the bundle for. If omitted, the bundle contains all "
+            "records."
+        ),
     )
 
 
@@ -310,9 +323,9 @@ class BundlesApi(Endpoints, tag="bundles"):
         about=About.TENANTS,
     )
     async def export_bundle(self, call: Call) -> web.Response:
-        """The state in one signed file.
+        """Export the state as a signed bundle.
 
-        It has the digests of keys and tokens, and the secrets as the vault has sealed them.
+        The bundle contains only hashes of keys and tokens, and secrets remain encrypted.
         """
         name, settings = call.query.gateway, self._gateway.settings
         desired = self._durable().desired
@@ -331,22 +344,26 @@ class BundlesApi(Endpoints, tag="bundles"):
     @endpoint(
         "GET",
         f"{_SYNC_PATH}/bundle",
-        ResponseSpec(200, "The bundle, or a difference."),
-        ResponseSpec(304, "The version is still the same."),
+        ResponseSpec(200, "A full bundle or a delta."),
+        ResponseSpec(304, "The version has not changed."),
         REFUSED,
         AWAY,
-        description=f"Waits up to {POLL_SECONDS} s for another version than `have`. If that "
-        "version is known here, the answer has only the head and the records that "
-        "differ.",
+        description=(
+            f"Waits up to {POLL_SECONDS} seconds for a version other than `have`. If this gateway "
+            "knows that version, the response contains only the head and the changed records."
+        ),
         access=Access.GATEWAY,
         query=BundleHad,
         media_type=MEDIA_TYPE,
     )
     async def poll_bundle(self, call: Call) -> web.Response:
-        """The next bundle of a gateway apart."""
+        """Poll for a remote gateway's next bundle."""
         caller = self._caller(call)
         if self._polls[caller.gateway] >= _MAX_POLLS:
-            message = f"{_MAX_POLLS} requests of this gateway wait already; register each gateway"
+            message = (
+                f"this gateway already has {_MAX_POLLS} polls waiting; register each gateway with "
+                "its own ID"
+            )
             raise ApiError(429, "rate_limited", message, fields={"Retry-After": "1"})
         self._polls[caller.gateway] += 1
         try:
@@ -360,12 +377,14 @@ class BundlesApi(Endpoints, tag="bundles"):
         durable, loop = self._durable(), asyncio.get_running_loop()
         end, seen = loop.time() + POLL_SECONDS, None
         while True:
-            # Anew each time, for its token or its tenants may have changed.
+            # Authenticate on every iteration, because the token or tenants may have changed.
             desired, caller = durable.desired, self._caller(call)
             if had.have and (durable.age or self._gateway.leaving.phase is not Phase.SERVING):
-                raise unavailable("this gateway does not follow the state now; ask another one")
+                raise unavailable(
+                    "this gateway is not currently following the shared state; try another gateway"
+                )
             last = loop.time() >= end or call.request.transport is None
-            # The caller may come from a gateway that is a moment ahead of this one.
+            # The caller may have polled a gateway that is slightly ahead of this one.
             if last or (desired is not seen and desired.generation >= (had.generation or 0)):
                 seen, response = desired, await self._next(desired, caller, had)
                 if last or response.status == 200:
@@ -389,7 +408,7 @@ class BundlesApi(Endpoints, tag="bundles"):
     @endpoint(
         "POST",
         f"{_SYNC_PATH}/report",
-        ResponseSpec(204, "It is passed on."),
+        ResponseSpec(204, "The report was forwarded."),
         REFUSED,
         AWAY,
         tag="gateway",
@@ -399,19 +418,20 @@ class BundlesApi(Endpoints, tag="bundles"):
         stateless=True,
     )
     async def report_gateway(self, call: Call) -> Reply:
-        """The report of a gateway apart.
+        """Submit a remote gateway's report.
 
-        This gateway passes it on to all others.
+        This gateway forwards the report to all other gateways.
         """
         caller, settings = self._caller(call), self._gateway.settings
         check_free(self._gateway, caller.gateway)
         try:
             report = GatewayReport.model_validate_json(call.body)
         except ValidationError:
-            raise BadBody(("", "is no report of a gateway")) from None
+            raise BadBody(("", "is not a valid gateway report")) from None
         scope = BundleScope(settings.cluster, caller.gateway, caller.tenants)
         believed = report.as_apart(scope, settings.state.bucket)
-        # Defaults and tenants make it longer, and NATS disconnects a sender above max_payload.
+        # Defaults and tenants enlarge the report, and NATS disconnects clients that exceed
+        # max_payload.
         if len(believed.as_json()) > MAX_BYTES:
             raise BadBody(("", f"must be at most {MAX_BYTES} bytes with all default values"))
         self._gateway.heartbeat.relay(believed)
@@ -427,5 +447,5 @@ class BundlesApi(Endpoints, tag="bundles"):
         if (durable := self._gateway.durable) is None:
             raise no_state()
         if durable.age is None:
-            raise unavailable("the state is not known yet; ask again")
+            raise unavailable("the shared state has not been loaded yet; try again")
         return durable

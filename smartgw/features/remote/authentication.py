@@ -1,4 +1,4 @@
-"""Recognizes a gateway apart by its token and its client certificate (contract 16.9)."""
+"""Authenticates a remote gateway by its token and client certificate (contract 16.9)."""
 
 import base64
 import contextlib
@@ -25,7 +25,7 @@ _AROUND_BASE64: Final = re.compile(r"-----(?:BEGIN|END) CERTIFICATE-----|[:\s]")
 def calling_gateway(
     request: web.Request, desired: Desired, terminators: Terminators
 ) -> GatewayApart | None:
-    """Return the gateway that the path of a request names, if it is the caller."""
+    """Return the gateway named in the request path, or None if authentication fails."""
     found = desired.record(gateway_key(request.match_info.get("gateway", "")))
     token, now = _token(request), time.time()
     if not isinstance(found, GatewayApart) or not found.accepts(token, now):
@@ -37,7 +37,7 @@ def calling_gateway(
 
 
 async def end_rotation(request: web.Request, durable: DurableState, caller: GatewayApart) -> None:
-    """End the token before, if a request shows the new one. The next one tries again."""
+    """Revoke the previous token once the new one is used. The next request retries on failure."""
     stored = durable.desired.stored(caller.key)
     if caller.before is not None and stored is not None and _token(request) == caller.digest:
         with contextlib.suppress(ChangeRefused, Conflict, StateUnavailable):
@@ -50,9 +50,9 @@ def _token(request: web.Request) -> str:
 
 
 def _certificate(request: web.Request, terminators: Terminators) -> str | None:
-    """Return the digest of the certificate that a trusted terminator of TLS has seen.
+    """Return the digest of the client certificate that a trusted TLS terminator forwarded.
 
-    `Client-Cert` has it as in RFC 9440, or in escaped PEM, which is all that nginx can send.
+    `Client-Cert` is either in RFC 9440 format or URL-encoded PEM, the only format nginx can send.
     """
     try:
         (field,) = request.headers.getall("Client-Cert", [])

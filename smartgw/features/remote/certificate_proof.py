@@ -1,7 +1,8 @@
-"""Lets a gateway apart show its client certificate to a source, over any listener (contract 16.9).
+"""Lets a remote gateway prove that it holds its client certificate (contract 16.9).
 
-Our listeners ask for no certificate in TLS. So a request carries a short-lived JWT, signed by the
-certificate's key. It has the certificate in `x5c`, and the digest of the gateway's token in `sub`.
+Listeners do not request client certificates during the TLS handshake. Instead, each request carries
+a short-lived JWT signed with the certificate's key. The JWT has the certificate in `x5c` and the
+digest of the gateway's token in `sub`.
 """
 
 import base64
@@ -15,7 +16,7 @@ _OF_CURVES: Final = {"secp256r1": "ES256", "secp384r1": "ES384", "secp521r1": "E
 
 
 class CertificateProver:
-    """Makes proofs for the certificate and key in some PEM. Raises ValueError without these."""
+    """Signs proofs with a PEM certificate and key. Raises ValueError if either is missing."""
 
     def __init__(self, pem: bytes) -> None:
         from cryptography import x509
@@ -28,7 +29,7 @@ class CertificateProver:
         self._key: Any = load_pem_private_key(pem, None)
 
     def proof(self, token_digest: str, now: float) -> str:
-        """Return the value of `PROOF_FIELD` for a request with this token."""
+        """Return the `PROOF_HEADER` value for a request with this token."""
         import jwt
 
         claims = {"sub": token_digest, "iat": int(now)}
@@ -36,7 +37,7 @@ class CertificateProver:
 
 
 def proves(proof: str, pinned: str, token_digest: str, now: float) -> bool:
-    """Return whether the key of the certificate with the digest `pinned` has just made a proof."""
+    """Return whether a proof is recent and signed by the certificate with digest `pinned`."""
     import jwt
     from cryptography import x509
     from cryptography.exceptions import UnsupportedAlgorithm
@@ -53,11 +54,11 @@ def proves(proof: str, pinned: str, token_digest: str, now: float) -> bool:
     except (jwt.PyJWTError, x509.InvalidVersion, UnsupportedAlgorithm):
         return False
     except (LookupError, RecursionError, TypeError, ValueError):
-        return False  # not of the form above
+        return False  # malformed proof
 
 
 def _algorithm(key: object) -> str:
-    """The key decides on the algorithm, never a proof. Raises ValueError."""
+    """Choose the algorithm from the key, never from the JWT header. Raises ValueError."""
     from cryptography.hazmat.primitives.asymmetric import ec, ed25519, rsa
 
     if isinstance(key, ed25519.Ed25519PublicKey):
@@ -66,4 +67,4 @@ def _algorithm(key: object) -> str:
         return "PS256"
     if isinstance(key, ec.EllipticCurvePublicKey) and key.curve.name in _OF_CURVES:
         return _OF_CURVES[key.curve.name]
-    raise ValueError("its key must be Ed25519, RSA, P-256, P-384 or P-521")
+    raise ValueError("the key must be Ed25519, RSA, P-256, P-384 or P-521")

@@ -55,8 +55,8 @@ def _add(args: argparse.Namespace) -> int:
     api = connect(args)
     answer = api.create(_path(args), _named(args))
     if answer.status == 412:
-        remedy = f"for a new token run: smartgw remote-gateways rotate {args.gateway}"
-        raise CommandError(f"{args.gateway} is registered already; {remedy}")
+        remedy = f"to get a new token, run: smartgw gateways rotate {args.gateway}"
+        raise CommandError(f"{args.gateway} is already registered; {remedy}")
     found = done(answer, (201,))
     return print_result(args, found, _settings(found, api.responder))
 
@@ -74,31 +74,34 @@ def _rotate(args: argparse.Namespace) -> int:
     lines = [
         found["token"],
         "",
-        f"Put it into state.token_file of {args.gateway}, which needs no restart.",
-        f"The token before ends then, or at {found['rotating_until']}.",
+        f"Save this token in state.token_file on {args.gateway}. No restart is needed.",
+        (
+            "The previous token expires when the new one is first used, or at "
+            f"{found['rotating_until']}."
+        ),
     ]
     return print_result(args, found, lines)
 
 
 def _remove(args: argparse.Namespace) -> int:
     connect(args).delete(_path(args))
-    text = f"{args.gateway} is removed; it serves its last bundle until you end it"
+    text = f"removed {args.gateway}; it keeps serving its last bundle until you stop it"
     return print_result(args, {"removed": args.gateway}, [text])
 
 
 def _unheard(api: ApiClient, reporting: Sequence[Mapping[str, Any]]) -> list[str]:
-    """Return the gateways apart that are registered, and not among those that report."""
+    """Return the registered remote gateways that are not reporting."""
     try:
         registered = api.list_all(_REGISTERED, "gateways")["gateways"]
     except CommandError:
-        return []  # without the state, the reports are all the more needed
+        return []  # still show the reports when the shared state is unavailable
     return sorted({one["gateway"] for one in registered} - {one["gateway"] for one in reporting})
 
 
 def _named(args: argparse.Namespace) -> dict[str, object]:
     named: dict[str, object] = {"tenants": args.tenant} if args.tenant else {}
     if args.cert_sha256 is not None:
-        # As openssl prints it, too.
+        # Also accept the format that openssl prints.
         named["cert_sha256"] = args.cert_sha256.replace(":", "").lower() or None
     return named
 
@@ -106,7 +109,7 @@ def _named(args: argparse.Namespace) -> dict[str, object]:
 def _settings(made: Mapping[str, Any], source: ApiEndpoint) -> Iterator[str]:
     url = source.address if "://" in source.address else f"http://{source.address}"
     yield from (made["token"], "")
-    yield "This token is shown once. Put it into a file that only the gateway can read."
+    yield "This token is shown only once. Save it in a file that only the gateway can read."
     yield "The gateway needs base_domains, host_networks, [bus] and [trust] as the others"
     yield from ("of its cluster have them, and these settings:", "")
     yield from (f'cluster = "{made["cluster"]}"', f'gateway = "{made["gateway"]}"', "")
@@ -124,7 +127,7 @@ def _table(gateways: Sequence[Mapping[str, Any]]) -> Iterator[str]:
         )
         for one in gateways
     ]
-    nothing = "no gateway stands apart; smartgw remote-gateways create ID --tenant TENANT"
+    nothing = "no remote gateways; to add one, run: smartgw gateways add ID --tenant TENANT"
     return listing(("GATEWAY", "TENANTS", "CERTIFICATE", "OLD TOKEN UNTIL"), rows, nothing)
 
 
@@ -166,14 +169,14 @@ def _lines(found: Mapping[str, Any]) -> Iterator[str]:
     if rows:
         yield f"the state is at generation {found['generation']}"
     heads = ("GATEWAY", "STATUS", "MODE", "GENERATION", "VERSION", "RELEASE", "SEEN")
-    yield from listing(heads, rows, "no gateway with a shared state reports", len(rows))
+    yield from listing(heads, rows, "no gateways with a shared state are reporting", len(rows))
     for name in found["unheard"]:
-        yield f"{name} is registered to stand apart, and does not report"
+        yield f"{name} is registered as a remote gateway but is not reporting"
     for name, one in gateways.items():
         if tenants := one.get("tenants"):
-            yield f"{name} stands apart, for {', '.join(tenants)}"
+            yield f"{name} is a remote gateway for {', '.join(tenants)}"
         for refusal in one["refused"]:
-            yield f"{name} refuses generation {refusal['generation']}: {refusal['reason']}"
+            yield f"{name} rejected generation {refusal['generation']}: {refusal['reason']}"
             yield from beside("  ", refusal["detail"])
 
 

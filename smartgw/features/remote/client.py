@@ -1,4 +1,4 @@
-"""The requests of a gateway apart to its sources (contract 16.9)."""
+"""The HTTP client that a remote gateway uses to reach its sources (contract 16.9)."""
 
 import asyncio
 import ssl
@@ -23,14 +23,14 @@ _MAX_ERROR: Final = 4096
 
 
 class SourceAway(Exception):
-    """A source gave no answer that can be used. The message names it, and says why."""
+    """A source did not return a usable response. The message gives the source and the cause."""
 
 
 @dataclass(frozen=True, slots=True)
 class SourceAnswer:
-    """A bundle or a difference, or None if nothing is new.
+    """A source's response: a bundle or delta, or None in `data` if nothing has changed.
 
-    `generation` and `age`, in seconds, are those of the source's state. Nobody has signed them.
+    `generation` and `age` (in seconds) describe the source's state, and are not signed.
     """
 
     data: bytes | None
@@ -39,14 +39,14 @@ class SourceAnswer:
 
 
 class SourceClient:
-    """Asks one of the sources in the settings at a time. Create it in its loop, and `close` it.
+    """Talks to one configured source at a time. Create it in its event loop, and `close` it.
 
-    Raises OSError if the files for TLS cannot be used.
+    Raises OSError if the TLS files cannot be loaded.
     """
 
     def __init__(self, settings: Settings) -> None:
         state = settings.state
-        assert state.token_file is not None, "the settings name it"
+        assert state.token_file is not None, "settings validation requires state.token_file"
         self._urls = [*state.sources]
         self._token_file = state.token_file
         self._path = f"/api/v3/gateways/{settings.gateway}"
@@ -55,7 +55,7 @@ class SourceClient:
         if state.cert_file is not None:
             try:
                 self._prover = CertificateProver(state.cert_file.read_bytes())
-            except (TypeError, ValueError) as error:  # the first: a key with a password
+            except (TypeError, ValueError) as error:  # TypeError means a password-protected key
                 raise OSError(f"state.cert_file {state.cert_file}: {error}") from None
             tls.load_cert_chain(state.cert_file)
         resolver = GivenAddresses(CachingResolver().resolve)
@@ -68,11 +68,11 @@ class SourceClient:
 
     @property
     def url(self) -> str:
-        """The source that is asked."""
+        """The URL of the current source."""
         return self._urls[0].rstrip("/")
 
     def turn(self) -> None:
-        """Ask the next source from now on."""
+        """Switch to the next source."""
         self._urls.append(self._urls.pop(0))
 
     async def close(self) -> None:
@@ -80,11 +80,11 @@ class SourceClient:
         await self._session.close()
 
     async def poll(self, query: Mapping[str, str | int]) -> SourceAnswer:
-        """Wait for the next bundle. Raises SourceAway."""
+        """Long-poll for the next bundle. Raises SourceUnavailable."""
         return await self._ask("bundle", query, body=None)
 
     async def report(self, report: bytes) -> None:
-        """Send a report in JSON. Raises SourceAway."""
+        """Send a JSON report. Raises SourceUnavailable."""
         await self._ask("report", {}, report)
 
     async def _ask(
@@ -92,10 +92,10 @@ class SourceClient:
     ) -> SourceAnswer:
         url = self.url
         try:
-            # Each time, so that a rotation needs no restart.
+            # Read the file each time, so that rotating the token needs no restart.
             token = (await asyncio.to_thread(self._token_file.read_text)).strip()
             if not token.isascii() or not token.isprintable():
-                raise SourceAway(f"{self._token_file} must have the token alone")
+                raise SourceAway(f"{self._token_file} must contain only the token")
             fields = {"Authorization": f"Bearer {token}", "Content-Type": "application/json"}
             if self._prover is not None:
                 fields[PROOF_FIELD] = self._prover.proof(token_digest(token), time.time())
@@ -120,7 +120,7 @@ class SourceClient:
 
 
 async def _content(response: aiohttp.ClientResponse, most: int) -> bytes:
-    """Return the body. A longer one than `most` is cut somewhere behind that."""
+    """Read the body, stopping once it exceeds `max_bytes`."""
     data = bytearray()
     while len(data) <= most and (part := await response.content.readany()):
         data += part
@@ -134,10 +134,10 @@ def _number(response: aiohttp.ClientResponse, name: str) -> int:
 
 async def _refusal(response: aiohttp.ClientResponse) -> str:
     if response.status == 401:
-        return "does not accept this gateway's id, token or certificate"
+        return "rejected this gateway's ID, token or certificate"
     try:
         error = parse_object(await _content(response, _MAX_ERROR)).get("error")
     except ValueError:
         error = None
     message = f": {str(error.get('message'))[:200]!a}" if isinstance(error, dict) else ""
-    return f"answers {response.status}{message}"
+    return f"returned {response.status}{message}"

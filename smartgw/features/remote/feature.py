@@ -23,7 +23,7 @@ _INTERNAL_TAGS = _PUBLIC_TAGS | {"gateway", "hosts"}
 
 
 def _is_served(operation: Operation, internal: bool) -> bool:
-    """Return whether a remote gateway has an operation. Its operator can inspect and drain it."""
+    """Return whether a remote gateway serves an API operation, such as status or drain."""
     tags = _INTERNAL_TAGS if internal else _PUBLIC_TAGS
     return operation.tag in tags and operation.access is not Access.GATEWAY
 
@@ -31,8 +31,10 @@ def _is_served(operation: Operation, internal: bool) -> bool:
 class RemoteFeature(Feature):
     """Remote gateways, which follow signed bundles instead of the shared state."""
 
-    api_tags = (Tag("bundles", "The state as signed files, and the gateways apart that get them."),)
-    path_parameters = (PathParameter("gateway", "The id of a gateway apart.", example="edge-1"),)
+    api_tags = (
+        Tag("bundles", "Signed configuration bundles, and the remote gateways that receive them."),
+    )
+    path_parameters = (PathParameter("gateway", "The ID of a remote gateway.", example="edge-1"),)
     kinds = KINDS
 
     def __init__(self, context: Context) -> None:

@@ -21,13 +21,14 @@ _Digest = Annotated[str, Field(pattern="^[0-9a-f]{64}$")]
 
 @dataclass(frozen=True, slots=True)
 class GatewayApart:
-    """The registration of a gateway that gets bundles.
+    """The registration of a remote gateway.
 
     Attributes:
-        tenants: whose records it gets, sorted.
-        digest: SHA-256 of its token, in hex.
-        before, until: that of the token before, and when it ends at the latest, in Unix seconds.
-        cert_sha256: that of the client certificate which it must show, or None.
+        tenants: The sorted tenants whose records it receives.
+        digest: The SHA-256 hash of its token, in hex.
+        before: The hash of its previous token, during a rotation.
+        until: When the previous token expires, in Unix seconds.
+        cert_sha256: The hash of the client certificate that it must present, or None.
     """
 
     gateway: Id
@@ -41,7 +42,9 @@ class GatewayApart:
     until: Annotated[int, Field(ge=0, lt=1 << 37)] = 0
     cert_sha256: Annotated[
         _Digest | None,
-        Writable(description="SHA-256 of its client certificate in DER, as hex digits."),
+        Writable(
+            description="The hex SHA-256 hash of the gateway's DER-encoded client certificate."
+        ),
     ] = None
 
     @property
@@ -49,24 +52,24 @@ class GatewayApart:
         return gateway_key(self.gateway)
 
     def accepts(self, digest: str, now: float) -> bool:
-        """Return whether the token with this digest is this gateway's."""
+        """Return whether a token digest is valid for this gateway."""
         is_old = now < self.until and hmac.compare_digest(digest, self.before or "")
         return is_old or hmac.compare_digest(digest, self.digest)
 
     def rotated(self, digest: str, now: float) -> "GatewayApart":
-        """Return it with a new token. If the last new one was never used, only that one ends."""
+        """Return a copy with a new token. During a rotation, this replaces the unused new token."""
         if now < self.until:
             return replace(self, digest=digest)
         return replace(self, digest=digest, before=self.digest, until=int(now) + ROTATION_SECONDS)
 
 
 def token_digest(token: str) -> str:
-    """Return what is stored of a gateway's token."""
+    """Return the hash that is stored for a gateway token."""
     return sha256(token.encode(errors="replace")).hexdigest()
 
 
 def gateway_key(gateway: str) -> str:
-    """Return the key of a gateway apart."""
+    """Return the record key of a remote gateway."""
     return f"{GATEWAYS}.{gateway}"
 
 

@@ -36,37 +36,37 @@ from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
 from smartgw_hosts.tasks import end, wait_at_most
 
 _MOST_DIFFERENCES: Final = 500
-"""A start has to check each of them."""
+"""Maximum number of cached deltas, each of which must be verified at startup."""
 _MOST_BYTES: Final = 16 << 20
 
 
 class KeptBundle(BundleWriter[TakenBundle]):
-    """Writes the files that it is given by `add`. `heard_at` is when they were last up to date."""
+    """Caches bundles and deltas on disk. `synced_at` is when they were last known current."""
 
     def __init__(self, folder: Path, seed_file: Path | None, addressee: Addressee) -> None:
         super().__init__(folder, seed_file)
         self.heard_at = 0.0
         self._addressee = addressee
-        # Replaced as a whole, so that the thread that writes sees files and mark of one moment.
+        # Replaced atomically, so that the writer thread sees consistent files and generation.
         self._wanted: tuple[tuple[bytes, ...], HighestSeen] = (), HighestSeen()
         self._written: tuple[bytes, ...] = ()
         self._rotated = False
 
     @property
     def seen(self) -> HighestSeen:
-        """The highest generation that was in force here, even if its files were refused."""
+        """The highest generation ever applied here, even if the cached files were rejected."""
         return self._wanted[1]
 
     @property
     def full(self) -> bool:
-        """Whether a whole bundle should replace the differences."""
+        """Whether the deltas should be replaced by a full bundle."""
         if self._rotated:
-            return True  # the key before will be taken out of the settings
+            return True  # the previous key will be removed from the settings
         differences = self._wanted[0][1:]
         return len(differences) >= _MOST_DIFFERENCES or sum(map(len, differences)) > _MOST_BYTES
 
     def add(self, data: bytes, taken: TakenBundle) -> None:
-        """Keep the bundle or the difference that has led to a state."""
+        """Cache the bundle or delta that produced a state."""
         files, before = self._wanted
         if not data.startswith(DIFFERENCE.magic):
             files = (data,)
@@ -87,7 +87,7 @@ class KeptBundle(BundleWriter[TakenBundle]):
             taken = taken.then(data, self._addressee, taken.seen)
             files.append(data)
         assert taken.head is not None
-        # Changes of other tenants raise the generation, and leave no file.
+        # Other tenants' changes increase the generation without producing a file.
         if taken.head.version != seen.version:
             taken.head.check_generation(seen)
         self.heard_at = self.heard_at or taken.head.time
@@ -104,7 +104,7 @@ class KeptBundle(BundleWriter[TakenBundle]):
         self._files.lock()
         (files, seen), written = self._wanted, self._written
         if files is not written:
-            # After an error nobody knows how the file of differences ends.
+            # If this write fails, the end of the delta file is in an unknown state.
             self._written = ()
             if written and written[0] is files[0]:
                 self._files.append(b"".join(files[len(written) :]))
@@ -115,20 +115,22 @@ class KeptBundle(BundleWriter[TakenBundle]):
 
 
 _GATHER: Final = 0.1
-"""Seconds between two requests, so that a burst of changes is one difference."""
+"""Seconds between polls, so that a burst of changes becomes one delta."""
 _AWAY_PAUSE: Final = 1.0
 _REFUSED_PAUSE: Final = 30.0
-"""The most seconds between two requests, after no answer and after a refused one."""
+"""Maximum backoff in seconds after a failed request and after a rejected bundle."""
 _RECORDS_A_SECOND: Final = 3_000
 
 _log = logging.getLogger(__name__)
 
 
 class BundleFollower:
-    """Implements `shared.StateSource`. `on_change` gets each state, `on_refusal` each verdict.
+    """A `StateSource` that polls for bundles.
+
+    `on_change` is called with each new state, and `on_refusal` whenever a bundle is rejected.
 
     Attributes:
-        refusal: why the last bundle is not in force, or None.
+        refusal: Why the last bundle was rejected, or None.
     """
 
     def __init__(
@@ -140,7 +142,7 @@ class BundleFollower:
         on_refusal: Callable[[], None],
     ) -> None:
         self.loaded = False
-        self.fault = "no source has answered yet"
+        self.fault = "no source has responded yet"
         self.refusal: ReportedRefusal | None = None
         self.counters: Counter[str] = Counter()
         self._client = client
@@ -170,12 +172,15 @@ class BundleFollower:
 
     def faults(self) -> Iterator[PartFault]:
         if self.fault:
-            effect = f"Apps are served by the bundle of {self.age or 0:.0f} s ago."
-            step = "Check the gateways of state.from, and there: smartgw gateways"
+            effect = f"Apps are served from a bundle that is {self.age or 0:.0f} s old."
+            step = (
+                "Check the gateways listed in state.from, and run this against them: smartgw "
+                "gateways"
+            )
             yield PartFault(STATE_DOWN, {"why": self.fault, "effect": effect, "next": step})
 
     async def restore(self) -> Desired | None:
-        """Take the last good bundle from the disk, if there is one. Never raises."""
+        """Load the last good bundle from disk, if there is one. Never raises."""
         if self._kept is None:
             return None
         taken, self._seen = await self._kept.restore(), self._kept.seen
@@ -186,7 +191,7 @@ class BundleFollower:
         return taken.desired
 
     async def run(self) -> None:
-        """Follow until cancelled."""
+        """Poll for bundles until canceled."""
         pause = _GATHER
         while True:
             before = self.refusal
@@ -197,29 +202,32 @@ class BundleFollower:
                 pause = min(2 * pause, _AWAY_PAUSE)
                 self._failed(str(error))
             except SnapshotRefused as error:
-                # The next one comes whole. After a change it may be mended soon.
+                # The next poll fetches a full bundle. Reset the backoff if the state has changed,
+                # because the change may have fixed the error.
                 least = _GATHER + len(self.desired.records) / _RECORDS_A_SECOND
                 pause = min(2 * pause if self.refusal == before else least, _REFUSED_PAUSE)
-                self._failed(f"the bundle of {self._client.url} is refused, {error}")
+                self._failed(f"the bundle from {self._client.url} was rejected, {error}")
                 self._on_refusal()
-            except Exception as error:  # an error of ours must not end all news
+            except Exception as error:  # an internal error must not stop polling
                 pause = _AWAY_PAUSE
-                self._log(logging.ERROR, "internal", "state: a bundle failed", error=error)
+                self._log(
+                    logging.ERROR, "internal", "state: failed to process a bundle", error=error
+                )
                 self._failed("internal error")
             await asyncio.sleep(pause)
 
     def _had(self) -> dict[str, str | int]:
-        """Return the query of the next request."""
+        """Return the query parameters for the next poll."""
         head, generation = self._taken.head, self._seen.generation
         if head is None or self.refusal is not None or (self._kept and self._kept.full):
             return {}
-        # One less is answered at once, which shows that the source is back.
+        # An older generation gets an immediate response, which shows that the source is back.
         return {"have": head.version, "generation": generation if self.live else generation - 1}
 
     async def _take(self, answer: SourceAnswer) -> None:
         if answer.data is None:
             if not self.loaded or self.refusal is not None:
-                raise SourceAway(f"{self._client.url} sends no bundle")
+                raise SourceAway(f"{self._client.url} did not send a bundle")
             self._heard(answer)
             return
         try:
@@ -259,14 +267,14 @@ class BundleFollower:
 
 
 _AGAIN: Final = 1.0
-"""Seconds until a report is sent again that no source has taken."""
+"""Seconds before retrying a report that no source accepted."""
 _FAREWELL: Final = 5.0
-"""The most seconds that the end waits for the report which says so."""
+"""Maximum seconds to wait for the final report to be sent at shutdown."""
 _NOTHING: Final = StateReport(generation=0, version="", desired_generation=0, desired_version="")
 
 
 class ApartState(FollowedState):
-    """Create it, call `load`, then `start`. `on_loaded` is called after the first bundle."""
+    """A remote gateway's state. Call `load`, then `start`. The first bundle calls `on_loaded`."""
 
     def __init__(
         self, settings: Settings, acceptance: Acceptance, on_loaded: Callable[[], None]
@@ -305,7 +313,7 @@ class ApartState(FollowedState):
     async def stop(self) -> None:
         tasks, self._tasks = self._tasks, []
         if tasks and self._leaving:
-            # In turn, so that no earlier report overtakes the last one.
+            # Let the report task send it, so that an earlier report cannot overtake the final one.
             await asyncio.wait(tasks, timeout=_FAREWELL, return_when=asyncio.FIRST_COMPLETED)
         await end(*tasks)
         await super().stop()
@@ -323,7 +331,7 @@ class ApartState(FollowedState):
 
     def _changed(self, desired: Desired, difference: StateDifference) -> None:
         self._acceptance.follow(desired, difference)
-        # It cannot hear whether somebody waits.
+        # A remote gateway cannot know whether an API call is waiting for it, so always hurry.
         self._acceptance.hurry(desired.generation)
         if not self._begun:
             self._begun = True
@@ -352,11 +360,11 @@ class ApartState(FollowedState):
 def _with_refusals(
     state: StateReport | None, refusal: ReportedRefusal | None
 ) -> StateReport | None:
-    """Return the report on a state, with the refusal of a whole bundle."""
+    """Return a state report that includes the rejection of a whole bundle, if any."""
     if state is None and refusal is None:
         return None
     state = state or _NOTHING
-    # One difference may bring several generations, and does not say which of them is refused.
+    # A delta may span several generations, and does not show which of them was rejected.
     since = state.generation + 1
     refused = [
         one.model_copy(update={"since": one.since or min(since, one.generation)})

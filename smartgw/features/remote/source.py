@@ -50,7 +50,7 @@ _OF_HOSTS: Final = frozenset((ENROLLMENTS, TOKENS))
 
 
 class Portion:
-    """The part of the state for some tenants in a cluster, as `values` and their `checksums`."""
+    """The subset of the state for some tenants in a cluster, as `values` and `checksums`."""
 
     def __init__(self, cluster: str, tenants: Collection[str]) -> None:
         self.values: dict[str, bytes] = {}
@@ -66,7 +66,7 @@ class Portion:
         self._derived: dict[str, bytes | None] = {}
 
     def follow(self, desired: Desired) -> None:
-        """Become the portion of another state, at the cost of what differs."""
+        """Update the subset incrementally to match the given state."""
         keys = set(desired.records.differing(self._desired.records))
         before, self._desired = self._desired, desired
         moved = self._follow_apps(before, keys)
@@ -76,7 +76,7 @@ class Portion:
             self._host_keys = {key for key in self._host_keys | hosts if key in desired.records}
             self._follow_hosts(moved & self._apps)
         keys |= self._follow_dependents(keys)
-        # The plugins of all apps run there too, and need their secrets.
+        # Global plugins also run on remote gateways, and need their secrets.
         copied = (*secret_keys_of(desired, PLATFORM).values(), *keys_for(desired, self._tenants))
         derived = {key: value_of(desired.records.get(key)) for key in copied} | self._enrollments
         wanted = {key: self._value(key) if self._has(key) else None for key in keys}
@@ -93,7 +93,7 @@ class Portion:
     def _value(self, key: str) -> bytes | None:
         record = self._desired.record(key)
         if isinstance(record, App) and is_catalog_only(self._desired, record.app_id):
-            # The catalog that closes the app may belong to a tenant outside the portion.
+            # The catalog that makes the app internal may belong to a tenant outside this subset.
             return encode(record.as_internal())
         return value_of(self._desired.records.get(key))
 
@@ -103,7 +103,7 @@ class Portion:
         return kind_of(key) in _OF_TENANTS and _tenant(self._desired, key) in self._tenants
 
     def _follow_apps(self, before: Desired, keys: Iterable[str]) -> set[str]:
-        """Return the apps that have joined or left the portion."""
+        """Return the apps that have entered or left the subset."""
         apps = (self._desired.record(key) or before.record(key) for key in keys)
         moved = {
             app.app_id
@@ -116,7 +116,7 @@ class Portion:
         return moved
 
     def _follow_dependents(self, keys: Collection[str]) -> set[str]:
-        """Return the keys of the records that go with the apps among `keys`."""
+        """Return the keys of the records that belong to the apps in `keys`."""
         for key in keys:
             if (app := kind_at(key).parent(key)) is not None:
                 dependents = self._with_app[app]
@@ -126,7 +126,7 @@ class Portion:
         return {dependent for key in keys for dependent in self._with_app.get(key, ())}
 
     def _follow_hosts(self, joined: Collection[str]) -> None:
-        """Cut each enrollment down to the patterns that fit an app of the portion."""
+        """Trim each enrollment to the patterns that match an app in the subset."""
         enrollments = {key_of(one): one for one in self._enrolled() if one.cluster == self._cluster}
         patterns = {pattern for one in enrollments.values() for pattern in one.apps}
         self._matches = {pattern: self._match(pattern, joined) for pattern in patterns}
@@ -137,7 +137,7 @@ class Portion:
         }
 
     def _enrolled(self) -> Iterator[Enrollment]:
-        """Yield the enrollments by tokens, then those that count before them."""
+        """Yield token enrollments first, then explicit enrollments, which override them."""
         keys = sorted(self._host_keys, key=lambda key: (kind_of(key) == ENROLLMENTS, key))
         for record in map(self._desired.record, keys):
             if isinstance(record, EnrollmentToken):
@@ -146,7 +146,7 @@ class Portion:
                 yield record
 
     def _match(self, pattern: str, joined: Collection[str]) -> str | None:
-        """Return an app of the portion that fits a pattern, or None."""
+        """Return an app in the subset that matches a pattern, or None."""
         known = self._matches.get(pattern, "") if "*" in pattern else pattern
         if known in self._apps:
             return known
@@ -157,7 +157,7 @@ class Portion:
 
 
 def _tenant(desired: Desired, key: str) -> str | None:
-    """Return the tenant that a record names. A gateway apart may read more forms than this one."""
+    """Return a record's tenant, even for a newer format that only the recipient can read."""
     found = desired.records.get(key)
     if isinstance(found, Skipped) and found.newer:
         tenant = parse_object(found.value).get("tenant", DEFAULT_TENANT)
@@ -166,20 +166,22 @@ def _tenant(desired: Desired, key: str) -> str | None:
 
 
 _VERSIONS: Final = 8
-"""Of each gateway. It needs more than the last one only if an answer was lost or refused."""
+"""Versions remembered per gateway. Older ones are needed only if a response was lost
+or rejected.
+"""
 _IDLE_SECONDS: Final = 300.0
-"""A gateway that has not asked for so long is forgotten, and may get a whole bundle."""
+"""Idle time after which a gateway is forgotten, so that it may get a full bundle next time."""
 
 
 class _Served:
-    """One gateway apart: its portion, and the versions that it may have."""
+    """One remote gateway's subset of the state, and the versions that it may have."""
 
     def __init__(self, scope: BundleScope) -> None:
         self.asked_at = 0.0
         self.scope = scope
         self._portion = Portion(scope.cluster, scope.tenants)
         self._versions: dict[str, Checksums] = {}
-        # Not of asyncio: a thread goes on after its request was cancelled.
+        # A threading lock, because a thread keeps running after its request is canceled.
         self._one = threading.Lock()
 
     def knows(self, version: str) -> bool:
@@ -203,7 +205,7 @@ class _Served:
 
 
 class BundleSource:
-    """Remembers the gateways apart that have asked this one lately."""
+    """Builds bundles and deltas for the remote gateways that polled this gateway recently."""
 
     def __init__(self) -> None:
         self._served: dict[str, _Served] = {}
@@ -212,9 +214,9 @@ class BundleSource:
     async def after(
         self, have: str, desired: Desired, scope: BundleScope, identity: Identity, anyway: bool
     ) -> bytes | None:
-        """Return the signed bundle or difference for a gateway that has a version, or "".
+        """Return the signed bundle or delta for a gateway whose version is `have` ("" if none).
 
-        Return None if that is still its version, unless it wants the new head `anyway`.
+        Returns None if that version is still current, unless `force` requests a new head.
         """
         now = time.monotonic()
         found = self._served.pop(scope.gateway, None)
@@ -223,6 +225,6 @@ class BundleSource:
         self._served[scope.gateway] = served
         while (oldest := next(iter(self._served.values()))).asked_at < now - _IDLE_SECONDS:
             del self._served[oldest.scope.gateway]
-        # Long work takes turns. Differences do not wait for it.
+        # Full bundles are built one at a time. Deltas are cheap, so they skip the queue.
         run = asyncio.to_thread if served.knows(have) else self._aside.run
         return await run(served.after, have, desired, identity, anyway)

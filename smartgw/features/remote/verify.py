@@ -1,4 +1,4 @@
-"""Checks a bundle or a difference, and turns it into the state of a gateway apart (16.6)."""
+"""Verifies a bundle or delta, and builds a remote gateway's state from it (16.6)."""
 
 from collections.abc import Sequence
 from dataclasses import dataclass, field
@@ -21,7 +21,7 @@ from smartgw_hosts.protocol.identity import PublicKey
 
 @dataclass(frozen=True, slots=True)
 class Addressee:
-    """Who takes a bundle, and the keys that it trusts. None leaves a check out."""
+    """A bundle's expected recipient and trusted signing keys. None skips that check."""
 
     cluster: str | None
     gateway: str | None
@@ -30,7 +30,7 @@ class Addressee:
 
 @dataclass(frozen=True, slots=True)
 class TakenBundle:
-    """The state by the last bundle, and its `difference` to the one before. No head: none yet."""
+    """The state from the last bundle and its diff. `head` is None before the first bundle."""
 
     head: BundleHead | None = None
     checksums: Checksums = field(default_factory=Checksums)
@@ -39,12 +39,12 @@ class TakenBundle:
 
     @property
     def seen(self) -> HighestSeen:
-        """Its generation and version."""
+        """The bundle's generation and version."""
         head = self.head
         return HighestSeen() if head is None else HighestSeen(head.generation, head.version)
 
     def then(self, data: bytes, addressee: Addressee, seen: HighestSeen) -> "TakenBundle":
-        """Return the state by the next file. Raises SnapshotRefused for its first fault."""
+        """Verify the next bundle or delta and return the new state. Raises SnapshotRefused."""
         whole = self.head is None or not data.startswith(DIFFERENCE.magic)
         bundle = read_bundle(data, addressee.keys, BUNDLE if whole else DIFFERENCE)
         bundle.head.check_scope(addressee.cluster, addressee.gateway)
@@ -62,7 +62,7 @@ class TakenBundle:
         if desired.contested:
             name = next(name for name in desired.claims if len(desired.claimants(name)) > 1)
             apps = " and ".join(map(app_of_claim, desired.claimants(name)))
-            raise _bad_record(f"{name} is a name of both {apps}")
+            raise _bad_record(f"{name} is claimed by both {apps}")
         return TakenBundle(head, checksums, desired, difference)
 
 

@@ -62,54 +62,71 @@ RolloutWrite = Annotated[
     BeforeValidator(lambda value: {"strategy": value} if isinstance(value, str) else value),
     Field(
         examples=[None],
-        description="Take the change through the gateways in waves. A text is the `strategy`.",
+        description=(
+            "Roll out the change to the gateways in waves. A string is shorthand for `strategy`."
+        ),
     ),
 ]
 
 
 class RolloutSummary(Model):
-    """A change on its way through the gateways."""
+    """A summary of a staged rollout."""
 
     id: str = Field(examples=["r-12"])
     state: RolloutState = Field(examples=["paused"])
-    wave: int = Field(examples=[1], description="The wave told last; 0 before the start.")
+    wave: int = Field(examples=[1], description="The current wave, or 0 before the start.")
     waves: int = Field(examples=[2])
     generation: int = Field(
         examples=[14],
-        description="That of its start or its rollback. Once it is complete, that of its change.",
+        description=(
+            "The generation of the rollout's start or rollback. After completion, the generation "
+            "of its change."
+        ),
     )
     reason: str = Field(
         examples=[""],
         description="Why it was stopped or rolled back, or why its promotion is overdue.",
     )
-    records: list[str] = Field(examples=[["rules/shop"]], description="The first that it changes.")
+    records: list[str] = Field(
+        examples=[["rules/shop"]], description="The first few records that the rollout changes."
+    )
     record_count: int = Field(examples=[1])
     author: str = Field(examples=["deploy"])
     note: str = Field(examples=["the new checkout"])
     created_at: Time
     changed_at: Time
-    actions: list[str] = Field(examples=[["promote", "abort"]], description="What can be done now.")
+    actions: list[str] = Field(
+        examples=[["promote", "abort"]], description="The actions that are currently available."
+    )
 
 
 class RolloutGateway(Model):
     """A gateway in a rollout."""
 
     gateway: str = Field(examples=["eu-1/gw-1"])
-    wave: int = Field(examples=[1], description="The first wave that it is in.")
-    callers: int = Field(examples=[10], description="Percent that should have the new rules now.")
+    wave: int = Field(examples=[1], description="The first wave that includes the gateway.")
+    callers: int = Field(
+        examples=[10],
+        description="The percentage of callers that should currently get the new rules.",
+    )
     status: WaveStatus = Field(examples=["acked"])
-    error: str = Field(examples=[""], description="Why it refuses the change.")
+    error: str = Field(
+        examples=[""], description="The reason that the gateway rejected the change."
+    )
 
 
 class SideTraffic(Model):
     """The requests for the changed apps under one set of rules."""
 
     requests: int = Field(examples=[1200])
-    errors: int = Field(examples=[2], description="Those with 5xx, or without a route.")
+    errors: int = Field(
+        examples=[2],
+        description="The number of requests that got a 5xx response or matched no route.",
+    )
 
 
 class RolloutTraffic(Model):
-    """The requests at all gateways since the last wave was told."""
+    """Request counts across all gateways since the current wave started."""
 
     new: SideTraffic
     old: SideTraffic
@@ -120,53 +137,66 @@ class RolloutView(RolloutSummary):
 
     strategy: Strategy
     approved_by: list[str] = Field(examples=[["ops-1"]])
-    leader: str | None = Field(examples=["eu-1/gw-1"], description="The gateway that judges it.")
+    leader: str | None = Field(
+        examples=["eu-1/gw-1"], description="The gateway that evaluates and advances the rollout."
+    )
     gateways: list[RolloutGateway] = Field(
         description="A tenant's token sees only the tenant's own remote gateways."
     )
     hidden_gateways: int = Field(
         examples=[0], description="The number of gateways in the rollout that are not listed."
     )
-    traffic: RolloutTraffic | None = Field(description="null unless two sets of rules are in use.")
+    traffic: RolloutTraffic | None = Field(
+        description="Traffic by rules version, or null unless both versions are in use."
+    )
 
 
 class RolloutList(Model):
-    """The last rollouts, the newest first."""
+    """Recent rollouts, newest first."""
 
     rollouts: list[RolloutSummary]
 
 
 _NAMED: Final = 20
-"""Records whose names a rollout keeps."""
+"""Maximum number of record keys stored in a rollout's head."""
 _GATEWAY: Final = re.compile(r"^\S+/\S+")
 _SHOWN = ResponseSpec(200, "The rollout.", RolloutView)
 _MISSING = ResponseSpec(404, "There is no such rollout.", Error)
-_REFUSED = ResponseSpec(409, "That does not fit its state.", Error)
-_AWAY = ResponseSpec(503, "The shared state is away.", Error)
+_REFUSED = ResponseSpec(409, "The action is not valid in the rollout's current state.", Error)
+_AWAY = ResponseSpec(503, "The shared state is unavailable.", Error)
 
 
 class PromotedWave(Model):
-    """Makes it safe to repeat a promotion."""
+    """Query parameters that make a promotion idempotent."""
 
     wave: int = Field(
-        default=0, ge=0, le=100, examples=[1], description="Only if this wave was told last."
+        default=0,
+        ge=0,
+        le=100,
+        examples=[1],
+        description="Promote only if this is the current wave.",
     )
 
 
 class GoneGateway(Model):
-    """A gateway that will not come back."""
+    """Query parameters for removing a permanently unavailable gateway."""
 
     gateway: str = Field(
-        default="", max_length=600, examples=["eu-1/gw-2"], description="As the rollout names it."
+        default="",
+        max_length=600,
+        examples=["eu-1/gw-2"],
+        description="The gateway's name, as listed in the rollout.",
     )
 
 
 _ACTS: Final = {
-    "approve": "The caller counts once. Its author gets 409 `self_approval`.",
-    "start": "Tells the first wave. Without enough approvals this is 409 `not_approved`.",
-    "promote": "Tells the next wave. Unless the rollout is paused, this is 409 `wave_in_progress`.",
-    "retry": "Asks the failed gateways again. Unless it has stopped, this is 409 `not_stopped`.",
-    "abort": "All gateways go back to the old rules, and the change is dropped.",
+    "approve": "Each caller counts once. The author's own approval fails with 409 `self_approval`.",
+    "start": "Starts the first wave. Fails with 409 `not_approved` if approvals are missing.",
+    "promote": "Starts the next wave. Fails with 409 `wave_in_progress` unless the rollout is paused.",
+    "retry": (
+        "Retries the failed gateways. Fails with 409 `not_stopped` unless the rollout is stopped."
+    ),
+    "abort": "Reverts all gateways to the old rules and discards the change.",
 }
 _NEXT: Final = {
     RolloutState.WAITING: ["start", "abort"],
@@ -182,7 +212,7 @@ def _operation(act: str) -> Operation:
         "POST",
         f"/api/v3/rollouts/{{rollout_id}}/{act}",
         f"{act.capitalize()} a rollout",
-        f"{_ACTS[act]} After its end, each act is 409 `rollout_finished`.",
+        f"{_ACTS[act]} Fails with 409 `rollout_finished` if the rollout has finished.",
         "changes",
         Access.SERVICE,
         (_SHOWN, _MISSING, _REFUSED, _AWAY),
@@ -204,14 +234,14 @@ class RolloutsApi(Endpoints, tag="changes"):
     async def open(
         self, call: Call, plan: ChangePlan, strategy: Strategy, note: str, *, dry_run: bool
     ) -> tuple[Committed, dict[str, Any] | None]:
-        """Store the facts of a change, and a rollout for the rest.
+        """Store a change's immediate settings, and create a rollout for the rest.
 
-        Return the whole change, and the rollout unless nothing is left for one. Raises BadBody and
-        the errors of `DurableState.commit`.
+        Returns the entire change and the rollout, which is None if nothing is left to roll out.
+        Raises BadBody and the errors of `StateStore.commit`.
         """
         need(call.service.rights, Right.ROLLOUT)
         durable, rollouts = self._parts()
-        self._gateway.heartbeat.report_now()  # it may not have told yet that it is drained
+        self._gateway.heartbeat.report_now()  # this gateway may not have reported its drain yet
         least = max(strategy.approvals, self._gateway.settings.section(RolloutsConfig).approvals)
         strategy = strategy.model_copy(update={"approvals": least})
         limited_to = call.service.rights.tenants
@@ -221,7 +251,8 @@ class RolloutsApi(Endpoints, tag="changes"):
             nonlocal made
             made = None
             change = desired.differing(plan(desired))
-            # Again in the write that pins it, or concurrent rollouts could exceed a quota together.
+            # Check again in the write that pins the change, or concurrent rollouts could together
+            # exceed a quota.
             for check in durable.checks:
                 check(desired, change)
             facts, rest = self._split(desired, change)
@@ -258,19 +289,22 @@ class RolloutsApi(Endpoints, tag="changes"):
             return {**facts, **opening(desired, made, rest)}
 
         with written_by():
-            # What could not be stored in the end must not begin.
+            # Don't start a rollout whose change could not be stored on completion.
             whole = await durable.commit(plan, dry_run=True)
             if rollouts.lease is not None and not dry_run:
-                await rollouts.lease.claim()  # nor what nobody could lead
+                await rollouts.lease.claim()  # fail early if no leader can be elected
             stored = await durable.commit(pin, dry_run=dry_run)
         shown = None if made is None or dry_run else self._view(call, made)
         return Committed(stored.generation, whole.before, whole.change), shown
 
     def at_once(self, committed: Committed) -> list[str]:
-        """Return a line for each record of a change whose facts do not wait for its rollout."""
+        """Return a warning for each record with settings that bypass the rollout."""
         facts, _ = self._split(committed.before, committed.change)
         return [
-            f"{path_of(key)}: its facts are in force at once; an abort leaves them"
+            (
+                f"{path_of(key)}: some settings take effect immediately, and aborting the rollout "
+                "does not revert them"
+            )
             for key in facts
             if not is_inventory(key)
         ]
@@ -283,11 +317,14 @@ class RolloutsApi(Endpoints, tag="changes"):
         "/api/v3/rollouts",
         ResponseSpec(200, "The rollouts.", RolloutList),
         _AWAY,
-        description=f"Those under way and the last {MAX_KEPT}. A change with `rollout` makes one.",
+        description=(
+            f"Returns the rollouts in progress and the last {MAX_KEPT}. To create one, apply a "
+            "change with `rollout`."
+        ),
         about=About.TENANTS,
     )
     async def list_rollouts(self, call: Call) -> Reply:
-        """The rollouts."""
+        """List rollouts."""
         call.need()
         durable, rollouts = self._parts()
         desired = durable.desired
@@ -296,13 +333,13 @@ class RolloutsApi(Endpoints, tag="changes"):
 
     @endpoint("GET", "/api/v3/rollouts/{rollout_id}", _SHOWN, _MISSING, _AWAY, about=About.TENANTS)
     async def get_rollout(self, call: Call) -> Reply:
-        """A rollout.
+        """Get a rollout.
 
-        Its state, the answer of each gateway, and the traffic under the old and the new rules.
+        Returns its state, each gateway's response, and the traffic under the old and new rules.
         """
         with contextlib.suppress(ApiError):
             return Reply(self._view(call, self._find(call)))
-        # Another gateway may have made it a moment ago.
+        # Another gateway may have just created it.
         with contextlib.suppress(StateUnavailable):
             await self._parts()[0].look()
         return Reply(self._view(call, self._find(call)))
@@ -311,7 +348,7 @@ class RolloutsApi(Endpoints, tag="changes"):
         def do(machine: RolloutMachine, rollout: Rollout) -> None:
             machine.act(act, call.service.subject, rollout.author)
             if call.query is not None and call.query.wave not in (0, rollout.progress.wave):
-                raise ActRefused("wave_in_progress", f"wave {rollout.progress.wave} was told last")
+                raise ActRefused("wave_in_progress", f"the current wave is {rollout.progress.wave}")
 
         return await self._steer(call, act, do)
 
@@ -326,10 +363,10 @@ class RolloutsApi(Endpoints, tag="changes"):
         right=Right.ROLLOUT,
     )
     async def remove_from_rollout(self, call: Call) -> Reply:
-        """Let a rollout go on without a gateway that is gone.
+        """Remove an unavailable gateway from a rollout.
 
-        It must have been silent for 60 s, or for `ack_timeout` if that is less: else 409
-        `gateway_still_reporting`. If it returns, it belongs to the last wave.
+        Fails with 409 `gateway_still_reporting` unless the gateway has not reported for 60 seconds, or for
+        `ack_timeout` if that is shorter. If the gateway returns, it joins the last wave.
         """
 
         def do(machine: RolloutMachine, rollout: Rollout) -> None:
@@ -443,17 +480,20 @@ def _check_domains(desired: Desired, facts: StateChange) -> None:
             continue
         if facts.get(app_key(claim.app_id), get_app(desired, claim.app_id)) is None:
             message = (
-                f"domains are claimed at once, but app {claim.app_id} is not registered until the "
-                "rollout is complete; add the domain afterward, or apply without a rollout"
+                f"domains are claimed immediately, but app {claim.app_id} is not registered until "
+                "the rollout is complete; add the domain afterward, or apply without a rollout"
             )
             raise BadBody((json_pointer(("domains", claim.domain)), message))
 
 
 def _check_waves(strategy: Strategy, gateways: list[str]) -> None:
-    """Raise BadBody for an unknown gateway. Its wave would be left out, and the next be first."""
+    """Raise BadBody for an unknown gateway, whose wave would otherwise be skipped silently."""
     for number, wave in enumerate(strategy.waves or ()):
         if isinstance(wave.gateways, list) and (others := {*wave.gateways} - {*gateways}):
-            message = f"{named(others)}: write cluster/gateway, as smartgw gateways lists them"
+            message = (
+                f"{named(others)}: unknown gateway; use CLUSTER/GATEWAY as listed by smartgw "
+                "gateways"
+            )
             raise BadBody((f"/rollout/waves/{number}/gateways", message))
 
 
@@ -464,7 +504,7 @@ def _named(strategy: Strategy) -> list[str]:
 
 
 def _tenants(desired: Desired, change: StateChange) -> tuple[str, ...] | None:
-    """Return whose records a change writes or deletes, or None if some are the platform's."""
+    """Return the tenants whose records change, or None if any record is the platform's."""
     owners = [
         state.tenants_of(record)
         for state in (desired, desired.after(change)[0])

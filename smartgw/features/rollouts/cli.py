@@ -58,13 +58,13 @@ ROLLOUT_OPTIONS: Final = (
     ),
     argument("--no-start", action="store_true", help="make the rollout, and let it wait"),
 )
-"""The options of commands that can make a rollout."""
+"""Options for the commands that can create a rollout."""
 _PATH: Final = "/api/v3/rollouts"
 _ENDED: Final = ("complete", "rolled_back", "stopped")
 _FAILED: Final = ("rolling_back", "rolled_back", "stopped")
 _POLL_SECONDS: Final = 0.3
 _AWAY_SECONDS: Final = 30.0
-"""The gateway that is asked may restart, even because of the rollout."""
+"""How long to tolerate an unreachable gateway, which may restart during the rollout."""
 
 Shown = Mapping[str, Any]
 
@@ -75,7 +75,10 @@ def run(args: argparse.Namespace) -> int:
         found = api.get(_PATH)
         return print_result(args, found, _table(found["rollouts"]))
     act = None if args.action == "show" else args.action
-    if act == "exclude":
+    if act == (
+        "remove requires a gateway, and no other action accepts one: smartgw rollout ID "
+        "remove CLUSTER/GATEWAY"
+    ):
         act = f"remove?gateway={segment(args.gateway)}"
     rollout = _ask(api, args.id, act)
     waits = args.watch or act is not None
@@ -90,11 +93,11 @@ def run(args: argparse.Namespace) -> int:
 
 
 def requested_rollout(args: argparse.Namespace, written: object = None) -> dict[str, Any]:
-    """Return the member `rollout` of a change, if any: the options override what a file has."""
+    """Return the `rollout` field for a change, if any. Options override the file's settings."""
     has_options = args.no_start or args.min_requests or args.promote_after is not None
     if has_options and not (args.rollout or written):
         options = "--min-requests, --promote-after and --no-start"
-        raise CommandError(f"{options} are for a rollout; add --rollout canary")
+        raise CommandError(f"{options} apply only to a rollout; add --rollout canary")
     wanted = {"strategy": written} if isinstance(written, str) else written or {}
     if isinstance(wanted, dict):
         if args.rollout is not None:
@@ -107,7 +110,7 @@ def requested_rollout(args: argparse.Namespace, written: object = None) -> dict[
 
 
 def begin_rollout(args: argparse.Namespace, applied: Shown, described: Iterable[str]) -> int:
-    """Start the rollout of a change unless it must wait. Print both, and return the exit code."""
+    """Print a change, start its rollout unless it must wait, and return the exit code."""
     api, rollout = connect(args), applied["rollout"]
     if not args.json:
         show((*described, ""))
@@ -128,7 +131,7 @@ def _ask(api: ApiClient, rollout_id: str, act: str | None = None) -> Any:
 
 
 def _follow(api: ApiClient, rollout: Shown, most: int | None = None, *, to_the_end: bool) -> Shown:
-    """Wait for a rollout, at `most` some seconds. Raises CommandError."""
+    """Poll a rollout until it settles or `timeout` seconds pass. Raises CommandError."""
     begun = answered_at = time.monotonic()
     explained_wave = 0
     try:
@@ -163,7 +166,7 @@ def _follow(api: ApiClient, rollout: Shown, most: int | None = None, *, to_the_e
 
 
 def _is_busy(rollout: Shown) -> bool:
-    """Return whether the state will soon change by itself. Failed gateways may need somebody."""
+    """Return whether the rollout will advance soon without operator action."""
     answers = {one["status"] for one in rollout["gateways"]}
     goes_on = "pending" in answers or not answers & {"refused", "silent"}
     return rollout["state"] == "rolling_back" or (rollout["state"] == "running" and goes_on)
@@ -175,7 +178,7 @@ def _title(rollout: Shown) -> str:
 
 
 def _lines(rollout: Shown) -> Iterator[str]:
-    """Yield a rollout for people: its state, its gateways, and what can be done next."""
+    """Yield a human-readable summary of a rollout: its state, gateways and next steps."""
     yield _title(rollout)
     strategy, approvers = rollout["strategy"], rollout["approved_by"]
     approvals = f"{len(approvers)} of {strategy['approvals']} {', '.join(approvers)}"
@@ -188,7 +191,7 @@ def _lines(rollout: Shown) -> Iterator[str]:
         "approvals": approvals if approvers or strategy["approvals"] else "",
         "goes on": "" if pause is None else f"automatically, after {duration(pause)} and {tried}",
         **{
-            f"{side} rules": f"{count['errors']:,} of {count['requests']:,} requests went wrong"
+            f"{side} rules": f"{count['errors']:,} of {count['requests']:,} requests failed"
             for side, count in (rollout["traffic"] or {}).items()
             if count["requests"]
         },
@@ -209,9 +212,9 @@ def _lines(rollout: Shown) -> Iterator[str]:
     hidden = rollout.get("hidden_gateways", 0)
     if rows or not hidden:
         heads = ("GATEWAY", "FROM WAVE", "CALLERS", "ANSWER")
-        yield from listing(heads, rows, "no gateway is left")
+        yield from listing(heads, rows, "no gateways remain")
     if hidden:
-        yield f"Not listed: {plural(hidden, 'gateways')} of the platform."
+        yield f"Not listed: {plural(hidden, 'gateways')} operated by the platform."
     steps = [f"smartgw rollouts {act} {rollout['id']}" for act in rollout["actions"]]
     if steps:
         silent = (one["gateway"] for one in rollout["gateways"] if one["status"] == "silent")
@@ -238,7 +241,7 @@ def _table(rollouts: Sequence[Shown]) -> Iterator[str]:
         )
         for one in rollouts
     ]
-    nothing = "there is no rollout; smartgw apply FILE --rollout canary"
+    nothing = "no rollouts; to start one, run: smartgw apply FILE --rollout canary"
     return listing(("ROLLOUT", "STATE", "WAVE", "MADE (UTC)", "CHANGES"), rows, nothing)
 
 

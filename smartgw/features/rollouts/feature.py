@@ -20,7 +20,7 @@ class RolloutsFeature(Feature):
     """Staged rollouts of configuration changes."""
 
     path_parameters = (
-        PathParameter("rollout_id", "The rollout's id.", example="r-12", max_length=22),
+        PathParameter("rollout_id", "The rollout ID.", example="r-12", max_length=22),
     )
     kinds = KINDS
     data = "smartgw.features.rollouts.data.extension"
@@ -31,7 +31,7 @@ class RolloutsFeature(Feature):
     def __init__(self, context: Context) -> None:
         super().__init__(context)
         self.service: Rollouts | None = None
-        """None without a shared state."""
+        """The rollout service, or None if there is no shared state."""
         self.api = RolloutsApi(context, lambda: self.service)
         tenants = context.feature(TenantsFeature)
         tenants.pending_changes = pending_changes

@@ -1,7 +1,7 @@
-"""The lease of the gateway that leads the rollouts (contract 16.19).
+"""The lease that elects the rollout leader (contract 16.19).
 
-It is one key in a bucket that forgets after some seconds, so no clocks are compared. Two leaders do
-no harm: as in 9.3, each step is a write at the revision of the step before.
+The lease is a key in a bucket with a short TTL, so no clocks are compared. Two leaders are harmless
+because, as in 9.3, each step is a compare-and-swap on the previous step's revision.
 """
 
 import asyncio
@@ -21,7 +21,7 @@ _ASK_SECONDS: Final = 1.0
 
 
 class LeaderLease:
-    """The lease as the gateway `holder` sees it. `bucket` is that of the shared state."""
+    """The leader lease for the gateway `holder`. `bucket` is the shared state's bucket."""
 
     def __init__(self, requests: BusRequests, bucket: str, replicas: int, holder: str) -> None:
         self._replicas = replicas
@@ -34,11 +34,11 @@ class LeaderLease:
 
     @property
     def held(self) -> bool:
-        """Whether this gateway leads."""
+        """Whether this gateway is the leader."""
         return self._revision > 0 and time.monotonic() < self._asked_at + LOST_SECONDS
 
     async def claim(self) -> bool:
-        """Take or renew the lease when that is due. Return `held`. Raises StateUnavailable."""
+        """Acquire or renew the lease when due, and return `held`. Raises StateUnavailable."""
         async with self._asking:
             now = time.monotonic()
             if now >= self._asked_at + (RENEW_SECONDS if self._revision else _ASK_SECONDS):
@@ -47,12 +47,12 @@ class LeaderLease:
                     self._asked_at = now
                 except (BusAway, JetStreamError) as error:
                     self._there = False
-                    why = f"rollouts need the bucket {self._kv.name}, and the right to write it"
+                    why = f"rollouts require write access to the bucket {self._kv.name}"
                     raise StateUnavailable(f"{why}: {error}") from None
         return self.held
 
     async def _write(self) -> int:
-        """Return the revision of the lease, or 0 if another gateway has it."""
+        """Write the lease and return its revision, or 0 if another gateway holds it."""
         if not self._there:
             await self._kv.create(self._replicas)
             self._there = True

@@ -1,6 +1,6 @@
-"""The state machine of a rollout: events in, the next progress out (contract 16.11 to 16.15).
+"""The rollout state machine, which turns events into progress (contract 16.11 to 16.15).
 
-Only the wave told last can fail. Nothing is complete until every gateway has acknowledged it.
+Only the current wave can fail. A rollout completes only after every gateway acknowledges it.
 """
 
 from collections.abc import Collection, Iterable, Mapping
@@ -16,7 +16,7 @@ _MAX_APPROVERS: Final = 20
 
 
 class ActRefused(Exception):
-    """An operator's act does not fit the rollout's state. `reason` is the code of the 409."""
+    """An operator action is invalid in the current state. `reason` is the 409 error code."""
 
     def __init__(self, reason: str, message: str) -> None:
         super().__init__(message)
@@ -26,7 +26,7 @@ class ActRefused(Exception):
 def planned(
     rollout_id: str, strategy: Strategy, gateways: Collection[str], generation: int, now: float
 ) -> RolloutProgress:
-    """Return the progress of a new rollout, which waits for its start."""
+    """Return the initial progress of a rollout that has not started."""
     waves = shares_by_wave(rollout_id, strategy, gateways)
     members = {
         name: WaveMember(shares=(0, *(wave[name] for wave in waves))) for name in sorted(gateways)
@@ -42,9 +42,9 @@ def is_pause_over(strategy: Strategy, progress: RolloutProgress, now: float) -> 
 
 
 class RolloutMachine:
-    """Takes the events of one moment. `progress` then says what each gateway should have.
+    """Applies a batch of events to a rollout, and exposes the result as `progress`.
 
-    `generation` is that of the shared state, and `now` is in Unix seconds.
+    `generation` is the shared state's generation, and `now` is in Unix seconds.
     """
 
     def __init__(
@@ -58,10 +58,10 @@ class RolloutMachine:
     # ---- operators ----
 
     def act(self, act: str, by: str, author: str) -> None:
-        """Do one of `ACTS`. Raises ActRefused. A second start or abort changes nothing."""
+        """Perform an operator action. Start and abort are idempotent. Raises ActionRejected."""
         state = self.progress.state
         if state.over:
-            raise ActRefused("rollout_finished", f"the rollout is over: {state}")
+            raise ActRefused("rollout_finished", f"the rollout has already finished: {state}")
         match act, state:
             case "approve", _:
                 self._approve(by, author)
@@ -71,19 +71,23 @@ class RolloutMachine:
                 self._tell_next()
             case "promote", _:
                 raise ActRefused(
-                    "wave_in_progress", f"only a paused rollout goes on; this is {state}"
+                    "wave_in_progress", f"only a paused rollout can be promoted; its state is {state}"
                 )
             case "retry", RolloutState.STOPPED:
                 self._set(why="")
                 self._tell(RolloutState.RUNNING, self._failed(self.progress.members))
             case "retry", _:
-                raise ActRefused("not_stopped", f"only a stopped one is retried; this is {state}")
+                raise ActRefused(
+                    "not_stopped", f"only a stopped rollout can be retried; its state is {state}"
+                )
             case "abort", _ if not state.undone:
                 self.roll_back("; ".join(filter(None, (self.progress.why, f"aborted by {by}"))))
 
     def _approve(self, by: str, author: str) -> None:
         if by == author:
-            raise ActRefused("self_approval", "somebody else than its author must approve a change")
+            raise ActRefused(
+                "self_approval", "a change must be approved by someone other than its author"
+            )
         approvers = tuple(dict.fromkeys((*self.progress.approved_by, by)))
         self._set(approved_by=approvers[:_MAX_APPROVERS])
 
@@ -97,7 +101,7 @@ class RolloutMachine:
     # ---- gateways ----
 
     def hear(self, answers: Mapping[str, WaveStatus], refusals: Mapping[str, str]) -> None:
-        """Take answers by gateway, and why some refuse. Who was told nothing cannot fail."""
+        """Record gateway responses and rejection reasons. Gateways in later waves are ignored."""
         if not self.progress.state.over:
             self._note({name: answers[name] for name in self._told() if name in answers})
             self._judge(refusals)
@@ -112,25 +116,25 @@ class RolloutMachine:
         self._set(members={**progress.members, gateway: member})
 
     def leave(self, gateway: str) -> None:
-        """Forget a gateway that has left in order."""
+        """Remove a gateway that has left the fleet."""
         if not self.progress.state.over:
             members = self.progress.members.items()
             self._set(members={name: member for name, member in members if name != gateway})
             self._judge({})
 
     def compare(self, new: SideCount, old: SideCount) -> None:
-        """Fail the wave if too many requests went wrong under the new rules."""
+        """Fail the wave if too many requests failed under the new rules."""
         enough = new.requests >= self._strategy.min_requests
         if self.progress.state in _JUDGED and enough and is_worse(new, old):
             self._fail(
-                f"{new.wrong:,} of {new.requests:,} requests went wrong under the new rules, "
-                f"{old.wrong:,} of {old.requests:,} under the old"
+                f"{new.wrong:,} of {new.requests:,} requests failed under the new rules, compared "
+                f"with {old.wrong:,} of {old.requests:,} under the old rules"
             )
 
     # ---- time ----
 
     def expire(self) -> None:
-        """Count the gateways as silent whose time for an answer is up."""
+        """Mark gateways as silent if they have not responded in time."""
         progress = self.progress
         late = {
             name: WaveStatus.SILENT
@@ -142,7 +146,7 @@ class RolloutMachine:
         self.hear(late, {})
 
     def promote_if_due(self, requests: int) -> None:
-        """Start the next wave once the pause is over and enough requests have tried this wave.
+        """Start the next wave once the pause is over and this wave has handled enough requests.
 
         Args:
             requests: The number of requests under the new rules in the current wave.
@@ -176,9 +180,9 @@ class RolloutMachine:
 
     def _blame(self, failed: list[str], refusals: Mapping[str, str]) -> str:
         first, *others = failed
-        text = f"{first} was silent for {self._strategy.ack_timeout:g} s"
+        text = f"{first} did not report for {self._strategy.ack_timeout:g} s"
         if self.progress.members[first].answer is WaveStatus.REFUSED:
-            text = f"{first} refused it: {refusals.get(first, 'see its log')}"
+            text = f"{first} rejected the change: {refusals.get(first, 'see its log')}"
         return f"{text}; {len(others)} more failed" if others else text
 
     def _fail(self, why: str) -> None:
@@ -189,7 +193,7 @@ class RolloutMachine:
             self.roll_back(why)
 
     def roll_back(self, why: str) -> None:
-        """Tell the old rules to all gateways that were told the new ones."""
+        """Revert every gateway that received the new rules to the old ones."""
         if self.progress.wave:
             self._set(generation=self._generation + 1)
         self._set(why=why)

@@ -1,11 +1,11 @@
-"""Problems of staged rollouts."""
+"""Problem types for staged rollouts."""
 
 from smartgw.base.telemetry.problem import ProblemType, Severity
 
 ROLLOUT_STUCK = ProblemType(
     id="rollout_stuck",
     severity=Severity.WARNING,
-    message="The rollout {rollout} cannot go on: {why}.",
-    effect="Some callers keep its rules, and its records cannot be changed.",
+    message="Rollout {rollout} is stuck: {why}.",
+    effect="Some callers remain on the new rules, and the affected records cannot be changed.",
     next="smartgw rollouts show {rollout}",
 )

@@ -1,7 +1,7 @@
-"""A rollout in the shared state: its head, its progress and its pinned records (16.11, 16.12).
+"""Stores a rollout's head, progress and pinned records in the shared state (16.11, 16.12).
 
-Pinned records are stored beside the active ones until the rollout is complete. They and the head
-are compressed, so that the head for a thousand gateways fits into one record.
+Pinned records are stored alongside the active ones until the rollout completes. Both they and the
+head are compressed, so that the head for a thousand gateways fits in one record.
 """
 
 import zlib
@@ -45,17 +45,17 @@ class RolloutState(StrEnum):
 
     @property
     def over(self) -> bool:
-        """Whether no other state can follow."""
+        """Whether the state is terminal."""
         return self in (RolloutState.COMPLETE, RolloutState.ROLLED_BACK)
 
     @property
     def undone(self) -> bool:
-        """Whether all gateways should have the old rules again."""
+        """Whether gateways should revert to the old rules."""
         return self in (RolloutState.ROLLING_BACK, RolloutState.ROLLED_BACK)
 
 
 class WaveStatus(StrEnum):
-    """What a gateway has said to the last thing that it was told."""
+    """A gateway's response to the most recent rollout step."""
 
     NOT_STARTED = "not_started"
     PENDING = "pending"
@@ -65,7 +65,7 @@ class WaveStatus(StrEnum):
 
     @property
     def failed(self) -> bool:
-        """Whether the gateway counts against its wave."""
+        """Whether the response counts as a failure for the wave."""
         return self in (WaveStatus.REFUSED, WaveStatus.SILENT)
 
 
@@ -73,8 +73,9 @@ class WaveMember(RolloutValue):
     """A gateway in a rollout.
 
     Attributes:
-        shares: percent of its callers with the change, before the start and then in each wave.
-        joined: when it came, 0 if it was there from the beginning.
+        shares: The percentage of its callers that get the change, before the start and in each
+            wave.
+        joined: When the gateway joined, or 0 if it was a member from the start.
     """
 
     shares: tuple[Annotated[int, Field(ge=0, le=ALL)], ...]
@@ -82,20 +83,21 @@ class WaveMember(RolloutValue):
     joined: UnixTime = 0
 
     def is_in(self, wave: int) -> bool:
-        """Return whether a wave, from 1, gives the change to more of its callers."""
+        """Return whether a wave (numbered from 1) increases this gateway's share of callers."""
         return self.shares[wave] > self.shares[wave - 1]
 
 
 class RolloutProgress(RolloutValue):
-    """The part of a rollout that changes.
+    """The mutable part of a rollout.
 
     Attributes:
-        wave, waves: the wave told last, from 1, and the number of all.
-        step: rises whenever gateways are told something. Their answers name it.
-        generation: that of the start, or of the rollback.
-        since: when the state or the step began.
-        members: by `cluster/gateway`.
-        why: what has stopped it, or rolled it back.
+        wave: The current wave, numbered from 1.
+        waves: The total number of waves.
+        step: Incremented whenever gateways get new instructions. Their reports refer to it.
+        generation: The generation of the start or the rollback.
+        since: When the current state or step began.
+        members: The participating gateways by `cluster/gateway`.
+        why: The reason that the rollout was stopped or rolled back.
     """
 
     state: RolloutState = RolloutState.WAITING
@@ -117,12 +119,12 @@ class RolloutProgress(RolloutValue):
 
     @property
     def untried(self) -> bool:
-        """Whether it is paused although no gateway has the change: they have left or failed."""
+        """Whether the rollout is paused but every gateway with the change has left or failed."""
         answers = (member.answer for member in self.members.values())
         return self.state is RolloutState.PAUSED and WaveStatus.ACKED not in answers
 
     def share(self, gateway: str) -> int:
-        """Return the percent of a gateway's callers that should have the change now."""
+        """Return the percentage of a gateway's callers that should get the change now."""
         if self.state.undone:
             return 0
         member = self.members.get(gateway)
@@ -133,9 +135,9 @@ class RolloutProgress(RolloutValue):
 
 ROLLOUTS: Final = "rollouts"
 HEAD: Final = 0
-"""The number of the piece with strategy and progress."""
+"""Index of the piece that holds the strategy and progress."""
 FIRST: Final = 1
-"""The number of the first piece with pinned records. These pieces end with the rollout."""
+"""Index of the first piece with pinned records. These pieces are deleted when the rollout ends."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -170,9 +172,9 @@ KINDS: Final = (
 
 MAX_ACTIVE: Final = 20
 MAX_KEPT: Final = 100
-"""Rollouts that the state remembers, those under way included."""
+"""Maximum number of stored rollouts, including those in progress."""
 _MAX_BYTES: Final = 32 << 20
-"""A change of 8 MiB takes less in its stored form."""
+"""Decompression limit, large enough for the stored form of an 8 MiB change."""
 
 _STORED_STRATEGY_NAMES: Final = {
     "max_failure_percent": "max_failure_share",
@@ -182,16 +184,19 @@ _STORED_STRATEGY_NAMES: Final = {
 
 
 class Rollout(RolloutValue):
-    """The head of a rollout.
+    """The head record of a rollout.
 
     Attributes:
-        author, request_id: of the call that made it.
-        author_tenants: the tenants that the author's token was limited to, None for the platform.
-        tenants: whose records it changes. None: some of them are the platform's.
-        by_operator: the operator created it, so remote gateways are members only if a wave names
-            them. The others get the change with the last wave, and cannot fail it.
-        keys, records: the first keys of its records, and the number of all.
-        stored_as: the generation of the change that has completed it, 0 before.
+        author: The caller who created the rollout.
+        request_id: The ID of the API request that created it.
+        author_tenants: The tenants that the author's token was limited to, or None for the
+            platform.
+        tenants: The tenants whose records it changes, or None if any belong to the platform.
+        by_operator: Whether the operator created it. If so, remote gateways are members only if a
+            wave names them. The others get the change with the last wave and cannot fail it.
+        keys: The keys of the first few changed records.
+        records: The total number of changed records.
+        stored_as: The generation of the change that completed the rollout, or 0 until then.
     """
 
     id: str
@@ -229,7 +234,7 @@ class Rollout(RolloutValue):
         return ServiceRights(None if tenants is None else frozenset(tenants))
 
     def piece(self, **changed: object) -> RolloutPiece:
-        """Return the record of the head, with some attributes changed."""
+        """Serialize the head record, optionally overriding some attributes."""
         text = self.model_copy(update=changed).model_dump_json(exclude_defaults=True)
         return RolloutPiece(self.id, HEAD, zlib.compress(text.encode()))
 
@@ -238,9 +243,9 @@ class Pinned:
     """The records that a rollout writes or deletes.
 
     Attributes:
-        apps: the ids of the apps whose record or rules change, or `PLATFORM`.
-        needs: these, and the apps that the new rules and catalogs send requests to.
-        names: the key of the record that claims each label and hostname.
+        apps: The IDs of the apps whose record or rules change, or `PLATFORM`.
+        required_apps: `apps`, plus the apps that the new rules and catalogs send requests to.
+        names: The key of the record that claims each label and hostname.
     """
 
     def __init__(self, change: StateChange) -> None:
@@ -252,7 +257,7 @@ class Pinned:
         self.names = {name: key for key, record in change.items() for name in claims_of(record)}
 
     def over(self, desired: Desired) -> StateChange:
-        """Return the change with the present facts of a state (16.3)."""
+        """Return the change merged with each app's current state and access settings (16.3)."""
         return {
             key: record and with_facts(record, desired.record(key))
             for key, record in self.change.items()
@@ -260,16 +265,16 @@ class Pinned:
 
 
 def takes_part(served: Collection[str], changed: Collection[str] | None) -> bool:
-    """Return whether a gateway is in a rollout, by the tenants of both.
+    """Return whether a gateway that serves some tenants participates in a rollout.
 
-    Only a gateway apart names tenants. It may neither see nor fail a rollout that is not all its
-    own, and gets its part of that at the end.
+    A remote gateway participates only if every changed record belongs to its tenants. Otherwise, it
+    can neither see nor fail the rollout, and receives its records on completion.
     """
     return not served or (changed is not None and {*changed} <= {*served})
 
 
 def keys_for(desired: Desired, tenants: Collection[str]) -> Iterator[str]:
-    """Yield the keys of the rollouts that a gateway apart takes part in."""
+    """Yield the record keys of the rollouts that a remote gateway participates in."""
     for rollout, _ in under_way(desired):
         if takes_part(tenants, rollout.tenants):
             yield piece_key(rollout.id, HEAD)
@@ -286,7 +291,7 @@ def pieces_of(rollout_id: str, change: StateChange) -> list[RolloutPiece]:
 
 
 def stored_pieces(desired: Desired, rollout_id: str) -> Iterator[RolloutPiece]:
-    """Yield the pieces with the pinned records of a rollout. There are none after its end."""
+    """Yield the pieces that hold a rollout's pinned records. A finished rollout has none."""
     for number in count(FIRST):
         if not isinstance(piece := desired.record(piece_key(rollout_id, number)), RolloutPiece):
             return
@@ -294,19 +299,19 @@ def stored_pieces(desired: Desired, rollout_id: str) -> Iterator[RolloutPiece]:
 
 
 def generation_of(desired: Desired, rollout_id: str, number: int = HEAD) -> int:
-    """Return the generation at which a piece was written, or 0 without it."""
+    """Return the generation at which a piece was written, or 0 if it does not exist."""
     stored = desired.stored(piece_key(rollout_id, number))
     return 0 if stored is None else stored.revision + desired.lift
 
 
 def rollout_in(desired: Desired, rollout_id: str) -> Rollout | None:
-    """Return a rollout, or None if there is none that this version reads."""
+    """Return a rollout, or None if it does not exist or this version cannot read it."""
     piece = desired.record(piece_key(rollout_id, HEAD))
     return _head(piece) if isinstance(piece, RolloutPiece) else None
 
 
 def rollouts_in(desired: Desired) -> list[Rollout]:
-    """Return all rollouts, the newest first."""
+    """Return all rollouts, newest first."""
     found = (rollout_in(desired, rollout_id) for rollout_id in _ids(desired.listed(ROLLOUTS), HEAD))
     return [rollout for rollout in found if rollout is not None]
 
@@ -351,5 +356,5 @@ def _inflated(content: bytes) -> bytes:
     inflater = zlib.decompressobj()
     data = inflater.decompress(content, _MAX_BYTES)
     if not inflater.eof:
-        raise ValueError("cut short, or too large")
+        raise ValueError("the data is truncated or too large")
     return data

@@ -1,6 +1,6 @@
-"""Turns the reports of gateways into the events of a rollout (contract 16.11, 16.13).
+"""Turns gateway reports into rollout events (contract 16.11, 16.13).
 
-Every gateway listens all the time, so any of them can take the lead without asking the others.
+Every gateway tracks all reports, so any of them can become the leader without a handoff.
 """
 
 from collections.abc import Collection
@@ -18,13 +18,13 @@ from smartgw.features.rollouts.machine import ActRefused, RolloutMachine, is_pau
 from smartgw.features.rollouts.records import Rollout, RolloutState, WaveStatus, takes_part
 
 _REPORTS_A_SECOND: Final = 25
-"""Of all gateways together, during a rollout. Each gateway verifies each of them."""
+"""Combined report rate of all gateways during a rollout. Every gateway verifies every report."""
 _MISSED: Final = 3
-"""Reports that may be missing before what a gateway has said is doubted."""
+"""Number of missed reports after which a gateway's last report is considered stale."""
 
 
 class Hearing:
-    """The last word of each gateway, as the gateway `own` has heard it. Times are monotonic."""
+    """Tracks the latest report from each gateway. Times are monotonic."""
 
     def __init__(self, own: str, now: float) -> None:
         self._own = own
@@ -32,7 +32,7 @@ class Hearing:
         self._listening = now
 
     def take(self, report: GatewayReport, now: float) -> None:
-        """Keep a report in place of the last one."""
+        """Store a report, replacing the gateway's previous one."""
         self._heard.pop(report.name, None)
         self._heard[report.name] = report, now
         if len(self._heard) > MAX_GATEWAYS:
@@ -41,11 +41,11 @@ class Hearing:
             del self._heard[next(remote, next(iter(self._heard)))]
 
     def interrupt(self, now: float) -> None:
-        """Note that the bus or the state is away. Nobody's silence until now counts."""
+        """Restart all silence timers, because NATS or the shared state was unavailable."""
         self._listening = now
 
     def present(self, tenants: Collection[str] | None, now: float) -> list[str]:
-        """Return the gateways that report, take requests, and belong in a rollout of `tenants`."""
+        """Return the live, serving gateways that are eligible for a rollout of `tenants`."""
         return [
             name
             for name, (report, at) in self._heard.items()
@@ -54,12 +54,12 @@ class Hearing:
         ]
 
     def leader(self, now: float) -> str | None:
-        """Return the gateway that has said last that it leads, or None."""
+        """Return the gateway that most recently reported being the leader, or None."""
         newest = reversed(self._heard.values())
         return next((one.name for one, at in newest if one.leads and now - at < SILENT), None)
 
     def said(self, rollout: Rollout) -> dict[str, ReportedRollout]:
-        """Return what each member has said of the present step of a rollout."""
+        """Return each member's report for the current step of a rollout."""
         return {
             name: one
             for name, (report, _) in self._heard.items()
@@ -69,9 +69,9 @@ class Hearing:
         }
 
     def traffic(self, rollout: Rollout) -> tuple[SideCount, SideCount]:
-        """Return the requests of the present step under the new rules, and under the old ones.
+        """Return the current step's request counts under the new rules and the old rules.
 
-        While nobody has the old ones, the ten minutes before the rollout stand for them.
+        If no request used the old rules, the ten minutes before the rollout serve as the baseline.
         """
         said = self.said(rollout).values()
         old = total(SideCount(*one.old) for one in said)
@@ -79,7 +79,7 @@ class Hearing:
         return total(SideCount(*one.new) for one in said), old if old.requests else before
 
     def tell(self, machine: RolloutMachine, rollout: Rollout, now: float) -> None:
-        """Give the machine all that has happened in the present step of a rollout."""
+        """Feed the events of a rollout's current step to its state machine."""
         progress, said, patience = (
             rollout.progress,
             self.said(rollout),
@@ -92,11 +92,12 @@ class Hearing:
             for name, one in said.items()
             if now - self._heard[name][1] < patience
         }
-        # If many fall silent and none is heard, this gateway is the one that is cut off.
+        # If several gateways go silent and none reports, assume that this gateway is partitioned.
         others = [seconds for name, seconds in quiet.items() if name != self._own]
         hears = len(others) < 2 or min(others) < lately or progress.state.undone
         if hears:
-            # Before the start they report less often, so silence counts from their first answer.
+            # Gateways report less often before the start, so silence counts only after their first
+            # response.
             silent = (
                 name
                 for name, member in progress.members.items()
@@ -104,10 +105,10 @@ class Hearing:
             )
             answers |= {name: WaveStatus.SILENT for name in silent if quiet[name] >= patience}
         elif min(others) >= patience:
-            # They may come back one by one.
+            # They may reconnect one at a time.
             self.interrupt(now)
         for name in self.present(None if rollout.by_operator else rollout.tenants, now):
-            if now - self._heard[name][1] < patience:  # else it may have been removed
+            if now - self._heard[name][1] < patience:  # otherwise, it may have been removed
                 machine.join(name)
         new, old = self.traffic(rollout)
         machine.compare(new, old)
@@ -115,7 +116,7 @@ class Hearing:
             if quiet[name] >= FORGOTTEN or self._has_left(name, rollout, now - lately):
                 machine.leave(name)
         if machine.progress.step != progress.step:
-            return  # what was said is no answer to the new step
+            return  # the reports refer to the previous step
         machine.hear(answers, {name: one.refusal for name, one in said.items()})
         if hears and now - self._listening >= patience:
             machine.expire()
@@ -131,9 +132,9 @@ class Hearing:
         if new.requests >= needed:
             return ""
         return (
-            f"{new.requests:,} of the {needed:,} requests needed for automatic promotion "
-            f"(min_requests) have tried the new rules in wave {rollout.progress.wave}; wait for "
-            f"more traffic, or promote it manually with: smartgw rollouts promote {rollout.id}"
+            f"the new rules have handled {new.requests:,} of the {needed:,} requests needed for "
+            f"automatic promotion (min_requests) in wave {rollout.progress.wave}; wait for more "
+            f"traffic, or promote it manually with: smartgw rollout {rollout.id} promote"
         )
 
     def remote_gateways(self) -> dict[str, Collection[str]]:
@@ -141,15 +142,18 @@ class Hearing:
         return {name: one.tenants for name, (one, _) in self._heard.items() if one.tenants}
 
     def remove(self, machine: RolloutMachine, rollout: Rollout, gateway: str, now: float) -> None:
-        """Take an operator's word that a silent gateway is gone. Raises ActRefused."""
+        """Remove a silent gateway at an operator's request. Raises ActionRejected."""
         progress, least = rollout.progress, min(SILENT, rollout.strategy.ack_timeout)
         if progress.state.over:
-            raise ActRefused("rollout_finished", f"the rollout is over: {progress.state}")
+            raise ActRefused("rollout_finished", f"the rollout has already finished: {progress.state}")
         if gateway not in progress.members:
-            message = f"the rollout has no gateway {gateway!a}; write cluster/gateway"
+            message = f"the rollout has no gateway {gateway!a}; use the format CLUSTER/GATEWAY"
             raise ActRefused("not_in_rollout", message)
         if self._quiet(gateway, now) < least:
-            message = f"{gateway} has not been silent for {least:g} s; drain it if it runs"
+            message = (
+                f"{gateway} has not been silent for {least:g} s; if it is still running, drain it "
+                "instead"
+            )
             raise ActRefused("gateway_still_reporting", message)
         machine.leave(gateway)
 
@@ -158,7 +162,7 @@ class Hearing:
         return now - max(at, self._listening)
 
     def _has_left(self, gateway: str, rollout: Rollout, before: float) -> bool:
-        """After a handover, the next process of a gateway goes on reporting under its name."""
+        """Return whether a gateway has left, allowing time for a handover to a new process."""
         report, at = self._heard.get(gateway, (None, 0.0))
         if report is None:
             return False
@@ -166,7 +170,7 @@ class Hearing:
         return ended or report.drained or not takes_part(report.tenants, rollout.tenants)
 
     def _is_sure(self, rollout: Rollout, since: float) -> bool:
-        """Return whether all that have taken the change still say so. One may have died of it."""
+        """Return whether every gateway that applied the change is still reporting."""
         said = self.said(rollout)
         return not rollout.progress.untried and all(
             name in said and self._heard[name][1] >= since

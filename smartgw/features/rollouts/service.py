@@ -1,9 +1,9 @@
-"""Runs rollouts at one gateway (contract 16.10 to 16.15).
+"""Runs rollouts on one gateway (contract 16.10 to 16.15).
 
 Every gateway applies its part of each rollout and reports the result. The gateway that holds the
-lease also leads: it decides and writes the next step.
+lease is also the leader, which decides and writes the next step.
 
-Without a rollout, both of its tasks sleep.
+Both tasks are idle when no rollout is in progress.
 """
 
 import asyncio
@@ -77,11 +77,11 @@ from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
 from smartgw_hosts.tasks import end
 
 _STEPS_BEFORE: Final = round(600 / STEP)
-"""The ten minutes before a rollout, in steps of the traffic's history."""
+"""The ten-minute baseline before a rollout, in traffic history steps."""
 
 
 class Participant:
-    """The part that the gateway `name` has in all rollouts."""
+    """Applies the active rollouts on this gateway and builds its reports."""
 
     def __init__(
         self, name: str, acceptance: Acceptance, plane: DataPlane, history: TrafficHistory
@@ -95,7 +95,7 @@ class Participant:
         self._counts: dict[SideKey, SideCount] = {}
 
     async def follow(self, desired: Desired) -> None:
-        """Put the rollouts of a state in force. One call at a time."""
+        """Apply the rollouts in a state. Must not be called concurrently."""
         trials, answers = [], {}
         for rollout, pinned in under_way(desired):
             progress, refusal = rollout.progress, ""
@@ -112,7 +112,8 @@ class Participant:
         keys = [(one.rollout_id, one.step, new) for one in trials for new in (True, False)]
         self._counts = {key: self._counts.get(key, SideCount()) for key in keys}
         if trials != self._trials:
-            # The table must have the records of a complete rollout before its trial ends.
+            # The routing table must have a completed rollout's records before its canary is
+            # removed.
             await self._plane.in_force()
             await self._plane.publish_deferred(TRIALS, trials)
             await self._plane.in_force()
@@ -120,7 +121,7 @@ class Participant:
         self._answers = answers
 
     def may_differ(self, desired: Desired) -> bool:
-        """Return whether an answer may change by itself: a plugin has come, or workers die."""
+        """Return whether a report may be outdated because of a new plugin file or a crash."""
         crashed = self._acceptance.has_crashed
         return any(
             bool(one.refusal) != crashed(generation_of(desired, one.id, FIRST))
@@ -128,12 +129,12 @@ class Participant:
         )
 
     def count(self, traffic: TrafficCounts) -> None:
-        """Add the requests of a period."""
+        """Add the requests from one reporting interval."""
         for key in traffic.sides.keys() & self._counts.keys():
             self._counts[key] = total((self._counts[key], SideCount(*traffic.sides[key])))
 
     def answers(self) -> tuple[ReportedRollout, ...]:
-        """Return what this gateway says of each rollout that has started."""
+        """Return this gateway's report for each started rollout."""
         return tuple(
             one.model_copy(
                 update={
@@ -145,24 +146,27 @@ class Participant:
         )
 
     def _refusal(self, rollout: Rollout, pinned: Pinned, after: Desired) -> str:
-        """Return why this gateway cannot take the new rules, or an empty text."""
+        """Return why this gateway cannot apply the new rules, or "" if it can."""
         acceptance = self._acceptance
         for app_id in sorted(pinned.apps):
             if file := missing_plugin(after, app_id, acceptance.has_file):
                 return f"{NackReason.MISSING_PLUGIN}: no file {file} in plugins.dir"
             for key in {app_key(app_id), rules_key(app_id)} - pinned.change.keys():
                 if acceptance.holds_back(key):
-                    return f"it refuses an earlier change ({subject_of(key)})"
+                    return f"it rejected an earlier change ({subject_of(key)})"
         generation = generation_of(after, rollout.id, FIRST)
         running = {(one.rollout_id, one.step) for one in self._trials if one.share}
         if (rollout.id, rollout.progress.step) not in running:
             acceptance.try_out(generation)
         if acceptance.has_crashed(generation):
-            return f"{NackReason.CRASHED}: a process died twice soon after taking it"
+            return (
+                f"{NackReason.CRASHED}: a process crashed twice shortly after the change was "
+                "applied"
+            )
         return ""
 
     def _before(self, rollout: Rollout, pinned: Pinned) -> tuple[int, int]:
-        """Return the traffic of a rollout's apps before this gateway heard of its start."""
+        """Return the baseline traffic of a rollout's apps from before it started here."""
         if rollout.id in self._answers:
             return self._answers[rollout.id].before
         apps = None if PLATFORM in pinned.apps else pinned.apps
@@ -174,11 +178,11 @@ def _after(desired: Desired, pinned: Pinned) -> Desired:
 
 
 def trial_of(rollout: Rollout, pinned: Pinned, after: Desired, share: int) -> Trial:
-    """Return a rollout for the data path. `after` is the state with its records."""
+    """Convert a rollout to a data plane canary. `after` is the state with its change applied."""
     updates = {app_id: routing_update(after, app_id) for app_id in sorted(pinned.apps)}
     known = [one for one in updates.values() if isinstance(one, AppUpdate | PlatformUpdate)]
     if not share:
-        # Rules that could do harm reach no process of a gateway outside the waves.
+        # Don't load potentially harmful rules on a gateway that is not in a wave yet.
         known = [replace(one, rules=None) for one in known]
     return Trial(
         rollout_id=rollout.id,
@@ -191,14 +195,14 @@ def trial_of(rollout: Rollout, pinned: Pinned, after: Desired, share: int) -> Tr
 
 
 RolloutEvents = Callable[[RolloutMachine, Rollout], None]
-"""Tells the machine of a rollout what has happened."""
+"""A callback that feeds events to a rollout's state machine."""
 
 
 async def advance(durable: DurableState, rollout_id: str, events: RolloutEvents) -> Rollout | None:
-    """Store what events make of a rollout, and return it. None: it does not exist.
+    """Apply events to a rollout, store the result, and return it (None if it is missing).
 
-    A rollout that is no longer authorized is rolled back instead of starting its next wave.
-    The events are told again if another gateway writes first. Raises StateUnavailable.
+    A rollout that is no longer authorized is rolled back instead of starting its next wave. The
+    events are replayed if another gateway writes first. Raises StateUnavailable.
     """
     while True:
         desired = durable.desired
@@ -238,10 +242,15 @@ async def reauthorize(durable: DurableState, rollout_id: str) -> None:
 
 
 async def finish(durable: DurableState, rollout: Rollout, pinned: Pinned, gateway: str) -> bool:
-    """Store the records of a complete rollout, and free those of any that is over.
+    """Store a completed rollout's records, and unpin the records of any finished rollout.
 
-    Each write can be repeated, so another leader goes on where one has died. Return whether this
-    call has ended the rollout. Raises StateUnavailable.
+    Each write is idempotent, so a new leader can resume after a crash.
+
+    Returns:
+        Whether this call finished the rollout.
+
+    Raises:
+        StateUnavailable: The shared state cannot be written.
     """
     stored_as = 0
     if rollout.progress.state is RolloutState.COMPLETE:
@@ -266,7 +275,7 @@ async def finish(durable: DurableState, rollout: Rollout, pinned: Pinned, gatewa
 
 
 async def _store(durable: DurableState, rollout: Rollout, pinned: Pinned, gateway: str) -> int:
-    """Write the pinned records as one change of their author. Return its generation."""
+    """Write the pinned records as one change by their author, and return its generation."""
 
     def plan(desired: Desired) -> StateChange:
         if not _stands(desired, rollout):
@@ -279,7 +288,8 @@ async def _store(durable: DurableState, rollout: Rollout, pinned: Pinned, gatewa
     note = f"{rollout.note} ({about})" if rollout.note else about
     with _as_author(rollout, gateway=gateway, note=note):
         done = await durable.commit(plan)
-    # Without a change, the leader before has stored it. A change is named by its last write.
+    # If nothing changed, a previous leader already stored the change. Its generation is that of its
+    # last write.
     last = None if done.change else done.before.stored([*pinned.change][-1])
     return done.generation if last is None else last.revision + done.before.lift
 
@@ -311,7 +321,7 @@ def _refusal(durable: DurableState, rollout: Rollout) -> str:
 
 @contextlib.contextmanager
 def _as_author(rollout: Rollout, *, gateway: str = "", note: str = "") -> Iterator[None]:
-    """Check and record the writes of a block as those of a rollout's author."""
+    """Authorize and attribute the writes in this block as the rollout's author."""
     by = Authorship(rollout.author, rollout.request_id, gateway, note, rights=rollout.rights)
     by.assigns_managers = True  # they were assigned when the rollout was created
     token = AUTHORSHIP.set(by)
@@ -323,21 +333,21 @@ def _as_author(rollout: Rollout, *, gateway: str = "", note: str = "") -> Iterat
 
 
 def _stands(desired: Desired, rollout: Rollout) -> bool:
-    """Return whether no other leader has gone on with a rollout."""
+    """Return whether a rollout is still pinned and no other leader has advanced it."""
     pins = generation_of(desired, rollout.id, FIRST) > 0
     return pins and rollout_in(desired, rollout.id) == rollout
 
 
 LOOK_SECONDS: Final = 0.25
 _STALLED_SECONDS: Final = 3.0
-"""A process that has slept for so long was suspended, and has not read the reports yet."""
+"""A sleep this long means that the process was suspended and has not read the reports yet."""
 _log = logging.getLogger(__name__)
 
 
 class Rollouts:
-    """Create it in its loop, let it `follow` the state in force, and `stop` it.
+    """The rollout service. Create it in its event loop, and `stop` it on shutdown.
 
-    Without a `store`, this gateway never leads. `audit` writes a line to the audit log.
+    Without a `store`, this gateway never becomes the leader. `audit` writes an audit log entry.
     """
 
     def __init__(
@@ -374,11 +384,11 @@ class Rollouts:
             self._tasks.append(asyncio.create_task(self._lead(store, self.lease), name="leader"))
 
     async def stop(self) -> None:
-        """Stop. Another gateway leads once the lease has run out."""
+        """Stop the service. Another gateway becomes the leader when the lease expires."""
         await end(*self._tasks)
 
     def follow(self, desired: Desired, difference: StateDifference) -> None:
-        """Take a change of the state in force."""
+        """Handle a change to the applied state."""
         if difference.of(ROLLOUTS):
             found = [*under_way(desired)]
             before, self._known = self._known, {rollout.id: rollout for rollout, _ in found}
@@ -394,14 +404,14 @@ class Rollouts:
             self._changed.set()
 
     async def in_force(self) -> None:
-        """Wait until all processes have the rollouts of the state in force."""
+        """Wait until all processes have applied the current rollouts."""
         async with self._following:
             if self._changed.is_set():
                 self._changed.clear()
                 await self._participant.follow(self._gateway.acceptance.desired)
 
     def faults(self) -> Iterator[PartFault]:
-        """Yield a fault for each rollout that needs an operator: it has failed or lacks traffic."""
+        """Yield a finding for each rollout that has failed or lacks traffic."""
         for rollout in self._known.values():
             why = _stuck(rollout)
             # A remote gateway does not see the traffic of the other gateways.
@@ -412,7 +422,7 @@ class Rollouts:
                 yield PartFault(ROLLOUT_STUCK, facts, Subject("rollout", rollout.id))
 
     def families(self) -> Iterator[Family]:
-        """Yield the metric of the rollouts under way."""
+        """Yield the metric for rollouts in progress."""
         states = Counter(one.progress.state for one in self._known.values())
         counts = {state.value: states[state] for state in RolloutState if not state.over}
         yield by_label(
@@ -452,9 +462,9 @@ class Rollouts:
                 self._changed.set()
             try:
                 await self.in_force()
-            except Exception:  # without an answer, the wave fails
-                _log.exception("a rollout could not be put in force")
-            # After a handover, the next process speaks for this gateway.
+            except Exception:  # the wave fails if this gateway does not report
+                _log.exception("failed to apply a rollout")
+            # After a handover, the new process reports for this gateway.
             if not self._gateway.leaving.final:
                 self._gateway.heartbeat.report_now()
 
@@ -474,9 +484,9 @@ class Rollouts:
                     await self._look(store)
             except (StateUnavailable, ChangeRefused) as error:
                 self.hearing.interrupt(time.monotonic())
-                self._warn(logging.WARNING, "leader", f"rollouts stand still: {error}")
-            except Exception as error:  # an error of ours must not end the watch over a canary
-                self._warn(logging.ERROR, "error", f"rollouts could not be led: {error!r}")
+                self._warn(logging.WARNING, "leader", f"rollouts are stalled: {error}")
+            except Exception as error:  # an internal error must not stop canary monitoring
+                self._warn(logging.ERROR, "error", f"the rollout leader failed: {error!r}")
 
     async def _look(self, store: Store) -> None:
         await self._reauthorize_next(store)
@@ -488,10 +498,10 @@ class Rollouts:
                 self._ended(rollout_in(store.desired, rollout.id) or rollout)
 
     async def _reauthorize_next(self, store: Store) -> None:
-        """Authorize the started rollout whose last check is oldest, if the state has changed.
+        """Reauthorize the least recently checked rollout if the state has changed.
 
-        One at a time, because a large change is expensive to check. Suspensions do not wait for
-        this, because the data path applies them to both sides.
+        Only one is checked at a time, because a large change is expensive to check. Suspensions do
+        not wait for this, because the data path applies them to both variants.
         """
         generation = store.desired.generation
         self._authorized_at = checked = {
@@ -505,7 +515,7 @@ class Rollouts:
             checked[oldest] = generation
 
     def _ended(self, rollout: Rollout) -> None:
-        """Tell the audit log. A complete rollout is a change too, whose generation undoes it."""
+        """Audit a finished rollout. If it completed, also add it to the change history."""
         action, settings = f"rollout.{rollout.progress.state}", self._gateway.settings
         self._audit(action, _ending(rollout))
         if rollout.stored_as:
@@ -531,10 +541,10 @@ def _stuck(rollout: Rollout) -> str:
     if progress.state is RolloutState.STOPPED:
         return progress.why
     if progress.untried:
-        return "no gateway is left that tries it"
+        return "no remaining gateway is running the change"
     failed = [name for name, member in progress.members.items() if member.answer.failed]
     last = progress.state is RolloutState.RUNNING and progress.wave == progress.waves
-    return f"it needs {named(failed)}" if last and failed else ""
+    return f"it is waiting for {named(failed)}" if last and failed else ""
 
 
 def _stage(rollout: Rollout) -> str:
@@ -544,7 +554,7 @@ def _stage(rollout: Rollout) -> str:
 
 
 def _ending(rollout: Rollout) -> dict[str, Any]:
-    """Return the end of a rollout for the audit log (16.17)."""
+    """Return the audit log entry for a finished rollout (16.17)."""
     progress = rollout.progress
     return {
         "rollout": rollout.id,

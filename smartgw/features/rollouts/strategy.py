@@ -16,25 +16,31 @@ _STRATEGIES: Final[Mapping[str, Sequence[tuple[int | str, int]]]] = {
     "staged": (("10%", ALL), ("50%", ALL)),
     "canary": ((1, 10),),
 }
-"""Gateways and callers of the waves before the last, which is always for everybody."""
+"""The (gateways, callers) of each wave except the last, which always covers all traffic."""
 
 
 class RolloutValue(BaseModel):
-    """An immutable part of a rollout. It refuses unknown members."""
+    """Base model for immutable rollout data. Unknown fields are rejected."""
 
     model_config = ConfigDict(frozen=True, extra="forbid", defer_build=True, allow_inf_nan=False)
 
 
 class Wave(RolloutValue):
-    """Who has the change once this wave was told."""
+    """The gateways and callers that get the change in one wave."""
 
     gateways: int | str | list[str] = Field(
         examples=["50%"],
-        description="A number, a share of all, or a list of `cluster/gateway`. A number or a share "
-        "includes those of earlier waves.",
+        description=(
+            "A count, a percentage of all gateways, or a list of `cluster/gateway` names. A "
+            "count or percentage includes the gateways of earlier waves."
+        ),
     )
     callers: int = Field(
-        default=ALL, ge=1, le=ALL, examples=[10], description="Percent of their callers."
+        default=ALL,
+        ge=1,
+        le=ALL,
+        examples=[10],
+        description="The percentage of callers on these gateways that get the change.",
     )
 
     @field_validator("gateways", mode="before")
@@ -44,47 +50,67 @@ class Wave(RolloutValue):
         share = isinstance(value, str) and _SHARE.fullmatch(value)
         names = isinstance(value, list) and {*map(type, value)} == {str}
         if not (number or share or names):
-            raise ValueError('must be a number from 1, a share as "50%", or a list as ["eu/gw-1"]')
+            raise ValueError(
+                'must be a positive number, a percentage such as "50%", or a list such as '
+                '["eu/gw-1"]'
+            )
         return value
 
 
 class Strategy(RolloutValue):
-    """The waves of a rollout, and when one of them has failed."""
+    """A rollout's waves and failure criteria."""
 
     strategy: Literal["immediate", "staged", "canary"] | None = Field(
         default=None,
         examples=["canary"],
-        description="`immediate`: all at once. `staged`: 10 %, 50 % and 100 % of the gateways. "
-        "`canary`: one gateway with 10 % of its callers, then all.",
+        description=(
+            "`immediate`: all gateways at once. `staged`: 10%, 50% and then 100% of the "
+            "gateways. `canary`: 10% of the callers on one gateway, then all traffic."
+        ),
     )
     waves: Annotated[list[Wave], Field(min_length=1, max_length=MAX_WAVES)] | None = Field(
         default=None,
         examples=[None],
-        description="In place of `strategy`. A last wave for everybody is added if it is missing.",
+        description=(
+            "Custom waves to use instead of `strategy`. A final wave for all traffic is added if "
+            "needed."
+        ),
     )
     promote_after: float | None = Field(
         default=None,
         ge=0,
         le=30 * 86_400,
         examples=[300],
-        description="Seconds after which a paused rollout is promoted automatically, provided "
-        "that `min_requests` requests have tried the wave.",
+        description=(
+            "Seconds after which a paused rollout is promoted automatically, provided that the "
+            "wave has handled `min_requests` requests."
+        ),
     )
     max_failures: int = Field(
-        default=0, ge=0, le=1000, examples=[0], description="Gateways of a wave that may fail."
+        default=0,
+        ge=0,
+        le=1000,
+        examples=[0],
+        description="The number of gateways in a wave that may fail.",
     )
     max_failure_percent: float | None = Field(
-        default=None, ge=0, le=100, examples=[None], description="The same in percent of the wave."
+        default=None,
+        ge=0,
+        le=100,
+        examples=[None],
+        description="The percentage of gateways in a wave that may fail.",
     )
     on_failure: Literal["rollback", "stop"] = Field(
-        default="rollback", examples=["rollback"], description="What follows a failed wave."
+        default="rollback",
+        examples=["rollback"],
+        description="The action to take when a wave fails.",
     )
     ack_timeout: float = Field(
         default=60,
         ge=5,
         le=3600,
         examples=[60],
-        description="Seconds of silence after which a gateway has failed.",
+        description="Seconds without a report after which a gateway is considered failed.",
     )
     min_requests: int = Field(
         default=200,
@@ -99,7 +125,10 @@ class Strategy(RolloutValue):
         ge=0,
         le=10,
         examples=[0],
-        description="How many others than the author must approve before the start.",
+        description=(
+            "The number of approvals, other than the author's, required before the rollout can "
+            "start."
+        ),
     )
 
     @model_validator(mode="after")
@@ -110,9 +139,9 @@ class Strategy(RolloutValue):
 
 
 def fitted(strategy: Strategy, gateways: Collection[str]) -> Strategy:
-    """Return the strategy for a new rollout. With one gateway, `staged` stages its callers.
+    """Adapt a strategy to the fleet size. With one gateway, `staged` ramps up its callers.
 
-    Shares of a single gateway would make one wave, which completes before any request has tried it.
+    Otherwise, there would be a single wave, which would complete before handling any request.
     """
     if strategy.strategy != "staged" or len(gateways) != 1:
         return strategy
@@ -123,9 +152,9 @@ def fitted(strategy: Strategy, gateways: Collection[str]) -> Strategy:
 def shares_by_wave(
     rollout_id: str, strategy: Strategy, gateways: Collection[str]
 ) -> list[dict[str, int]]:
-    """Return for each wave the percent of callers with the change, by `cluster/gateway`.
+    """Return, for each wave, the percentage of callers with the change by `cluster/gateway`.
 
-    No share ever falls. Waves that add nothing are left out.
+    Percentages never decrease. Waves that add no traffic are omitted.
     """
     order = sorted(gateways, key=lambda name: sha256(f"{rollout_id}/{name}".encode()).digest())
     written = [(wave.gateways, wave.callers) for wave in strategy.waves or ()]

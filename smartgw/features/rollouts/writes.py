@@ -1,4 +1,4 @@
-"""Decides what a new rollout stores, and which writes rollouts forbid (contract 16.11, 16.15)."""
+"""Decides what a new rollout stores, and which writes conflict with one (contract 16.11, 16.15)."""
 
 from collections.abc import Collection, Iterator
 from contextlib import contextmanager
@@ -47,7 +47,7 @@ _WRITER: Final[ContextVar[str | None]] = ContextVar("rollout", default=None)
 
 @contextmanager
 def written_by(rollout_id: str = "") -> Iterator[None]:
-    """Mark the writes of a block as those of a rollout. A new one has no id yet."""
+    """Attribute the writes in this block to a rollout. A new rollout has no ID yet."""
     token = _WRITER.set(rollout_id)
     try:
         yield
@@ -58,9 +58,10 @@ def written_by(rollout_id: str = "") -> Iterator[None]:
 def split(
     desired: Desired, change: StateChange, *, announced: bool
 ) -> tuple[StateChange, StateChange]:
-    """Return the facts of a change, which are in force at once, and what is left to roll out.
+    """Split a change into the part that takes effect immediately and the part to roll out.
 
-    `announced`: apps without a record are served. Only then must a new one be closed at once.
+    `announced` means that unregistered apps are served. Only then must a new app's access
+    restrictions apply immediately.
     """
     change = desired.differing(change)
     facts = {
@@ -73,32 +74,33 @@ def split(
 
 
 def _with_facts(old: Record | None, new: Record | None) -> Record | None:
-    """The tenant counts as a fact here, because it decides whose keys may call."""
+    """Like `with_facts`, but also copy the tenant, which determines whose keys are accepted."""
     found = with_facts(old, new)
     if not isinstance(found, App) or not isinstance(new, App):
         return found
-    # A new app that is closed gets a record at once. Its default label may be another app's.
+    # A new protected app gets a record immediately. Use its explicit label, because the default one
+    # may belong to another app.
     return replace(found, tenant=new.tenant, label=new.label if old is None else found.label)
 
 
 def check_order(desired: Desired, facts: StateChange, rest: StateChange) -> None:
-    """Raise ChangeRefused if a change opens an app at once, but its new guards would come later."""
+    """Raise ChangeRefused if a change would open an app before its new rules protect it."""
     for key, app in facts.items():
         old = desired.record(key)
         wider = with_facts(old, app) != with_narrower_facts(old, app)
         if wider and isinstance(app, App) and {*map(rules_key, (app.app_id, PLATFORM))} & {*rest}:
             message = (
-                f"{subject_of(key)} would let more callers in at once, under its old rules; "
-                "keep its state, callers and exposure here, and change them after the rollout"
+                f"{subject_of(key)} would immediately accept more callers while still using its "
+                "old rules; change its state, callers and exposure after the rollout instead"
             )
             raise ChangeRefused("would_expose_app", message)
 
 
 def check_later_facts(desired: Desired, rollout_id: str, pinned: Pinned) -> None:
-    """Raise ChangeRefused if a rollout would undo a later suspension or closing of an app.
+    """Raise ChangeRefused if a rollout would undo a later suspension or access restriction.
 
-    Without its record, hosts that announce a deleted app would serve everybody. A name that moves
-    from a suspended app to another app would be served again.
+    A deleted app would be open to everyone while hosts announce it, and a name that moves from a
+    suspended app to another app would be served again.
     """
     pinned_at = generation_of(desired, rollout_id, FIRST) - desired.lift
     for key, record in pinned.change.items():
@@ -110,7 +112,8 @@ def check_later_facts(desired: Desired, rollout_id: str, pinned: Pinned) -> None
         loses_names = moves_names and app.state is AppState.SUSPENDED
         if loses_names or (record is None and with_facts(None, app)):
             raise ChangeRefused(
-                "would_expose_app", f"{subject_of(key)} was suspended or closed since"
+                "would_expose_app",
+                f"{subject_of(key)} was suspended or restricted after the rollout was created",
             )
 
 
@@ -135,15 +138,15 @@ def next_id(desired: Desired) -> str:
 
 
 def opening(desired: Desired, rollout: Rollout, change: StateChange) -> StateChange:
-    """Return the records that begin a rollout. Raises ChangeRefused, NameTaken."""
+    """Return the records that create a rollout. Raises ChangeRefused or NameTaken."""
     new, others = Pinned(change), {other.id for other, _ in under_way(desired)}
     if len(others) >= MAX_ACTIVE:
-        message = f"{MAX_ACTIVE} rollouts are under way; complete or abort one of them first"
+        message = f"{MAX_ACTIVE} rollouts are already in progress; complete or abort one first"
         raise ChangeRefused("too_many_rollouts", message)
     check_pins(desired, change)
     for other, pinned in _pinning(desired):
         for app_id in new.apps & pinned.apps:
-            # A request has one side, for the record of its app and for its rules.
+            # A request uses the same variant for an app's record and for its rules.
             raise _in_rollout(app_key(app_id), other.id)
     for name in new.names:
         for holder in {*desired.claimants(name)} - change.keys():
@@ -156,7 +159,7 @@ def opening(desired: Desired, rollout: Rollout, change: StateChange) -> StateCha
 
 
 def check_room(desired: Desired, tenants: Collection[str]) -> None:
-    """Raise ChangeRefused if these tenants have their part of the rollouts, which all share."""
+    """Raise ChangeRefused if a tenant's rollout quota or the shared limit is reached."""
     for name in tenants:
         tenant = tenant_in(desired, name)
         usage = count_rollouts(desired, name)
@@ -164,12 +167,12 @@ def check_room(desired: Desired, tenants: Collection[str]) -> None:
             exceeded = QuotaExceeded(tenant, Quota.ROLLOUTS, usage=usage, needed=usage + 1)
             raise ChangeRefused("too_many_rollouts", str(exceeded), exceeded.more)
     if len([*_pinning(desired)]) >= MAX_ACTIVE - _KEPT_FOR_PLATFORM:
-        message = "Too many rollouts of all tenants are in progress. Retry when one has ended."
+        message = "Too many tenant rollouts are in progress. Retry when one has finished."
         raise ChangeRefused("too_many_rollouts", message)
 
 
 def check_pins(desired: Desired, change: StateChange) -> None:
-    """Raise ChangeRefused or NameTaken if a change is in the way of a rollout."""
+    """Raise ChangeRefused or NameTaken if a change conflicts with an active rollout."""
     for rollout, pinned in _pinning(desired):
         if rollout.id == _WRITER.get():
             continue
@@ -185,13 +188,13 @@ def check_pins(desired: Desired, change: StateChange) -> None:
 
 
 def check_required(desired: Desired, change: StateChange, kinds: Collection[str]) -> None:
-    """Raise ChangeRefused for a plain write of `apps`, `rules` or `plugins`, if among `kinds`."""
+    """Raise ChangeRefused for a direct write to a kind of record that requires a rollout."""
     if not kinds or _WRITER.get() is not None:
         return
     for key, record in change.items():
         kind = "plugins" if ruled_app(key) == PLATFORM else kind_of(key)
         if kind in kinds and with_facts(desired.record(key), record) != record:
-            message = f"{kind} change by rollouts only here; use smartgw apply --rollout canary"
+            message = f"changes to {kind} require a rollout; use smartgw apply --rollout canary"
             raise ChangeRefused("needs_rollout", f"{subject_of(key)}: {message}")
 
 
@@ -202,12 +205,13 @@ def _pinning(desired: Desired) -> Iterator[tuple[Rollout, Pinned]]:
 
 
 def _disturbs(desired: Desired, pinned: Pinned, key: str, record: Record | None) -> bool:
-    """Return whether a write changes more than facts of a pinned record, or takes what it needs."""
+    """Return whether a write modifies a pinned record or removes one of its dependencies."""
     before = desired.record(key)
     if key in pinned.change and with_facts(before, record) != record:
         return True
     if before is None and isinstance(new := pinned.change.get(key), App):
-        # A first record replaces all facts of a new app, also those that its writer cannot see.
+        # The first record for a new app replaces all of its immediate settings, including those
+        # that the writer cannot see.
         wider = with_facts(new, record) != with_narrower_facts(new, record)
         return wider or not isinstance(record, App) or record.tenant != new.tenant
     if record is None and isinstance(before, Secret):
@@ -223,7 +227,7 @@ def _disturbs(desired: Desired, pinned: Pinned, key: str, record: Record | None)
 
 
 def _pointed_at(desired: Desired, change: StateChange) -> Iterator[str]:
-    """Yield the apps that the records of a change need, and did not need before."""
+    """Yield the apps that a change newly references."""
     after, _ = desired.after(change)
     for key in change:
         yield from apps_named(after, key) - apps_named(desired, key)
@@ -231,7 +235,7 @@ def _pointed_at(desired: Desired, change: StateChange) -> Iterator[str]:
 
 def _in_rollout(key: str, rollout_id: str) -> ChangeRefused:
     message = (
-        f"{subject_of(key)}: pinned by the rollout {rollout_id}; "
-        f"wait for its end, or run: smartgw rollouts abort {rollout_id}"
+        f"{subject_of(key)}: pinned by rollout {rollout_id}; wait for it to finish, or run: "
+        f"smartgw rollout {rollout_id} abort"
     )
     return ChangeRefused("in_rollout", message, {"rollout": rollout_id})

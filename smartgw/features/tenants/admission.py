@@ -1,6 +1,6 @@
-"""Limits the API requests of tenants, and keeps them out of the operator's way (contract 16.16).
+"""Limits tenants' API requests so that they cannot crowd out the operator (contract 16.16).
 
-These quotas are counted per gateway. Tokens of the platform are exempt.
+These quotas are counted per gateway. Platform tokens are exempt.
 """
 
 import asyncio
@@ -44,15 +44,15 @@ from smartgw.state.interface import DurableState, StateUnavailable
 _MINUTE: Final = Span.of(60)
 _MAX_WINDOWS: Final = 20_000
 _UNITS: Final = {Quota.WRITES_PER_MINUTE: 1, Quota.WRITE_BYTES_PER_MINUTE: 1_024}
-"""The granularity of each rate. A window takes memory in proportion to the units it counts."""
+"""The counting granularity of each rate, which bounds the memory that a window uses."""
 
 
 class TenantAdmission(Admission):
     """Enforces the quotas on API requests. A token with several tenants is charged to each.
 
     Args:
-        durable: returns the store with the records of tenants, or None without one.
-        at_listener: the requests in progress at each listener, if shared with another instance.
+        store: Returns the state store with the tenant records, or None if there is none.
+        listener_requests: In-flight requests per listener, if shared with another instance.
     """
 
     def __init__(
@@ -68,19 +68,19 @@ class TenantAdmission(Admission):
 
     @cached_property
     def sessions(self) -> "TenantAdmission":
-        """The accounts for sessions that call a tenant's apps.
+        """Separate quota accounting for sessions that call a tenant's apps.
 
-        They are separate because any signed-in user could otherwise use up the tenant's quotas.
+        Otherwise, any signed-in user could use up the tenant's quotas.
         """
         return TenantAdmission(self._durable, self._at_listener)
 
     @cached_property
     def remote_gateways(self) -> "TenantAdmission":
-        """The accounts for a tenant's remote gateways, whose long polls are always in progress."""
+        """Separate quota accounting for remote gateways, which always hold a long poll open."""
         return TenantAdmission(self._durable, self._at_listener)
 
     def refuse_if_suspended(self, tenants: frozenset[str]) -> None:
-        """Refuse a write before any work is done. The store checks tokens with active tenants."""
+        """Reject a write early if all of the token's tenants are suspended."""
         durable = self._durable()
         if durable is not None and all(
             is_tenant_suspended(durable.desired, one) for one in tenants
@@ -104,7 +104,8 @@ class TenantAdmission(Admission):
         if caller is not None and operation.access is Access.GATEWAY:
             served = frozenset(self.gateway_tenants(caller))
             if served and DEFAULT_TENANT not in served:
-                # Their number has a quota, and their reports follow the writes of all tenants.
+                # Remote gateways are limited by their own quota, and any tenant's write triggers a
+                # report from them.
                 with self.remote_gateways.request(served, internal=internal, fair_share_only=True):
                     yield unmetered
                 return
@@ -171,7 +172,7 @@ class TenantAdmission(Admission):
                 quota = Quota.CONCURRENT_REQUESTS
                 raise _exceeded(name, quota, limit=limit, usage=usage, more=1, retry_after=1)
             if not may_have_more(shared, self._at_listener[internal], usage):
-                message = "Too many API requests of tenants are in progress. Retry later."
+                message = "Too many tenant API requests are in progress. Retry later."
                 raise ApiError(429, "rate_limited", message, fields={"Retry-After": "1"})
         self._in_progress.update(names)
         self._at_listener[internal] += 1
@@ -193,7 +194,7 @@ class TenantAdmission(Admission):
         self._charge(tenants, Quota.WRITES_PER_MINUTE, 1)
 
     def charge_bytes(self, tenants: frozenset[str], size: int) -> None:
-        """Count a part of the body of a write. Raises ApiError with 429."""
+        """Count a chunk of a write request's body. Raises ApiError with 429."""
         self._charge(tenants, Quota.WRITE_BYTES_PER_MINUTE, size)
 
     def _charge(self, tenants: frozenset[str], quota: Quota, amount: int) -> None:
@@ -225,7 +226,7 @@ class TenantAdmission(Admission):
 
 
 def _names(tenants: frozenset[str]) -> list[str]:
-    """Tokens without any tenant can do nothing useful, and share one account."""
+    """Return the accounts to charge. Tokens without a tenant share a single account."""
     return sorted(tenants) or [""]
 
 

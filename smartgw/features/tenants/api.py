@@ -53,9 +53,11 @@ _SECRET_PATH: Final = "/api/v3/secrets/{secret}"
 
 
 def _check_value(value: str) -> None:
-    # Any secret may become the value of a header field.
+    # Any secret may be used as a header value.
     if not value.isprintable():
-        raise ValueError("must be one line without control characters; encode it in base64")
+        raise ValueError(
+            "must be a single line without control characters; base64-encode other values"
+        )
 
 
 class SecretWrite(Model):
@@ -67,23 +69,31 @@ class SecretWrite(Model):
 
 
 class WhoseSecret(Model):
-    """Whose rules can name a secret."""
+    """Query parameters that select the owner of a secret."""
 
     tenant: Id | None = Field(
         default=None,
         examples=["acme"],
-        description="By default the only tenant of the token, or else `default`.",
+        description=(
+            "The tenant that owns the secret. Defaults to the token's only tenant, or else "
+            "`default`."
+        ),
     )
-    platform: bool = Field(default=False, description="It is for the plugins of all apps.")
+    platform: bool = Field(
+        default=False,
+        description="Whether the secret belongs to the platform, for use by global plugins.",
+    )
 
 
 class SecretResource(StoredObject):
     """A secret, without its value."""
 
     name: str = Field(examples=["stripe"])
-    tenant: str | None = Field(examples=["acme"], description="null: the platform's.")
+    tenant: str | None = Field(
+        examples=["acme"], description="The owning tenant, or null for a platform secret."
+    )
     encryption_key_id: str = Field(
-        examples=["fe812c12f3ab4ce6"], description="The id of the vault's key."
+        examples=["fe812c12f3ab4ce6"], description="The ID of the key that encrypted the secret."
     )
 
 
@@ -93,7 +103,7 @@ class SecretList(StoredPage):
     secrets: list[SecretResource]
 
 
-_STORED: Final = ResponseSpec(200, "Replaced, or the same as before.", SecretResource)
+_STORED: Final = ResponseSpec(200, "Replaced or unchanged.", SecretResource)
 
 
 class SecretsApi(Endpoints, tag="tenants"):
@@ -118,9 +128,9 @@ class SecretsApi(Endpoints, tag="tenants"):
         about=About.TENANTS,
     )
     async def list_secrets(self, call: Call) -> Reply:
-        """The names of secrets.
+        """List secrets.
 
-        No operation returns their values.
+        Returns names only. Secret values can never be read through the API.
         """
         return await self._records.page(call, "secrets")
 
@@ -137,9 +147,10 @@ class SecretsApi(Endpoints, tag="tenants"):
         about=About.TENANTS,
     )
     async def put_secret(self, call: Call) -> Reply:
-        """Store a secret.
+        """Create or replace a secret.
 
-        Plugins name it as `secret:NAME`. A new value is in force everywhere within two seconds.
+        Plugins reference it as `secret:NAME`. A new value takes effect on every gateway within two
+        seconds.
         """
         (tenant, name), vault = _named(call), self._vault()
         key, value = secret_key(tenant, name), call.body.value.encode()
@@ -164,9 +175,10 @@ class SecretsApi(Endpoints, tag="tenants"):
         about=About.TENANTS,
     )
     async def reencrypt_secret(self, call: Call) -> Reply:
-        """Encrypt a secret with the vault's present key.
+        """Re-encrypt a secret with the current key.
 
-        Do this after a change of `vault.key_file`, while the key before is the second one.
+        Use this after rotating the encryption key, while the previous key is still configured as
+        the second key.
         """
         (tenant, name), vault = _named(call), self._vault()
         key = secret_key(tenant, name)
@@ -196,7 +208,7 @@ class SecretsApi(Endpoints, tag="tenants"):
     async def delete_secret(self, call: Call) -> Reply:
         """Delete a secret.
 
-        409 `in_use` while rules name it.
+        Fails with 409 `in_use` if any rules still reference the secret.
         """
         tenant, name = _named(call)
         return await self._records.delete(call, secret_key(tenant, name), {"secret": name})
@@ -213,11 +225,16 @@ class SecretsApi(Endpoints, tag="tenants"):
 
 
 def _named(call: Call) -> tuple[str | None, str]:
-    """Return the tenant and the name of the secret of a call. Raises ApiError."""
+    """Return the tenant and secret name from a request. Raises ApiError."""
     name = parameter(check_secret_name, call.path["secret"], "secret")
     whose: WhoseSecret = call.query
     if whose.platform and whose.tenant is not None:
-        raise ApiError(400, "bad_parameter", "name a tenant or the platform", parameter="tenant")
+        raise ApiError(
+            400,
+            "bad_parameter",
+            "specify either tenant or platform, but not both",
+            parameter="tenant",
+        )
     own = call.service.rights.only_tenant or DEFAULT_TENANT
     tenant = None if whose.platform else whose.tenant or own
     call.allow(tenant, unknown("secret", name))
@@ -236,17 +253,20 @@ _TENANT_PATH: Final = "/api/v3/tenants/{tenant}"
 
 
 class TenantWrite(request_model(Tenant)):  # type: ignore[misc]
-    """What a tenant may have."""
+    """A tenant's quotas and entitlements."""
 
 
 class QuotaUsage(Model):
-    """A quota of a tenant, and how much of it is used."""
+    """A tenant's quota and its current usage."""
 
     name: str = Field(examples=["checked_urls"])
     counts: str = Field(examples=["upstream URLs with a health check"])
     limit: int = Field(examples=[100])
     usage: int = Field(examples=[4])
-    is_default: bool = Field(examples=[True], description="The operator has not set this limit.")
+    is_default: bool = Field(
+        examples=[True],
+        description="Whether the limit is the default rather than set by the operator.",
+    )
 
 
 class TenantQuotas(Model):
@@ -269,7 +289,7 @@ class TenantList(StoredPage):
 
 
 class TenantsApi(Endpoints, tag="tenants"):
-    """Tenants and their quotas. `durable` returns the store, or None without one."""
+    """Endpoints for tenants and their quotas."""
 
     def __init__(
         self,
@@ -295,9 +315,9 @@ class TenantsApi(Endpoints, tag="tenants"):
         about=About.TENANTS,
     )
     async def list_tenants(self, call: Call) -> Reply:
-        """Tenants that have a record.
+        """List tenants.
 
-        Any other tenant has the default quotas.
+        Only tenants that have a record are listed. All others have the default quotas.
         """
         return await self._records.page(call, "tenants")
 
@@ -310,9 +330,9 @@ class TenantsApi(Endpoints, tag="tenants"):
         about=About.TENANTS,
     )
     async def read_tenant(self, call: Call) -> Reply:
-        """What a tenant may have.
+        """Get a tenant.
 
-        As it is in force at this gateway.
+        Returns the tenant's quotas and entitlements as applied on this gateway.
         """
         name = _name(call)
         return self._records.read(call, tenant_key(name), name)
@@ -325,9 +345,9 @@ class TenantsApi(Endpoints, tag="tenants"):
         about=About.TENANTS,
     )
     async def read_quotas(self, call: Call) -> Reply:
-        """The quotas of a tenant and their usage.
+        """Get a tenant's quotas and usage.
 
-        Also for a tenant without a record. The usage of API request quotas is this gateway's.
+        Also works for a tenant without a record. API request usage covers only this gateway.
         """
         name = _name(call)
         call.allow(name)
@@ -355,16 +375,17 @@ class TenantsApi(Endpoints, tag="tenants"):
     @endpoint(
         "PUT",
         _TENANT_PATH,
-        ResponseSpec(200, "Replaced, or the same as before.", TenantResource),
+        ResponseSpec(200, "Replaced or unchanged.", TenantResource),
         ResponseSpec(201, "Created.", TenantResource),
         REFUSED,
         AWAY,
         versioned=True,
     )
     async def put_tenant(self, call: Call, body: TenantWrite) -> Reply:
-        """Set the quotas and entitlements of a tenant.
+        """Set a tenant's quotas and entitlements.
 
-        A write beyond these bounds is 403 `not_entitled`. What the tenant has already stays.
+        Writes that exceed these limits fail with 403 `not_entitled`. Existing resources are not
+        affected.
         """
         tenant = tenant_of(_name(call), body)
 
@@ -378,9 +399,9 @@ class TenantsApi(Endpoints, tag="tenants"):
 
     @endpoint("DELETE", _TENANT_PATH, DELETED, REFUSED, AWAY, versioned=True)
     async def delete_tenant(self, call: Call) -> Reply:
-        """Delete the record of a tenant.
+        """Delete a tenant.
 
-        409 `in_use` while it has apps.
+        Fails with 409 `in_use` if the tenant still has apps.
         """
         name = _name(call)
         return await self._records.delete(call, tenant_key(name), {"tenant": name})

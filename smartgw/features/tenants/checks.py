@@ -63,9 +63,9 @@ def check_tenant_suspension(desired: Desired, change: StateChange) -> None:
 
 
 class SelfService:
-    """`check` is a `durable.ChangeCheck`.
+    """Restricts what a tenant's token can change without the operator.
 
-    `hosted` yields the apps that hosts announce, or that their enrollments name.
+    `hosted` yields the apps that hosts announce or that their enrollments allow.
     """
 
     def __init__(self, hosted: Callable[[], Iterable[str]], has_file: HasFile) -> None:
@@ -91,13 +91,13 @@ class SelfService:
                 self._check_python(desired, after, record.app_id)
                 _check_urls(desired, after, record.app_id)
         _check_deletions(after, change)
-        # An app without a record is the default tenant's.
+        # An app without a record belongs to the default tenant.
         if names and not by.rights.sees(DEFAULT_TENANT):
             for name in sorted(names.intersection(chain(self._hosted(), _promised(desired)))):
                 raise NameTaken(name, name)
 
     def _check_python(self, before: Desired, after: Desired, app_id: str) -> None:
-        """Plugins in Python are the operator's code. Entries that the app has may stay."""
+        """Reject new Python plugin entries unless the tenant is entitled to them."""
         had, has = (
             [entry for entry in rules_in(state, app_id)[1] if "python" in entry]
             for state in (before, after)
@@ -106,21 +106,23 @@ class SelfService:
             return
         tenant = tenant_in(after, app_tenant(after, app_id) or DEFAULT_TENANT)
         if "python" not in (tenant.plugins or ()):
-            raise NotEntitled(tenant, "may not use the plugin python unless its record names it")
+            raise NotEntitled(tenant, "may not use the python plugin unless the operator allows it")
         if file := missing_plugin(after, app_id, self._has_file):
             message = f"rules of app {app_id}: the platform has no plugin {file}"
             raise ChangeRefused("missing_plugin", message)
 
 
 def _promised(desired: Desired) -> Iterator[str]:
-    """Yield the apps that catalogs and enrollment tokens name. Their hosts may be yet to join."""
+    """Yield the apps that catalogs and enrollment tokens reference, even if they have no hosts."""
     yield from deployed_apps(desired)
     for token in desired.listed_records(TOKENS, EnrollmentToken):
         yield from token.apps
 
 
 def _check_deletions(after: Desired, change: StateChange) -> None:
-    """Rules or a catalog that stay would apply to the next app with that id, whoever's it is."""
+    """Reject deleting a referenced app, because the next app with that ID would inherit
+    the link.
+    """
     keys = (key for key, record in change.items() if record is None)
     if deleted := {*filter(None, map(app_of_key, keys))}:
         for key in (*map(rules_key, deleted), *after.listed(APPS)):
@@ -129,7 +131,7 @@ def _check_deletions(after: Desired, change: StateChange) -> None:
 
 
 def _check_urls(before: Desired, after: Desired, app_id: str) -> None:
-    """Plain http leads into `host_networks`, past the guards of all other apps."""
+    """Reject new plain HTTP URLs and Host overrides, which could bypass other apps' protection."""
     if new := _plain_urls(after, app_id) - _plain_urls(before, app_id):
         message = (
             f"only the operator can add the plain HTTP URL {min(new)}, even in an allowed network; "
@@ -162,7 +164,7 @@ def _plain_urls(desired: Desired, app_id: str) -> set[str]:
 
 
 def _new_names(desired: Desired, app: App) -> set[str]:
-    """Return the id and the label of an app, where it could take them from one without a record."""
+    """Return an app's ID and label if they could collide with an unregistered app."""
     names = {app.app_id}
     if app.label is not None and name_holder(desired, app.label) is None:
         names.add(app.label)

@@ -1,9 +1,9 @@
-"""Accounts for what each tenant stores, and enforces its entitlements (contract 16.16, 16.17).
+"""Tracks what each tenant stores, and enforces its entitlements (contract 16.16, 16.17).
 
 Every record has a cost that is a sum of items, so a tenant's account is maintained by subtracting
 the old cost of each changed record and adding the new one.
 
-Lower bounds take nothing away. They apply to what is written next.
+Lowering a limit does not remove anything. It affects only later writes.
 """
 
 import json
@@ -35,7 +35,7 @@ from smartgw.state.interface import ChangeRefused, authorship
 from smartgw.state.kinds import Record, encode, kind_for, kind_of, subject_of
 
 _FLAT_BYTES: Final = 1_000
-"""Charged for a domain claim or a remote gateway. The gateways update these records themselves."""
+"""Fixed size charged for a domain claim or remote gateway, since gateways update these records."""
 _MAX_SUMMARIES: Final = 1_024
 _MAX_CACHED_ITEMS: Final = 64
 
@@ -53,7 +53,7 @@ class _SecretSize(NamedTuple):
 
 
 class _Reference(NamedTuple):
-    """Counts how often the rules of an app name a secret."""
+    """Counts how often an app's rules reference a secret."""
 
     app_id: str
     name: str
@@ -73,7 +73,7 @@ class Growth(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class _View:
-    """A state with a change on top. Unlike `Desired.after`, it costs nothing to create."""
+    """A state with a change overlaid. Unlike `ConfigState.after`, it is cheap to create."""
 
     desired: Desired
     change: StateChange
@@ -99,11 +99,11 @@ def tenants_touched(desired: Desired, change: StateChange) -> set[str]:
 
 
 class Ledger:
-    """The accounts of all tenants. Each use brings them up to date with the state it is given."""
+    """Usage accounts for all tenants, updated incrementally on each query."""
 
     def __init__(self) -> None:
-        # The default tenant may own nearly all records and rarely has quotas, so its records are
-        # only measured once somebody asks about it.
+        # The default tenant may own nearly all records and rarely has quotas, so its usage is
+        # computed only on demand.
         self._default = _Accounts(of_default=True)
         self._others = _Accounts(of_default=False)
 
@@ -127,7 +127,7 @@ class Ledger:
         change: StateChange,
         pending: Iterable[StateChange] = (),
     ) -> list[Growth]:
-        """Return the quotas of which a tenant uses more after a change. `pending`: see `usage`."""
+        """Return the quotas whose usage a change increases. See `usage` for `pending`."""
         accounts = self._accounts(desired, tenant)
         delta = accounts.delta(tenant, change)
         if not +delta:
@@ -175,7 +175,7 @@ class _Accounts:
         return self._accounts.get(tenant) or Counter()
 
     def follow(self, desired: Desired) -> None:
-        """Move on to another state. Only the first call reads all records."""
+        """Update the accounts to the given state. Only the first call reads all records."""
         if desired is self._desired:
             return
         old = _View(self._desired, {})
@@ -209,7 +209,7 @@ class _Accounts:
         return delta
 
     def reserved(self, tenant: str, pending: Iterable[StateChange]) -> Account:
-        """Return what rollouts add. What they free does not count, as they may be aborted."""
+        """Return the usage that rollouts reserve. Reductions are ignored, as rollouts can abort."""
         return sum((+self.delta(tenant, change) for change in pending), Counter())
 
     def _book(self, tenant: str, cost: Account, sign: int) -> None:
@@ -236,7 +236,7 @@ class _Accounts:
         return keys
 
     def _cost(self, view: _View, record: Record | None) -> Account:
-        """Suspending an app and revoking or rotating a key are free, so no quota blocks them."""
+        """Return a record's cost. Suspending an app and revoking or rotating a key are free."""
         cost: Account = Counter()
         if isinstance(record, RulesHead):
             return self._cached_rules_cost(record.app_id, view.document(record))
@@ -254,7 +254,7 @@ class _Accounts:
         return cost
 
     def _cached_rules_cost(self, app_id: str, document: bytes) -> Account:
-        """A document is measured when it is checked, stored and replaced, but parsed only once."""
+        """Return the cost of a rules document, cached so that it is parsed only once."""
         digest = blake2b(b"%b\0%b" % (app_id.encode(), document), digest_size=16).digest()
         cost = self._summaries.get(digest)
         if cost is None:
@@ -309,7 +309,7 @@ _SHOWN = 5
 
 
 class NotEntitled(ChangeRefused):
-    """A change goes beyond the record of a tenant."""
+    """A change exceeds a tenant's entitlements."""
 
     status = 403
 
@@ -336,14 +336,14 @@ PendingChanges = Callable[[Desired, str], Iterable[StateChange]]
 
 
 class Entitlements:
-    """`check` is a `durable.ChangeCheck`. `pending` yields the changes of a tenant's rollouts."""
+    """Enforces tenant entitlements. `pending` yields the changes in a tenant's rollouts."""
 
     def __init__(self, pending: PendingChanges) -> None:
         self._pending = pending
         self._ledger = Ledger()
 
     def check(self, desired: Desired, change: StateChange) -> None:
-        """Raise ChangeRefused unless each tenant may have what a change gives it."""
+        """Raise ChangeRefused if a change exceeds any tenant's quotas or entitlements."""
         ruled: set[str] = set()
         grown: set[str] = set()
         deleted: list[Secret | Tenant] = []
@@ -399,7 +399,7 @@ def tenant_in(desired: Desired, name: str) -> Tenant:
 
 
 def _tenant_after(desired: Desired, change: StateChange, name: str) -> Tenant:
-    """Return the limits for a change, which are those it sets if it writes the tenant too."""
+    """Return a tenant's limits, including any that the change itself sets."""
     found = change.get(tenant_key(name), desired.record(tenant_key(name)))
     return found if isinstance(found, Tenant) else Tenant(name)
 
@@ -418,11 +418,11 @@ def _enforced(tenant: Tenant) -> set[Quota]:
 
 
 def check_hostnames(desired: Desired, app: App, tenant: Tenant, most: int) -> None:
-    """Raise NotEntitled if an app gets a hostname without a proof, and has more than `most`."""
+    """Raise NotEntitled if an app adds an unverified hostname and exceeds `limit`."""
     had = (get_app(desired, app.app_id) or App(app.app_id)).hostnames
     if len(app.hostnames) > most and {*app.hostnames}.difference(had):
-        remedy = "prove a domain with: smartgw domains create"
-        raise NotEntitled(tenant, f"may have {most} hostnames an app; {remedy}")
+        remedy = "to use your own domain, run: smartgw domains add"
+        raise NotEntitled(tenant, f"is limited to {most} hostnames per app; {remedy}")
 
 
 def rules_in(desired: Desired, app_id: str) -> tuple[list[Any], list[Any]]:
@@ -442,7 +442,7 @@ def _brings_rules(desired: Desired, record: object) -> bool:
 
 
 def _check_expansion(desired: Desired, app_id: str) -> None:
-    """Refuse rules that no gateway would load, even where no quota applies or it was raised."""
+    """Reject rules whose secrets expand beyond the hard limit, regardless of quotas."""
     sizes = {secret.name: secret.size for secret in app_secrets(desired, app_id)}
     total = sum(sizes.get(name, 0) for name in secrets_in(get_rules(desired, app_id)))
     if total > MAX_REVEALED_BYTES:
@@ -459,15 +459,20 @@ def _check_rules(desired: Desired, app_id: str) -> None:
     if isinstance(tenant, Tenant):
         routes, entries = rules_in(desired, app_id)
         if tenant.routes is not None and len(routes) > tenant.routes:
-            bound = f"may have {tenant.routes} routes an app; the {subject} have {len(routes)}"
+            bound = (
+                f"is limited to {tenant.routes} routes per app, but the {subject} have "
+                f"{len(routes)}"
+            )
             raise NotEntitled(tenant, bound)
         used = {plugin for entry in entries for plugin in entry}
         if tenant.plugins is not None and (others := used.difference(tenant.plugins)):
             allowed = ", ".join(tenant.plugins) or "none"
-            raise NotEntitled(tenant, f"may not use the plugin {min(others)}; it may use {allowed}")
+            raise NotEntitled(
+                tenant, f"may not use the plugin {min(others)}; allowed plugins: {allowed}"
+            )
     for secret, key in secret_keys_of(desired, app_id).items():
         if desired.record(key) is None:
             whose = "--platform" if name is None else f"--tenant {name}"
             remedy = f"smartgw secrets set {secret} {whose}"
-            message = f"{subject}: there is no secret {secret}; run: {remedy}"
+            message = f"{subject}: secret {secret} does not exist; run: {remedy}"
             raise ChangeRefused("unknown_secret", message, {"secret": secret})

@@ -22,9 +22,9 @@ from smartgw_hosts.registry.records import HostRecord
 class TenantsFeature(Feature):
     """Tenants: ownership, quotas, secrets and suspension."""
 
-    api_tags = (Tag("tenants", "What tenants may have, and their secrets."),)
+    api_tags = (Tag("tenants", "Tenant quotas and secrets."),)
     path_parameters = (
-        PathParameter("tenant", "The tenant's id.", example="acme"),
+        PathParameter("tenant", "The tenant ID.", example="acme"),
         PathParameter(
             "secret",
             "The name of a secret.",
@@ -35,9 +35,11 @@ class TenantsFeature(Feature):
     kinds = KINDS
 
     count_rollouts: Callable[[Desired, str], int]
-    """Returns the number of a tenant's rollouts in progress. Set by rollouts."""
+    """Returns the number of a tenant's rollouts in progress. Set by the rollouts feature."""
     pending_changes: PendingChanges
-    """Returns the changes that a tenant's rollouts have yet to store. Set by rollouts."""
+    """Returns the changes that a tenant's rollouts have yet to store. Set by the
+    rollouts feature.
+    """
 
     def __init__(self, context: Context) -> None:
         super().__init__(context)
@@ -71,7 +73,7 @@ def tenant_checks(
     has_file: HasFile,
     pending: PendingChanges,
 ) -> tuple[ChangeCheck, ...]:
-    """Return the checks of each write (contract 16.16). `trust` is None without enrollment."""
+    """Return the tenant checks that run on every write (contract 16.16)."""
 
     def hosted() -> Iterator[str]:
         for host in hosts():
@@ -88,12 +90,12 @@ def tenant_checks(
 
 
 def note_tenants(desired: Desired, change: StateChange) -> None:
-    """Note whose records a call of the API writes, so that it waits for their gateways only."""
+    """Record which tenants a write affects, so that the call waits only for their gateways."""
     if (by := authorship()) is not None:
         for key, record in change.items():
             if is_inventory(key):
                 continue
-            # The rules and domains of a new app are its tenant's too.
+            # A new app's rules and domains belong to the app's tenant.
             new_app = change.get(kind_at(key).parent(key) or "")
             for one in (desired.record(key), new_app or record):
                 if one is not None:

@@ -1,4 +1,4 @@
-"""Authorizes the result of a change: who serves which name and who reaches which model.
+"""Checks that a change does not give a tenant unauthorized hostnames or models.
 
 The store runs these checks on every write, whether it comes from the API, a rollback, a rollout or
 a domain check (contract 16.16). They compare the state before and after the change, so it does not
@@ -24,7 +24,7 @@ from smartgw.state.interface import ChangeRefused, NameTaken, authorship
 _REWRITING_PLUGINS = frozenset(("rewrite", "python"))
 
 Grant = tuple[str, str, str]
-"""A model's name, a deployment's id, and the app whose hosts serve it."""
+"""A (model name, deployment ID, serving app ID) triple."""
 
 
 class NotAllowed(ChangeRefused):
@@ -39,11 +39,11 @@ class UnknownApp(ChangeRefused):
     status = 404
 
     def __init__(self, app_id: str) -> None:
-        super().__init__("unknown_app", f"no app {app_id} is there")
+        super().__init__("unknown_app", f"app {app_id} not found")
 
 
 def check_grants(desired: Desired, change: StateChange) -> None:
-    """Raise ChangeRefused or NameTaken if a change gives a tenant a name or model of another."""
+    """Raise ChangeRefused or NameTaken if a change takes another tenant's name or model."""
     by = authorship()
     rights = UNBOUNDED if by is None else by.rights
     named: list[App] = []
@@ -95,10 +95,10 @@ def deployed_apps(desired: Desired) -> Iterator[str]:
 
 
 def _check_owner(rights: ServiceRights, before: object, after: object) -> None:
-    """A suspended app's whole record is frozen, or else its names could move to another app."""
+    """Check ownership. A suspended app is frozen so that its names cannot move to another app."""
     for app, why in (
         (before, "is suspended; only the platform can change or delete it"),
-        (after, "can be suspended by the platform only; to stop its traffic, retire it"),
+        (after, "can be suspended only by the platform; to stop its traffic, retire it"),
     ):
         if not isinstance(app, App):
             continue
@@ -114,7 +114,7 @@ def _check_owner(rights: ServiceRights, before: object, after: object) -> None:
 def _check_claim(
     desired: Desired, claim: DomainClaim, rights: ServiceRights, *, in_background: bool
 ) -> None:
-    """A suspended app keeps its domains, and the other apps of its tenant cannot claim them."""
+    """Prevent a tenant from releasing a suspended app's domain or moving it to another app."""
     holder = suspended_holder(desired, claim)
     if holder is None:
         return
@@ -125,7 +125,7 @@ def _check_claim(
 
 
 def _check_hostnames(before: Desired, after: Desired, app: App, rights: ServiceRights) -> None:
-    """An unproven hostname does not take a name from another tenant's or a suspended wildcard."""
+    """Reject new hostnames under a wildcard of another tenant or of a suspended app."""
     old = get_app(before, app.app_id)
     for name in sorted({*app.hostnames}.difference(() if old is None else old.hostnames)):
         holder = get_app(after, name_holder(after, wildcard_of(name)) or "")
@@ -140,7 +140,7 @@ def _check_hostnames(before: Desired, after: Desired, app: App, rights: ServiceR
 
 
 def _suspended(app_id: str, name: str) -> NotAllowed:
-    message = f"app {app_id} is suspended; only the platform can take {name} from it"
+    message = f"app {app_id} is suspended; only the platform can reassign {name}"
     return NotAllowed("not_allowed", message)
 
 
@@ -148,7 +148,7 @@ def _suspended(app_id: str, name: str) -> NotAllowed:
 
 
 def _check_catalog(before: Desired, after: Desired, app_id: str, rights: ServiceRights) -> None:
-    """A tenant may keep or drop what it was granted on others' hosts, but not change it."""
+    """Allow a tenant to keep or remove deployments on other tenants' apps, but not edit them."""
     old = get_app(before, app_id)
     new = get_app(after, app_id)
     shared = {
@@ -204,13 +204,13 @@ def _discount(had: LlmTerms, has: LlmTerms) -> str | None:
 
 
 def _app_budget(catalog: App | None) -> float:
-    """The budgets per caller are left to the tenant, whose API keys can replace them anyway."""
+    """Return the app-wide budget. Per-caller budgets are ignored, as API keys can override them."""
     budget = None if catalog is None or catalog.terms is None else catalog.terms.budget
     return math.inf if budget is None or budget.app is None else budget.app
 
 
 def _check_new_grants(before: Desired, after: Desired, app_id: str, *, is_written: bool) -> None:
-    """The platform grants access explicitly, never as a side effect of what a tenant wrote."""
+    """Reject changes that would grant cross-tenant access as a side effect."""
     old = shared_deployments(before, get_app(before, app_id))
     added = shared_deployments(after, get_app(after, app_id)) - old
     if not added:

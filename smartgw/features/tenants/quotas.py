@@ -8,7 +8,7 @@ MAX_QUOTA: Final = 1 << 40
 
 
 class Quota(StrEnum):
-    """A resource of which each tenant may use only so much."""
+    """A resource that is limited per tenant."""
 
     APPS = "apps"
     API_KEYS = "api_keys"

@@ -34,7 +34,7 @@ def _canonical_network(text: str) -> str:
 
 
 def _quota(name: str) -> Quota:
-    """Return the quota with this name in `quotas`. Apps have a field of their own."""
+    """Parse a quota name in `quotas`. The app quota is excluded because it has its own field."""
     names = [quota for quota in Quota if quota is not Quota.APPS]
     if name not in names:
         raise ValueError(f"a quota must be one of {', '.join(names)}")
@@ -60,16 +60,19 @@ _Quotas = dict[Annotated[str, AfterValidator(_quota)], Annotated[int, Field(ge=0
 
 @dataclass(frozen=True, slots=True)
 class Tenant:
-    """What a tenant may have. A tenant without a record has the defaults. Tuples are sorted."""
+    """A tenant's limits. Tenants without a record get the defaults. Tuples are sorted."""
 
     tenant: Id
     apps: Annotated[
         _Limit | None,
-        Writable(examples=[10], description="Its apps. With null, the default quota applies."),
+        Writable(
+            examples=[10],
+            description="The maximum number of apps. If null, the default quota applies.",
+        ),
     ] = None
-    routes: Annotated[_Limit | None, Writable(examples=[50], description="Routes of each app.")] = (
-        None
-    )
+    routes: Annotated[
+        _Limit | None, Writable(examples=[50], description="The maximum number of routes per app.")
+    ] = None
     plugins: Annotated[
         # A stored name may belong to a plugin that only a newer gateway has.
         Annotated[
@@ -79,16 +82,20 @@ class Tenant:
         Writable(
             list[Annotated[str, judged(_check_plugin)]] | None,
             examples=[["headers", "rate_limit"]],
-            description="Plugins that its rules may use. "
-            "With null, only the platform adds `python`.",
+            description=(
+                "The plugins that the tenant's rules may use. If null, all are allowed, but only "
+                "the platform can add `python`."
+            ),
         ),
     ] = None
     hostnames: Annotated[
         _Limit | None,
         Writable(
             examples=[0],
-            description="Of each app, beside proven domains. "
-            "With null, only the platform adds any.",
+            description=(
+                "The maximum number of hostnames per app, not counting verified domains. If "
+                "null, only the platform can add hostnames."
+            ),
         ),
     ] = None
     networks: Annotated[
@@ -99,7 +106,7 @@ class Tenant:
             _Networks,
             default=[],
             examples=[["10.20.0.0/16"]],
-            description="Networks that the URLs in its rules may reach besides public addresses.",
+            description="Non-public networks that URLs in the tenant's rules may reach.",
         ),
     ] = ()
     quotas: Annotated[
@@ -110,7 +117,7 @@ class Tenant:
             _Quotas,
             default={},
             examples=[{"checked_urls": 500}],
-            description="Limits that replace the default quotas, by name.",
+            description="Overrides for the default quotas, by quota name.",
         ),
     ] = ()
     suspended: Annotated[
@@ -120,8 +127,10 @@ class Tenant:
             bool | None,
             default=None,
             examples=[False],
-            description="The apps of a suspended tenant answer 503 `app_suspended`, and its tokens "
-            "cannot write. If this is omitted or null, the current value is kept.",
+            description=(
+                "A suspended tenant's apps return 503 `app_suspended`, and its tokens cannot "
+                "make changes. If omitted or null, the current value is kept."
+            ),
         ),
     ] = False
 

@@ -1,4 +1,4 @@
-"""Reads a change from files, sends it, and prints what it does (contract 16.2)."""
+"""Reads a change from files, sends it, and prints the result (contract 16.2)."""
 
 import argparse
 import json
@@ -38,11 +38,11 @@ PRUNING: Final = (
 
 _SIGNS: Final = {"create": "+", "replace": "~", "delete": "-"}
 _LISTED: Final = 50
-"""Records that are named after a change. JSON has all."""
+"""Maximum number of records listed after a change. JSON output is not truncated."""
 
 
 class ChangeFiles:
-    """One change, made of files and of all files in folders. Raises CommandError."""
+    """A change merged from files and directories. Raises CommandError if a file is invalid."""
 
     def __init__(self, names: Sequence[str]) -> None:
         self._document: dict[str, Any] = {}
@@ -64,11 +64,11 @@ class ChangeFiles:
 
     @property
     def rollout(self) -> object:
-        """The member `rollout` of the files, or None."""
+        """The `rollout` field from the files, or None."""
         return self._document.get("rollout")
 
     def send(self, api: ApiClient, query: str = "", **more: object) -> Any:
-        """Send the change with those of `more` that are set. Raises CommandError."""
+        """Send the change, adding the non-empty fields in `options`. Raises CommandError."""
         document = self._document | {name: value for name, value in more.items() if value}
         default = None if "manager" in document else _default_manager(self._names)
         if document.get("prune") and "manager" not in document:
@@ -80,7 +80,7 @@ class ChangeFiles:
             lines = [
                 self._at(one["pointer"], f"{one['pointer']}: {one['message']}") for one in faults
             ]
-            raise CommandError("\n".join((f"{len(lines)} faults, so nothing is stored", *lines)))
+            raise CommandError("\n".join((f"{len(lines)} errors; nothing was stored", *lines)))
         if pointer := answer.detail("pointer"):
             raise CommandError(self._at(pointer, answer.error))
         return done(answer)
@@ -89,8 +89,8 @@ class ChangeFiles:
         for field in ("routes", "upstreams"):
             if field in content:
                 raise CommandError(
-                    f"{file}: {field} must say which app they belong to; move them under "
-                    f"rules.APP.{field}, which smartgw rules accepts too"
+                    f"{file}: {field} must belong to an app; move them under rules.APP.{field}, "
+                    "which smartgw rules also accepts"
                 )
         for field in ("prune", "force"):
             if field in content:
@@ -104,7 +104,9 @@ class ChangeFiles:
                 continue
             path = zone.pop("file")
             if "text" in zone or not isinstance(path, str):
-                raise CommandError(f"{file}: zone {name} needs either a path in file, or text")
+                raise CommandError(
+                    f'{file}: zone {name} must have either "file" (a path) or "text"'
+                )
             try:
                 zone["text"] = (Path(file).parent / path).read_text(encoding="utf-8")
             except (OSError, ValueError) as error:
@@ -129,10 +131,10 @@ class ChangeFiles:
 
     def _claim(self, pointer: str, file: str) -> None:
         if (first := self._sources.setdefault(pointer, file)) != file:
-            raise CommandError(f"{file}: {pointer} is in {first} too; write it once")
+            raise CommandError(f"{file}: {pointer} is also defined in {first}; define it only once")
 
     def _at(self, pointer: str, text: str) -> str:
-        """Return the text of a fault after its file name and line."""
+        """Prefix an error message with the file name and line that it refers to."""
         parts = pointer.split("/")
         file = self._sources.get("/".join(parts[:3])) or self._sources.get("/".join(parts[:2]))
         if not file:
@@ -147,17 +149,17 @@ class ChangeFiles:
 def pruning(args: argparse.Namespace) -> dict[str, Any]:
     """Return the fields of a change that the `PRUNING` options set."""
     if args.force and not args.prune:
-        args.usage_error("--force needs --prune")
+        args.usage_error("--force requires --prune")
     if args.manager == "":
         args.usage_error("--manager must not be empty")
     return {"manager": args.manager, "prune": args.prune, "force": args.force}
 
 
 def _default_manager(names: Sequence[str]) -> str | None:
-    """Return a manager named after the only path, or after the directory that has all paths.
+    """Return a manager name derived from the paths' common file or directory.
 
-    Unrelated repositories can share this name, so it never prunes by default. The prefix keeps
-    their records away from a manager that somebody has explicitly given the same name.
+    Unrelated repositories can share this name, so it never prunes by default. The prefix separates
+    it from a manager that was explicitly given the same name.
     """
     if "-" in names:
         return None
@@ -195,17 +197,17 @@ def _files(name: str) -> list[str]:
         and not any(part.startswith(".") for part in path.relative_to(folder).parts)
     )
     if not found:
-        raise CommandError(f"{name} has no file that ends in .json or .toml")
+        raise CommandError(f"{name} contains no .json or .toml files")
     return found
 
 
 def described(applied: Mapping[str, Any]) -> Iterator[str]:
-    """Yield the lines about a change. Those of a dry run have each member that differs."""
+    """Yield the output lines for a change. A dry run also lists each changed field."""
     changed, dry_run = applied["changed"], applied["dry_run"]
     for one in changed if dry_run else changed[:_LISTED]:
         yield f"{_SIGNS[one['action']]} {one['record']}"
         if dry_run and one["after"] is not None:
-            # What is empty in a new record is not worth a line.
+            # Omit the empty fields of a new record.
             before = one["before"] or {
                 name: each for name, each in one["after"].items() if not each
             }
@@ -217,9 +219,9 @@ def described(applied: Mapping[str, Any]) -> Iterator[str]:
     if orphaned:
         yield f"no longer in the files: {plural(len(orphaned), 'records')}; to delete, add --prune"
     yield from (f"note: {text}" for text in applied["advice"])
-    same = f", {applied['unchanged']} as before" if applied["unchanged"] else ""
+    same = f", {applied['unchanged']} unchanged" if applied["unchanged"] else ""
     if not changed:
-        yield f"nothing to change: {plural(applied['unchanged'], 'records')} as wanted"
+        yield f"nothing to change: {plural(applied['unchanged'], 'records')} up to date"
     elif dry_run:
         yield f"{plural(len(changed), 'records')} would change{same}"
     elif "rollout" not in applied:
@@ -227,7 +229,7 @@ def described(applied: Mapping[str, Any]) -> Iterator[str]:
 
 
 def differing(path: str, before: Any, after: Any) -> Iterator[str]:
-    """Yield a line for each member below `path` in which two JSON values differ."""
+    """Yield a line for each field under `path` that differs between two JSON values."""
     if path and not (before or after) and before != after:
         yield f"{path}: {_text(before)} -> {_text(after)}"
     elif isinstance(before, dict | None) and isinstance(after, dict | None):

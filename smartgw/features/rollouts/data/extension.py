@@ -1,4 +1,4 @@
-"""Gives the new rules of rollouts to their shares of callers (contract 16.10)."""
+"""Applies each rollout's new rules to its share of callers (contract 16.10)."""
 
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Final
@@ -12,7 +12,7 @@ if TYPE_CHECKING:
     from smartgw.features.rollouts.data.split import TrialTable
 
 TRIALS: Final = DeferredTopic[Sequence[Trial]]("trials", Stage.AFTER_APPS)
-"""The rollouts that are under way."""
+"""The rollouts in progress."""
 
 
 def install(plane: LocalDataPlane) -> None:

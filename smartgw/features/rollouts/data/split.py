@@ -1,7 +1,7 @@
-"""Gives each request the old or the new rules of the rollouts under way (contract 16.10).
+"""Selects the old or new rules for each request during a rollout (contract 16.10).
 
-The routing table always has the shared state. A rollout has a second Snapshot, derived from it.
-So a rollback only has to drop that one.
+The main routing table always reflects the shared state. Each rollout derives a second Snapshot from
+it, so a rollback only has to drop that snapshot.
 """
 
 from collections.abc import Callable, Sequence
@@ -23,9 +23,9 @@ from smartgw.transport.exchange import Exchange
 
 
 class TrialTable:
-    """The routing table of one rollout. Creating it reads all rules, so do that in a thread.
+    """The routing table for one rollout. Create it in a thread, because it parses all rules.
 
-    `before` is that of the same rollout, whose rules are not read again.
+    `before` is the rollout's previous table, whose parsed rules are reused.
     """
 
     def __init__(
@@ -43,23 +43,23 @@ class TrialTable:
         self._made: tuple[Snapshot, Snapshot] | None = None
 
     def ruled(self, app: AppUpdate) -> AppUpdate:
-        """Return an app with its rules in its policy. Known rules are not read again."""
+        """Return an app with its parsed rules in its policy, reusing unchanged rules."""
         if app.rules is None or (app.rules, app.secrets) != self._rules.get(app.app_id):
             return ruled(app, self._vault)
         policy = replace(app.policy, rules=self.apps[app.app_id].policy.rules)
         return replace(app, policy=policy, rules=None)
 
     def has_facts_of(self, vhost: VirtualHost) -> bool:
-        """Return False if an app was suspended or closed since this table was made (16.3)."""
+        """Return False if an app's state or access changed after this table was built (16.3)."""
         app = self.apps.get(vhost.app_id)
         if app is not None:
             return _facts(app.policy) == _facts(vhost.policy)
-        # A deleted app is open to everybody while hosts announce it.
+        # A deleted app is open to everyone while hosts announce it.
         left = self.snapshot().app(vhost.app_id)
         return left is None or _facts(left.policy) == _facts(vhost.policy)
 
     def snapshot(self) -> Snapshot:
-        """Return the present routing table with the change."""
+        """Return the current routing table with the rollout's change applied."""
         base = self._table.snapshot
         if self._made is None or self._made[0] is not base:
             self._made = base, self._table.variant(self.apps.values(), self.trial.gone)
@@ -67,7 +67,7 @@ class TrialTable:
 
 
 class SideChooser:
-    """Chooses the side of each request. `count` takes its key, and whether it went wrong."""
+    """Chooses each request's variant. `count` receives its key and whether the request failed."""
 
     def __init__(
         self,
@@ -89,7 +89,7 @@ class SideChooser:
         self._for_all = next((one for one in trials if one.trial.platform is not None), None)
 
     def choose(self, exchange: Exchange) -> RolloutSide | None:
-        """Return the side of a request, or None if no rollout concerns it."""
+        """Return a request's variant, or None if no rollout affects it."""
         if exchange.mark is not None:
             return self._of_forward(exchange.mark.app_id)
         self._filters.understand(exchange)
@@ -106,7 +106,8 @@ class SideChooser:
             return None
         caller, cookie = self._filters.callers.presume(exchange.request), None
         if caller is None:
-            # By the old `sticky`, which is the same for both sides and in all waves.
+            # Use the old `sticky` setting, so that the identity is stable across variants and
+            # waves.
             caller, cookie = upstreams.known_as(exchange, vhost)
         table, platform, keys = self._old, self._filters.platform, []
         for one in trials:
@@ -119,7 +120,9 @@ class SideChooser:
         return RolloutSide(table, platform, cookie, keys, self._ended)
 
     def _of_forward(self, app_id: str) -> RolloutSide | None:
-        """Its sender has applied the rules, and counts it. But its app may be new (15.2)."""
+        """Handle a forwarded request, which needs the canary table only if its app is
+        new (15.2).
+        """
         own = self._by_app.get(app_id)
         if own is None or self._old().app(app_id) is not None:
             return None
@@ -143,7 +146,7 @@ def _facts(policy: AppPolicy) -> tuple[object, ...]:
 
 
 def _asked(exchange: Exchange, snapshot: Snapshot) -> VirtualHost | None:
-    """Return the app that a client asks for in a table, or None."""
+    """Return the app that a request resolves to in a snapshot, or None."""
     client, hostname = exchange.downstream.client_address, exchange.hostname
     named = snapshot.lookup_inside(hostname) if client.inside else snapshot.lookup(hostname)
     if client.edge is None:

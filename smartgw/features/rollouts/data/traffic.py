@@ -1,4 +1,4 @@
-"""Puts callers on a side of a rollout, and compares the traffic of both (contract 16.10, 16.13)."""
+"""Assigns callers to rollout variants, and compares their traffic (contract 16.10, 16.13)."""
 
 from collections.abc import Iterable
 from fractions import Fraction
@@ -10,19 +10,19 @@ from smartgw.base.errors import Reason
 MISROUTED: Final = frozenset(
     (Reason.NO_ROUTE, Reason.ROUTE_METHOD_NOT_ALLOWED, Reason.AMBIGUOUS_PATH)
 )
-"""Errors below 500 that count as gone wrong, because rules cause them."""
+"""Errors below 500 that count as failures, because bad rules cause them."""
 _POINT: Final = Fraction(1, 100)
 
 
 class SideCount(NamedTuple):
-    """The requests under one set of rules, and how many of them went wrong."""
+    """The total and failed requests under one version of the rules."""
 
     requests: int = 0
     wrong: int = 0
 
     @property
     def share(self) -> Fraction:
-        """The share that went wrong, 0 without requests."""
+        """The fraction of requests that failed, or 0 if there were no requests."""
         return Fraction(self.wrong, self.requests or 1)
 
 
@@ -32,11 +32,11 @@ def total(counts: Iterable[SideCount]) -> SideCount:
 
 
 def has_new_rules(rollout_id: str, caller: str, share: int) -> bool:
-    """Return whether a caller is among `share` percent. All gateways agree on that."""
+    """Return whether a caller is in the `share` percent. All gateways get the same result."""
     text = f"{rollout_id}\0{caller}".encode(errors="surrogateescape")
     return int.from_bytes(sha256(text).digest()[:4], "big") * 100 >> 32 < share
 
 
 def is_worse(new: SideCount, old: SideCount) -> bool:
-    """Return whether more than twice the share went wrong, and over one point more."""
+    """Return whether the error rate more than doubled and rose by over one percentage point."""
     return new.share > 2 * old.share and new.share > old.share + _POINT

@@ -1,4 +1,6 @@
-"""`smartgw secrets`: stores the values that plugins name as `secret:NAME` (contract 16.17)."""
+"""`smartgw secrets`: manages the values that plugins reference as `secret:NAME`
+(contract 16.17).
+"""
 
 import argparse
 import getpass
@@ -28,7 +30,7 @@ _PATH: Final = "/api/v3/secrets"
 
 
 def _list(args: argparse.Namespace) -> int:
-    """List the secrets. For `reseal`, encrypt each of them again first."""
+    """List the secrets, re-encrypting each one first if requested."""
     api = connect(args)
     found = api.list_all(_PATH, "secrets")
     for one in found["secrets"] if args.action == "reencrypt" else ():
@@ -43,14 +45,14 @@ def _path(args: argparse.Namespace) -> str:
 
 def _remove(args: argparse.Namespace) -> int:
     connect(args).delete(_path(args))
-    return print_result(args, {"removed": args.name}, [f"secret {args.name} is removed"])
+    return print_result(args, {"removed": args.name}, [f"removed secret {args.name}"])
 
 
 def _set(args: argparse.Namespace) -> int:
     api = connect(args)
     value = getpass.getpass("value: ") if sys.stdin.isatty() else sys.stdin.read().rstrip("\r\n")
     if not value:
-        raise CommandError("the value is empty; type it, or send it through a pipe")
+        raise CommandError("the value is empty; enter it at the prompt or pipe it to stdin")
     found = api.put(_path(args), {"value": value})
     users = "the plugins for all apps" if args.platform else f"apps of tenant {found['tenant']}"
     return print_result(args, found, [f"stored; {users} can use secret:{args.name}"])
@@ -65,7 +67,7 @@ def _table(secrets: Sequence[Mapping[str, Any]]) -> Iterator[str]:
         (one["name"], one["tenant"] or "(platform)", one["encryption_key_id"], one["updated_at"])
         for one in secrets
     ]
-    nothing = "there is no secret; smartgw secrets set NAME"
+    nothing = "no secrets; to add one, run: smartgw secrets set NAME"
     return listing(("SECRET", "TENANT", "SEALED BY", "CHANGED"), rows, nothing)
 
 

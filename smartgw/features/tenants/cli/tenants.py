@@ -45,7 +45,7 @@ def _list(args: argparse.Namespace) -> int:
 
 def _remove(args: argparse.Namespace) -> int:
     connect(args).delete(f"{_PATH}/{segment(args.tenant)}")
-    return print_result(args, {"removed": args.tenant}, [f"tenant {args.tenant} is removed"])
+    return print_result(args, {"removed": args.tenant}, [f"removed tenant {args.tenant}"])
 
 
 def _quotas(args: argparse.Namespace) -> int:
@@ -140,7 +140,9 @@ def _apps(text: str) -> int | None:
 def _quota(text: str) -> tuple[str, int | None]:
     name, equals, limit = text.partition("=")
     if not equals or name not in QUOTAS:
-        raise argparse.ArgumentTypeError(f"must be NAME=N, with one of {', '.join(QUOTAS)}")
+        raise argparse.ArgumentTypeError(
+            f"must be NAME=N, where NAME is one of {', '.join(QUOTAS)}"
+        )
     return name, None if limit == "default" else between(0, MAX_QUOTA)(limit)
 
 
