@@ -184,7 +184,7 @@ def _summary(settings: "Settings", hosts: int) -> Iterator[str]:
     yield from _beside("listens", listeners)
     for address in settings.listen.trusted:
         if split_host_port(address)[0] in ANY_ADDRESS:
-            text = f"listen.trusted is on every address: whoever reaches {address} is trusted"
+            text = f"listen.trusted is on every address: any client of {address} is trusted"
             yield from _beside("WARNING", [text])
     yield from _beside("bus", settings.bus.servers)
     if settings.store.servers:
@@ -197,7 +197,7 @@ def _summary(settings: "Settings", hosts: int) -> Iterator[str]:
         )
     yield from _beside("hosts in", settings.host_networks)
     if settings.trust.mode == "first-use":
-        yield "  trust      FIRST USE: whoever is on the bus can take an app's traffic"
+        yield "  trust      FIRST USE: any NATS client can take over an app's traffic"
     elif settings.trust.file is None:
         yield "  trust      the hosts that `smartgw enrollments list` lists"
     else:

@@ -138,7 +138,7 @@ async def _serve(
         _log.info("serving on %s, internal %s", http, settings.listen.internal)
         await gateway.core.leaving.ended.wait()
     except asyncio.CancelledError:
-        _log.info("ending")
+        _log.info("shutting down")
     finally:
         await gateway.stop()
 
@@ -148,7 +148,7 @@ async def _leave(gateway: "SmartGateway", number: int) -> None:
 
     The wait for load balancers is skipped after Ctrl-C, or if the gateway is not ready.
     """
-    _log.info("ending")
+    _log.info("shutting down")
     wait = number == signal.SIGTERM and gateway.core.readiness.check().ready
     await gateway.core.leaving.begin(wait=wait, final=True)
 

@@ -140,7 +140,7 @@ def head(status: Mapping[str, Any]) -> Iterable[str]:
         more = f" and {len(drained) - 5} more" if len(drained) > 5 else ""
         yield from _fact("drained", [f"{', '.join(drained[:5])}{more}, by an operator", undo])
     if bus := status.get("nats_client"):
-        facts = ["connected" if bus.get("connected") else "away"]
+        facts = ["connected" if bus.get("connected") else "disconnected"]
         facts += [
             plural(bus[key], key) for key in ("servers", "reconnects", "drops") if bus.get(key)
         ]
@@ -177,7 +177,7 @@ def head(status: Mapping[str, Any]) -> Iterable[str]:
         restarts = sum(worker["restarts"] for worker in workers)
         yield from _fact("workers", [*facts, *([plural(restarts, "restarts")] if restarts else [])])
     if refused := _counts(status.get("discovery", {}).get("refused", {})):
-        yield from _fact("refused", [f"bus messages: {refused[0]}", *refused[1:]])
+        yield from _fact("refused", [f"NATS messages: {refused[0]}", *refused[1:]])
     if dropped := status.get("access_log", {}).get("dropped"):
         yield from _fact("log", [f"{plural(dropped, 'lines')} dropped"])
 
@@ -223,7 +223,7 @@ def _dns(zones: Mapping[str, Any]) -> Iterable[str]:
     yield plural(zones["records"], "records")
     if zones["listen"]:
         yield f"served at {', '.join(zones['listen'])}"
-        yield plural(zones["queries"], "questions")
+        yield plural(zones["queries"], "queries")
     if zones["limited"]:
         yield f"{zones['limited']} limited"
     if zones.get("errors"):

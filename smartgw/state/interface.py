@@ -156,7 +156,7 @@ class NameTaken(Exception):
         if base is not None:
             why = f"below the base domain {base}: set its first part as the app's label instead"
         else:
-            why = "reserved for the gateway" if holder is None else "another app's"
+            why = "reserved for the gateway" if holder is None else "already used by another app"
         super().__init__(f"{name} is {why}")
         self.name = name
         self.holder = holder

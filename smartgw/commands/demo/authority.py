@@ -13,7 +13,7 @@ from smartgw.commands.demo.cluster import BASE_DOMAIN
 
 _TRUST = """\
 #!/bin/sh
-# Has this machine trust the demo's authority. It can sign for {domain} only.
+# Makes this machine trust the demo's CA, which can only sign for {domain}.
 set -e
 root={root}
 sudo=sudo
@@ -25,7 +25,7 @@ elif command -v update-ca-trust >/dev/null; then
   $sudo cp "$root" /etc/pki/ca-trust/source/anchors/smartgw-demo.crt
   $sudo update-ca-trust
 fi
-# Chromium and Chrome have a store of their own.
+# Chromium and Chrome use their own certificate store.
 if command -v certutil >/dev/null; then
   mkdir -p "$HOME/.pki/nssdb"
   certutil -d "sql:$HOME/.pki/nssdb" -A -t C,, -n "smartgw demo" -i "$root"

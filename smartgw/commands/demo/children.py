@@ -126,7 +126,11 @@ class Child:
     def ending(self) -> str:
         """Describe how the child exited."""
         code = self._code or 0
-        how = f"was killed by {signal.Signals(-code).name}" if code < 0 else f"ended with {code}"
+        how = (
+            f"was killed by {signal.Signals(-code).name}"
+            if code < 0
+            else f"exited with code {code}"
+        )
         return f"{self.name} {how}"
 
     def report(self) -> str:
@@ -161,9 +165,9 @@ def wait_for(
                 raise Died(child.report())
         if time.monotonic() > deadline:
             logs = "\n".join(
-                f"{child.log}:\n{tail(child.log) or '    it is empty'}" for child in children
+                f"{child.log}:\n{tail(child.log) or '    (empty)'}" for child in children
             )
-            raise Died(f"{what} not within {seconds:g} s; the ends of the logs:\n{logs}")
+            raise Died(f"timed out after {seconds:g} s waiting for {what}; logs:\n{logs}")
         time.sleep(0.02)
 
 

@@ -31,7 +31,7 @@ def introduction(facts: Facts, folder: Path, pid: int, command: str, where: str)
     yield f"  {secure}/ (first run: sh {near}/trust.sh)"
     yield f"  or curl --cacert {near}/ca.pem {secure}/"
     yield ""
-    yield "To try"
+    yield "Try"
     yield from _table(_first_steps(facts, command, where))
     if others:
         yield ""
@@ -69,9 +69,9 @@ def _failover(facts: Facts, pid: int) -> Iterator[str]:
         [
             (f"kill -9 {pids['gateway'][0]}", "its gateway"),
             (f"kill -9 {hosts}", "or its hosts"),
-            (f"kill -9 {pids['nats']}", "or its bus: harmless"),
+            (f"kill -9 {pids['nats']}", "or NATS: harmless"),
             (f"curl -i {_origin(app['hostname'], other)}/echo", "see x-failover-cluster"),
-            (f"kill -USR1 {pid}", "starts it again"),
+            (f"kill -USR1 {pid}", "restarts it"),
         ]
     )
 

@@ -57,7 +57,7 @@ $("add").addEventListener("submit", async event => {
 });
 const events = new EventSource("/sse");
 events.onopen = () => { $("sse-state").textContent = "connected"; };
-events.onerror = () => { $("sse-state").textContent = "away, trying again"; };
+events.onerror = () => { $("sse-state").textContent = "disconnected, retrying"; };
 events.onmessage = event => {
   const tick = JSON.parse(event.data); add($("sse"), tick.time + "  " + tick.host_id);
 };
@@ -67,7 +67,7 @@ const connect = () => {
   socket.onopen = () => { wait = 500; $("ws-state").textContent = "connected"; };
   socket.onmessage = event => add($("ws"), "echo: " + event.data);
   socket.onclose = () => {
-    $("ws-state").textContent = "away, trying again"; setTimeout(connect, wait);
+    $("ws-state").textContent = "disconnected, retrying"; setTimeout(connect, wait);
     wait = Math.min(wait * 2, 8000);
   };
 };
@@ -92,11 +92,11 @@ def page(app_id: str, facts: Iterable[tuple[str, str]], count: int) -> str:
 <main>
 <h1>{escape(app_id)}</h1>
 <p>Served by a host that announced itself and proved its key.</p>
-<section aria-labelledby="who"><h2 id="who">This answer</h2>
+<section aria-labelledby="who"><h2 id="who">This response</h2>
 <dl>
 {rows}
 </dl></section>
-<section aria-labelledby="counting"><h2 id="counting">Counter of this cluster</h2>
+<section aria-labelledby="counting"><h2 id="counting">Cluster counter</h2>
 <form id="add" class="row" action="/counter" method="post">
 <output id="count" for="plus">{count}</output><button id="plus">Add one</button>
 </form></section>

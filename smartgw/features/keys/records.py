@@ -112,7 +112,7 @@ KEY_FIELDS: Final = {
             default=[],
             max_length=MAX_GROUPS,
             examples=[["staff"]],
-            description="Groups, which the plugin `require_caller` asks for.",
+            description="The key's groups, which the `require_caller` plugin checks.",
         ),
     ],
     "budget": Annotated[_Budget | None, Writable(KeyBudget | None, examples=[{"caller": 1000}])],

@@ -86,8 +86,8 @@ def test_the_first_that_fails_has_a_remedy(
     for step, changes, said in (
         ("app", {"to": f"http://{nowhere}"}, "start the app"),
         ("key", {"key": str(tmp_path / "none.seed")}, "smartgw keypairs create"),
-        ("port", {"listen": f"127.0.0.1:{other.port}"}, "end what listens there"),
-        ("bus", {"nats": f"nats://{nowhere}"}, "start the bus"),
+        ("port", {"listen": f"127.0.0.1:{other.port}"}, "stop the process that uses"),
+        ("bus", {"nats": f"nats://{nowhere}"}, "start NATS"),
     ):
         code, steps, text = check(capsys, given.argv(**changes))
         assert (code, steps) == (1, STEPS[: STEPS.index(step) + 1])
@@ -95,7 +95,7 @@ def test_the_first_that_fails_has_a_remedy(
     other.close()
     code, steps, text = check(capsys, [*given.argv(), "--http2"])
     assert (code, steps) == (1, ["app"])
-    assert "does not answer by HTTP/2" in text
+    assert "does not support HTTP/2" in text
 
 
 def test_a_rejected_nkey_is_printed(
@@ -179,7 +179,7 @@ def test_a_host_that_runs_is_not_disturbed(
         assert check(capsys, given.argv(**named))[:2] == (0, steps)
         code, steps, text = check(capsys, given.argv())
         assert (code, steps[-1]) == (1, "enrolled")
-        assert "see its log" in text
+        assert "check the host's log" in text
         found = gateway.hosts()[given.host_id]
         assert (found["state"], found["boot"]) == ("healthy", boot)
     finally:

@@ -266,11 +266,11 @@ def test_a_host_in_another_language_serves(place: Place, tmp_path: Path) -> None
 @pytest.mark.parametrize(
     ("argv", "wanted"),
     [
-        (["--tunnel", "https://gw.example"], "needed with --tunnel: --app, --id, --key"),
+        (["--tunnel", "https://gw.example"], "--tunnel also requires: --app, --id, --key"),
         (["--join", "smartgw-join:bm90aGluZw"], "it is no join string"),
         (
             *(["--tunnel", "https://a.example", "--app", "a", "--id", "a", "--key", "a", "--raw"],),
-            "--raw does not go with --tunnel: requests come as HTTP/2",
+            "--raw cannot be used with --tunnel, because tunnels carry HTTP/2",
         ),
     ],
 )

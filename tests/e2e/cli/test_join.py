@@ -248,7 +248,7 @@ def test_only_loopback_is_a_demos(
     """17.30: a demo.json that leads elsewhere is refused, before anybody is asked."""
     planted(tmp_path, address)
     monkeypatch.chdir(tmp_path)
-    with pytest.raises(CommandError, match="describes no demo"):
+    with pytest.raises(CommandError, match="not a valid demo description"):
         join.find()
 
 
@@ -301,7 +301,7 @@ def test_a_cluster_that_the_demo_lacks(
     planted(tmp_path, "127.0.0.1:9").chmod(0o600)
     with pytest.raises(SystemExit):
         main(["host", "http://127.0.0.1:3000", "--cluster", "esat"])
-    assert capsys.readouterr().err.endswith("; or name a cluster of the demo: east\n")
+    assert capsys.readouterr().err.endswith("; or choose one of the demo's clusters: east\n")
 
 
 def test_without_a_demo_it_says_what_is_needed(
@@ -316,7 +316,7 @@ def test_without_a_demo_it_says_what_is_needed(
     told = capsys.readouterr().err
     assert all(text in told for text in ("--cluster", "--key", "--dir", "add --join"))
     assert main(["host", "http://127.0.0.1:3000", "--dir", "nowhere"]) == 1
-    assert "nowhere: no demo runs there" in capsys.readouterr().err
+    assert "nowhere: no demo is running in this directory" in capsys.readouterr().err
 
 
 @pytest.mark.parametrize(

@@ -53,7 +53,7 @@ def test_all_and_all_but_one(
         wait_until(lambda: not is_open(gone["internal"]), what="the gateway's end")
         for words in ASKING:
             code, out, err = smartgw(words)
-            named = f"no gateway answers at {gone['internal']} (Connection refused)"
+            named = f"cannot reach a gateway at {gone['internal']} (Connection refused)"
             assert (code, err) == (1, f"smartgw {words.split()[0]}: {named}\n"), words
             assert max(map(len, out.splitlines())) <= 80, out
             if words == "hosts" or "--hosts" in words:

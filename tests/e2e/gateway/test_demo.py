@@ -245,7 +245,7 @@ def test_one_demo_a_folder(demo: Demo) -> None:
     with Demo(demo.folder) as second:
         _, errors = second.process.communicate(timeout=PATIENCE)
         assert second.process.returncode == 1
-        assert "choose another --dir" in errors
+        assert "choose another directory with --dir" in errors
     assert (demo.folder / "demo.json").exists()
 
 
@@ -285,10 +285,10 @@ def test_a_taken_port_is_left_alone_and_a_dead_child_is_reported(tmp_path: Path)
             facts = demo.ready().facts()
             used = facts["clusters"][0]["http"].removeprefix("127.0.0.1:")
             assert used != str(wanted)
-            assert demo.lines[0].startswith(f"Ports are taken: using {used} for {wanted}")
+            assert demo.lines[0].startswith(f"Some ports are in use: using {used} for {wanted}")
             os.kill(facts["clusters"][0]["pids"]["nats"], signal.SIGKILL)
             wait_until(lambda: "east-nats" in demo.process.errors)
             demo.process.send_signal(signal.SIGINT)
             _, errors = demo.process.communicate(timeout=PATIENCE)
-    again = f"to start it again: kill -USR1 {demo.process.pid}"
-    assert errors == f"east-nats was ended by SIGKILL; {again}\n"
+    again = f"to restart it, run: kill -USR1 {demo.process.pid}"
+    assert errors == f"east-nats was killed by SIGKILL; {again}\n"

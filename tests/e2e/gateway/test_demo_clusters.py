@@ -109,7 +109,7 @@ def test_the_command_line_finds_the_clusters(demo: Demo) -> None:
     ("cluster", "warning"),
     [
         ("west", ""),
-        ("east", "west owns shop, so a host of east only stands in for reads"),
+        ("east", "west owns shop, so a host in east is only a fallback for reads"),
         ("esat", "the directory has no cluster esat; did you mean east?"),
     ],
 )

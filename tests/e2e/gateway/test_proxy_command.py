@@ -182,11 +182,11 @@ def test_a_saved_site_starts_again(tmp_path: Path) -> None:
 def test_what_stands_in_the_way_is_said(machine: Machine, tmp_path: Path) -> None:
     """17.32: a port that is taken, and an app that is not there."""
     with machine.proxy(tmp_path, "--http-port", str(machine.app.port)) as process:
-        assert f"another program listens at port {machine.app.port}" in process.communicate()[1]
+        assert f"port {machine.app.port} is already in use" in process.communicate()[1]
         assert process.returncode == 1
     machine.app.refuse()
     with machine.proxy(tmp_path) as process:
-        said = f"nothing listens at {machine.app.address}: start your app\n"
+        said = f"nothing is listening at {machine.app.address}: start your app\n"
         wait_until(lambda: process.errors == said, what=lambda: process.errors)
         _end(process)
 

@@ -68,7 +68,7 @@ def test_sighup(reloading: Cluster, tmp_path: Path, workers: int) -> None:
             wait_until(lambda: log.exists() and host.app in log.read_text())
 
         gateway.config.write_text(good.replace("target_bytes = 4000", "target_bytes = true"))
-        hang_up(gateway, "the configuration in force stays")
+        hang_up(gateway, "the current one stays active")
         assert "limits.target_bytes" in gateway.log()
         assert gateway.ask(f"{host.app}.other.test").status == 200
 
@@ -93,7 +93,7 @@ def test_sighup_changes_the_enrollment_file(reloading: Cluster, tmp_path: Path) 
         other = tmp_path / "other.toml"
         other.write_text("[[host]]\nid = 1\n")
         gateway.config.write_text(good.replace(str(reloading.enrollment), str(other)))
-        hang_up(gateway, "the configuration in force stays")
+        hang_up(gateway, "the current one stays active")
         assert gateway.state(host.host_id) == "healthy"
         other.write_text("")
         hang_up(gateway, "is in force")

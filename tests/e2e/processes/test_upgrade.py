@@ -279,7 +279,7 @@ def test_a_handover_raises_no_alarm_and_one_generation_reports(
     assert {(report.mode, report.leaving) for report in running} == {("live", False)}
     places = [report.places for report in running]
     assert places == sorted(places, key=lambda one: one == places[-1])
-    for alarm in ("disk_full", "hosts_from_cache", "another process writes"):
+    for alarm in ("disk_full", "hosts_from_cache", "another process"):
         assert alarm not in after.log()
 
 

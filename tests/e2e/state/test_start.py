@@ -71,7 +71,7 @@ def test_without_a_bus(cluster: Cluster, tmp_path: Path) -> None:
     assert gateway.ask(f"nobody.{BASE_DOMAIN}").status == 503
     assert gateway.snapshot()["restored"]["hosts"] == 4
     assert gateway.snapshot()["generation"] == 1
-    assert gateway.says("nats_down: The bus is down")
+    assert gateway.says("nats_down: NATS is down")
 
     bus_back(cluster)
     wait_until(lambda: gateway.readiness()["degraded"] == [], what="nothing degraded")
@@ -151,11 +151,11 @@ def test_a_disk_that_fails(cluster: Cluster, tmp_path: Path) -> None:
     host = cluster.host()
     wait_until(lambda: gateway.snapshot()["generation"] > 0)
     (tmp_path / "in").rename(tmp_path / "gone")
-    wait_until(lambda: gateway.says("the hosts cannot be kept"), what="degraded")
+    wait_until(lambda: gateway.says("the hosts cannot be saved"), what="degraded")
     assert gateway.readiness()["ready"]
     assert gateway.ask(host.hostname).status == 200
     time.sleep(0.3)
-    assert gateway.log().count("cannot be kept") <= 2  # once for each of its two files
+    assert gateway.log().count("cannot be saved") <= 2  # once for each of its two files
     (tmp_path / "in").mkdir()
     wait_until(lambda: gateway.readiness()["degraded"] == [], what="written again")
     assert (tmp_path / "in/state/snapshot").exists()

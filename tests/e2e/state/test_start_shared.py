@@ -57,7 +57,7 @@ def test_it_serves_by_what_was_decided(cluster: Cluster, tmp_path: Path, workers
     gateway.start()
     found = gateway.readiness()
     assert found["missing"] == []
-    wait_until(lambda: gateway.says("nats_down: The bus is down"))
+    wait_until(lambda: gateway.says("nats_down: NATS is down"))
     assert found["state"]["digest"] == before["digest"]
     assert found["state"]["age_seconds"] >= 0
     assert reason(gateway, "www.shop.example") == ""
@@ -88,7 +88,7 @@ def _alter(path: Path) -> None:
     [
         (_cut, "refused (truncated)"),
         (_alter, "refused (bad_signature)"),
-        (Path.unlink, "none kept yet"),
+        (Path.unlink, "no saved copy yet"),
     ],
 )
 def test_a_spoilt_state_is_never_served(

@@ -111,4 +111,4 @@ def test_an_argument_that_is_no_text(
     """12.4: bytes that are not UTF-8 are wrong usage, not a traceback."""
     monkeypatch.setenv("SMARTGW_ENDPOINT", "127.0.0.1:1")
     assert main.main([*argv, "sh\udcffop"]) == 2
-    assert "not text in UTF-8" in capsys.readouterr().err
+    assert "not valid UTF-8" in capsys.readouterr().err

@@ -204,7 +204,7 @@ async def test_refusals_are_in_the_gateways_words(run: Run, gateway: Gateway) ->
     """12.4: exit code 1 for refused, with what is wrong and what would be right."""
     await run("apps", "set", "shop")
     code, _, err = await run("apps", "set", "store", "--label", "shop")
-    assert (code, err) == (1, "smartgw apps: /label: shop is another app's\n")
+    assert (code, err) == (1, "smartgw apps: /label: shop is already used by another app\n")
     code, _, err = await run("apps", "set", "shop", "--origins", "a.example")
     assert (code, "/origins/0" in err, "scheme://host" in err) == (1, True, True)
     wrong = ("--label", "a.b", "--hostnames", "www.a.example", "shop", "--origins", "*")
@@ -219,7 +219,7 @@ async def test_refusals_are_in_the_gateways_words(run: Run, gateway: Gateway) ->
     told = "the bus is away; nothing of it is stored: try again"
     assert (code, err) == (1, f"smartgw apps: {told}\n")
     code, out, _ = await run("apps")
-    assert out.splitlines()[0] == "the bus is away; this is as of 90 s ago"
+    assert out.splitlines()[0] == "NATS is unavailable; this data is from 90 s ago"
 
 
 @pytest.mark.parametrize(
@@ -257,7 +257,7 @@ async def test_nobody_there(run: Run) -> None:
     """12.4: exit code 1 for failed, and what to do."""
     for command in ("apps", "hosts", "enrollments"):
         code, _, err = await run(command, "--endpoint", "127.0.0.1:1")
-        assert (code, "no gateway answers at 127.0.0.1:1" in err) == (1, True)
+        assert (code, "cannot reach a gateway at 127.0.0.1:1" in err) == (1, True)
 
 
 async def test_who_may_not_is_told_what_to_do(run: Run, tmp_path: Path) -> None:
@@ -324,7 +324,7 @@ async def test_a_host_is_enrolled_and_removed(run: Run) -> None:
         ["shop-2", "west"],
     ]
     code, out, _ = await run("enrollments", "delete", "shop-1")
-    assert (code, out) == (0, "host shop-1 of east is trusted no more\n")
+    assert (code, out) == (0, "host shop-1 of east is no longer enrolled\n")
     code, out, _ = await run("enrollments", "list", "--cluster", "east", "--json")
     assert json.loads(out)["enrollments"] == []
     code, _, err = await run("enrollments", "create", "shop-3", "--key", "ed25519:x", "--app", "a")

@@ -387,7 +387,7 @@ def test_one_address_has_one_form() -> None:
 def test_a_given_token_is_the_only_one(strangers: Callable[..., Stranger], folder: Path) -> None:
     """12.4: Whoever names a token learns that it does not count."""
     stranger = strangers()
-    with pytest.raises(CommandError, match="wants the token of a service"):
+    with pytest.raises(CommandError, match="requires a service token"):
         done(ask(ApiEndpoint(stranger.address, "wrong"), "GET", "/x"))
     assert len(stranger.heard) == 1
     assert b"Bearer wrong" in stranger.heard[0]

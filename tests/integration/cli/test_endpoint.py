@@ -42,7 +42,7 @@ def test_where_the_endpoint_comes_from(tmp_path: Path, monkeypatch: pytest.Monke
     for broken in ("", "[]", "{", '{"clusters": [{"internal": "127.0.0.1:9"}, {"x": 1}]}'):
         demo.write_text(broken)
         assert found(None) == [ApiEndpoint("127.0.0.1:9080")]
-        with pytest.raises(CommandError, match="no demo is described there"):
+        with pytest.raises(CommandError, match="no demo found in this directory"):
             found(folder)
         assert found(folder, "--endpoint", "h:1") == [ApiEndpoint("h:1")]
     demo.write_text('{"clusters": [{"internal": "127.0.0.1:9"}], "tokens": null}')
@@ -69,7 +69,7 @@ def test_where_the_token_comes_from(tmp_path: Path, monkeypatch: pytest.MonkeyPa
     assert found(None)[0].token == "from-env"
     assert found(None, "--token-file", str(other))[0].token == "from-other"
     assert found(None, "--token", "given")[0].token == "given"
-    with pytest.raises(CommandError, match="the token cannot be read"):
+    with pytest.raises(CommandError, match="cannot read the token"):
         found(None, "--token-file", str(tmp_path / "none"))
     assert "given" not in repr(found(None, "--token", "given"))
 
@@ -80,7 +80,7 @@ def test_what_cannot_be_a_token_is_not_shown(tmp_path: Path, text: str) -> None:
     file = tmp_path / "token"
     file.write_text(text)
     for words in (["--token-file", str(file)], ["--token", text]):
-        with pytest.raises(CommandError, match="holds no token") as refused:
+        with pytest.raises(CommandError, match="does not contain a valid token") as refused:
             found(None, *words)
         assert "secret" not in str(refused.value)
 
@@ -100,10 +100,10 @@ async def test_a_change_without_an_answer_may_be_made(tmp_path: Path) -> None:
     async with serving(application) as address:
         gateways = [ApiEndpoint(address), ApiEndpoint(address)]
         for method in ("PUT", "DELETE", "POST"):
-            with pytest.raises(Unreachable, match="may be made all the same") as refused:
+            with pytest.raises(Unreachable, match="may still have been applied") as refused:
                 await asyncio.to_thread(ApiClient(*gateways).request, method, "/x", {})
             assert refused.value.changed
-        with pytest.raises(Unreachable, match="no gateway answers") as refused:
+        with pytest.raises(Unreachable, match="cannot reach a gateway") as refused:
             await asyncio.to_thread(ApiClient(*gateways).request, "GET", "/x")
         assert not refused.value.changed
     assert asked == ["PUT", "DELETE", "POST", "GET", "GET"]
@@ -127,7 +127,7 @@ def test_all_gateways_are_asked_at_once(capsys: pytest.CaptureFixture[str]) -> N
         if gateway.address == "b:1":
             raise CommandError("is not ready; ask again")
         if gateway.address == "c:1":
-            raise Unreachable("no gateway answers at c:1 (refused); start one")
+            raise Unreachable("cannot reach a gateway at c:1 (refused); start one")
         return {"said": gateway.address}
 
     found = ask_each([ApiEndpoint("a:1"), ApiEndpoint("b:1"), ApiEndpoint("c:1")], question)
@@ -135,7 +135,7 @@ def test_all_gateways_are_asked_at_once(capsys: pytest.CaptureFixture[str]) -> N
     assert name_silent("hosts", found) == 1
     assert capsys.readouterr().err.splitlines() == [
         "smartgw hosts: b:1: is not ready",
-        "smartgw hosts: no gateway answers at c:1 (refused)",
+        "smartgw hosts: cannot reach a gateway at c:1 (refused)",
     ]
     assert name_silent("hosts", found[:1]) == 0
 

@@ -128,7 +128,7 @@ def test_the_list_of_clusters(file: Path, capsys: pytest.CaptureFixture[str]) ->
 
     code, out = check()
     assert code == 0
-    assert "No such file or directory; served alone until it is there" in out
+    assert "No such file or directory; running standalone until the file exists" in out
     lists.write_bytes(list_text(entry("eu-1", 1, keys=[key.text]), "us-1"))
     code, out = check()
     assert code == 0
@@ -160,7 +160,7 @@ def test_plugins_are_tried(file: Path, capsys: pytest.CaptureFixture[str]) -> No
     file.write_text(GOOD + f'[plugins]\ndir = "{folder}"\n')
     (folder / "a.py").write_text("def before_request(request): return request.settings['x']")
     assert main.main(["check", "--config", str(file)]) == 0
-    told = "a.py: before_request; tried without settings: KeyError: 'x'"
+    told = "a.py: before_request; test run without settings: KeyError: 'x'"
     assert told in capsys.readouterr().out
     (folder / "b.py").write_text("def befor_request(request): pass")
     assert main.main(["check", "--config", str(file)]) == 1

@@ -91,7 +91,7 @@ async def test_a_host_from_start_to_end(tmp_path: Path, raw: bool) -> None:
             _, log = await asyncio.to_thread(process.communicate, None, 10)
             assert process.returncode == 0
             lines = [json.loads(line)["message"] for line in log.splitlines()]
-            assert any(text.startswith("host of shop, b\\xfc: listening on") for text in lines)
+            assert any(text.startswith("host for shop, b\\xfc: listening on") for text in lines)
         await bus.stop()
     app.close()
     assert (tmp_path / "h.seed.boot").exists()

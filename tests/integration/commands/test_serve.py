@@ -53,7 +53,7 @@ def test_a_signal_ends_it_in_order(file: Path, number: signal.Signals) -> None:
     with serve(file, "--json") as process:
         try:
             lines = [json.loads(line) for line in lines_until(process, "serving on")]
-            assert any("TRUST IS FIRST USE" in line["message"] for line in lines)
+            assert any("TRUST ON FIRST USE" in line["message"] for line in lines)
             process.send_signal(number)
             assert process.wait(PATIENCE) == 0
             assert process.stderr is not None

@@ -80,13 +80,13 @@ async def test_the_table_shows_what_an_operator_looks_for(
     lines = capsys.readouterr().out.splitlines()
     assert code == 0
     # 17.22: what is wrong comes first: cause, since when, effect, next step.
-    assert lines[0] == "critical  The bus is down: no connection to a:1 (refused)."
+    assert lines[0] == "critical  NATS is down: no connection to a:1 (refused)."
     assert re.fullmatch(
-        r" {10}Since \d\d:\d\d UTC, for 2 m \d s. 43 known hosts serve on. New hosts and", lines[1]
+        r" {10}Since \d\d:\d\d UTC, for 2 m \d s. 43 known hosts keep serving traffic.", lines[1]
     )
     assert lines[2:6] == [
-        "          changes wait.",
-        "          Next: On the machines of the bus: systemctl status nats-server",
+        "          New hosts and changes must wait for NATS.",
+        "          Next: On the NATS machines: systemctl status nats-server",
         "          More: docs/runbooks.md#nats_down",
         "",
     ]
@@ -132,7 +132,9 @@ async def test_json_holds_every_host(endpoint: str, capsys: pytest.CaptureFixtur
     assert gateway["status"]["hosts"]["total"] == 1502
 
 
-@pytest.mark.parametrize(("silent", "begins"), [(0, "Nothing is wrong."), (1, "Not all gateways")])
+@pytest.mark.parametrize(
+    ("silent", "begins"), [(0, "Nothing is wrong."), (1, "Some gateways are not")]
+)
 def test_a_silent_gateway_is_no_good_news(silent: int, begins: str) -> None:
     """17.22: the others need some seconds to notice that it is gone."""
     lines = status._lines([{"problems": []}], installation.merge([]), silent, parse())
@@ -146,7 +148,7 @@ def test_nobody_there_fails_with_a_remedy(
     """12.4: exit code 1 for failed, and what to do."""
     assert status.run(parse("--endpoint", endpoint_text)) == 1
     error = capsys.readouterr().err
-    assert f"no gateway answers at {endpoint_text}" in error
+    assert f"cannot reach a gateway at {endpoint_text}" in error
     assert "--endpoint HOST:PORT" in error
 
 
@@ -207,16 +209,15 @@ def test_the_shared_state_is_shown(shared: dict[str, Any] | None, line: str | No
         ({"zones": 1, "records": 4}, "1 zone · 4 records"),
         (
             {"zones": 2, "records": 9, "listen": ["127.0.0.1 port 53"], "queries": 7, "limited": 3},
-            "2 zones · 9 records · served at 127.0.0.1 port 53 · 7 questions · 3 limited",
+            "2 zones · 9 records · served at 127.0.0.1 port 53 · 7 queries · 3 limited",
         ),
         (
             {"listen": ["::1 port 53"], "known": False},
-            "the zones are not known yet · 0 zones · 0 records · served at ::1 port 53"
-            " · 0 questions",
+            "zones not loaded yet · 0 zones · 0 records · served at ::1 port 53 · 0 queries",
         ),
         (
             {"zones": 1, "records": 1, "faults": {"z.": "a part of it is not there"}},
-            "1 zone · 1 record · 1 not in force as last written",
+            "1 zone · 1 record · 1 with unapplied changes",
         ),
     ],
 )

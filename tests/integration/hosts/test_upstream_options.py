@@ -277,7 +277,7 @@ def test_check_tests_every_named_server(capsys: pytest.CaptureFixture[str]) -> N
         options = "--app a --id a --key a.seed --tunnel http://127.0.0.1:1 --check"
         canary = "canary=http://127.0.0.1:1/{id}"
         assert main.main(["host", app.address, "--deployment", canary, *options.split()]) == 1
-    assert "nothing takes connections at http://127.0.0.1:1/canary" in capsys.readouterr().out
+    assert "cannot connect to http://127.0.0.1:1/canary" in capsys.readouterr().out
 
 
 @pytest.mark.parametrize(

@@ -70,7 +70,7 @@ def test_an_identity_is_made(tmp_path: Path, caplog: pytest.LogCaptureFixture) -
     seed = tmp_path / "state/identity.seed"
     assert stat.S_IMODE(seed.stat().st_mode) == 0o600
     assert stat.S_IMODE(seed.parent.stat().st_mode) == 0o700
-    assert "made an identity" in caplog.text
+    assert "generated an identity" in caplog.text
     assert keyfile.load(seed).public_key.key_id in caplog.text
 
 
@@ -173,7 +173,7 @@ def test_one_process_writes(folder: HostsFolder) -> None:
     old, new = again(folder), again(folder)
     old.write(HOSTS, 2000.0)
     assert new.load() is not None
-    with pytest.raises(OSError, match="another process writes there"):
+    with pytest.raises(OSError, match="locked by another process"):
         new.write(HOSTS, 3000.0)
     old.write(HOSTS, 4000.0)
     old.close()

@@ -213,7 +213,7 @@ async def test_replicas_that_are_not_to_be_had(gateways: Gateways) -> None:
     await until(lambda: "replicas > 1 not supported" in gateway.store.fault)
     await gateways.add()
     await until(lambda: gateway.store.live)
-    assert "kept by 1 NATS servers, not 3" in faults_told(gateway.store.faults())[0]
+    assert "replicated on 1 NATS servers instead of 3" in faults_told(gateway.store.faults())[0]
 
 
 @pytest.mark.parametrize("payload", [b"", b"[]", b"x", b"[" * 9999, b'{"error":{"err_code":"x"}}'])

@@ -99,7 +99,7 @@ async def test_one_label_one_app(gateways: Gateways) -> None:
             with pytest.raises(NameTaken) as refused:
                 await gateway.store.write(record)
             assert (refused.value.name, refused.value.holder) == (name, holder)
-    told = "below the base domain smart-app.test: give what stands before that as label"
+    told = "below the base domain smart-app.test: set its first part as the app's label instead"
     for name, why in (
         ("y.smart-app.test", told),
         ("y.z.smart-app.test", told),
@@ -188,7 +188,7 @@ async def test_what_cannot_be_read_is_kept_as_it_is(gateways: Gateways) -> None:
     await gateways.put("a", b"")
     await until(lambda: gateway.store.desired.skipped == 4)
     assert gateway.store.desired.newer == 1
-    told = "cannot read 4 of the records of the shared state: a, app bad, app new, ..."
+    told = "cannot read 4 of the records in the shared state: a, app bad, app new, ..."
     assert told in faults_told(gateway.store.faults())[0]
     with pytest.raises(Conflict):
         await gateway.store.write(register(app_id="new"))
@@ -235,7 +235,7 @@ async def test_the_bus_is_away(gateways: Gateways) -> None:
     gateways.nats.kill()
     await until(lambda: not gateway.store.live)
     assert get_app(gateway.store.desired, "shop") == SHOP
-    assert "It cannot be changed" in faults_told(gateway.store.faults())[0]
+    assert "changes are rejected" in faults_told(gateway.store.faults())[0]
     assert gateway.store.age is not None
     for change in (
         gateway.store.write(register(app_id="x")),

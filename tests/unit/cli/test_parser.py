@@ -66,12 +66,12 @@ def test_examples_can_be_copied() -> None:
 @pytest.mark.parametrize(
     ("words", "said"),
     [
-        ("statsu", "there is no command statsu; did you mean status?"),
-        ("Hosts", "there is no command Hosts; did you mean hosts?"),
-        ("xyz", "there is no command xyz"),
-        ("apps suspned shop", "there is no action suspned; did you mean suspend?"),
-        ("apps remove shop", "there is no action remove; did you mean delete?"),
-        ("zones exprot x", "there is no action exprot; did you mean export?"),
+        ("statsu", "unknown command statsu; did you mean status?"),
+        ("Hosts", "unknown command Hosts; did you mean hosts?"),
+        ("xyz", "unknown command xyz"),
+        ("apps suspned shop", "unknown action suspned; did you mean suspend?"),
+        ("apps remove shop", "unknown action remove; did you mean delete?"),
+        ("zones exprot x", "unknown action exprot; did you mean export?"),
         ("hosts list --stat healthy --endpont x", "arguments: --endpont; did you mean --endpoint?"),
         ("apps set shop --orgins x", "; did you mean --origins?"),
         ("hosts list --state unhelthy", "drained; did you mean unhealthy?"),

@@ -52,7 +52,7 @@ def test_records_are_not_called_unreadable_before_the_kinds_are_loaded() -> None
 def test_two_kinds_cannot_share_a_prefix_or_a_model() -> None:
     register_kinds([NOTES, NOTES])
     for other in (replace(NOTES), replace(NOTES, prefix="memos")):
-        with pytest.raises(ValueError, match="is taken"):
+        with pytest.raises(ValueError, match="is already registered"):
             register_kinds([other])
 
 

@@ -170,12 +170,12 @@ def test_the_first_gateway_that_answers_is_asked(
     assert " (grace)\n" in out
     assert (code, err) == (
         1,
-        "smartgw owner: no gateway answers at 127.0.0.1:1 (Connection refused)\n",
+        "smartgw owner: cannot reach a gateway at 127.0.0.1:1 (Connection refused)\n",
     )
     assert run(capsys, "shop", "--endpoint", gateway.address)[0] == 0
     code, _, err = run(capsys, "shop", "--endpoint", "127.0.0.1:9")
     assert code == 1
-    assert "no gateway answers at 127.0.0.1:9" in err
+    assert "cannot reach a gateway at 127.0.0.1:9" in err
 
 
 def test_a_forecast_of_the_apps_that_a_gateway_knows(

@@ -60,9 +60,11 @@ def test_one_cause_is_one_problem(faults: list[PartFault], left: list[str]) -> N
 def test_a_problem_says_cause_effect_and_next_step() -> None:
     """17.1: one sentence with numbers, what clients notice, and what to do on which machine."""
     (problem,) = judge([BUS], GATEWAY)
-    assert problem.message == "The bus is down: no connection to a:1 (refused)."
-    assert problem.effect == "43 known hosts serve on. New hosts and changes wait."
-    assert problem.next == "On the machines of the bus: systemctl status nats-server"
+    assert problem.message == "NATS is down: no connection to a:1 (refused)."
+    assert problem.effect == (
+        "43 known hosts keep serving traffic. New hosts and changes must wait for NATS."
+    )
+    assert problem.next == "On the NATS machines: systemctl status nats-server"
 
 
 def test_thousands_of_faults_hold_nobody_up() -> None:

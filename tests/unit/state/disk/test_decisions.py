@@ -170,7 +170,7 @@ async def test_on_disk_is_true_or_raises(disk: Disk) -> None:
     await waiting
     disk.changes.unlink()
     disk.desired = replace(STATE, revision=99)
-    with pytest.raises(OSError, match="cannot be kept"):
+    with pytest.raises(OSError, match="cannot be saved"):
         await successor.on_disk()
     await successor.on_disk()
     assert disk.restarted() == facts(disk.desired)
