@@ -24,19 +24,19 @@ class HostSource(Protocol):
         """Return the ids of the announced hosts that are healthy."""
 
     def serves(self) -> bool:
-        """Return whether hosts cached before the restart serve, so that NATS is not needed."""
+        """Return whether hosts cached before the restart can serve traffic without NATS."""
 
     def missing(self) -> Sequence[str]:
-        """Return why no cached hosts serve."""
+        """Return the reasons why no cached hosts can serve traffic."""
 
 
 class ReadinessTracker:
-    """Decides whether the gateway is ready, and tells the data plane when its table is complete.
+    """Decides whether the gateway is ready, and notifies the data plane when its table is complete.
 
     Attributes:
-        hosts: set by the feature that discovers hosts.
-        listened: NATS has been connected for a whole heartbeat interval, so every live host has
-            announced itself (contract 1.3).
+        hosts: Set by the feature that discovers hosts.
+        discovery_complete: NATS has been connected for a full heartbeat interval, so every live
+            host has announced itself (contract 1.3).
     """
 
     hosts: HostSource
@@ -79,12 +79,12 @@ class ReadinessTracker:
         """Update the routing table after all hosts or the shared state have become known."""
         shared = self._context.shared
         if shared is not None and shared.known:
-            # An empty state causes no change, but the data plane waits for a first one.
+            # An empty state produces no change, but the data plane waits for an initial update.
             self._context.acceptance.follow(shared.source.desired, StateDifference())
         self.declare(self._apps)
 
     def check(self) -> Readiness:
-        """Return what is missing for traffic, and the problems of this gateway."""
+        """Return the unmet readiness conditions and this gateway's problems."""
         context = self._context
         workers = context.data_plane.slots
         subject = gateway_subject(context.settings.cluster, context.settings.gateway)
@@ -111,14 +111,14 @@ class ReadinessTracker:
             if missing := context.shared.missing():
                 return missing
             if not context.data_plane.loaded:
-                return ("state: the apps that it names are taken in",)
+                return ("state: still loading the registered apps",)
         return [reason for feature in context.features for reason in feature.missing()]
 
     async def wait_for(self, hosts: Collection[str]) -> None:
-        """Wait until the routing table is complete and has these hosts of the previous generation.
+        """Wait until the routing table is complete and includes the previous process's hosts.
 
-        Waits at most for one lease, because hosts that are missing after that are gone. A table
-        that is still filling gets longer, since the previous generation serves meanwhile.
+        Waits at most one lease, because hosts still missing after that are gone. The wait is
+        extended while the table is filling, since the previous process keeps serving.
         """
         discovery = self._context.settings.discovery
         loop = asyncio.get_running_loop()
@@ -126,7 +126,10 @@ class ReadinessTracker:
         plane = self._context.data_plane
         while plane.filling or not plane.settled or not self._has_hosts(hosts):
             if loop.time() > deadline + (FILL_SECONDS if hosts and plane.filling else 0):
-                _log.warning("accepting before every host of the generation before is here")
+                _log.warning(
+                    "accepting connections before all hosts of the previous process have been "
+                    "discovered"
+                )
                 return
             await asyncio.sleep(0.05)
 

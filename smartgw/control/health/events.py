@@ -1,4 +1,4 @@
-"""The last events of one gateway: what has changed, and when (17.11)."""
+"""The gateway's log of recent events, such as host state changes (17.11)."""
 
 from collections import deque
 from collections.abc import Iterable, Sequence
@@ -8,11 +8,13 @@ from typing import Final
 
 MAX_EVENTS: Final = 1000
 SHOWN: Final = 5
-"""Subjects that an event names. Many alike in a second are one event."""
+"""The maximum number of subjects listed in an event. Identical events within a second
+are merged.
+"""
 
 
 class EventKind(StrEnum):
-    """What has changed. `replicated_change`: a change that was made at another gateway."""
+    """The kind of an event. Changes made on other gateways have a separate kind."""
 
     CHANGE = "change"
     CLUSTERS = "clusters"
@@ -25,7 +27,7 @@ class EventKind(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class OperatorEvent:
-    """An event. `number` rises with each one, also with a restart. `time` is in Unix seconds."""
+    """An event. `number` always increases, even across restarts. `time` is in Unix seconds."""
 
     number: int
     time: float
@@ -34,7 +36,7 @@ class OperatorEvent:
 
 
 class EventLog:
-    """Collects what happens, and makes it events once a second."""
+    """Buffers occurrences and merges them into events once a second."""
 
     def __init__(self) -> None:
         self._events: deque[OperatorEvent] = deque(maxlen=MAX_EVENTS)
@@ -42,7 +44,7 @@ class EventLog:
         self._last = 0
 
     def note(self, kind: EventKind, subject: str, what: str) -> None:
-        """Record that something happened to a subject, such as "healthy (verified)"."""
+        """Record an occurrence for a subject, such as "healthy (verified)"."""
         if len(self._waiting) < MAX_EVENTS:
             self._waiting.setdefault((kind, what), {})[subject] = None
 
@@ -51,19 +53,19 @@ class EventLog:
         waiting, self._waiting = self._waiting, {}
         made = []
         for (kind, what), subjects in waiting.items():
-            # By the clock, so that it also rises with a restart, and who follows misses nothing.
+            # Derive the number from the clock, so that followers miss no events across a restart.
             self._last = max(self._last + 1, int(now * 1000))
             made.append(OperatorEvent(self._last, now, kind, f"{named(subjects)}: {what}"))
         self._events.extend(made)
         return made
 
     def after(self, number: int) -> Sequence[OperatorEvent]:
-        """Return the events with a higher number, the oldest first."""
+        """Return the events after this number, oldest first."""
         return [event for event in self._events if event.number > number]
 
 
 def named(names: Iterable[str], most: int = SHOWN) -> str:
-    """Return names as text: "a, b and 3 more"."""
+    """Format names as a short list, such as "a, b and 3 more"."""
     shown = list(names)
     if len(shown) <= most:
         return ", ".join(shown)

@@ -1,6 +1,6 @@
-"""The report of a gateway to all others, so that each can show the problems of all (17.5).
+"""The reports that gateways exchange, so that any gateway can show all problems (17.5).
 
-A gateway reports each new problem at once, and everything every five seconds.
+A gateway reports a new problem immediately, and sends a full report every five seconds.
 """
 
 from collections import Counter
@@ -25,7 +25,7 @@ from smartgw_hosts.protocol.identity import SIGNATURE_BYTES, Identity, PublicKey
 from smartgw_hosts.protocol.ids import check_id
 
 REPORTS: Final = "smartgw.*.gateway.*.report"
-"""The subjects of all reports on the bus."""
+"""The NATS subject pattern that matches all reports."""
 CONTEXT: Final = b"smartgw/report/v1"
 REPORT_SECONDS: Final = 10.0
 HEARTBEAT_SECONDS: Final = 5.0
@@ -35,37 +35,37 @@ MISSING: Final = 15.0
 SILENT: Final = 60.0
 """Seconds without a report after which changes and rollouts no longer wait for a gateway."""
 PLACES_SECONDS: Final = 25.0
-"""Time for which hosts keep tunnels to a gateway after its last report (13.6)."""
+"""How long hosts keep their tunnels to a gateway after its last report (13.6)."""
 OUTDATED: Final = 9.0
-"""Seconds that a change may take to a gateway. Its next report shows whether it has arrived."""
+"""Seconds allowed for a change to reach a gateway before it is considered outdated."""
 FORGOTTEN: Final = 3600.0
-"""A gateway that has been silent for so long was probably removed."""
+"""A gateway that has not reported for this many seconds is assumed to have been removed."""
 MAX_BYTES: Final = 60_000
-"""Below the `max_payload` of infra/nats/nats.conf, with the signature."""
+"""Keeps a signed report below the `max_payload` in infra/nats/nats.conf."""
 MAX_GATEWAYS: Final = 1000
 MAX_REMOTE_GATEWAYS: Final = 500
 """Tenants register remote gateways, which must not crowd out the platform's gateways."""
 MAX_REFUSALS: Final = 32
 MAX_IDLE: Final = 100
-"""Hosts that a report names whose ephemeral enrollments may end."""
+"""The maximum number of idle hosts with ephemeral enrollments that a report lists."""
 
 Line = Annotated[str, Field(max_length=1000)]
 Name = Annotated[str, Field(max_length=256)]
 Count = Annotated[int, Field(ge=0, lt=1 << 53)]
 Moment = Annotated[float, Field(ge=0, lt=253_402_300_800)]
-"""Unix seconds before the year 10000, which no calendar here knows."""
+"""Unix seconds, limited to years that `datetime` can represent."""
 
 
 class Reported(BaseModel):
-    """What gateways tell each other. Members that a later version adds are ignored."""
+    """Base model for messages between gateways. Fields added by newer versions are ignored."""
 
     model_config = ConfigDict(frozen=True, extra="ignore")
 
 
 class ReportedProblem(Reported):
-    """A problem as a gateway reports it. Times are Unix seconds.
+    """A problem in a gateway's report. Times are Unix seconds.
 
-    `id` and `kind` may be unknown here, because the gateway may have a later version.
+    `id` and `kind` may be unknown to this gateway if the sender runs a newer version.
     """
 
     id: Name
@@ -82,7 +82,7 @@ class ReportedProblem(Reported):
 
     @classmethod
     def of(cls, course: Course) -> "ReportedProblem":
-        """Return the report of a problem. Long texts are cut."""
+        """Convert a tracked problem for a report, truncating long texts."""
         problem = course.problem
         return cls(
             id=problem.id,
@@ -100,7 +100,7 @@ class ReportedProblem(Reported):
 
 
 class ReportedRefusal(Reported):
-    """A NACK of one generation, or of all from `since` up to it. `detail` may name an app."""
+    """A NACK of one generation, or of the range starting at `since`. `detail` may name an app."""
 
     generation: Count
     reason: Name
@@ -109,16 +109,16 @@ class ReportedRefusal(Reported):
 
 
 class StateReport(Reported):
-    """What a gateway has made of the shared state (16.4).
+    """A gateway's progress in applying the shared state (16.4).
 
     Attributes:
-        generation: all changes up to this one are in force.
-        version: that of the records in force.
-        desired_generation, desired_version: those of the shared state.
-        last_good_version: the last one of which it refused nothing.
-        lift: see `Desired.generation`.
-        counts: the numbers of records in force, by kind.
-        refused: the newest first.
+        generation: All changes up to this generation are applied.
+        version: The version of the applied records.
+        wanted_generation, wanted_version: The generation and version of the shared state.
+        last_good_version: The last version that was applied without any rejection.
+        lift: See `ConfigState.generation`.
+        counts: The number of applied records, by kind.
+        refused: The rejected changes, newest first.
     """
 
     generation: Count
@@ -132,11 +132,11 @@ class StateReport(Reported):
 
     @property
     def answered(self) -> int:
-        """Each change up to this generation is refused, or on disk and in all processes."""
+        """The generation up to which every change is either rejected, or applied and persisted."""
         return self.desired_generation
 
     def refusal(self, *generations: int) -> ReportedRefusal | None:
-        """Return why one of some generations is not acknowledged, or None."""
+        """Return the rejection that covers any of these generations, or None."""
         for one in self.refused:
             covered = range(one.since or one.generation, one.generation + 1)
             if any(generation in covered for generation in generations):
@@ -145,19 +145,19 @@ class StateReport(Reported):
 
 
 class DnsReport(Reported):
-    """The secondaries that a gateway notifies, and the ids of the vault keys that it has."""
+    """The DNS secondaries that a gateway notifies, and the ids of its encryption keys."""
 
     notifies: Annotated[tuple[Name, ...], Field(max_length=1024)] = ()
     vault_keys: Annotated[tuple[Name, ...], Field(max_length=2)] = ()
 
 
 class ReportedRollout(Reported):
-    """The answer of a gateway to one step of a rollout (16.13).
+    """A gateway's status for one step of a rollout (16.13).
 
     Attributes:
-        refusal: why it keeps the old rules. Empty: the step is in force in all its processes.
-        new, old: the requests of this step under either rules, and those that went wrong.
-        before: the same for the ten minutes before the rollout.
+        refusal: Why the gateway keeps the old rules. Empty if all its processes applied the step.
+        new, old: Total and failed requests during this step, under the new and the old rules.
+        before: Total and failed requests in the ten minutes before the rollout.
     """
 
     id: Name
@@ -169,25 +169,25 @@ class ReportedRollout(Reported):
 
 
 class GatewayReport(Reported):
-    """The report of one gateway.
+    """A gateway's periodic report.
 
     Attributes:
-        revision: that of the shared state in force; None without one.
-        mode: `starting`, `live`, or `last_good` while the state is from the disk.
-        leaving: the gateway is ending in order.
-        forwards: requests of the last minute that other clusters answered for it, by cluster.
-        places: the processes that need tunnels (13.6), each with its id and URL.
-        tunneled: number of hosts that have tunnels to it.
-        idle: hosts of ephemeral tokens that have had no tunnel to it for long (13.5).
-        bucket, reads: the name of its shared state, and the highest form that it reads of each
-            kind of record. None: its version does not tell.
-        state: None until it has a state in force, and from such a version.
-        awaits: the generation for whose answers it waits, or 0.
-        leads: it has the lease of rollouts.
-        drained: it takes no requests, so it counts in no rollout.
-        nonce: that of its last probe (16.18).
-        tenants: those of a gateway apart. Any other has none.
-        answers_queries: other gateways can query it over NATS (17.37).
+        revision: The applied revision of the shared state, or None without shared state.
+        mode: `starting`, `live`, or `last_good` while using the state cached on disk.
+        leaving: The gateway is shutting down gracefully.
+        forwards: Requests forwarded to other clusters in the last minute, by cluster.
+        places: The id and URL of each replica that needs tunnels (13.6).
+        tunneled: The number of hosts with tunnels to the gateway.
+        idle: Hosts with ephemeral tokens that have had no tunnel for a long time (13.5).
+        bucket, reads: The name of the shared state, and the highest schema version that the
+            gateway can read for each record kind. None for older versions.
+        state: None until a state is applied, and for older versions.
+        awaits: The generation whose acknowledgments the gateway is waiting for, or 0.
+        leads: The gateway holds the rollout lease.
+        drained: The gateway accepts no requests, so rollouts exclude it.
+        nonce: The nonce of the gateway's last probe (16.18).
+        tenants: The tenants of a remote gateway. Empty for other gateways.
+        answers_queries: Other gateways can query the gateway over NATS (17.37).
     """
 
     gateway: Name
@@ -215,27 +215,28 @@ class GatewayReport(Reported):
 
     @property
     def name(self) -> str:
-        """`cluster/gateway`."""
+        """The gateway's name, as `cluster/gateway`."""
         return f"{self.cluster}/{self.gateway}"
 
     def gets(self, tenants: Collection[str | None]) -> bool:
-        """Return whether it may get records of these tenants. None, or no tenant, concerns all."""
+        """Return whether the gateway receives these tenants' records. None or empty means all."""
         return not (self.tenants and tenants) or not {None, *self.tenants}.isdisjoint(tenants)
 
     def answered(self, lift: int) -> int | None:
-        """See `StateReport.answered`. Older versions tell a revision, to which `lift` is added."""
+        """Return the last generation processed. Older versions report a revision, plus `lift`."""
         if self.state is not None:
             return self.state.answered
         return self.revision + lift if self.reads is None and self.revision is not None else None
 
     def encode(self, identity: Identity | None) -> bytes:
-        """Return the message: a signature by the cluster's key, or zeros without one, then JSON."""
+        """Encode the report as a signed message, with a zero signature if there is no key."""
         return signed(CONTEXT, self.as_json(), identity)
 
     def as_apart(self, scope: BundleScope, bucket: str) -> "GatewayReport":
-        """Return what is believed of a gateway apart: only what it says of itself.
+        """Return a remote gateway's report, reduced to the fields that can be trusted.
 
-        A tenant may run it. So its problems, which advise operators, stay with it too.
+        A tenant may operate the gateway, so its problems, which contain advice for operators, are
+        dropped too.
         """
         return GatewayReport(
             gateway=scope.gateway,
@@ -254,7 +255,7 @@ class GatewayReport(Reported):
         )
 
     def as_json(self) -> bytes:
-        """Return the report. Problems are left out from the end until it fits."""
+        """Serialize the report, dropping the least urgent problems until it fits in a message."""
         report = self
         while len(data := report.model_dump_json().encode()) > MAX_BYTES and report.problems:
             fewer = report.problems[: len(report.problems) // 2]
@@ -263,14 +264,15 @@ class GatewayReport(Reported):
 
 
 def signed(context: bytes, data: bytes, identity: Identity | None) -> bytes:
-    """Return a message: the signature by the cluster's key, or zeros without one, then `data`."""
+    """Prefix `data` with its signature, or with zeros if there is no cluster key."""
     return (bytes(SIGNATURE_BYTES) if identity is None else identity.sign(context, data)) + data
 
 
 def opened(context: bytes, payload: bytes, keys: Sequence[PublicKey]) -> bytes | None:
-    """Return the data of a message, or None if none of the keys has signed it.
+    """Verify a signed message and return its data, or None if no key matches.
 
-    `keys` are those of its cluster. Without any, the permissions of the bus alone protect it.
+    `keys` are the sending cluster's keys. If there are none, only NATS permissions protect the
+    message.
     """
     signature, data = payload[:SIGNATURE_BYTES], payload[SIGNATURE_BYTES:]
     if len(data) > MAX_BYTES:
@@ -281,11 +283,11 @@ def opened(context: bytes, payload: bytes, keys: Sequence[PublicKey]) -> bytes |
 
 
 def decode(payload: bytes, subject: str, keys: Sequence[PublicKey]) -> GatewayReport | None:
-    """Return the report of a message, or None if it is invalid.
+    """Verify and decode a report, or return None if it is invalid.
 
     Args:
-        subject: the subject of the message, which names the cluster and the gateway.
-        keys: see `opened`.
+        subject: The NATS subject, which identifies the cluster and the gateway.
+        keys: The sending cluster's keys. See `verify_message`.
     """
     data = opened(CONTEXT, payload, keys)
     if data is None:
@@ -296,23 +298,23 @@ def decode(payload: bytes, subject: str, keys: Sequence[PublicKey]) -> GatewayRe
         check_id("gateway id", report.gateway)
     except (ValidationError, ValueError):
         return None
-    # Any gateway of its cluster speaks for one apart.
+    # Any gateway in the cluster may relay a remote gateway's report.
     sender = subject.split(".")[-2] if report.tenants else report.gateway
     return report if subject == subject_of(report.cluster, sender) else None
 
 
 def subject_of(cluster: str, gateway: str) -> str:
-    """Return the subject on the bus for the reports of a gateway."""
+    """Return the NATS subject for a gateway's reports."""
     return f"smartgw.{cluster}.gateway.{gateway}.report"
 
 
 @dataclass(slots=True)
 class _Heard:
-    """The last report of a gateway.
+    """The last report received from a gateway.
 
     Attributes:
-        wanted: the revision that was in force here at `wanted_at`.
-        outdated: it still had an older one ten seconds later.
+        expected: The revision that this gateway had applied at `expected_at`.
+        outdated: The other gateway still had an older revision ten seconds later.
     """
 
     report: GatewayReport
@@ -327,8 +329,8 @@ class Presence:
     """The last report of another gateway.
 
     Attributes:
-        seconds: the age of the report.
-        silent: further reports should have arrived since.
+        seconds: The age of the report.
+        silent: Newer reports are overdue.
     """
 
     report: GatewayReport
@@ -344,11 +346,10 @@ class ReportBook:
         self._stopped: dict[tuple[str, str], tuple[GatewayReport, float]] = {}
 
     def take(self, report: GatewayReport, now: float, revision: int | None = None) -> bool:
-        """Keep a report in place of the last one. Forget a gateway that ends in order.
+        """Store a gateway's latest report, or remove the gateway if it is shutting down.
 
-        Return whether the gateway has just started, or has other processes.
-
-        `revision`: that of the shared state in force here.
+        `revision` is the revision that this gateway has applied. Return whether the reporting
+        gateway is new or its replicas have changed.
         """
         key = report.cluster, report.gateway
         before = self._heard.get(key)
@@ -366,11 +367,11 @@ class ReportBook:
         else:
             before.report = report
             before.at = now
-            # A new bucket begins at 0.
+            # Revisions restart at 0 when the bucket is recreated.
             before.wanted = min(before.wanted, revision or 0)
             behind = report.revision is not None and report.revision < before.wanted
             late = now - before.wanted_at >= OUTDATED
-            # One that works with the last good state says so itself.
+            # A gateway that runs on its last good state reports that problem itself.
             before.outdated = behind and report.mode == "live" and (late or before.outdated)
             if late and not behind:
                 before.wanted = revision or 0
@@ -388,9 +389,9 @@ class ReportBook:
         return ((one.report, now - one.at < SILENT) for one in self._heard.values())
 
     def presence(self, now: float, listening: float) -> Iterator[Presence]:
-        """Yield all other gateways, including those that shut down within the last hour.
+        """Yield all other gateways, including any that shut down within the last hour.
 
-        `listening`: since when NATS is connected. No report could arrive before that.
+        `listening` is when NATS connected, because no report could arrive before then.
         """
         for one in self._heard.values():
             limit = SILENT if one.report.tenants else MISSING
@@ -410,19 +411,19 @@ class ReportBook:
                 yield one.report
 
     def gateways(self, cluster: str) -> Iterator[Subject]:
-        """Yield the known gateways of a cluster, but for those apart."""
+        """Yield the known gateways of a cluster, excluding remote gateways."""
         reports = (one.report for one in self._heard.values() if not one.report.tenants)
         return (gateway_subject(cluster, one.gateway) for one in reports if one.cluster == cluster)
 
     def is_outdated(self, report: GatewayReport) -> bool:
-        """Return whether a gateway does not follow the shared state, as it or its reports tell."""
+        """Return whether a gateway lags behind the shared state, as reported or as observed."""
         heard = self._heard.get((report.cluster, report.gateway))
         own = (one for one in report.problems if one.name == report.name and one.ended is None)
         told = any(one.id == GATEWAY_OUTDATED.id for one in own)
         return told or (heard is not None and heard.outdated)
 
     def outdated(self, now: float) -> Iterator[PartFault]:
-        """Yield a fault for each gateway that does not follow the shared state."""
+        """Yield a finding for each gateway that lags behind the shared state."""
         for key, one in self._heard.items():
             if one.outdated and now - one.at < SILENT:
                 cluster, gateway = key
@@ -435,10 +436,11 @@ class ReportBook:
                 yield PartFault(GATEWAY_OUTDATED, facts, gateway_subject(*key))
 
     def silent(self, now: float, listening: float, own_cluster: str = "") -> Iterator[PartFault]:
-        """Yield a fault for each gateway without a report.
+        """Yield a finding for each gateway that has stopped reporting.
 
-        `listening`: since when the bus is connected. Before that, nothing could be heard.
-        `own_cluster`: that of this gateway, which is not in the book.
+        Args:
+            listening: When NATS connected. No report could arrive before then.
+            own_cluster: This gateway's cluster, because this gateway is not in the table.
         """
         for key, one in list(self._heard.items()):
             if now - one.at >= FORGOTTEN:
@@ -463,14 +465,14 @@ class ReportBook:
 
 
 def _left(cluster: str, gateways: int) -> str:
-    """Return a sentence about the redundancy of a cluster with so many working gateways."""
+    """Describe the remaining redundancy of a cluster with this many working gateways."""
     if gateways == 1:
         return f" Cluster {cluster} has one gateway left, and no redundancy."
     return f" Cluster {cluster} has {gateways or 'no'} gateways left."
 
 
 def gateway_subject(cluster: str, gateway: str) -> Subject:
-    """Return the subject for a gateway. Its id is unique in its cluster only."""
+    """Return the problem subject for a gateway, whose id is only unique within its cluster."""
     return Subject(SubjectKind.GATEWAY, f"{cluster}/{gateway}")
 
 
@@ -483,10 +485,10 @@ class SharedProblem:
 
 
 def merged(reports: Iterable[GatewayReport]) -> list[SharedProblem]:
-    """Return the problems of all gateways, each once, the most urgent first (17.2, 17.5).
+    """Merge the problems of all gateways, most urgent first (17.2, 17.5).
 
-    What has ended stands at the end. The most urgent report of a problem counts: an app may be down
-    for the clients of one cluster only.
+    Resolved problems come last. The most urgent report of each problem is used, because an app may
+    be down in only one cluster.
     """
     reported = ((report.name, problem) for report in reports for problem in report.problems)
     shared = []

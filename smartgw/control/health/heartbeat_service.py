@@ -30,26 +30,28 @@ from smartgw_hosts.bus.client import Bus
 from smartgw_hosts.protocol.identity import Identity, PublicKey
 
 _MIN_REPLY_SECONDS: Final = 1.0
-"""Minimum time between the reports that answer new gateways, because many may start together."""
+"""The minimum time between reports sent in reply to new gateways, because many may
+start together.
+"""
 
 
 class Heartbeat:
     """Exchanges reports, change notices and queries with the other gateways.
 
     Args:
-        make_bus: returns a NATS connection that calls its argument when it connects or
+        make_client: Returns a NATS connection that calls its argument when it connects or
             disconnects. None without a shared state.
-        view: returns the current clusters, whose keys authenticate the messages.
-        revision: returns the revision of the shared state, or None without a shared state.
+        view: Returns the current clusters, whose keys authenticate the messages.
+        revision: Returns the revision of the shared state, or None without a shared state.
 
     Attributes:
-        bus: the connection, which features may share. They must subscribe before `start`.
-        book: the last report of each other gateway.
-        reporting: whether reports are sent. Both generations of a handover have the same name, so
-            the generation that does not serve stays silent, even when it stops.
-        reporters: each returns some fields of this gateway's `GatewayReport`.
-        on_report: each is called with every report, including this gateway's own.
-        unreachable: the clusters of which no gateway answers, with the errors by gateway URL.
+        nats: The connection, which features may share. They must subscribe before `start`.
+        reports: The last report of each other gateway.
+        reporting: Whether reports are sent. Both processes in a handover have the same name, so
+            the process that is not serving sends nothing, even when it stops.
+        reporters: Callbacks that each supply some fields of this gateway's `GatewayReport`.
+        on_report: Callbacks for every report, including this gateway's own.
+        unreachable: The clusters where no gateway responds, with the errors by gateway URL.
     """
 
     def __init__(
@@ -122,7 +124,9 @@ class Heartbeat:
         return [(self._report(), True), *others]
 
     def sharing(self) -> Iterator[tuple[GatewayReport, bool]]:
-        """Yield the last report of each gateway of this shared state, and whether it is recent."""
+        """Yield the last report of each gateway that shares this state, and whether it
+        is recent.
+        """
         for report, current in ((self._report(), True), *self.book.last(time.monotonic())):
             if self.shares_state(report):
                 yield report, current
@@ -138,10 +142,11 @@ class Heartbeat:
         return report.revision is not None and report.bucket in (None, self._settings.state.bucket)
 
     def faults(self, now: float) -> Iterator[PartFault]:
-        """Yield the faults of silent and outdated gateways, and of refused reports."""
+        """Yield findings for silent or outdated gateways, and for NATS permission errors."""
         if (bus := self.bus) is None:
             return
-        # A connection keeps its last fault, but every refused report counts as a new error.
+        # The connection keeps its last error message, but each denied report increments the error
+        # count.
         lasting = self._errors.rise(bus.counters["errors"], now) or not bus.connected
         if lasting and "permissions violation" in bus.fault:
             yield PartFault(REPORTS_DENIED, {"why": bus.fault})

@@ -1,4 +1,4 @@
-"""Finds the root causes among faults (17.3), and tracks those problems over time (17.4)."""
+"""Identifies root causes among findings (17.3), and tracks those problems over time (17.4)."""
 
 import heapq
 from collections.abc import Iterable, Sequence
@@ -17,16 +17,16 @@ from smartgw.base.telemetry.problem import (
 )
 
 RESOLVED_SECONDS: Final = 600.0
-"""For so long a problem that has ended is still listed (17.4)."""
+"""How long a resolved problem stays listed (17.4)."""
 
 
 @dataclass(slots=True)
 class Course:
-    """A problem over time. Times are Unix seconds.
+    """A problem and its history. Times are Unix seconds.
 
     Attributes:
-        times: how often it has begun. One that comes and goes stays one.
-        ended: when it ended, None while it is there.
+        times: The number of occurrences. A flapping problem remains a single entry.
+        ended: When the problem was resolved, or None while it is active.
     """
 
     problem: Problem
@@ -36,7 +36,7 @@ class Course:
 
 
 class ProblemHistory:
-    """The present problems and those that ended lately."""
+    """Tracks the active and recently resolved problems."""
 
     def __init__(self) -> None:
         self._courses: dict[tuple[str, Subject], Course] = {}
@@ -44,13 +44,14 @@ class ProblemHistory:
 
     @property
     def courses(self) -> Sequence[Course]:
-        """All of them, in the order of `judge`, and those that have ended at the end."""
+        """All tracked problems in order of urgency, with resolved problems last."""
         return tuple(sorted(self._courses.values(), key=lambda one: one.ended is not None))
 
     def follow(self, problems: Sequence[Problem], now: float) -> tuple[list[Course], list[Course]]:
-        """Apply the present problems. Return those that began and those that ended.
+        """Record the current problems, and return those that started and those that ended.
 
-        One that is there for a single look is none: a busy machine has many of these.
+        A problem must be present in two consecutive checks, because busy machines have many brief
+        spikes.
         """
         before, self._courses = self._courses, {}
         new, self._new = self._new, {}
@@ -78,9 +79,10 @@ class ProblemHistory:
 
 
 def judge(faults: Iterable[PartFault], own: Subject) -> tuple[Problem, ...]:
-    """Return the most urgent problems, in this order. `own` is the gateway itself.
+    """Return the most urgent problems in order. `gateway` is the default subject.
 
-    A fault that follows from another one is left out: its cause has its effects as numbers.
+    Findings caused by another finding are omitted, because the root cause already reports the
+    impact.
     """
     found: dict[tuple[ProblemType, Subject], PartFault] = {}
     for fault in faults:
@@ -96,7 +98,7 @@ def judge(faults: Iterable[PartFault], own: Subject) -> tuple[Problem, ...]:
         if (fault.alone or present.isdisjoint(kind.caused_by))
         and not (kind.symptom and subject in affected)
     )
-    # Chosen first: to describe thousands would hold up requests.
+    # Select before rendering, because rendering thousands of findings would stall requests.
     first = heapq.nsmallest(MAX_PROBLEMS, causes, key=_urgency)
     return tuple(described(fault, own) for _, fault in first)
 

@@ -1,7 +1,7 @@
 """Checks the gateway for problems once a second (contract 17).
 
-The monitor collects the faults of the core and of all features. `history.judge` decides which of
-them are problems of their own, and the heartbeat shares those with the other gateways.
+The monitor collects findings from the core and all features. `history.root_causes` selects which to
+report as problems, and the heartbeat shares those with the other gateways.
 """
 
 import asyncio
@@ -25,18 +25,18 @@ from smartgw_hosts.tasks import end
 
 CHECK_SECONDS: Final = 1.0
 _LOGGED_ELSEWHERE: Final = (EventKind.PROBLEM, EventKind.CHANGE, EventKind.REPLICATED_CHANGE)
-"""Events that have a line of their own in the log or in the audit log."""
+"""Event kinds that are already written to the log or the audit log."""
 
 _log = logging.getLogger(__name__)
 
 
 class HealthMonitor:
-    """Tracks the problems and the recent traffic of this gateway.
+    """Tracks this gateway's problems and recent traffic.
 
     Attributes:
-        history: the current problems, and those that ended recently.
-        requests: the last requests that went wrong.
-        on_traffic: each is called with the requests of every second, before `Feature.check`.
+        history: The active and recently resolved problems.
+        requests: The most recent failed requests.
+        on_traffic: Callbacks that get each second's traffic counts, before `Feature.check`.
     """
 
     def __init__(self, context: Context) -> None:
@@ -80,7 +80,7 @@ class HealthMonitor:
             try:
                 await self._check()
             except Exception:  # a bug must not hide the next problem
-                _log.exception("the gateway could not be looked at for problems")
+                _log.exception("the periodic health check failed")
             await asyncio.sleep(CHECK_SECONDS)
 
     async def _check(self) -> None:

@@ -32,12 +32,12 @@ class ReplicaState(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Observation:
-    """What the monitor has seen at one address.
+    """The monitor's observation of one server address.
 
     Attributes:
-        name: the server's name, or its address if it has none or was never reached.
-        error: why there is no connection, or "" while there is one.
-        missing: the other reachable servers whose test messages do not arrive here.
+        name: The server's name, or its address if it has none or was never reached.
+        error: Why there is no connection, or "" while connected.
+        missing: The other reachable servers whose test messages do not reach this server.
     """
 
     name: str
@@ -58,7 +58,7 @@ class ServerStatus:
 
 @dataclass(frozen=True, slots=True)
 class Replica:
-    """One copy of a bucket. `lag` is the number of operations that it lacks."""
+    """One copy of a bucket. `lag` is the number of operations by which it is behind."""
 
     server: str
     state: ReplicaState
@@ -138,20 +138,23 @@ def isolated(servers: Sequence[ServerStatus]) -> set[str]:
 
 
 def server_fault(server: ServerStatus) -> PartFault:
-    """Return the fault of a server that is not up."""
+    """Return the finding for a server that is not up."""
     label = server.name if server.name == server.address else f"{server.name} ({server.address})"
     if server.state is ServerState.PARTITIONED:
         why = f"is {server.detail}"
         step = "Check the cluster routes of this server and the network to the other servers."
     else:
         why = f"is unreachable: {server.detail}"
-        step = "Check the network to its machine, and run there: systemctl status nats-server"
+        step = (
+            "Check the network path to the server, then run on its machine: systemctl status "
+            "nats-server"
+        )
     facts = {"server": label, "why": why, "next": step}
     return PartFault(NATS_DEGRADED, facts, Subject(SubjectKind.NATS, server.name))
 
 
 def replica_faults(buckets: Iterable[BucketStatus]) -> Iterator[tuple[str, PartFault]]:
-    """Yield each server that has a replica that is not current, with its fault."""
+    """Yield each server that has an outdated replica, with its finding."""
     outdated: dict[str, list[str]] = {}
     for bucket in buckets:
         for replica in bucket.replicas:
@@ -161,6 +164,9 @@ def replica_faults(buckets: Iterable[BucketStatus]) -> Iterator[tuple[str, PartF
         facts = {
             "server": server,
             "why": f"has no current replica of {', '.join(names)}",
-            "next": "Check that it is running, has free disk space and reaches the other servers.",
+            "next": (
+                "Check that the server is running, has free disk space and can reach the other "
+                "servers."
+            ),
         }
         yield server, PartFault(NATS_DEGRADED, facts, Subject(SubjectKind.NATS, server))

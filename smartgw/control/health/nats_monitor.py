@@ -41,7 +41,7 @@ frozen, so that the gateway does not blame NATS for its own stall."""
 MISSED_ROUNDS: Final = 4
 """Rounds without a test message after which two servers count as partitioned."""
 REPORT_ROUNDS: Final = 3
-"""Consecutive checks that must fail before there is a problem, so that a reconnect is none."""
+"""Consecutive failed checks before a problem is reported, so that a reconnect is not reported."""
 FORGET_ROUNDS: Final = 3600
 """Rounds after which an unreachable server is forgotten, unless it is in `bus.servers`."""
 MOVE_ROUNDS: Final = 15
@@ -59,7 +59,7 @@ _log = logging.getLogger(__name__)
 
 
 class _Probe:
-    """The connection to one address. `heard` has the last round of each server's test message."""
+    """A connection to one address. `last_seen` has the round of each server's last test message."""
 
     def __init__(self, bus: Bus, address: str, *, configured: bool) -> None:
         self.bus = bus
@@ -104,13 +104,13 @@ class NatsMonitor:
     def connection(
         self, purpose: str, before: Callable[[], None], on_state: Callable[[bool], None]
     ) -> Bus:
-        """Return a connection as `make_bus` does, and keep it away from partitioned servers."""
+        """Create a NATS connection that automatically moves away from partitioned servers."""
         bus = make_bus(self._settings, purpose, before, on_state)
         self._connections.append(bus)
         return bus
 
     def start(self, bus: Bus, store: Store | None) -> None:
-        """Start monitoring the servers that `bus` knows, and the buckets if there is a `store`."""
+        """Start monitoring the servers that `client` knows, and the buckets if there is a store."""
         self._tasks.append(asyncio.create_task(self._watch_servers(bus), name="NATS servers"))
         if store is not None:
             watch = self._watch_buckets(bus, store)
@@ -134,7 +134,7 @@ class NatsMonitor:
         }
 
     def faults(self) -> Iterator[PartFault]:
-        """Yield the faults of servers and bucket replicas."""
+        """Yield findings for unhealthy servers and bucket replicas."""
         for server in self._servers:
             if self._server_failures.get(server.name, 0) >= REPORT_ROUNDS:
                 yield server_fault(server)
@@ -183,7 +183,7 @@ class NatsMonitor:
                 self._subject.rpartition(".")[0],
             )
             for probe in probes:
-                # A refused subscription keeps a connection from being established.
+                # A denied subscription prevents the connection from being established.
                 if not probe.bus.connected:
                     await probe.bus.stop()
                     probe.bus = bus.pinned_to(probe.bus.configured[0])
@@ -237,7 +237,8 @@ class NatsMonitor:
                 oldest = self._round - MISSED_ROUNDS
                 missing = frozenset(name for name, at in probe.heard.items() if at < oldest)
                 if probe.name in missing:
-                    # It does not even return its own message, so no route is to blame.
+                    # The server does not even echo its own message, so this is not a routing
+                    # problem.
                     yield Observation(probe.name, probe.address, "no response")
                 else:
                     yield Observation(probe.name, probe.address, missing=missing)

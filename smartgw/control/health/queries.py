@@ -22,13 +22,13 @@ from smartgw_hosts.tasks import end
 
 CONTEXT: Final = b"smartgw/query/v1"
 MAX_RUNNING: Final = 32
-"""Queries that a gateway answers concurrently. Further ones are dropped."""
+"""The maximum number of queries that a gateway handles concurrently. Any others are dropped."""
 MAX_WAITING: Final = 256
-"""Queries of this gateway that may wait for answers."""
+"""The maximum number of this gateway's own queries that can be awaiting responses."""
 MAX_ANSWER_BYTES: Final = 2 << 20
-"""Size of an answer before compression."""
+"""The maximum size of a response before compression."""
 TOO_LARGE: Final = 413
-"""The status of an answer that does not fit into a NATS message."""
+"""The status of a response that does not fit in a NATS message."""
 _QUERY: Final = b"?"
 _ANSWER: Final = b"="
 _ID_BYTES: Final = 16
@@ -55,7 +55,7 @@ class GatewayQuery(Reported):
 
 
 class QueryAnswer(Reported):
-    """The HTTP status and JSON body with which a gateway answers a query."""
+    """The HTTP status and JSON body of a gateway's response to a query."""
 
     status: int
     body: Mapping[str, Any] = {}
@@ -125,7 +125,7 @@ class GatewayQueries:
         return pending.answers
 
     def receive(self, subject: str, payload: bytes) -> bool:
-        """Process a message of another gateway. Return False if it is no query or answer."""
+        """Handle a message from another gateway. Return False if it is not a query or response."""
         header = payload[SIGNATURE_BYTES : SIGNATURE_BYTES + _HEADER_BYTES]
         kind = header[:1]
         query_id = header[1:]
@@ -168,7 +168,7 @@ class GatewayQueries:
         try:
             answer = await self.handler(query)
         except Exception:
-            _log.exception("could not answer the query %r of another gateway", query.operation)
+            _log.exception("failed to handle the query %r from another gateway", query.operation)
             return
         self._send(_ANSWER + query_id + (_packed(answer) or _packed(QueryAnswer(status=TOO_LARGE))))
 
@@ -177,7 +177,7 @@ class GatewayQueries:
 
 
 def _packed(answer: QueryAnswer) -> bytes:
-    """Return an answer in compressed form, or no bytes if it is too large for a message."""
+    """Compress a response, or return empty bytes if it is too large for a message."""
     data = json.dumps({"status": answer.status, "body": answer.body}).encode()
     if len(data) > MAX_ANSWER_BYTES:
         return b""

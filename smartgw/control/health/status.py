@@ -1,4 +1,4 @@
-"""Collects the status, faults and metrics of the whole gateway (contract 11.3)."""
+"""Collects the status, findings and metrics of the whole gateway (contract 11.3)."""
 
 import asyncio
 import os
@@ -20,7 +20,7 @@ from smartgw.state.bus import bucket_faults
 
 
 class GatewayHealth:
-    """Combines the status, faults and metrics of the core services with those of the features."""
+    """Combines the status, findings and metrics of the core services and the features."""
 
     def __init__(self, context: Context, counting: CounterStore, reloads: Reloads) -> None:
         self._context = context
@@ -29,14 +29,14 @@ class GatewayHealth:
 
     @property
     def mode(self) -> str:
-        """See `GatewayReport`."""
+        """The gateway's mode: `starting`, `live` or `last_good`. See `GatewayReport`."""
         shared = self._context.shared
         if shared is not None and shared.known and not shared.source.live:
             return "last_good"
         return "live" if self._context.readiness.complete else "starting"
 
     def faults(self) -> Iterator[PartFault]:
-        """Yield the current faults, except for those that only `Feature.check` finds."""
+        """Yield the current findings, except for those that only `Feature.check` produces."""
         context = self._context
         counters = context.data_plane.counters()
         yield from context.nats.faults()
@@ -210,7 +210,7 @@ def _families(context: Context) -> Iterable[Family]:
 
 
 def _declared(name: str, spec: Mapping[str, str], value: Any) -> Family:
-    """Return the metric of a field of `Counters`."""
+    """Return the metric family for a field of `Counters`."""
     if spec["kind"] == "gauge":
         return gauge(f"smartgw_{name}", spec["help"], value)
     name = f"smartgw_{name.removesuffix('_total')}_total"

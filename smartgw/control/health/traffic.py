@@ -1,7 +1,7 @@
-"""Finds slow and failing apps, and clients over their limit, from counts by app and host (17.8).
+"""Detects slow apps, failing apps and rate-limited clients from traffic counts (17.8).
 
-The counts of the last minute are kept in steps of ten seconds, the durations of the hour before as
-one sum.
+The last minute is stored in ten-second steps. Latencies from the preceding hour are aggregated into
+a baseline.
 """
 
 from collections import Counter, deque
@@ -26,44 +26,44 @@ from smartgw.control.health.traffic_history import TrafficHistory
 STEP: Final = 10.0
 STEPS: Final = 6
 LEAST: Final = 20
-"""Requests in a minute below which nothing is said about the speed and errors of an app."""
+"""The minimum requests per minute needed to evaluate an app's latency and error rate."""
 SLOWER: Final = 3.0
-"""Slow is a median of so many times the usual one, and ..."""
+"""An app is slow if its median latency is at least this multiple of the baseline."""
 SLOWER_BY: Final = 250.0
-"""... so many milliseconds above it."""
+"""The median must also exceed the baseline by at least this many milliseconds."""
 FAILING: Final = 0.05
 MIN_PLUGIN_FAILURES: Final = 3
-"""Failures in a minute from which a plugin is reported, however little traffic its app has."""
+"""The number of failures per minute at which a plugin is reported, even with little traffic."""
 CONSECUTIVE_FAILURES: Final = 5
-"""Failures of a host after which the load balancer throttles it (3.7)."""
+"""The number of consecutive failures after which the load balancer throttles a host (3.7)."""
 CALM: Final = 5.0
-"""A client over its limit has stopped if none of its requests was refused for so long."""
+"""A client is no longer reported once none of its requests has been rate limited for this long."""
 AT_ONCE: Final = 100
-"""Apps that one look judges. The others follow, so that traffic does not wait for a thousand."""
+"""Apps evaluated per check. The rest wait for later checks, to avoid stalling traffic."""
 MAX_CLUSTERS: Final = 100
-"""Clusters to which forwarded requests are reported."""
+"""The maximum number of clusters listed in a report of forwarded requests."""
 _FADING: Final = 1 - STEP / 3600
-"""What a step leaves of the usual durations, so that they are those of about an hour."""
+"""The decay factor per step, so that the latency baseline covers about an hour."""
 _PLUGINS: Final = {
     Reason.PLUGIN_FAILED: (
         "A Python plugin",
-        "The log of the gateway names the file and its error.",
+        "Check the gateway's log for the plugin file and its error.",
     ),
     Reason.AUTH_UNAVAILABLE: (
-        "The login service",
-        "Check the service that forward_auth names. The gateway's log has its address and the "
-        "cause.",
+        "The authentication service",
+        "Check the forward_auth service. The gateway's log shows its address and the cause.",
     ),
 }
-"""What has failed, and the next step, by the reason of the error."""
+"""The failed component and the suggested fix, by error reason."""
 CauseOf = Callable[[str, str], str]
 
 
 @dataclass(slots=True)
 class AppMinute:
-    """The requests of an app in the last minute, by host, refused client and reason of an error.
+    """An app's traffic in the last minute, by host, rate-limited client and error reason.
 
-    `refused_at`: when one was last refused. `unanswered`: requests without a response, by host.
+    `refused_at` is when a request was last rate limited. `unanswered` counts requests without a
+    response, by host.
     """
 
     hosts: dict[str, HostCounts] = field(default_factory=dict)
@@ -74,13 +74,13 @@ class AppMinute:
 
     @property
     def is_empty(self) -> bool:
-        """Whether nothing is counted."""
+        """Whether all counts are empty."""
         return not (self.hosts or self.refused or self.errors or self.unanswered)
 
     def total(self, *, everywhere: bool = True) -> HostCounts:
-        """Return the sum of all hosts.
+        """Return the totals across all hosts.
 
-        Without `everywhere`, the failures and durations are those of this cluster only.
+        Unless `all_clusters` is set, failures and durations cover only this cluster.
         """
         total = HostCounts()
         for host_id, host in self.hosts.items():
@@ -92,9 +92,9 @@ class AppMinute:
 
 
 class TrafficWatch:
-    """Follows the counts of all processes. Times are monotonic.
+    """Aggregates and evaluates the traffic counts of all processes. Times are monotonic.
 
-    `history` has the steps before the present one.
+    `history` holds the completed steps.
     """
 
     def __init__(self, now: float) -> None:
@@ -114,9 +114,9 @@ class TrafficWatch:
         return self._next - STEP
 
     def add(self, counts: TrafficCounts, now: float, total: tuple[int, int] = (0, 0)) -> None:
-        """Add the counts of a process since its last report.
+        """Add a process's counts since its last report.
 
-        `total`: the requests of the gateway since its start, and those that were answered 5xx.
+        `total` is the gateway's cumulative number of requests and of 5xx responses.
         """
         self._total = total
         added = self._steps[-1].add(counts)
@@ -131,12 +131,12 @@ class TrafficWatch:
         suspended: Callable[[str], bool],
         cause_of: CauseOf = lambda kind, app_id: "",
     ) -> Iterator[PartFault]:
-        """Yield the faults of apps and clients.
+        """Yield findings about apps and clients.
 
         Args:
-            limit_of: returns the rate limit of an app.
-            suspended: returns whether an app is suspended now.
-            cause_of: returns the latest cause of an error, by reason and app id.
+            limit_of: Returns an app's rate limit.
+            suspended: Returns whether an app is currently suspended.
+            cause_of: Returns the latest cause of an error, by reason and app id.
         """
         while now >= self._next:
             self._next += STEP
@@ -163,21 +163,21 @@ class TrafficWatch:
         yield from chain.from_iterable(self._found.values())
 
     def remember(self) -> Iterator[None]:
-        """Add the steps that have ended to the history, and yield after each slice."""
+        """Add the completed steps to the history, yielding after each slice of work."""
         while self._ended:
             yield from self.history.add(*self._ended.popleft())
 
     def minute(self, app_id: str) -> AppMinute:
-        """Return the requests of an app in the last minute."""
+        """Return an app's traffic in the last minute."""
         return self._minute.get(app_id) or AppMinute()
 
     def missed(self) -> set[str]:
-        """Return the apps with a request of the last minute that found no host."""
+        """Return the apps that had no host for at least one request in the last minute."""
         errors = (key for step in self._steps for key in step.errors)
         return {app_id for app_id, reason in errors if reason == Reason.NO_UPSTREAM}
 
     def forwards(self) -> Mapping[str, int]:
-        """Return the requests of the last minute that other clusters answered, by cluster."""
+        """Return the number of requests forwarded in the last minute, by cluster."""
         total: Counter[str] = Counter()
         for step in self._steps:
             total.update(step.forwards)
@@ -202,7 +202,7 @@ class TrafficWatch:
                 del self._minute[app_id]
 
     def _pass(self, step: TrafficCounts) -> None:
-        """Move a step from the last minute to the hour before."""
+        """Move a step out of the last minute and into the latency baseline."""
         self._apply(step, -1)
         for app_id, times in list(self._usual.items()):
             self._usual[app_id] = {bucket: count * _FADING for bucket, count in times.items()}
@@ -224,7 +224,7 @@ class TrafficWatch:
         limit_of: Callable[[str], int],
         cause_of: CauseOf,
     ) -> Iterator[PartFault]:
-        # The gateways of the other cluster judge its hosts.
+        # Hosts in other clusters are evaluated by those clusters' gateways.
         total = app.total(everywhere=False)
         if app.refused and now - app.refused_at < CALM:
             yield _limited(app_id, app.refused, total.requests, limit_of(app_id))
@@ -238,7 +238,7 @@ class TrafficWatch:
                 yield from _slow(app_id, app, total, median_ms(usual))
 
     def _failing_hosts(self, app_id: str, app: AppMinute) -> Iterator[PartFault]:
-        """Yield a fault for each host whose latest requests have all failed.
+        """Yield a finding for each host whose latest requests have all failed.
 
         The load balancer sends such a host so few requests that the app's error rate stays low.
         """
@@ -274,10 +274,12 @@ def _failing_host(
 ) -> PartFault:
     kinds = (("a 5xx status", errors), ("no response", unanswered))
     fix = f"Check the app on {host_id}."
-    effect = "Clients get errors or wait in vain."
+    effect = "Clients get errors or timeouts."
     if throttled:
         fix += f" To take the host out now: smartgw drain --host {host_id}"
-        effect = "The host is throttled until it succeeds again. The requests that it gets fail."
+        effect = (
+            "The host is throttled until it recovers. The requests that it still receives fail."
+        )
     facts = {
         "host": host_id,
         "app": app_id,
@@ -296,7 +298,7 @@ def _is_slow(host: HostCounts, usual: float) -> bool:
 
 
 def _slow(app_id: str, app: AppMinute, total: HostCounts, usual: float) -> Iterator[PartFault]:
-    """Yield a fault if the app or one of its hosts is slow."""
+    """Yield a finding if the app or one of its hosts is slow."""
     slow = [host_id for host_id, host in app.hosts.items() if host_id and _is_slow(host, usual)]
     if not slow and not _is_slow(total, usual):
         return
@@ -308,12 +310,12 @@ def _slow(app_id: str, app: AppMinute, total: HostCounts, usual: float) -> Itera
         "now": _duration(median_ms(counts.times)),
         "usual": _duration(usual),
         "where": f". Only {worst} is slow" if one_of_many else "",
-        "next": f"Take it out, then look at its machine: smartgw drain --host {worst}"
+        "next": f"Drain the host, then check its machine: smartgw drain --host {worst}"
         if one_of_many
-        else "Look at what the app waits for, such as its database.",
+        else "Check the app's dependencies, such as its database.",
     }
     subject = Subject(SubjectKind.APP, app_id)
-    # If its other hosts are as fast as usual, it is not the gateway.
+    # If the app's other hosts are as fast as usual, the gateway is not the cause.
     yield PartFault(APP_SLOW, facts, subject, requests=counts.requests, alone=one_of_many)
 
 
@@ -327,9 +329,10 @@ def _limited(app_id: str, clients: Mapping[str, int], requests: int, limit: int)
         "requests": requests,
         "client": client,
         "share": share,
-        "limit": f" (its limit: {limit} a minute)",
+        "limit": f" (limit: {limit} per minute)",
     }
-    # One client is its own trouble. Many may be everybody behind a proxy that is not trusted.
+    # A single client only hurts itself. Many clients may mean that all traffic comes through an
+    # untrusted proxy.
     severity = Severity.INFO if share >= 50 else Severity.WARNING
     subject = Subject(SubjectKind.APP, app_id)
     return PartFault(
@@ -357,7 +360,7 @@ def _failing(app_id: str, app: AppMinute, total: HostCounts) -> PartFault:
 def _plugins(
     app_id: str, errors: Mapping[str, int], requests: int, cause_of: CauseOf
 ) -> Iterator[PartFault]:
-    """Yield a fault if a plugin fails for many requests of an app."""
+    """Yield a finding if a plugin fails for many of an app's requests."""
     for reason, (what, step) in _PLUGINS.items():
         failed = errors.get(reason, 0)
         if failed >= FAILING * requests and (requests >= LEAST or failed >= MIN_PLUGIN_FAILURES):

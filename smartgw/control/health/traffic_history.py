@@ -1,8 +1,7 @@
-"""Keeps the traffic of the last 15 minutes by app and host, and that of an hour for the gateway
-(contract 17.12).
+"""Traffic time series: 15 minutes by app and host, and an hour for the gateway (contract 17.12).
 
-Each step of ten seconds has four numbers for a row, so 2,000 rows take 3 MB. A step is added in
-slices, so that requests do not wait for it.
+Each ten-second step stores four numbers per row, so 2,000 rows take 3 MB. Steps are added in slices
+to avoid stalling requests.
 """
 
 import heapq
@@ -17,24 +16,24 @@ STEPS: Final = 90
 STEPS_OF_GATEWAY: Final = 360
 MAX_ROWS: Final = 2000
 SLICE: Final = 50
-"""Rows that are changed at once."""
+"""The number of rows updated before yielding to the event loop."""
 _CELLS: Final = ("requests", "failed", "median_ms", "p95_ms")
 _WHOLE: Final = ""
-"""The app id of what concerns the whole gateway."""
+"""The placeholder app id for gateway-wide rows."""
 
 RowKey = tuple[str, str | None]
 """App id and host id; None for all hosts. For errors, app id and reason."""
 
 
 def is_failure(reason: str) -> bool:
-    """Return whether a response of the gateway counts as a failed request of its app."""
+    """Return whether a gateway error counts as a failed request for the app."""
     return reason not in (Reason.RATE_LIMITED, Reason.HTTPS_REQUIRED)
 
 
 class RecentRows:
-    """Rows of `width` numbers for each of the last steps, the first one a count.
+    """A bounded table of time series, with `width` numbers per step, starting with a count.
 
-    The rows with the lowest counts make room.
+    When the table is full, the rows with the lowest counts are evicted.
     """
 
     def __init__(self, steps: int, width: int, most: int) -> None:
@@ -46,7 +45,7 @@ class RecentRows:
         self._known = 0
 
     def add(self, step: Mapping[RowKey, Sequence[float]]) -> Iterator[None]:
-        """Add a step, and yield after each slice. A row without any count is forgotten."""
+        """Append a step, yielding after each slice. Rows whose counts are all zero are dropped."""
         self._known = min(self._known + 1, self._steps)
         nothing = (0.0,) * self._width
         for number, key in enumerate([*self._rows.keys() | step.keys()], 1):
@@ -65,7 +64,7 @@ class RecentRows:
                 self._drop(key)
 
     def columns(self, key: RowKey) -> list[list[float]]:
-        """Return the numbers of a row by column, the oldest first; all are 0 for an unknown one."""
+        """Return a row's series by column, oldest first. An unknown row is all zeros."""
         row = self._rows.get(key) or self._empty()
         first = self._width * (self._steps - self._known)
         return [
@@ -73,12 +72,12 @@ class RecentRows:
         ]
 
     def sums(self, column: int, steps: int) -> Iterator[tuple[RowKey, int]]:
-        """Yield for each row the sum of a column over the last steps."""
+        """Yield each row's sum of a column over the last `steps` steps."""
         for key, row in self._rows.items():
             yield key, int(sum(row[column - steps * self._width :: self._width]))
 
     def names(self, app_id: str) -> list[str]:
-        """Return the hosts or reasons of an app."""
+        """Return the host ids or error reasons recorded for an app."""
         return sorted(name for app, name in self._rows if app == app_id and name is not None)
 
     def _empty(self) -> "array[float]":
@@ -89,7 +88,7 @@ class RecentRows:
 
 
 class TrafficHistory:
-    """Takes the counts of each step."""
+    """The traffic time series of apps, hosts and the gateway."""
 
     def __init__(self) -> None:
         self._apps = RecentRows(STEPS, len(_CELLS), MAX_ROWS)
@@ -98,10 +97,10 @@ class TrafficHistory:
         self._gateway_errors = RecentRows(STEPS_OF_GATEWAY, 1, len(Reason))
 
     def add(self, step: TrafficCounts, requests: int, failed: int) -> Iterator[None]:
-        """Add a step, and yield after each slice.
+        """Append a step, yielding after each slice.
 
-        `requests` and `failed` are those of the whole gateway, 5xx being failed. The 4xx errors
-        that count as failed for an app are added to `failed`.
+        `requests` and `failed` are the gateway's total and 5xx counts. The 4xx errors that count as
+        failures for an app are added to `failed`.
         """
         apps: dict[str, HostCounts] = {}
         whole = HostCounts()
@@ -133,15 +132,16 @@ class TrafficHistory:
         yield from self._gateway_errors.add(reasons)
 
     def of(self, app_id: str, host_id: str | None = None) -> dict[str, Any]:
-        """Return the steps of an app, or those at one of its hosts, the oldest first."""
+        """Return the time series of an app or of one of its hosts, oldest first."""
         return _shown(self._apps, self._errors, (app_id, host_id))
 
     def wrong(
         self, apps: Collection[str] | None, steps: int, also: Collection[Reason]
     ) -> tuple[int, int]:
-        """Return the requests of the last steps, and how many ended with 5xx or one of `also`.
+        """Return total and failed requests over the last steps.
 
-        `apps` None stands for all apps.
+        A request failed if it ended with a 5xx status or a reason in `extra_reasons`. If `apps` is
+        None, all apps are included.
         """
 
         def of(rows: RecentRows, column: int) -> Iterator[tuple[str | None, int]]:
@@ -154,7 +154,7 @@ class TrafficHistory:
         return requests, failed + sum(count for why, count in of(self._errors, 0) if why in ours)
 
     def of_gateway(self) -> dict[str, Any]:
-        """Return the steps of the gateway, the oldest first."""
+        """Return the gateway's time series, oldest first."""
         return _shown(self._gateway, self._gateway_errors, (_WHOLE, None))
 
 

@@ -1,4 +1,4 @@
-"""Reads from reports which gateways have taken a change, and which could not (contract 16.4)."""
+"""Derives from their reports which gateways applied or rejected a change (contract 16.4)."""
 
 import asyncio
 import contextlib
@@ -16,15 +16,15 @@ from smartgw.state.kinds import form_of, kind_at, kind_of, readable_forms, subje
 from smartgw.state.problems import BUCKET_LOST
 
 Reports = Iterable[tuple[GatewayReport, bool]]
-"""The last report of each gateway of a state, and whether it is up to date."""
+"""The last report of each gateway that shares the state, and whether it is up to date."""
 
 
 @dataclass(slots=True)
 class GatewayAnswers:
-    """What the gateways say of one generation. Each is named `cluster/gateway`.
+    """Each gateway's result for one generation. Gateways are named `cluster/gateway`.
 
     Attributes:
-        final: no more answers are expected, because the silent ones have long stopped reporting.
+        final: No more results are expected, because any silent gateways stopped reporting long ago.
     """
 
     acked: list[str] = field(default_factory=list)
@@ -33,9 +33,9 @@ class GatewayAnswers:
     final: bool = True
 
     def for_tenant(self, own: Collection[str], others: Collection[str]) -> "GatewayAnswers":
-        """Return the answers as a tenant may see them.
+        """Return the results, redacted for a tenant.
 
-        The platform's gateways are numbered instead of named. Details of refusals are removed,
+        The platform's gateways are numbered instead of named. Rejection details are removed,
         because they name apps.
 
         Args:
@@ -59,7 +59,7 @@ class GatewayAnswers:
         )
 
     def members(self) -> dict[str, object]:
-        """Return the answers as JSON values."""
+        """Return the results as JSON values."""
         refused = [
             {"gateway": name, "reason": refusal.reason, "detail": refusal.detail}
             for name, refusal in self.refused.items()
@@ -70,9 +70,9 @@ class GatewayAnswers:
 def answers_to(
     generation: int, lift: int, reports: Reports, earlier: Collection[int] = ()
 ) -> GatewayAnswers:
-    """Return the answers so far. `lift` is that of the state.
+    """Return the results so far. `lift` is the state's generation offset.
 
-    A refusal of one of the `earlier` generations counts too.
+    A rejection of any of the `earlier` generations also counts.
     """
     answers = GatewayAnswers()
     for report, current in sorted(reports, key=lambda pair: pair[0].name):
@@ -88,10 +88,10 @@ def answers_to(
 
 
 def check_readable(desired: Desired, change: StateChange, reports: Reports) -> None:
-    """Raise ChangeRefused if a gateway that reports is too old to read a record of a change.
+    """Raise ChangeRefused if a running gateway is too old to read a record in the change.
 
-    A record that it cannot read already may change, so that a key can always be revoked. A
-    tenant may run a remote gateway, so its report holds up only the writes of tenants.
+    A record that the gateway already cannot read may still change, so that a key can always be
+    revoked. A tenant may operate a remote gateway, so its report blocks only tenants' writes.
     """
     needed: dict[tuple[str, int, tuple[str, ...]], str] = {}
     for key, record in change.items():
@@ -105,14 +105,14 @@ def check_readable(desired: Desired, change: StateChange, reports: Reports) -> N
     if rights.sees(None):
         reporting = [report for report in reporting if not report.tenants]
     for (kind, form, tenants), key in needed.items():
-        # A gateway apart can hold up its own tenants only.
+        # A remote gateway can block only its own tenants' writes.
         getting = (one for one in reporting if not one.tenants or {*one.tenants} & {*tenants})
         too_old = [one for one in getting if (one.reads or {}).get(kind, 0) < form]
         older = sorted({one.name if _may_name(rights, one) else "a gateway" for one in too_old})
         if older:
             message = (
-                f"the version of {', '.join(older[:10])} is too old to read this "
-                f"({subject_of(key)}); upgrade or stop it first"
+                f"{', '.join(older[:10])} runs a version that is too old to read "
+                f"{subject_of(key)}; upgrade or stop it first"
             )
             raise ChangeRefused("gateway_too_old", message, {"gateways": older})
 
@@ -120,8 +120,8 @@ def check_readable(desired: Desired, change: StateChange, reports: Reports) -> N
 def check_not_lost(desired: Desired, change: StateChange, reports: Reports, bucket: str) -> None:
     """Raise ChangeRefused for the first write to a bucket that other gateways report as lost.
 
-    A gateway that starts without a copy takes a lost bucket for a new installation. Its first
-    write would make the other gateways adopt that bucket and drop their copies.
+    A gateway that starts without a local copy mistakes a lost bucket for a new installation. Its
+    first write would make the other gateways adopt that bucket and drop their copies.
     """
     is_data = BucketKind.STATE.is_data
     if any(map(is_data, desired.records)) or not any(map(is_data, change)):
@@ -138,12 +138,12 @@ def check_not_lost(desired: Desired, change: StateChange, reports: Reports, buck
 
 
 def _may_name(rights: ServiceRights, report: GatewayReport) -> bool:
-    """A tenant may know the names of its own remote gateways only."""
+    """Return whether a caller may see a gateway's name. Tenants see only their own gateways."""
     return all(map(rights.sees, report.tenants or (None,)))
 
 
 class Acknowledgements:
-    """Reports which changes this gateway has applied, and waits for the other gateways' answers."""
+    """Reports the changes that this gateway applied, and waits for other gateways' results."""
 
     def __init__(self, context: Context) -> None:
         self._context = context
@@ -163,12 +163,12 @@ class Acknowledgements:
         earlier: Collection[int] = (),
         tenants: Collection[str | None] = (),
     ) -> GatewayAnswers:
-        """Wait until all gateways have answered a generation, for at most `seconds`.
+        """Wait up to `seconds` for all gateways to apply or reject a generation.
 
         Args:
-            earlier: see `answers_to`.
-            tenants: whose records the change affects, if known. Remote gateways of other tenants
-                are not awaited.
+            earlier: See `collect_acks`.
+            tenants: The tenants whose records the change affects, if known. Remote gateways of
+                other tenants are not awaited.
         """
         acceptance = self._context.acceptance
 

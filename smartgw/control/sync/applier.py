@@ -1,8 +1,7 @@
 """Applies changes and reports the outcome (contract 16.4, 16.7).
 
-Rejected changes, and the change on trial, are saved in a file that survives a restart.
-
-`nacks.py` decides. A change is acknowledged once it is on disk and in all processes.
+Rejected changes, and the change on probation, are saved in files that survive a restart. `nacks.py`
+decides what to reject. A change is acknowledged once it is on disk and applied in all processes.
 """
 
 import asyncio
@@ -41,13 +40,13 @@ _log = logging.getLogger(__name__)
 
 
 class JudgedFile:
-    """A signed file with some changes. Raises OSError if it cannot be opened.
+    """A signed file that stores tracked changes. Raises OSError if it cannot be opened.
 
-    It is written in place, which is quick enough to do before each change. That outlives the
-    process. After `sync` it outlives the machine too.
+    The file is rewritten in place, which is fast enough to do before each change. A write survives
+    a process crash, and after `sync` also a machine crash.
 
     Attributes:
-        orphaned: no other process has it open. During a handover one has.
+        orphaned: No other process has the file open, which means that this is not a handover.
     """
 
     def __init__(self, path: Path, identity: Identity) -> None:
@@ -66,20 +65,20 @@ class JudgedFile:
         fcntl.flock(self._descriptor, fcntl.LOCK_SH | fcntl.LOCK_NB)
 
     def read(self) -> list[JudgedChange]:
-        """Return the changes. An invalid file has none."""
+        """Return the stored changes, or an empty list if the file is invalid."""
         try:
             size = min(os.fstat(self._descriptor).st_size, _FORM.most)
             if data := os.pread(self._descriptor, size, 0):
-                # The rest of a longer content may follow.
+                # Leftover bytes from a longer previous write may follow.
                 body = _FORM.body(next(_FORM.split(data), data), self._identity.public_key)
                 self._written = tuple(map(_change_of, json.loads(body)))
         except (OSError, ValueError) as error:
-            _log.warning("%s is ignored: %s", self._path, error)
+            _log.warning("ignoring %s: %s", self._path, error)
             self._stale = isinstance(error, ValueError)
         return [*self._written]
 
     def write(self, *changes: JudgedChange) -> None:
-        """Replace the content, unless it is the same. A failure is logged."""
+        """Replace the contents if they differ. Failures are logged instead of raised."""
         if changes == self._written and not self._stale:
             return
         data = _FORM.seal(json.dumps([*map(_members, changes)]).encode(), self._identity)
@@ -91,7 +90,7 @@ class JudgedFile:
             self._synced = False
             self._stale = False
         except OSError as error:
-            self._log(logging.ERROR, "write", f"{self._path}: not written: {error.strerror}")
+            self._log(logging.ERROR, "write", f"cannot write {self._path}: {error.strerror}")
 
     async def sync(self) -> None:
         """Wait until the content is on disk. Raises OSError."""
@@ -100,7 +99,7 @@ class JudgedFile:
             await asyncio.to_thread(os.fsync, self._descriptor)
 
     def close(self) -> None:
-        """Leave the file as it is."""
+        """Close the file, leaving its contents unchanged."""
         os.close(self._descriptor)
 
 
@@ -130,11 +129,11 @@ def _change_of(members: dict[str, Any]) -> JudgedChange:
 
 RETRY_SECONDS: Final = 30.0
 LATE_SECONDS: Final = 10.0
-"""A gateway that needs longer for a change is degraded."""
+"""A gateway that takes longer than this to apply a change is degraded."""
 PAUSES: Final = (1.0, 5.0)
-"""Least and most seconds between two reports for which nobody waits."""
+"""The minimum and maximum seconds between reports when no one is waiting for them."""
 _RECORDS_A_SECOND: Final = 20_000
-"""A version takes time with the number of records. So each of these add a second to the pause."""
+"""Computing the state version takes time, so the pause grows by a second per this many records."""
 _RECENT_BATCHES: Final = 64
 
 _Batches = Reversible[tuple[int, Sequence[str]]]
@@ -142,22 +141,23 @@ _Batches = Reversible[tuple[int, Sequence[str]]]
 
 
 class Accepting(Protocol):
-    """What is needed of the gateway."""
+    """The parts of the gateway that `ChangeApplier` depends on."""
 
     settings: Settings
 
     async def settle(self) -> None:
-        """Wait until the last state is in all processes, then on disk. Raises OSError."""
+        """Wait until the latest state is applied in all processes and on disk. Raises OSError."""
 
 
 class Acceptance:
-    """Create it, `start` it, let it `follow` the wanted state, and `stop` it.
+    """Applies changes to the shared state, holding back any that this gateway rejects.
 
-    `on_change` gets each state that is to be in force. `audit` writes a line to the audit log.
+    Call `start`, then `apply` for each new state, and finally `stop`. `on_change` receives each
+    state to activate, and `audit` writes a line to the audit log.
 
     Attributes:
-        report: what was true when the last change had been answered. None before the first.
-        on_report: called after `report` has changed.
+        report: The report for the last processed change, or None before the first.
+        on_report: Called after `report` has changed.
     """
 
     def __init__(
@@ -183,10 +183,10 @@ class Acceptance:
         self._task: asyncio.Task[None] | None = None
 
     def start(self, restored: Desired | None) -> None:
-        """Go on where the process before has ended. `restored` is its state."""
+        """Resume where the previous process left off. `restored` is its saved state."""
         self._task = asyncio.create_task(self._run(), name="acceptance")
         settings, refusals = self._gateway.settings, self._refusals
-        # The copy of the state lies in the same folder, and tells what is wrong with it.
+        # Ignore errors: the state snapshot is in the same directory and already reports them.
         with contextlib.suppress(OSError, KeyFileError):
             if (folder := settings.state.dir) and (identity := own_identity(settings)):
                 refused = JudgedFile(folder / "changes.held", identity)
@@ -200,7 +200,7 @@ class Acceptance:
             self.follow(restored, restored.whole())
 
     def leave(self) -> None:
-        """Leave the files to the next process. However this one ends now, no change is to blame."""
+        """Release the files to the next process. A later crash is not blamed on any change."""
         self._refusals.trial = None
         self._keep()
         files, self._files = self._files, None
@@ -208,19 +208,19 @@ class Acceptance:
             file.close()
 
     async def stop(self) -> None:
-        """End in order."""
+        """Shut down gracefully."""
         await end(self._task)
         self.leave()
 
-    # ---- what happens ----
+    # ---- state changes ----
 
     @property
     def desired(self) -> Desired:
-        """The state in force."""
+        """The active state."""
         return self._refusals.in_force
 
     def follow(self, wanted: Desired, difference: StateDifference) -> None:
-        """Put a state in force, but for the changes that this gateway refuses."""
+        """Apply a new state, except for the changes that this gateway rejects."""
         self._batches.extend(
             (revision + wanted.lift, keys)
             for revision, keys in difference.written.items()
@@ -229,26 +229,26 @@ class Acceptance:
         self._apply(self._refusals.follow(wanted, difference, time.monotonic()))
 
     def try_out(self, generation: int) -> bool:
-        """See `Refusals.try_out`. Call it before the generation is put in force."""
+        """Put a generation on probation before applying it. Return False if it crashed before."""
         allowed = self._refusals.try_out(generation, time.monotonic())
         self._keep()
         return allowed
 
     def holds_back(self, key: str) -> bool:
-        """Return whether another record is in force here than the state has."""
+        """Return whether the active record differs from the record in the shared state."""
         return self.desired.record(key) != self._refusals.wanted.record(key)
 
     def has_crashed(self, generation: int) -> bool:
-        """See `Refusals.has_crashed`."""
+        """Return whether a generation was rejected because it crashed a process."""
         return self._refusals.has_crashed(generation)
 
     def retry(self) -> None:
-        """Try all refused changes again, also those that have crashed."""
+        """Retry all rejected changes, including those that caused a crash."""
         if self._refusals.refused and self.report is not None:
             self._apply(self._refusals.retry(time.monotonic(), *NackReason))
 
     def look(self, deaths: int) -> None:
-        """Do what is due. Call it once a second, with the number of workers that have died."""
+        """Run periodic work. Call once a second with the total number of worker crashes."""
         refusals, now = self._refusals, time.monotonic()
         died, self._deaths = deaths > self._deaths, deaths
         if self.report is None:
@@ -262,18 +262,18 @@ class Acceptance:
         self._keep()
 
     def hurry(self, generation: int) -> None:
-        """Report without a pause up to this generation, because somebody waits for it."""
+        """Report immediately until this generation is processed, because a client is waiting."""
         self._awaited = max(self._awaited, generation)
         if self.report is None or self.report.answered < generation:
             self._hurried.set()
 
     def has_file(self, name: str) -> bool:
-        """Return whether this gateway has a plugin in Python."""
+        """Return whether a Python plugin file exists on this gateway."""
         folder = self._gateway.settings.plugins.dir
         return folder is not None and os.path.isfile(folder / name)
 
     def faults(self) -> Iterator[PartFault]:
-        """Yield what is wrong now. Unreadable records and a full disk are told elsewhere."""
+        """Yield current findings. Unreadable records and a full disk are reported elsewhere."""
         report, since, settings = self.report, self._answering_since, self._gateway.settings
         reported = () if report is None else report.refused
         if locked := [one for one in reported if one.reason == NackReason.LOCKED_SECRET]:
@@ -288,8 +288,11 @@ class Acceptance:
             facts = {
                 "generation": refused[-1].generations[-1],
                 "reason": refused[-1].reason,
-                "effect": "It serves the apps of that change as before, unlike other gateways.",
-                "next": "smartgw gateways says why.",
+                "effect": (
+                    "This gateway still serves the affected apps with their previous "
+                    "configuration, unlike the other gateways."
+                ),
+                "next": "Run smartgw gateways for details.",
             }
             yield PartFault(CHANGE_REJECTED, facts)
         if report is not None and since is not None and time.monotonic() > since + LATE_SECONDS:
@@ -301,11 +304,11 @@ class Acceptance:
             yield PartFault(GATEWAY_OUTDATED, facts)
 
     def _apply(self, difference: StateDifference) -> None:
-        # Before the change can end the process.
+        # Persist first, in case the change crashes the process.
         self._keep()
         if self._unapplied is not None:
             difference |= self._unapplied
-        # After an error of ours, the ACK of the next change would cover this one too.
+        # If applying fails, keep the diff, because the next change's ACK also covers this change.
         self._unapplied = difference
         with without_authorship():
             self._on_change(self.desired, difference)
@@ -329,15 +332,15 @@ class Acceptance:
                 continue
             try:
                 self._tell(await self._answer())
-            except Exception:  # an error of ours must not silence the gateway for good
-                _log.exception("a change could not be reported")
+            except Exception:  # an internal error must not stop reporting permanently
+                _log.exception("failed to report the outcome of a change")
             self._hurried.clear()
             self.hurry(self._awaited)
             pause = min(most, least + len(self.desired.records) / _RECORDS_A_SECOND)
             await wait_at_most(self._hurried, pause)
 
     async def _answer(self) -> StateReport:
-        """Return the report on the present state, once that is on disk and in force."""
+        """Return the report for the current state, once it is applied and on disk."""
         wanted, in_force = self._refusals.wanted, self.desired
         held = [one for one in self._refusals.refused if one.former]
         refused = [
@@ -350,7 +353,7 @@ class Acceptance:
         self._answering_since = time.monotonic()
         try:
             if self._files is not None:
-                await self._files[0].sync()  # the former records of what is refused
+                await self._files[0].sync()  # the previous records of rejected changes
             await self._gateway.settle()
             self._on_disk = wanted.generation
         except OSError as error:
@@ -399,7 +402,8 @@ class Acceptance:
 def _generation_of(key: str, written: int, batches: _Batches) -> int:
     """Return the generation of the change that wrote a record.
 
-    Each record of a batch has its own position (`written`), but the change is known by the last.
+    Each record in a batch has its own position (`written`), but the change is identified by the
+    last position.
     """
     for generation, keys in reversed(batches):
         if generation < written:
@@ -412,7 +416,7 @@ def _generation_of(key: str, written: int, batches: _Batches) -> int:
 def _locked(
     wanted: Desired, can_decrypt: Callable[[str], bool], batches: _Batches
 ) -> Iterator[ReportedRefusal]:
-    """Yield a refusal for each use of a secret whose key this gateway lacks."""
+    """Yield a rejection for each use of a secret that this gateway cannot decrypt."""
     for staging in filter(None, (kind.staging for kind in all_kinds())):
         for secret, user in staging.locked(wanted, can_decrypt):
             yield ReportedRefusal(
@@ -422,7 +426,7 @@ def _locked(
                     if (stored := wanted.stored(key))
                 ),
                 reason=NackReason.LOCKED_SECRET,
-                detail=f"{subject_of(secret)}: name the same vault.key_file at all gateways",
+                detail=f"{subject_of(secret)}: set the same encryption.key_file on all gateways",
             )
 
 

@@ -1,7 +1,7 @@
-"""Decides which changes a gateway refuses, and what is in force instead (contract 16.4, 16.7).
+"""Decides which changes a gateway rejects, and what stays active instead (contract 16.4, 16.7).
 
-The records of a refused change stay as they were before it. Other changes are not held up, unless
-they build on it: then they are judged together with it.
+The records of a rejected change keep their previous values. Later changes still apply, unless they
+depend on the rejected change, in which case they are evaluated together with it.
 """
 
 from collections.abc import Iterable, Iterator, Mapping
@@ -14,15 +14,15 @@ from smartgw.state.interface import MAX_CHANGE
 from smartgw.state.kinds import HasFile, Record, Staging, all_kinds, claims_of, kind_at, subject_of
 
 TRIAL_SECONDS: Final = 60.0
-"""A process that dies within this time after a change may have died of it."""
+"""A crash within this many seconds of a change is attributed to that change."""
 DEATHS: Final = 2
 _NO_STAGING: Final = Staging()
 _GENERATIONS: Final = 16
-"""How many generations of joined changes are remembered, beside the first."""
+"""The maximum number of generations remembered for merged changes, in addition to the first."""
 
 
 class NackReason(StrEnum):
-    """Why a gateway does not acknowledge a change."""
+    """Why a gateway rejected a change."""
 
     MISSING_PLUGIN = "missing_plugin"
     CRASHED = "crashed"
@@ -33,14 +33,14 @@ class NackReason(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class JudgedChange:
-    """A change, or several that build on each other.
+    """A change, or several interdependent changes, with the data needed to revert it.
 
     Attributes:
-        generations: theirs, ascending.
-        before: the generation that was in force when the first of them came.
-        former: their records at that time.
-        reason: why they are refused, or None.
-        deaths: how often a process has died soon after they came into force.
+        generations: The generations of the changes, in ascending order.
+        before: The generation that was active before the first change.
+        former: The affected records as they were at that generation.
+        reason: Why the change is rejected, or None.
+        crashes: The number of process crashes shortly after the change was applied.
     """
 
     generations: tuple[int, ...]
@@ -52,16 +52,16 @@ class JudgedChange:
 
     @property
     def reaches_workers(self) -> bool:
-        """Whether the change can make a worker crash. That of a rollout has no former records."""
+        """Whether the change could crash a worker. A rollout's change has no previous records."""
         return not self.former or any(_staging(key).missing_file for key in self.former)
 
 
 class Refusals:
-    """Turns the wanted state into the one in force. Times are monotonic.
+    """Derives the active state from the target state. Times are monotonic.
 
     Attributes:
-        refused: the changes that are not in force.
-        trial: the last change, while a death would count against it.
+        refused: The changes that are not applied.
+        probation: The latest change, for as long as a crash would be attributed to it.
     """
 
     def __init__(self, has_file: HasFile) -> None:
@@ -75,7 +75,7 @@ class Refusals:
         self._holding = StateDifference()
 
     def follow(self, wanted: Desired, difference: StateDifference, now: float) -> StateDifference:
-        """Judge the changes that have led to a state. Return the difference of `in_force`."""
+        """Evaluate the changes that led to a new state, and return the diff of `active`."""
         before, self.wanted = self.wanted, wanted
         if self._begun:
             self._take(self._changes(before, difference), now)
@@ -85,41 +85,43 @@ class Refusals:
         return self._put_in_force(difference)
 
     def retry(self, now: float, *reasons: NackReason) -> StateDifference:
-        """Judge again what was refused for these reasons. Return the difference of `in_force`."""
+        """Reevaluate changes rejected for these reasons, and return the diff of `active`."""
         again = [one for one in self.refused if one.reason in reasons and one.former]
         self.refused = [one for one in self.refused if one not in again]
         self._judge(again, now)
         return self._put_in_force(StateDifference())
 
     def died(self, now: float) -> StateDifference:
-        """Count a death against the change on trial. Return the difference of `in_force`."""
+        """Attribute a crash to the change on probation, and return the diff of `active`."""
         if self.trial is not None:
             self.trial = replace(self.trial, deaths=self.trial.deaths + 1)
             self._trial_ends = now + TRIAL_SECONDS
             if self.trial.deaths >= DEATHS:
-                detail = f"a process died twice within {TRIAL_SECONDS:g} s of taking it"
+                detail = (
+                    f"a process crashed twice within {TRIAL_SECONDS:g} s of applying the change"
+                )
                 self.refused.append(replace(self.trial, reason=NackReason.CRASHED, detail=detail))
                 self.trial = None
         return self._put_in_force(StateDifference())
 
     def pass_time(self, now: float) -> None:
-        """End a trial that the gateway has survived."""
+        """End the probation period once it has elapsed."""
         if self._begun and now >= self._trial_ends:
             self.trial = None
 
     def try_out(self, generation: int, now: float) -> bool:
-        """Put a generation on trial that lies beside the records. False: it has crashed."""
+        """Put a rollout's generation on probation. Return False if it crashed before."""
         if self.has_crashed(generation):
             return False
         self._try(JudgedChange((generation,), generation, {}), now)
         return True
 
     def has_crashed(self, generation: int) -> bool:
-        """Return whether a generation of `try_out` is refused."""
+        """Return whether a generation passed to `start_probation` was rejected."""
         return any(generation in one.generations for one in self.refused)
 
     def _begin(self, now: float) -> None:
-        """Judge the first state. `refused` has what the process before has left."""
+        """Evaluate the initial state. `refused` holds the rejections from the previous process."""
         self._begun = True
         self._trial_ends = now + TRIAL_SECONDS
         self.refused = [
@@ -132,7 +134,7 @@ class Refusals:
         held = {key for one in self.refused for key in one.former}
         for key in self.wanted.records:
             if key not in held and (detail := self._lacking((key,))):
-                # No former rules are known. These fail their requests, which opens nothing.
+                # There are no previous rules to fall back to, so these rules fail closed.
                 generation, former = self._generation(key), _records(self.wanted, (key,))
                 reason = NackReason.MISSING_PLUGIN
                 self.refused.append(
@@ -150,7 +152,7 @@ class Refusals:
         return 0 if stored is None else stored.revision + self.wanted.lift
 
     def _changes(self, before: Desired, difference: StateDifference) -> Iterator[JudgedChange]:
-        """Yield the changes that write more than facts. The others pass."""
+        """Yield the changes that need evaluation. Changes that only update facts always apply."""
         wanted = self.wanted
         for revision, written in difference.written.items():
             generation = revision + wanted.lift if revision else wanted.generation
@@ -161,7 +163,7 @@ class Refusals:
                 for key in written
                 if kind_at(key).staging is not None
                 and not kind_at(key).is_part
-                # What was unreadable closed its app. There is nothing to go back to.
+                # An unreadable record disabled its app, so there is nothing to revert to.
                 and key not in before.unreadable
                 and not any(key in former for former in judged)
             ]
@@ -172,7 +174,7 @@ class Refusals:
                 yield JudgedChange((generation,), before.generation, _records(self.in_force, keys))
 
     def _pass_facts(self, before: Desired, keys: Iterable[str]) -> None:
-        """Put later facts into the former records, so that going back to these keeps them."""
+        """Copy newer facts into the saved previous records, so that a revert preserves them."""
 
         def updated(change: JudgedChange, key: str) -> JudgedChange:
             old, was, now = change.former.get(key), before.record(key), self.wanted.record(key)
@@ -194,7 +196,7 @@ class Refusals:
         self._judge(new, now)
 
     def _joined(self, changes: Iterable[JudgedChange]) -> list[JudgedChange]:
-        """Join changes with each other and with refused ones, where they build on them."""
+        """Merge changes that depend on each other or on rejected changes."""
         joined: list[JudgedChange] = []
         for change in changes:
             shared = [one for one in (*self.refused, *joined) if self._builds_on(change, one)]
@@ -205,10 +207,10 @@ class Refusals:
         return joined
 
     def _builds_on(self, later: JudgedChange, earlier: JudgedChange) -> bool:
-        """Return whether a change cannot be in force without an earlier one.
+        """Return whether a change depends on an earlier change.
 
-        It writes the same record, needs a record that the earlier one adds, or takes away a name or
-        a record that the earlier one gives up.
+        It does if it writes the same record, references a record that the earlier change adds, or
+        claims a name or deletes a record that the earlier change releases.
         """
         wanted, former = self.wanted, earlier.former
         if not former.keys().isdisjoint(later.former):
@@ -223,9 +225,10 @@ class Refusals:
         )
 
     def _follow_tenants(self, difference: StateDifference) -> None:
-        """Forget the former version of records that have another tenant now, and of their children.
+        """Discard the previous versions of records that moved to another tenant, and their
+        children.
 
-        They would let in the keys of the old tenant, or read the secrets of the new one.
+        Reverting to them would accept the old tenant's keys, or expose the new tenant's secrets.
         """
         moved = {
             key
@@ -261,17 +264,18 @@ class Refusals:
         if trial is not None and trial.deaths:
             again = change.generations[-1] <= trial.generations[-1]
             if again or not self._builds_on(change, trial):
-                return  # it stays the suspect
-        # More are a restored backup or a long absence, and too many to keep.
+                return  # the earlier change remains the suspect
+        # A larger change comes from a restore or a long outage, and is too big to keep for
+        # reverting.
         self.trial = change if len(change.former) <= 2 * MAX_CHANGE else None
         self._trial_ends = now + TRIAL_SECONDS
 
     def _lacking(self, keys: Iterable[str]) -> str:
-        """Return which plugin of these records is missing, or an empty text."""
+        """Describe a plugin that these records need but is missing, or return an empty string."""
         for key in keys:
             missing_file = _staging(key).missing_file
             if missing_file and (file := missing_file(self.wanted, key, self._has_file)):
-                return f"{subject_of(key)}: no file {file} in plugins.dir"
+                return f"{subject_of(key)}: plugin file {file} not found in plugins.dir"
         return ""
 
     def _put_in_force(self, difference: StateDifference) -> StateDifference:
@@ -298,14 +302,14 @@ def _staging(key: str) -> Staging:
 
 
 def _records(desired: Desired, keys: Iterable[str]) -> Mapping[str, Record | None]:
-    """Return the records under some keys, and their parts."""
+    """Return the records for these keys, together with their parts."""
     records = {key: desired.record(key) for key in keys}
     parts = [part for key, head in records.items() if head for part in kind_at(key).parts(head)]
     return records | {key: desired.record(key) for key in parts}
 
 
 def _as_one(changes: list[JudgedChange]) -> JudgedChange:
-    """Return one change for several. Of each record, the first of them has the former one."""
+    """Merge several changes into one, keeping the earliest previous version of each record."""
     first, *later = sorted({generation for one in changes for generation in one.generations})
     former = {key: record for one in reversed(changes) for key, record in one.former.items()}
     return JudgedChange((first, *later[-_GENERATIONS:]), min(one.before for one in changes), former)

@@ -1,4 +1,4 @@
-"""The control plane's handle on the processes that carry traffic (contract 11.1)."""
+"""The control plane's interface to the processes that serve traffic (contract 11.1)."""
 
 import asyncio
 import contextlib
@@ -41,7 +41,7 @@ STOP_SECONDS = 5.0
 
 
 class DataPlane:
-    """Carries the traffic in the control process itself. `WorkerPool` does so in workers.
+    """Serves traffic in the control process itself. `WorkerPool` serves it in workers instead.
 
     Attributes:
         local: This process's data plane, which the owner starts and stops. With workers it has no
@@ -63,7 +63,7 @@ class DataPlane:
         self._declared: frozenset[str] = frozenset()
 
     async def start(self) -> None:
-        """Start the workers, and wait until they run."""
+        """Start the workers, and wait until they are running."""
 
     async def there(self) -> None:
         """Wait until all workers have started.
@@ -80,7 +80,7 @@ class DataPlane:
         self.local.reload(settings, api)
 
     async def order(self, step: DrainStep) -> None:
-        """Run a step of a drain. Workers that start later follow it too."""
+        """Run a drain step. It also applies to workers that start later."""
         await self.local.listeners.order(step)
 
     # ---- publishing ----
@@ -90,11 +90,11 @@ class DataPlane:
         self.local.handlers.notify(topic, value)
 
     async def publish_deferred(self, topic: DeferredTopic[T], value: T) -> None:
-        """Publish a deferred topic's new value. Await `in_force` before and after it."""
+        """Publish a deferred topic's new value. Await `wait_applied` before and after this call."""
         await self.local.handlers.dispatch_async(topic.name, value)
 
     def broadcast(self, event: Event[T], value: T) -> None:
-        """Send an event to the processes that carry traffic now, ahead of any topics."""
+        """Send an event to the processes that are serving traffic, ahead of any pending topics."""
         self.local.handlers.notify(event, value)
 
     def apply(self, updates: Sequence[HostUpdate], removed: Sequence[str]) -> None:
@@ -134,7 +134,7 @@ class DataPlane:
         return lambda: True
 
     async def in_force(self) -> None:
-        """Wait until requests follow everything published so far, but not for later changes."""
+        """Wait until everything published so far applies to new requests."""
         await self.local.routes.in_force()
 
     # ---- status ----
@@ -156,7 +156,7 @@ class DataPlane:
 
     @property
     def places(self) -> list[str]:
-        """The `place_id` of each process that serves."""
+        """The replica id of each serving process."""
         return [self.local.process.place_id]
 
     @property
@@ -180,7 +180,7 @@ class DataPlane:
         return self.local.log.take_traffic()
 
     def faults(self) -> Iterator[PartFault]:
-        """Yield the faults of the extensions and the workers."""
+        """Yield the findings of the extensions and the workers."""
         return self.local.faults()
 
     async def explain(self, question: Question) -> dict[str, Any] | None:

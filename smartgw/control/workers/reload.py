@@ -49,17 +49,17 @@ class Reloads:
         self._kept: tuple[str, ...] = ()
 
     def accept(self, kept: tuple[str, ...], now: float) -> None:
-        """Record that a configuration is in force, but for the settings in `kept`."""
+        """Record a successful reload. `needs_restart` lists the settings that were not applied."""
         self._loaded_at = now
         self._rejected = ""
         self._kept = kept
 
     def reject(self, why: str) -> None:
-        """Record that a configuration is invalid. `why` has a line for each error."""
+        """Record a failed reload. `errors` contains one error per line."""
         self._rejected = why
 
     def faults(self) -> Iterator[PartFault]:
-        """Yield what is wrong now."""
+        """Yield a finding if the last reload failed or requires a restart."""
         if self._rejected:
             first, *more = self._rejected.splitlines()
             why = f"{first} (and {len(more)} more)" if more else first

@@ -1,9 +1,8 @@
-"""Supervises one worker process, and sends it the topics (contract 11.1).
+"""Supervises one worker process, and sends it the published topics (contract 11.1).
 
-A worker that dies or hangs is replaced, and its totals are kept.
-
-A worker that lags is not queued more messages. The feed only remembers which topics and keys are
-due, and looks their values up when the channel has room.
+A worker that dies or hangs is replaced, and its totals are preserved. Messages are not queued for a
+lagging worker: the feed only records which topics and keys have changed, and looks up their values
+when the channel has room.
 """
 
 import asyncio
@@ -66,7 +65,7 @@ class LazyTable(NamedTuple):
 
 
 class Feed:
-    """The topics' way to one worker process. It ends with that process.
+    """Delivers topic updates to one worker process, for the lifetime of that process.
 
     Attributes:
         sent: The last version of each topic that was sent completely, by name.
@@ -98,13 +97,13 @@ class Feed:
         self._wake.set()
 
     def order(self, step: DrainStep) -> None:
-        """Send a step of a drain. A worker resumes only after it has the whole state."""
+        """Send a drain step. A worker resumes only after it has received the full state."""
         self._resume_due = step is DrainStep.RESUME and not self._replayed
         if not self._resume_due:
             self.channel.send(step)
 
     async def run(self, accepting: Callable[[], bool]) -> None:
-        """Send the whole state, let the worker accept clients if it may, then send each change."""
+        """Send the full state, signal whether to accept clients, and then stream changes."""
         await self._send_due()
         self.channel.send(Signal.ACCEPT if accepting() else Signal.STAND_BY)
         self._replayed = True
@@ -119,7 +118,8 @@ class Feed:
         while self._due:
             due, self._due = self._due, {}
             linked, self._linked = self._linked, []
-            # A later state may have other parts of a change than the keys that are due (16.2).
+            # Snapshot the values, because a later state could include only part of a newer change
+            # (16.2).
             current = {topic: self._retained[topic] for topic in due}
             for topic in sorted(due, key=lambda one: one.stage):
                 value, version = current[topic]
@@ -147,17 +147,17 @@ _log = logging.getLogger(__name__)
 FIRST_SECONDS = 0.25
 MOST_SECONDS = 10.0
 CALM_SECONDS = 10.0
-"""A worker that ran for this long did not die of its start."""
+"""A worker that ran at least this long is not considered to be in a crash loop."""
 SILENT_TICKS = 10
 STARTING_TICKS = 30
-"""A worker that starts says nothing for as long as an interpreter takes on a busy machine."""
+"""A new worker sends nothing until the interpreter has started, which is slow on a busy machine."""
 
 
 class Restarts:
-    """Delays the restarts of a worker that keeps dying.
+    """Applies exponential backoff to the restarts of a crashing worker.
 
     Attributes:
-        count: number of workers of this slot that died.
+        count: The number of crashes in this slot.
     """
 
     def __init__(self) -> None:
@@ -165,7 +165,9 @@ class Restarts:
         self._delay = 0.0
 
     def died(self, lived: float) -> float:
-        """Return the delay in seconds. It is 0 after a worker that lived long."""
+        """Record a crash, and return the restart delay in seconds, which is 0 after a
+        long uptime.
+        """
         self.count += 1
         if lived >= CALM_SECONDS:
             self._delay = 0.0
@@ -175,10 +177,10 @@ class Restarts:
 
 
 class Silence:
-    """Counts the ticks of this process since the last message of a worker.
+    """Detects a hung worker by counting supervisor ticks since its last message.
 
-    It does not measure time: while this process was suspended, it could not receive messages
-    (contract 1.7).
+    Ticks are used instead of time, because this process cannot receive messages while it is
+    suspended (contract 1.7).
     """
 
     def __init__(self) -> None:
@@ -195,7 +197,7 @@ class Silence:
 
 
 def _doing(pid: int | None) -> str:
-    """Return the kernel's view of a process: its state, and what it waits for."""
+    """Describe a process's kernel state and wait channel, for logs."""
     try:
         state = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0]
         return f", state {state} in {Path(f'/proc/{pid}/wchan').read_text()}"
@@ -235,7 +237,7 @@ class PoolState:
         return Configure(values, self.api, replace(self.process, place_id=place_id))
 
     def order(self, step: DrainStep) -> None:
-        """Remember a step of a drain for workers that start later."""
+        """Record a drain step, so that it applies to workers that start later."""
         if step is DrainStep.RETIRE:
             self.retiring = True
         elif step is DrainStep.STOP:
@@ -278,7 +280,7 @@ class WorkerSlot:
 
     @property
     def pid(self) -> int | None:
-        """The id of the worker's process, None between two workers."""
+        """The worker's process id, or None while it is being replaced."""
         return None if self._process is None else self._process.pid
 
     @property
@@ -297,7 +299,7 @@ class WorkerSlot:
         return int(self.report.counters["connections"])
 
     def start(self) -> None:
-        """Start to keep a worker running. Further calls do nothing."""
+        """Start supervising a worker. Does nothing if already started."""
         if self._supervisor is None or self._supervisor.done():
             self._supervisor = asyncio.create_task(self._supervise(), name=f"worker {self.number}")
 
@@ -315,7 +317,7 @@ class WorkerSlot:
             await asyncio.wait([self._supervisor])
 
     def send(self, message: Message) -> None:
-        """Send a message ahead of the topics that are due, if there is a worker."""
+        """Send a message to the worker, if there is one, ahead of any pending topics."""
         if self.feed is not None:
             self.feed.channel.send(message)
 
@@ -331,7 +333,7 @@ class WorkerSlot:
         if self.feed is not None and self._silence.tick():
             doing = _doing(self.pid)
             _log.error(
-                "worker %d (pid %s%s) says nothing: it is ended", self.number, self.pid, doing
+                "worker %d (pid %s%s) is not responding; killing it", self.number, self.pid, doing
             )
             self._kill()
 
@@ -345,16 +347,16 @@ class WorkerSlot:
             except OSError as error:
                 ended = f"could not be started: {error}"
             except Exception as error:  # an internal error must not leave the slot empty
-                ended, fault = f"was given up: {type(error).__name__}", error
+                ended, fault = f"was stopped after an internal error: {type(error).__name__}", error
             self._clean_up()
             if self._stopping:
                 return
             if self._pool.stopped:
-                _log.info("worker %d %s; none follows while there is a drain", self.number, ended)
+                _log.info("worker %d %s; not restarting it during a drain", self.number, ended)
                 return
             delay = self.restarts.died(loop.time() - born)
             _log.error(
-                "worker %d %s; replaced in %.2f s", self.number, ended, delay, exc_info=fault
+                "worker %d %s; restarting it in %.2f s", self.number, ended, delay, exc_info=fault
             )
             await asyncio.sleep(delay)
 
@@ -393,11 +395,11 @@ class WorkerSlot:
         finally:
             self._kill()
             code = await self._process.wait()
-        how = f"was ended by signal {-code}" if code < 0 else f"ended with {code}"
+        how = f"was killed by signal {-code}" if code < 0 else f"ended with {code}"
         return f"(pid {self.pid}) {how}"
 
     async def _feed_until_exit(self, channel: Channel) -> None:
-        """Run a feed until the worker exits, and raise the exception that ends the feed."""
+        """Run a feed until the worker exits, and propagate any error from the feed."""
         assert self._process is not None
         pool = self._pool
         self.place_id = new_place_id()
@@ -405,7 +407,7 @@ class WorkerSlot:
         self.feed = Feed(channel, pool.retained)
         if pool.retiring:
             channel.send(DrainStep.RETIRE)
-        if self._stopping or pool.stopped:  # since the process was spawned
+        if self._stopping or pool.stopped:  # changed while the process was spawning
             channel.send(Signal.STOP)
         feeding = asyncio.create_task(self.feed.run(lambda: pool.accepting))
         ending = asyncio.create_task(self._process.wait())
