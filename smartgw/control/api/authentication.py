@@ -274,7 +274,9 @@ class IssuerKeys:
                 self.content = content
                 return
         self.fault = f"keys of {self.name}: {self._file or self._url or self.name} {content}"
-        in_force = "none are in force" if self.content is None else "still using the previous keys"
+        in_force = (
+            "no keys are available" if self.content is None else "still using the previous keys"
+        )
         self._log(logging.ERROR, "keys", f"{self.fault}; {in_force}")
 
 

@@ -80,7 +80,7 @@ CLIENT = web.RequestKey("client", str)
 """The client's address."""
 _TOLD: Final = "X-Smartgw-Client"
 _NAMES: Final = ("gateway", "session", "session-day")
-_OF_WHAT: Final = ("requests from your address", "queries of your session", "queries a day")
+_OF_WHAT: Final = ("requests from your address", "queries in your session", "queries per day")
 _PREFIXES: Final = ("X-RateLimit", "X-RateLimit-Identity", "X-RateLimit-Identity-Quota")
 
 

@@ -395,7 +395,7 @@ class WorkerSlot:
         finally:
             self._kill()
             code = await self._process.wait()
-        how = f"was killed by signal {-code}" if code < 0 else f"ended with {code}"
+        how = f"was killed by signal {-code}" if code < 0 else f"exited with status {code}"
         return f"(pid {self.pid}) {how}"
 
     async def _feed_until_exit(self, channel: Channel) -> None:
