@@ -31,7 +31,7 @@ def introduction(facts: Facts, folder: Path, pid: int, command: str, where: str)
     yield f"  {secure}/ (first run: sh {near}/trust.sh)"
     yield f"  or curl --cacert {near}/ca.pem {secure}/"
     yield ""
-    yield "Try"
+    yield "Things to try"
     yield from _table(_first_steps(facts, command, where))
     if others:
         yield ""

@@ -58,7 +58,7 @@ def test_it_prints_lines_to_copy_and_pages_to_open(demo: Demo) -> None:
     assert f"  http://shop.smart-app.localhost:{port}/\n" in text
     assert f"  curl http://shop.smart-app.localhost:{port}/echo " in text
     assert demo.lines[-1] == "READY\n"
-    start = demo.lines.index("To try\n") + 1
+    start = demo.lines.index("Things to try\n") + 1
     commands = demo.lines[start : demo.lines.index("\n", start)]
     assert len({line.index("  # ") for line in commands}) == 1, "comments are aligned"
 

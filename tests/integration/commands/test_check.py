@@ -68,7 +68,7 @@ def test_trust_on_every_address_is_loud(file: Path, capsys: pytest.CaptureFixtur
     """13.2: whoever reaches `listen.trusted` is trusted, so it belongs to a private network."""
     file.write_text(GOOD + '[listen]\ntrusted = ["0.0.0.0:8082"]\n')
     assert main.main(["check", "--config", str(file)]) == 0
-    assert "whoever reaches 0.0.0.0:8082 is trusted" in capsys.readouterr().out
+    assert "any client of 0.0.0.0:8082 is trusted" in capsys.readouterr().out
 
 
 def test_bad(file: Path, capsys: pytest.CaptureFixture[str]) -> None:

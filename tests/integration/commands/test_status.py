@@ -82,10 +82,11 @@ async def test_the_table_shows_what_an_operator_looks_for(
     # 17.22: what is wrong comes first: cause, since when, effect, next step.
     assert lines[0] == "critical  NATS is down: no connection to a:1 (refused)."
     assert re.fullmatch(
-        r" {10}Since \d\d:\d\d UTC, for 2 m \d s. 43 known hosts keep serving traffic.", lines[1]
+        r" {10}Since \d\d:\d\d UTC, for 2 m \d s. 43 known hosts keep serving traffic. New",
+        lines[1],
     )
     assert lines[2:6] == [
-        "          New hosts and changes must wait for NATS.",
+        "          hosts and changes must wait for NATS.",
         "          Next: On the NATS machines: systemctl status nats-server",
         "          More: docs/runbooks.md#nats_down",
         "",
@@ -105,7 +106,7 @@ async def test_the_table_shows_what_an_operator_looks_for(
         "ready     yes",
         "bus       away · 1 server · 2 reconnects",
         "traffic   12 requests · 1 in flight · 2xx 11",
-        "refused   bus messages: stale 3",
+        "refused   NATS messages: stale 3",
         "",
         "g1 of cluster east",
     ]

@@ -120,7 +120,7 @@ def test_a_child_that_dies_without_a_word(tmp_path: Path, guard: ProcessGuard) -
 def test_waiting_ends(tmp_path: Path, guard: ProcessGuard) -> None:
     """12.1: a child that never gets ready is reported, not waited for for ever."""
     child = run("import time; print('still', flush=True); time.sleep(9)", tmp_path / "log", guard)
-    with pytest.raises(Died, match="timed out after 0.5 s waiting for an answer"):
+    with pytest.raises(Died, match=r"timed out after 0\.5 s waiting for an answer"):
         wait_for(lambda: False, [child], 0.5, "an answer")
     end([child], lambda: True)
 
