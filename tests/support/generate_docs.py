@@ -156,7 +156,7 @@ def exposition() -> tuple[Exposed, ...]:
     try:
         gateway = cluster.gateway(settings)
         # One metric is of certificates, the first of which is ordered a moment after the start.
-        wait_until(lambda: b"_certificate_seconds_left " in gateway.internal("/metrics")[1])
+        wait_until(lambda: b"_certificate_expiry_seconds " in gateway.internal("/metrics")[1])
         text = gateway.internal("/metrics")[1].decode()
         gateway.internal("/metrics/apps")
         # Apps are counted from then on. That of an enrollment without a host has an error.
