@@ -82,7 +82,7 @@ def _lines(action: str, found: Mapping[str, Any]) -> Iterator[str]:
             yield from _told(found)
         case _:
             rows = [_row(one) for one in found["certificates"]]
-            yield from table([["NAME", "STATE", "ENDS", "NEXT", "REASON"], *rows])
+            yield from table([["NAME", "STATE", "EXPIRES", "NEXT ORDER", "REASON"], *rows])
             if (left := found.get("second_key_secrets")) is not None:
                 yield f"\n{left or 'no'} secrets need vault.second_key_file"
 
@@ -103,17 +103,17 @@ def _row(one: Mapping[str, Any]) -> list[str]:
 
 def _told(one: Mapping[str, Any]) -> Iterator[str]:
     for label, value in (
-        ("for", ", ".join(one["names"])),
+        ("hostnames", ", ".join(one["names"])),
         ("app", one["app_id"]),
         ("state", one["state"]),
-        ("brought", "by an operator" if one["uploaded"] else None),
-        ("ends", one["not_after"]),
-        ("next", one["next_order_at"]),
+        ("source", "uploaded" if one["uploaded"] else None),
+        ("expires", one["not_after"]),
+        ("next order", one["next_order_at"]),
         ("ordered by", one["gateway"]),
         ("failures", one["failures"]),
         ("reason", one["reason"]),
         ("since", one["since"]),
-        ("remedy", one["hint"]),
+        ("fix", one["hint"]),
     ):
         if value:
             yield f"{label:<12}{value}"

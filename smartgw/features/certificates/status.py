@@ -201,7 +201,7 @@ class CertificateStatus:
             elif _EXPIRING_DIVISOR * left < stored.record.not_after - stored.record.not_before:
                 facts |= {
                     "ends": ends_in(left),
-                    "effect": "Nothing fails yet." if left > 0 else "Clients are not affected yet.",
+                    "effect": "No impact yet." if left > 0 else "Browsers refuse to connect.",
                     "next": "To see the reason and the next attempt, run: smartgw certs",
                 }
                 severity = Severity.CRITICAL if left <= 0 else None

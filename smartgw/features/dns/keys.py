@@ -46,7 +46,7 @@ from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
 from smartgw_hosts.tasks import end
 
 _VAULT: Final = (
-    "name the same vault.key_file at all gateways (smartgw keypairs create --encryption FILE)"
+    "set the same vault.key_file on all gateways (smartgw keypairs create --encryption FILE)"
 )
 
 
@@ -232,7 +232,8 @@ class ZoneKeys:
             name for name, ids in self._others().items() if vault.key_id not in ids
         ):
             raise UnsafeStep(
-                "no_encryption_key", f"{locked[0]} would be unable to decrypt the private key; {_VAULT}"
+                "no_encryption_key",
+                f"{locked[0]} would be unable to decrypt the private key; {_VAULT}",
             )
         # Avoid key tag collisions, because resolvers try only a few keys per tag.
         taken = {key_tag(key.dnskey) for key in head.signing.keys} if head.signing else set()

@@ -117,7 +117,7 @@ class ExpectedRecord(Model):
     host: str = Field(
         description="The name relative to the zone. `@` is the zone apex.", examples=["shop"]
     )
-    name: str = Field(description="The whole name.", examples=["The fully qualified name."])
+    name: str = Field(description="The fully qualified name.", examples=["shop.example.com"])
     value: str = Field(examples=["k5h2m7q4x6w3t2r7n5p4b6c3d2f7g5j4.verify.smart-app.example"])
     text: str = Field(description="An explanation of the record's purpose.")
 

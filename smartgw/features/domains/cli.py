@@ -121,7 +121,9 @@ def _app_of(api: ApiClient, domain: str) -> str:
     claims = [one for one in _all(api, None) if one["domain"] == name]
     live = [one for one in claims if one["state"] not in ("released", "expired")] or claims
     if not live:
-        raise CommandError(f"no app claims {domain}; run: smartgw domains add {domain} --app APP")
+        raise CommandError(
+            f"no app claims {domain}; run: smartgw domains create {domain} --app APP"
+        )
     if len(live) > 1:
         apps = ", ".join(one["app_id"] for one in live)
         raise CommandError(f"several apps claim {domain}: {apps}; choose one with --app")
@@ -267,7 +269,7 @@ def _list(args: argparse.Namespace) -> int:
     api = connect(args)
     found = list(_all(api, args.app))
     rows = [(one["domain"], one["app_id"], one["state"], one["hint"] or "-") for one in found]
-    nothing = "No custom domains. To add one, run: smartgw domains add DOMAIN --app APP"
+    nothing = "No custom domains. To add one, run: smartgw domains create DOMAIN --app APP"
     lines = listing(("DOMAIN", "APP", "STATE", "MISSING"), rows, nothing)
     return print_result(args, {"domains": found}, lines) or api.report_absent("domains")
 

@@ -154,7 +154,9 @@ def _order(gateways: Sequence[Gateway], pebble: Pebble, ways: Mapping[str, list[
     said = "".join(gateway.log() for gateway in gateways)
     good = True
     for way, names in ways.items():
-        failed = sum(said.count(f"certificates: none for {name}:") for name in names)
+        failed = sum(
+            said.count(f"certificates: cannot obtain a certificate for {name}:") for name in names
+        )
         good = good and not failed
         print(f"{way}: {sum(map(count, names))} of {NAMES * TIMES} certificates, {failed} failures")
     orders, wanted = pebble.orders(), 1 + len(ways) * NAMES * TIMES

@@ -338,7 +338,7 @@ def test_a_certificate_is_there_before_its_traffic(
     files = ["--certificate", str(tmp_path / "site.pem"), "--key", str(tmp_path / "site.key")]
     where = ["--endpoint", f"127.0.0.1:{site.gateways[0].internal_port}"]
     assert main.main(["certs", "upload", "other.example.com", *files, *where]) == 1
-    assert "it is not for other.example.com" in capsys.readouterr().err
+    assert "the certificate does not cover other.example.com" in capsys.readouterr().err
     assert main.main(["certs", "upload", name, *files, *where]) == 0
     site.app(name)
     context = ssl.create_default_context(cadata=authority.root.decode())
@@ -402,7 +402,7 @@ def test_status_and_metrics_count_certificates(site: Site) -> None:
     wait_until(lambda: site.listed("nowhere.example.com")["since"])
     shown = site.listed("nowhere.example.com")
     assert (shown["state"], shown["failures"]) == ("missing", 0)
-    assert shown["hint"].startswith("let port 80 of this address reach a gateway")
+    assert shown["hint"].startswith("forward port 80 of this address to a gateway")
     assert shown["next_order_at"] > shown["since"]
     status = json.loads(site.gateways[0].internal("/api/v3/status")[1])["certificates"]
     assert "nowhere.example.com" in status["missing"]

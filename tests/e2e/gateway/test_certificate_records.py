@@ -66,7 +66,7 @@ def served(gateway: Gateway) -> bool:
 def ordered(gateways: Mapping[int, Gateway]) -> Counter[str]:
     """How often each name was ordered, whichever gateway did."""
     said = "".join(gateway.log() for gateway in gateways.values())
-    return Counter(re.findall(r"ordering that of (\S+)", said))
+    return Counter(re.findall(r"ordering a certificate for (\S+)", said))
 
 
 def test_gateways_share_an_order_and_make_none_for_strangers(gateways: dict[int, Gateway]) -> None:

@@ -87,7 +87,7 @@ def test_names_of_apps_resolve(demo: Demo) -> None:
     assert done.stdout == "127.0.0.1\n"
     for words, said in (
         (("dig", "to-come.smart-app.localhost"), "to-come.smart-app.localhost. 300 A 127.0.0.1\n"),
-        (("dig", "elsewhere.test"), ";; 118 of 120 queries left of this session\n"),
+        (("dig", "elsewhere.test"), ";; 118 of 120 queries left for this session\n"),
         (("zones", "show", "smart-app.localhost", "--type", "NS"), " ns.smart-app.localhost.\n"),
     ):
         assert said in run(*words, "--dir", str(demo.folder))[1]

@@ -102,7 +102,7 @@ def test_a_cdn_with_another_certificate(ours: Gateway, tmp_path: Path) -> None:
     with closing(Upstream(relay)) as cdn:
         found = probe(ours, f"{SHOP}:{cdn.port}")
     assert [*found] == ["proxy_between", "other_certificate"]
-    assert found["proxy_between"] == "Server: cdn, the request got x-forwarded-for"
+    assert found["proxy_between"] == "Server: cdn, added request headers: x-forwarded-for"
 
 
 def test_a_gateway_of_an_old_generation(ours: Gateway, seed: Path, tmp_path: Path) -> None:

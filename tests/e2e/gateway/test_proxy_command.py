@@ -143,7 +143,10 @@ def test_a_name_without_a_domain_says_what_to_trust(machine: Machine, tmp_path: 
         settings = tomllib.loads((tmp_path / "smartgw.toml").read_text())
         root = "certs", "root", "--endpoint", settings["listen"]["internal"]
         assert run(*root, "shop.localhost")[1] == (tmp_path / "root.pem").read_text()
-        assert "no root of your own signs for shpo.localhost" in run(*root, "shpo.localhost")[2]
+        assert (
+            "no private root certificate exists for shpo.localhost"
+            in run(*root, "shpo.localhost")[2]
+        )
         assert "two labels" in run(*root, "no name")[2]
         _end(process)
 

@@ -67,7 +67,7 @@ class Tenant:
     def obey(self, seen: Seen) -> None:
         """Do what the hint says, to the letter."""
         hint = hints.hint(seen.finding, seen.proof, self.all_expected)
-        if found := re.search(r"the record stands at (\S+), the wrong name: delete it", hint):
+        if found := re.search(r"the record has the wrong name (\S+): delete it", hint):
             self.records = {k: v for k, v in self.records.items() if k[0] != found[1]}
         wanted = re.search(r"set (TXT|CNAME) (\S+) to ([^\s,]+)", hint)
         assert wanted is not None, hint

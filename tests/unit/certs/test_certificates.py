@@ -110,7 +110,7 @@ def test_a_damaged_rsa_key_is_refused(number: str) -> None:
         unsafe_skip_rsa_key_validation=True
     )
     chain, _ = AUTHORITY.sign(["a.example.com"], NOW)
-    with pytest.raises(CertificateRefused, match="RSA key is damaged"):
+    with pytest.raises(CertificateRefused, match="RSA private key is corrupt"):
         read(chain, pem_of(damaged), NOW)
 
 

@@ -110,7 +110,7 @@ class _Followed:
             "name": name,
             "ends": "cannot be replaced" if self.refused and left > 0 else ends_in(left),
             "why": f"; {self.refused}" if self.refused else "",
-            "effect": "Nothing fails yet." if left > 0 else "Clients are not affected yet.",
+            "effect": "No impact yet." if left > 0 else "Browsers refuse to connect.",
             "next": f"Write a new certificate to {file}. The gateway reloads it automatically.",
         }
         severity = Severity.CRITICAL if left <= 0 else None
@@ -134,15 +134,11 @@ class _Followed:
                 fault, remedy = str(error), REMEDIES[error.fault]
             else:
                 fault, remedy = (
-                    "check that the file exists and is readable",
-                    "make it readable again",
+                    f"cannot read the file: {error.strerror}",
+                    "check that it exists and is readable",
                 )
             serves = (
-                "no certificate serves"
-                if first
-                else "no certificate is served"
-                if first
-                else "the previous certificate stays in use"
+                "no certificate is served" if first else "the previous certificate stays in use"
             )
             self.refused = f"{name.name} was rejected, so {serves}"
             _log.error("%s was rejected, so %s: %s; %s", name, serves, fault, remedy)

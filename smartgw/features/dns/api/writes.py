@@ -238,13 +238,7 @@ class ZoneWrites:
         if fault is None or dns.store is None or error.reason != "unknown_zone":
             return error
         newer = is_newer(dns.store.durable.desired.records.get(head_key(origin)))
-        remedy = (
-            "upgrade this gateway"
-            if newer
-            else "upgrade this gateway"
-            if newer
-            else "import the zone again, or delete it"
-        )
+        remedy = "upgrade this gateway" if newer else "import the zone again, or delete it"
         return error.saying(f"{error.message}: {fault}; {remedy}")
 
     @contextlib.asynccontextmanager
@@ -458,13 +452,7 @@ def _check_conditions(
 ) -> None:
     etag = None if now is None else etag_of(now.head)
     if not holds(match, if_none_match=None, current=etag):
-        shown = (
-            "does not exist"
-            if etag is None
-            else f"has the ETag {etag}"
-            if etag is None
-            else f"is at {etag}"
-        )
+        shown = "does not exist" if etag is None else f"has the ETag {etag}"
         raise ApiError(412, "precondition_failed", f"the zone {shown}; read it again")
     if not holds(if_match=None, if_none_match=none_match, current=etag if there else None):
         raise ApiError(

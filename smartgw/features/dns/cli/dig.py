@@ -54,8 +54,8 @@ _TYPES = {
 _FLAGS = ("AA", "TC", "RD", "RA", "AD", "CD")
 _LEFT = (
     ("x-ratelimit-", "for this address"),
-    ("for this session", "of this session"),
-    ("in the daily quota", "of its day"),
+    ("x-ratelimit-identity-", "for this session"),
+    ("x-ratelimit-identity-quota-", "in the daily quota"),
 )
 
 

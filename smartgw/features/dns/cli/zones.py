@@ -210,13 +210,7 @@ def _import(api: ApiClient, args: argparse.Namespace) -> int:
     if len(files) > 1 and not args.json:
         records = sum(one["records"] for one in told)
         made = f"{counted(len(told), 'zone')} with {counted(records, 'record')}"
-        show(
-            [
-                f"Imported {made}, {refused:,} rejected"
-                if not args.dry_run
-                else f"Would import {made}, {refused:,} rejected"
-            ]
-        )
+        show([f"{'Would import' if args.dry_run else 'Imported'} {made}, {refused:,} rejected"])
     elif told:
         print_result(args, told[0] if len(files) == 1 else {"zones": told}, _effects(told))
     return 1 if refused else 0

@@ -460,7 +460,7 @@ async def test_an_outage_delays_other_names_until_an_operator_renews(fleet: Flee
         gateway.serve_hostnames(NAME, other)
         await asyncio.sleep(0.3)  # several times the delay before a first order
         assert ca.orders() == 0
-        assert "all orders wait" in gateway.problems(other)[CERTIFICATE_MISSING].facts["why"]
+        assert "all orders are paused" in gateway.problems(other)[CERTIFICATE_MISSING].facts["why"]
 
         assert await gateway.orders.renew(NAME)
         await gateway.certificate()

@@ -30,7 +30,10 @@ ns1 A 192.0.2.53
 async def test_a_zone_is_made_filled_shown_and_deleted(run: Run) -> None:
     """12.4: `smartgw zones` reads and writes zones."""
     code, out, _ = await run("zones")
-    assert (code, out) == (0, "no zone is there; smartgw zones create ZONE --nameserver NAME\n")
+    assert (code, out) == (
+        0,
+        "No zones. To create one, run: smartgw zones create ZONE --nameserver NAME\n",
+    )
     code, out, _ = await run("zones", "create", "example.com", "-n", "ns1.example.net")
     assert code == 0
     assert out.startswith("example.com. is at serial ")
@@ -48,9 +51,9 @@ async def test_a_zone_is_made_filled_shown_and_deleted(run: Run) -> None:
     assert "example.com. would be at serial" in dry
     code, out, _ = await run(*wanted)
     assert dry.splitlines()[1:] == out.splitlines()[1:]
-    assert "answers of others that change:" in out
+    assert "other answers that change:" in out
     assert "  www.example.com. A is no longer answered by *.example.com.\n" in out
-    assert "is so already: serial" in (await run(*wanted))[1]
+    assert "is unchanged: serial" in (await run(*wanted))[1]
     code, out, _ = await run("zones", "show", "example.com", "--type", "TXT")
     assert out == 'a.www.example.com.  60  TXT  "v=DKIM1; p=x"\n'
     code, out, _ = await run("zones", "show", "example.com", "--name", "nothing")
@@ -60,7 +63,7 @@ async def test_a_zone_is_made_filled_shown_and_deleted(run: Run) -> None:
     code, out, _ = await run("zones", "delete", "example.com")
     assert out.startswith("example.com. is deleted\n")
     code, _, err = await run("zones", "show", "example.com")
-    assert (code, err) == (1, "smartgw zones: no zone example.com. is there\n")
+    assert (code, err) == (1, "smartgw zones: zone example.com. does not exist\n")
 
 
 async def test_files_are_imported_compared_and_exported(run: Run, tmp_path: Path) -> None:
@@ -86,7 +89,7 @@ async def test_files_are_imported_compared_and_exported(run: Run, tmp_path: Path
             f"  + {soa} 8 7200 900 1209600 300",
             "  - www.example.com. 300 A 192.0.2.1",
             "  + www.example.com. 300 A 192.0.2.9",
-            "answers of others that change:",
+            "other answers that change:",
             "  *.www.example.com. A is no longer answered by *.example.com.",
             "  - *.www.example.com. 300 A 192.0.2.1",
             "  + NXDOMAIN",
@@ -150,7 +153,7 @@ async def test_a_folder_of_zones_is_imported(run: Run, tmp_path: Path) -> None:
         (folder / f"z{number}.test.zone").write_text("@ SOA ns. root. 1 2 3 4 5\n@ NS ns.\n")
     (folder / "broken.test").write_text("@ SOA\n")
     code, out, err = await run("zones", "import", str(folder))
-    assert (code, out) == (1, "5 zones with 10 records, 1 refused\n")
+    assert (code, out) == (1, "Imported 5 zones with 10 records, 1 rejected\n")
     assert f"{folder}/broken.test:1: " in err
     code, out, _ = await run("zones", "--json")
     assert [zone["zone"] for zone in json.loads(out)["zones"]] == [f"z{n}.test." for n in range(5)]
@@ -169,13 +172,13 @@ async def test_a_file_that_cannot_be_taken_is_named(
     with (folder / "b.test").open("ab") as large:
         large.truncate(MOST_FILE + 1)
     code, out, err = await run("zones", "import", str(folder))
-    assert (code, out) == (1, "2 zones with 4 records, 1 refused\n")
+    assert (code, out) == (1, "Imported 2 zones with 4 records, 1 rejected\n")
     assert f"{folder}/b.test: " in err
     gateway.dns.zones.known = False
     code, _, err = await run("zones", "import", str(folder))
     assert code == 1
-    assert f"{folder}/a.test: the zones are not known yet" in err
-    assert "(0 of 3 are imported)" in err
+    assert f"{folder}/a.test: DNS zones are not loaded yet" in err
+    assert "(0 of 3 imported)" in err
 
 
 @pytest.mark.parametrize("gateway", [RatesConfig(services=3, window=1)], ids=["few"], indirect=True)
@@ -188,7 +191,7 @@ async def test_an_import_takes_no_more_than_its_service_may(
     for number in range(6):
         (folder / f"z{number}.test.zone").write_text("@ SOA ns. root. 1 2 3 4 5\n@ NS ns.\n")
     code, out, _ = await run("zones", "import", str(folder))
-    assert (code, out) == (0, "6 zones with 12 records, 0 refused\n")
+    assert (code, out) == (0, "Imported 6 zones with 12 records, 0 rejected\n")
 
 
 @pytest.mark.parametrize(
@@ -260,9 +263,9 @@ async def test_dig_asks_as_a_session(run: Run) -> None:
         ";; ADDITIONAL\n"
         "ns.smart-app.test. 300 A 192.0.2.10\n"
         "\n"
-        ";; 599 of 600 queries left of this address\n"
-        ";; 119 of 120 queries left of this session\n"
-        ";; 9999 of 10000 queries left of its day\n",
+        ";; 599 of 600 queries left for this address\n"
+        ";; 119 of 120 queries left for this session\n"
+        ";; 9999 of 10000 queries left in the daily quota\n",
     )
     code, out, _ = await run("dig", "elsewhere.test", "TYPE65280", token="session")
     assert out.startswith(";; status: REFUSED, flags: rd\n;elsewhere.test. TYPE65280\n")
@@ -279,10 +282,13 @@ async def test_wrong_usage_is_told(run: Run) -> None:
     code, _, err = await run("zones", "delete", "example.com", "www")
     assert (code, err) == (
         1,
-        "smartgw zones: name a type behind the name, or neither for the whole zone\n",
+        (
+            "smartgw zones: specify a record type after the name, or omit both to delete the "
+            "whole zone\n"
+        ),
     )
     code, _, err = await run("zones", "set", "example.com", "www", "A", "::1")
     assert code == 1
     assert err.startswith("smartgw zones: /rdata/0: '::1' is no rdata of A: ")
     code, _, err = await run("zones", "set", "example.com", "www", "A", "192.0.2.1")
-    assert (code, err) == (1, "smartgw zones: no zone example.com. is there\n")
+    assert (code, err) == (1, "smartgw zones: zone example.com. does not exist\n")

@@ -72,8 +72,8 @@ async def test_a_parent_of_ours_needs_nobody(zones: Run, gateway: FakeGateway) -
     assert await zones("show z --type DS") == "no such records"
     await zones("export z -o parent")
     await reach("anchored")
-    assert "is so already" in await zones("import parent")
-    assert "none has begun" in await zones("rotate-key a.z --force", 1)
+    assert "is unchanged" in await zones("import parent")
+    assert "none is in progress" in await zones("rotate-key a.z --force", 1)
     assert "anchored" in await zones("list")
     for line in ("unsign a.z", "delete a.z", "delete a.z --dry-run"):
         assert "--graceful" in await zones(line, 1)
@@ -169,7 +169,7 @@ async def test_a_wrong_clock_takes_no_step(zones: Run, gateway: Any) -> None:
     await zones("sign a.z")
     gateway.durable.bus_time = time.time() - DAY
     assert problems(gateway) == {"gateway_clock_skew": {"minutes": 1_440, "side": "ahead of"}}
-    assert "set the clocks" in await zones("unsign a.z", 1)
+    assert "synchronize the clocks" in await zones("unsign a.z", 1)
     gateway.dns.keys.wall = lambda: time.time() + 8 * DAY
     assert problems(gateway)["signatures_expiring"]["zones"] == "a.z."
 
@@ -183,7 +183,7 @@ async def test_keys_follow_the_vault(zones: Run, gateway: Any, tmp_path: Path) -
         return [GatewayReport(gateway="g", cluster="far", problems=(), dns=dns, **fixed)]
 
     gateway.dns.hear(other("another"))
-    assert "far/g could not read" in await zones("sign a.z", 1)
+    assert "far/g would be unable to decrypt" in await zones("sign a.z", 1)
     gateway.dns.hear([])
     unsigned = gateway.durable.desired
     await zones("sign a.z")

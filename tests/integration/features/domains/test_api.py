@@ -96,7 +96,9 @@ async def test_a_hint_names_the_cluster_that_misses_the_record(call: Caller) -> 
     await call.store.write(replace(claim, looks=tuple(looks.items())))
     _, told = await call("session", "GET")
     assert told["state"] == "pending"
-    assert told["hint"].startswith("east found it, west not yet: no record is there yet: set ")
+    assert told["hint"].startswith(
+        "verified by east, but not yet by west: no record was found yet: set "
+    )
 
 
 async def test_the_command_checks_again_what_was_mended_at_once(

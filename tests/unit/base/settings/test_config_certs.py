@@ -33,7 +33,7 @@ def test_a_certificate_and_its_key(tmp_path: Path) -> None:
     other = write_certificate(tmp_path, "other")
     wrong = faults(tmp_path, text.format(files["certificate"], other["key"]))
     assert "certs.files.certificate: " in wrong
-    assert "the key is another certificate's; name the key" in wrong
+    assert "the private key does not match the certificate; provide the private key" in wrong
 
 
 @pytest.mark.parametrize(

@@ -121,8 +121,8 @@ async def test_a_record_at_the_wrong_name_is_told() -> None:
     world.dns["east"].findings["shop"] = finding
     await world.look()
     (problem,) = judge(watcher.faults("smart-app.test"), GATEWAY)
-    assert problem.message.endswith(f"missing: the record stands at {DOMAIN}, the wrong name.")
-    assert problem.next.startswith("Delete it there, and set TXT ")
+    assert problem.message.endswith(f"not proven: the record has the wrong name {DOMAIN}.")
+    assert problem.next.startswith("Delete it, and set TXT ")
 
 
 async def test_one_cluster_alone_proves_nothing_and_loses_nothing() -> None:

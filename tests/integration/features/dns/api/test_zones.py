@@ -595,7 +595,7 @@ async def test_a_zone_that_is_not_in_force_is_replaced_as_a_whole_only(example: 
     """8.6: a gateway that cannot put a zone in force, as others may have done, changes none of it
     by what it knows; whoever sends all of it, or deletes it, loses nothing.
     """
-    example.dns.zones.faults[wire("example.com.")] = "a part of it is not there"
+    example.dns.zones.faults[wire("example.com.")] = "one of its stored parts is missing"
     writes = example.store.writes
     for path, body in (
         (f"{ZONES}/example.com", {"nameservers": ["ns1.example.com."]}),
@@ -603,13 +603,13 @@ async def test_a_zone_that_is_not_in_force_is_replaced_as_a_whole_only(example: 
     ):
         status, error = await example.refused("PUT", path, body)
         assert (status, error["reason"]) == (503, "state_unavailable")
-        assert "a part of it is not there" in error["message"]
-        assert error["message"].endswith("import it as a whole, or delete it")
+        assert "one of its stored parts is missing" in error["message"]
+        assert error["message"].endswith("import the whole zone again, or delete it")
     assert example.store.writes == writes
     await example.done("PUT", f"{ZONES}/example.com/file", FILE.encode())
     assert example.store.writes == writes + 1
     assert not example.dns.zones.faults
-    example.dns.zones.faults[wire("example.com.")] = "a part of it is not there"
+    example.dns.zones.faults[wire("example.com.")] = "one of its stored parts is missing"
     await example.done("DELETE", f"{ZONES}/example.com")
     assert (await example.call("GET", f"{ZONES}/example.com"))[0] == 404
 
@@ -763,7 +763,7 @@ async def test_what_is_done_of_several_zones_is_told(
     status, error = await api.refused("PUT", "/api/v3/dns/app-wildcards", wanted)
     assert (status, error["message"]) == (
         503,
-        "b.test: the bus is away; nothing of it is stored: try again (a.test. is changed already)",
+        "b.test: the bus is away; nothing of it is stored: try again (already changed: a.test.)",
     )
 
 

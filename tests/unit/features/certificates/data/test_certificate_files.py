@@ -48,7 +48,7 @@ def test_a_faulty_one_of_many_is_told_and_another_serves(tmp_path: Path) -> None
     assert certificates.has_valid(NAME)
     assert shown(certificates, NAME) == {"smart-app.test", "*.smart-app.test"}
     assert [fault.facts["why"] for fault in followed.faults()] == [
-        "; own.pem is refused, no certificate serves"
+        "; own.pem was rejected, so no certificate is served"
     ]
 
 
