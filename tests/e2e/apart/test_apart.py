@@ -272,7 +272,7 @@ def test_commands(platform: Platform, tmp_path: Path, capsys: pytest.CaptureFixt
     for line, shown in (
         ("remote-gateways set edge-9 --tenant acme --tenant gamma", "acme, gamma"),
         ("remote-gateways rotate edge-9", "sgwa_"),
-        ("gateways", "edge-9 is registered to stand apart, and does not report"),
+        ("gateways", "edge-9 is registered as a remote gateway but is not reporting"),
         ("remote-gateways list", "edge-9"),
         (f"bundles create {whole}", "tenants     all"),
         (f"bundles create {part} --gateway edge-9", "apps 1"),

@@ -59,7 +59,7 @@ def test_the_page_works_as_printed(both: list[Gateway], run: Run) -> None:
     code, text = run(applying)
     generation = re.findall(r"generation (\d+)", text)[0]
     assert (code, text) == (0, printed.replace("42", generation))
-    assert run(f"{diff} --exit-code") == (0, "nothing to change: 3 records as wanted\n")
+    assert run(f"{diff} --exit-code") == (0, "nothing to change: 3 records up to date\n")
     assert len(re.findall(rf"acked +live +{generation} ", run(gateways)[1])) == 2
     assert re.search(rf"^{generation} .*\s+change.apply", run(changes)[1], re.MULTILINE)
     assert run(rollback.replace("42", generation))[0] == 0
@@ -116,7 +116,7 @@ def test_an_ack_is_true(both: list[Gateway], run: Run) -> None:
         assert {said(gateway, "acked") for gateway in both * 3} == {str(number)}
     assert run("apps delete acked --wait") == (
         0,
-        "acked is forgotten\nin force at 2 of 2 gateways\n",
+        "deleted app acked\nin force at 2 of 2 gateways\n",
     )
     call(both[0], "PUT", "/api/v3/apps/acked?wait=61", {}, 400)
 

@@ -92,7 +92,7 @@ def test_pruning_undoes_a_reverted_commit(platform: Platform, run: Run) -> None:
     output = run("apply site --prune --wait")
     assert re.findall(r"^[-+~?] .*", output, re.MULTILINE) == ["- rules/shop"]
     assert said(platform.gateway, "shop") != "broken"
-    assert run("diff site --exit-code") == "nothing to change: 1 record as wanted\n"
+    assert run("diff site --exit-code") == "nothing to change: 1 record up to date\n"
     for app in ("manual", "blog"):
         platform.done("GET", f"apps/{app}")
 
@@ -221,7 +221,7 @@ def test_domains_zones_and_tenants(platform: Platform, run: Run) -> None:
     domain = platform.done("GET", "apps/store/domains/www.example.org")
     assert (domain["state"], domain["served"]) == ("pending", False)
     platform.done("PUT", "tenants/acme", {"apps": 1, "suspended": True})
-    assert run("apply all") == "nothing to change: 5 records as wanted\n"
+    assert run("apply all") == "nothing to change: 5 records up to date\n"
     assert platform.done("GET", "apps/store/domains/www.example.org")["target"] == domain["target"]
 
     Path("all/example.org.zone").write_text(ZONE.replace("192.0.2.1", "192.0.2.2"))
@@ -304,7 +304,7 @@ def test_rules_accepts_a_file_for_apply(platform: Platform, run: Run) -> None:
     write("ruled.json", apps={"ruled": {}}, rules={"ruled": shadowed})
     assert "first" in run("rules test ruled ruled.json")
     output = run("rules set ruled ruled.json")
-    assert output.startswith("the rules of ruled are in force\nnote: ")
+    assert output.startswith("the rules for ruled were applied\nnote: ")
     assert "nothing to change" in run("diff ruled.json --exit-code")
     assert "has no rules for app other" in run("rules set other ruled.json", code=1)
     write("ruled.json", rules={"ruled": {"routes": [{"name": "a", "to": "nowhere"}]}})

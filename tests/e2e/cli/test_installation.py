@@ -121,7 +121,7 @@ def test_hosts_and_explain_cover_the_other_cluster(installation: Installation, r
     shows(run, east, "hosts", name(east), name(west), f"{host.host_id} healthy")
     shows(run, east, f"hosts show {host.host_id}", "state healthy", host.app)
     shows(run, east, f"explain {host.host_id}", f"west: host {host.host_id} is healthy")
-    shows(run, east, f"explain {host.hostname}", "west: served by a host here", host.host_id)
+    shows(run, east, f"explain {host.hostname}", "west: served by a local host", host.host_id)
     refused = installation.east1.ask(federation.hostname(federation.app("east")))
     assert refused.status == 503
     shows(run, west, f"explain {refused.one('x-request-id')}", "east: 503 no_upstream")

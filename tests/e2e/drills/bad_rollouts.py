@@ -35,7 +35,7 @@ KILLER = "import os\n\ndef before_request(request):\n    os.kill(os.getppid(), 9
 CHANGES: dict[str, tuple[Any, str]] = {
     "plugin missing": ({"plugins": [{"python": {"file": "absent.py"}}]}, "missing_plugin"),
     "kills its process": ({"plugins": [{"python": {"file": "killer.py"}}]}, "crashed"),
-    "path to nowhere": (NOWHERE, "went wrong"),
+    "path to nowhere": (NOWHERE, "requests failed"),
 }
 """The rules, and what must stop them."""
 

@@ -101,7 +101,7 @@ def test_requests_that_go_wrong_roll_it_back(pair: Pair, app: str) -> None:
     begun = rollout.reach("paused", "start")
     wait_until(lambda: "404" not in marks(pair[1], app).values())
     ended = rollout.reach("rolled_back")
-    assert "went wrong under the new rules" in ended["reason"]
+    assert "failed under the new rules" in ended["reason"]
     assert ended["generation"] > begun["generation"]
     assert {rollout.act(act) for act in ("start", "promote", "retry")} == {"over"}
     assert served(pair, app) == [{"old"}, {"old"}]

@@ -73,7 +73,7 @@ def test_no_rollout_opens_an_app(platform: Platform) -> None:
     rollout.reach("paused", "start")
     platform.done("PUT", "apps/blog?wait=30", {**STICKY, "state": "suspended"})
     assert served([gateway], "blog") == [{"503"}]
-    assert "suspended or closed" in rollout.reach("rolled_back")["reason"]
+    assert "suspended or restricted" in rollout.reach("rolled_back")["reason"]
     swap: dict[str, Any] = {"rules": {"blog": marked("guarded")}, "rollout": "canary"}
     swap["apps"] = {"blog": {"state": "active"}}
     assert platform.call("POST", "changes", swap).outcome == (409, "would_expose_app")
@@ -113,8 +113,8 @@ def test_a_tenant_does_not_see_the_names_of_the_platforms_gateways(
         main(["rollouts", "start", rollout_id, "--endpoint", platform.url, "--token", token]) == 0
     )
     out = capsys.readouterr().out
-    assert "Not listed: 1 gateway of the platform." in out
-    assert "no gateway is left" not in out
+    assert "Not listed: 1 gateway operated by the platform." in out
+    assert "no gateways remain" not in out
     assert name_of(platform.gateway) not in out
     platform.done("POST", f"rollouts/{rollout_id}/abort", token=token)
 

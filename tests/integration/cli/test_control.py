@@ -131,7 +131,11 @@ async def test_llm_options_need_an_llm_app(run: Run) -> None:
 
 async def test_an_app_is_registered_changed_and_forgotten(run: Run) -> None:
     """12.4: `smartgw apps` reads and writes what the platform decides."""
-    assert await run("apps") == (0, "no app is registered; smartgw apps set APP\n", "")
+    assert await run("apps") == (
+        0,
+        "no apps are registered; to register one, run: smartgw apps set APP\n",
+        "",
+    )
     code, out, _ = await run(
         "apps",
         "set",
@@ -180,9 +184,9 @@ async def test_an_app_is_registered_changed_and_forgotten(run: Run) -> None:
     assert out.splitlines()[1].split() == [
         *("shop", "active", "store.smart-app.test,", "shop.example.com", "-", "-")
     ]
-    assert await run("apps", "delete", "shop") == (0, "shop is forgotten\n", "")
+    assert await run("apps", "delete", "shop") == (0, "deleted app shop\n", "")
     code, _, err = await run("apps", "show", "shop")
-    assert (code, err) == (1, "smartgw apps: no app shop is there\n")
+    assert (code, err) == (1, "smartgw apps: app shop not found\n")
 
 
 @pytest.mark.parametrize(
@@ -197,7 +201,7 @@ async def test_states_have_words(run: Run, action: str, state: str) -> None:
     code, out, _ = await run("apps", "list", "--state", state, "--json")
     assert [app["app_id"] for app in json.loads(out)["apps"]] == ["shop"]
     code, _, err = await run("apps", action, "other")
-    assert (code, "no app other is registered; smartgw apps set other" in err) == (1, True)
+    assert (code, "app other is not registered; run: smartgw apps set other" in err) == (1, True)
 
 
 async def test_refusals_are_in_the_gateways_words(run: Run, gateway: Gateway) -> None:
@@ -273,10 +277,10 @@ async def test_who_may_not_is_told_what_to_do(run: Run, tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("words", "said"),
     [
-        ("apps show shpo", "no app shpo is there; did you mean shop?"),
-        ("apps delete shpo", "no app shpo is there; did you mean shop?"),
-        ("apps suspend shpo", "no app shpo is registered; did you mean shop?"),
-        ("apps retire zebra", "no app zebra is registered; smartgw apps set zebra"),
+        ("apps show shpo", "app shpo not found; did you mean shop?"),
+        ("apps delete shpo", "app shpo not found; did you mean shop?"),
+        ("apps suspend shpo", "app shpo is not registered; did you mean shop?"),
+        ("apps retire zebra", "app zebra is not registered; run: smartgw apps set zebra"),
         ("hosts show ship-1", "no host ship-1 is known; did you mean shop-1?"),
         ("hosts show zebra", "no host zebra is known"),
         ("drain --host shop1", "no host shop1 is known; did you mean shop-1?"),
@@ -365,7 +369,7 @@ async def test_a_refusal_is_explained(run: Run, gateway: Gateway) -> None:
     code, out, _ = await run("explain", "shop.smart-app.test")
     lines = out.splitlines()
     assert (code, lines[0]) == (0, "g1 of cluster east: 503 no_upstream")
-    assert "  no request h1 is unhealthy: lease_expired" in lines
+    assert "  skipped    h1 is unhealthy: lease_expired" in lines
     assert "  app        shop (not registered, but announced)" in lines
     code, out, _ = await run("explain", "shop.smart-app.test", "--json")
     (found,) = json.loads(out)["gateways"]
@@ -400,9 +404,9 @@ async def test_a_full_window_is_no_fault_of_hosts(run: Run, gateway: Gateway) ->
     _, out, _ = await run("explain", "shop.smart-app.test")
     lines = out.replace(f"\n{' ' * 13}", " ").splitlines()
     assert lines[:2] == ["g1 of cluster east: 429 rate_limited", f"  limit      {full}"]
-    assert [line for line in lines if "no request" in line] == [
-        "  no request h2 is drained: verified",
-        "  no request h3 is healthy: app_not_enrolled",
+    assert [line for line in lines if "skipped" in line] == [
+        "  skipped    h2 is drained: verified",
+        "  skipped    h3 is healthy: app_not_enrolled",
     ]
 
 
@@ -429,10 +433,10 @@ async def test_what_would_serve_it_is_shown(run: Run, gateway: Gateway) -> None:
         ],
     }
     code, out, _ = await run("explain", "shop.smart-app.test", "--client", "203.0.113.7")
-    assert (code, out.splitlines()[0]) == (0, "g1 of cluster east: sent on to west")
-    assert "  first      owner: west, set aside for it keeps failing\n" in out
+    assert (code, out.splitlines()[0]) == (0, "g1 of cluster east: forwarded to west")
+    assert "  first      owner: west, circuit open after repeated failures\n" in out
     assert "suspect\n             ... and 2 more\n" in out
-    assert "pages of https://a.example may not read the answer" in out
+    assert "origin https://a.example may not read the response" in out
 
 
 async def test_a_url_is_followed_to_the_gateway(run: Run, gateway: Gateway) -> None:
@@ -485,7 +489,7 @@ async def test_an_id_is_looked_up(run: Run, gateway: Gateway) -> None:
     assert now.endswith(" smartgw explain shop.smart-app.test/cart --method GET")
     code, out, err = await run("explain", "4be1-2c")
     assert (code, out) == (1, "")
-    assert err.startswith("smartgw explain: nothing is known of 4be1-2c: ")
+    assert err.startswith("smartgw explain: 4be1-2c was not found: ")
 
 
 @pytest.mark.parametrize(
@@ -501,7 +505,7 @@ async def test_nobody_carries_traffic(run: Run, gateway: Gateway) -> None:
     """10.4: without a process that carries traffic there is no answer to give."""
     gateway.broken = True
     code, _, err = await run("explain", "shop.smart-app.test")
-    assert (code, err) == (1, "smartgw explain: no worker answers; ask again\n")
+    assert (code, err) == (1, "smartgw explain: no worker responded; try again\n")
 
 
 # ---- tokens ----

@@ -46,7 +46,7 @@ def test_a_record_has_the_catalog() -> None:
         ({"models": {"a/b": [{"id": "x", "app": "a\n"}]}}, "/models/a~1b/0/app: "),
         ({"models": {"a": [{"id": "x", "app": "llama", "weight": -1}]}}, "models: a: 0: weight: "),
         ({"models": {"a": [{"id": "x", "app": "1"}, {"id": "x", "app": "2"}]}}, "same id"),
-        ({"models": {}, "default": "a"}, "/default: is none of the models"),
+        ({"models": {}, "default": "a"}, "/default: is not one of the models"),
         ({"models": {}, "fallback_on": {"a": [500]}}, "/fallback_on/a: is not one of the models"),
         ({"models": {"a": []}, "fallback_on": {"a": [504]}}, "fallback_on: a: 0: .* 500 or 502"),
         ({"models": {}, "model": "a"}, "model: Extra inputs are not permitted"),
@@ -85,7 +85,7 @@ def test_priority_comes_before_locality_and_weight() -> None:
         ({"output": 0}, "models: m: 0: llm: output: .* greater than or equal to 1"),
         ({"temperature": 1}, "models: m: 0: llm: temperature: Extra inputs"),
         ({"paths": {}}, "models: m: 0: llm: paths: Extra inputs"),
-        ({"bytes_per_token": 0}, 'model "m", deployment "gpu": .* more than 0'),
+        ({"bytes_per_token": 0}, 'model "m", deployment "gpu": .* greater than 0'),
     ],
 )
 def test_invalid_deployment_settings_are_rejected(llm: object, fault: str) -> None:

@@ -117,7 +117,7 @@ async def test_the_grace_ends_though_a_validator_hangs() -> None:
             await until(lambda: follower.view.mode is Mode.UNKNOWN)
             assert follower.view.owner("shop") is None
             assert follower.view.keys == {"c2": (cluster_key(2),)}
-            assert "No owner is known" in faults_told(follower.faults())[0]
+            assert "Owners are unknown" in faults_told(follower.faults())[0]
             running.says = answer(list_text("c1", "c2"))
             await until(lambda: follower.view.mode is Mode.FRESH)
             assert [view.mode.value for view in told] == ["fresh", "grace", "unknown", "fresh"]

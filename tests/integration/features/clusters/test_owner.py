@@ -95,7 +95,7 @@ def test_wrong_usage_is_2(capsys: pytest.CaptureFixture[str], words: tuple[str, 
 @pytest.mark.parametrize(
     ("words", "said"),
     [
-        (("--add", "a"), "a is among the clusters already"),
+        (("--add", "a"), "a is already one of the clusters"),
         (("--remove", "c"), "c is not among the clusters: a, b"),
         (("--remove", "a,b"), "no cluster would be left"),
         (("--add", "c", "--apps-file", "missing"), "missing: No such file"),
@@ -194,7 +194,7 @@ def test_a_forecast_of_the_apps_that_a_gateway_knows(
     code, out, err = run(capsys, *words)
     assert code == 0
     assert "75.0% of all apps; 0 of the 0 apps known" in out
-    assert "without the gateway's apps" in err
+    assert "could not list the gateway's apps" in err
 
 
 def test_an_app_that_is_not_there(capsys: pytest.CaptureFixture[str], gateway: Running) -> None:
@@ -202,17 +202,17 @@ def test_an_app_that_is_not_there(capsys: pytest.CaptureFixture[str], gateway: R
     gateway.clusters("fresh", c1="active")
     gateway.apps("shop", "blog")
     code, out, err = run(capsys, "shpo", "shop", "zebra", "--endpoint", gateway.address)
-    assert (code, err) == (0, "smartgw owner: no app shpo is known; did you mean shop?\n")
+    assert (code, err) == (0, "smartgw owner: unknown app shpo; did you mean shop?\n")
     assert out.splitlines()[-3:] == ["shpo   c1", "shop   c1", "zebra  c1"]
 
 
 def test_no_list_is_said(capsys: pytest.CaptureFixture[str], gateway: Running) -> None:
     """4.4: an unknown owner is not guessed; exit code 1, and what would help."""
-    error = {"error": {"message": "no list of clusters is in force"}}
+    error = {"error": {"message": "no cluster list is available"}}
     gateway.answers["/api/v3/discovery/clusters"] = (503, error)
     code, _, err = run(capsys, "shop")
     assert code == 1
-    assert "no list of clusters is in force" in err
+    assert "no cluster list is available" in err
     assert "--clusters a,b,c" in err
     gateway.clusters("unknown")
     code, _, err = run(capsys, "shop")

@@ -79,7 +79,7 @@ def test_served_requests_begin_to_fail(shop: Shop, app_id: str, reason: Reason) 
     shop.change_rules(7, app_id)
     (problem,) = shop.send(["/api/2"] * 30, [f"/items/{n}" for n in range(15)], reason)
     assert problem.message == (
-        "Requests to shop began to fail with the change of generation 7 by ann: "
+        "Requests to shop started failing after the change in generation 7 by ann: "
         "15 of 45 in the last minute."
     )
     assert f"{ANSWERS[reason].status} {reason}" in problem.effect

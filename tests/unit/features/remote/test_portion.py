@@ -106,7 +106,7 @@ async def test_a_difference_fits_one_bundle_only() -> None:
     taken = TakenBundle().then(whole, EDGE, HighestSeen())
     with pytest.raises(SnapshotRefused, match="bad_checksum"):
         taken.then(second, EDGE, taken.seen)
-    with pytest.raises(SnapshotRefused, match="bad_record: shop is a name of both"):
+    with pytest.raises(SnapshotRefused, match="bad_record: shop is claimed by both"):
         taken.then(first, EDGE, taken.seen).then(second, EDGE, taken.seen)
 
 
