@@ -143,7 +143,7 @@ def follow_tour(demo: Demo) -> None:
         ("apps suspend", r"suspended"),
         ("apps resume", r"active"),
         ("wiki", r'"host_id": ?"laptop"'),
-        (".demo/canary.toml", r"in force"),
+        (".demo/canary.toml", r"the rules for shop were"),
         ("beta=1", r'"method": ?"GET"'),
         ("rules delete shop", r"no rules"),
         ("smartgw dig", r"NOERROR.*127\.0\.0\.1"),

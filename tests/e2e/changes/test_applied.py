@@ -116,7 +116,7 @@ def test_an_ack_is_true(both: list[Gateway], run: Run) -> None:
         assert {said(gateway, "acked") for gateway in both * 3} == {str(number)}
     assert run("apps delete acked --wait") == (
         0,
-        "deleted app acked\nin force at 2 of 2 gateways\n",
+        "deleted app acked\nApplied on 2/2 gateways.\n",
     )
     call(both[0], "PUT", "/api/v3/apps/acked?wait=61", {}, 400)
 
