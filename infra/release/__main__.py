@@ -142,15 +142,22 @@ def _parser() -> argparse.ArgumentParser:
         "--python",
         nargs="*",
         default=[sys.executable],
-        help="compile a wheel for each of these, or for none (default: this one)",
+        help="interpreters to build compiled wheels for (default: the current one)",
     )
-    builds.add_argument("--image", metavar="BASE", help="build the image too, with this Debian 12")
-    builds.add_argument("--out", type=Path, default=Path("dist"), help="a folder (default: dist)")
-    checks = commands.add_parser("gate", help="check a candidate, or a release once more")
+    builds.add_argument(
+        "--image", metavar="BASE", help="also build the image on this Debian 12 base"
+    )
+    builds.add_argument(
+        "--out", type=Path, default=Path("dist"), help="output directory (default: dist)"
+    )
+    checks = commands.add_parser("gate", help="check a release for known vulnerabilities")
     checks.add_argument("folder", type=Path)
     for command in (builds, checks):
         command.add_argument(
-            "--database", type=Path, metavar="DIR", help="a local copy of OSV (default: ask OSV)"
+            "--database",
+            type=Path,
+            metavar="DIR",
+            help="local copy of the OSV database (default: query OSV online)",
         )
     return parser
 

@@ -58,11 +58,10 @@ _ADDRESS = re.compile(
     re.ASCII | re.IGNORECASE,
 )
 WHERE = f"""\
-The gateway is the one of --endpoint, else ${ENDPOINT_VARIABLE}, else those of a demo that runs in
---dir, else the one on this machine. The token is that of --token-file or --token, else
-${TOKEN_VARIABLE} or ${TOKEN_FILE_VARIABLE}. A demo has a token of its own and is shown no other.
-Without any token it is the one that the gateway made for the operator of its machine, in a file
-that its own user and root can read.
+The command connects to --endpoint, ${ENDPOINT_VARIABLE}, the demo running in --dir, or the gateway
+on this machine, in that order of preference. It authenticates with --token-file, --token,
+${TOKEN_VARIABLE} or ${TOKEN_FILE_VARIABLE}. Without a token, it uses the local gateway's operator
+token, which only the gateway's user and root can read. A demo is only ever sent its own token.
 """
 
 Body = Mapping[str, object] | bytes | None
@@ -133,14 +132,22 @@ class ApiAnswer:
 
 
 GATEWAY = (
-    argument("--endpoint", metavar="HOST:PORT", help="the gateway's internal listener, or a URL"),
-    argument("--token-file", metavar="FILE", type=Path, help="file with the token of a service"),
-    argument("--token", metavar="TOKEN", help="the token itself; other users may see it in `ps`"),
+    argument(
+        "--endpoint",
+        metavar="HOST:PORT",
+        help="address of the gateway's internal listener, or a URL",
+    ),
+    argument("--token-file", metavar="FILE", type=Path, help="file that contains a service token"),
+    argument(
+        "--token",
+        metavar="TOKEN",
+        help="service token (visible to other users in `ps`; prefer --token-file)",
+    ),
     argument(
         "--dir",
         metavar="DIR",
         type=Path,
-        help=f"the folder of the demo (default: {DEMO_FOLDER})",
+        help=f"directory of a running demo (default: {DEMO_FOLDER})",
     ),
     JSON,
 )

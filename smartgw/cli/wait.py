@@ -19,9 +19,16 @@ def _seconds(text: str) -> int:
 
 
 WAIT = (
-    argument("--wait", action="store_true", help="wait for all gateways; fail unless all take it"),
     argument(
-        "--wait-timeout", metavar="SECONDS", type=_seconds, help=f"of --wait (default: {_USUAL})"
+        "--wait",
+        action="store_true",
+        help="wait until every gateway has applied the change, and fail otherwise",
+    ),
+    argument(
+        "--wait-timeout",
+        metavar="SECONDS",
+        type=_seconds,
+        help=f"maximum time to wait for the gateways (default: {_USUAL})",
     ),
 )
 

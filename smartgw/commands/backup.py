@@ -30,7 +30,10 @@ examples:
   smartgw backup --verify monday.backup
 """
 CONFIG = argument(
-    "--config", metavar="FILE", type=Path, help="the gateway's TOML file (default: $SMARTGW_CONFIG)"
+    "--config",
+    metavar="FILE",
+    type=Path,
+    help="gateway configuration file (default: $SMARTGW_CONFIG)",
 )
 
 
@@ -127,10 +130,10 @@ def with_nats(settings: "Settings", action: "Callable[[BucketClient], Awaitable[
 COMMAND = Command(
     epilog=EXAMPLES,
     arguments=(
-        argument("file", metavar="FILE", type=Path, help="the backup file"),
+        argument("file", metavar="FILE", type=Path, help="backup file"),
         CONFIG,
         argument(
-            "--verify", action="store_true", help="check and describe FILE instead of writing it"
+            "--verify", action="store_true", help="verify and describe FILE instead of writing it"
         ),
         JSON,
     ),

@@ -29,15 +29,15 @@ from smartgw.state.disk.bundle import (
 from smartgw_hosts.protocol.identity import PublicKey
 
 EXAMPLES = f"""\
-A bundle is a copy of the state. The same records have the same version, whoever makes it. check
-needs no gateway, and neither does diff with two files.
+A bundle is a signed copy of the shared state. Bundles with the same records have the same version,
+regardless of which gateway created them. `check` works offline, and so does `diff` with two files.
 
 {WHERE}
 examples:
   smartgw bundles create monday.bundle
   smartgw bundles create edge-1.bundle --gateway edge-1
   smartgw bundles check monday.bundle --key ed25519:11qYAYKxCrfVS_7TyWQHOg7hcvPapiMlrwIaaPcHURo
-  smartgw bundles diff monday.bundle              what has changed since
+  smartgw bundles diff monday.bundle    compare with the current state
   smartgw bundles diff monday.bundle friday.bundle
 """
 
@@ -179,7 +179,7 @@ def _facts(head: BundleHead) -> Iterator[str]:
     yield from beside("  records     ", records or "none")
 
 
-_FILE = argument("file", metavar="FILE", type=Path, help="the bundle")
+_FILE = argument("file", metavar="FILE", type=Path, help="bundle file")
 
 
 COMMAND = Command(
@@ -187,39 +187,50 @@ COMMAND = Command(
     arguments=GATEWAY,
     actions={
         "create": action(
-            "write the present state to a file",
+            "export the current state to a file",
             _FILE,
-            argument("--gateway", metavar="ID", help="only what this gateway apart gets"),
+            argument(
+                "--gateway", metavar="ID", help="export only the records for this remote gateway"
+            ),
             run=_make,
         ),
         "check": action(
-            "make the checks of a gateway; exit with 1 if it would refuse the file",
+            "validate a bundle; exit with 1 if a gateway would reject it",
             _FILE,
             argument(
                 "--key",
                 metavar="KEY",
                 action="append",
                 type=checked(PublicKey.parse),
-                help="the cluster's public key, ed25519:...; may be given again",
+                help="the cluster's public key, ed25519:... (repeatable)",
             ),
-            argument("--cluster", metavar="ID", help="the cluster that it must be for"),
-            argument("--gateway", metavar="ID", help="the gateway that it must be for"),
+            argument("--cluster", metavar="ID", help="require the bundle to be for this cluster"),
+            argument("--gateway", metavar="ID", help="require the bundle to be for this gateway"),
             argument(
                 "--last-generation",
                 metavar="N",
                 type=between(0, COUNTS[-1]),
                 default=0,
-                help="the highest generation that the gateway has had",
+                help="highest generation that the gateway has already seen",
             ),
-            argument("--last-version", metavar="VERSION", help="the version of that generation"),
-            argument("--plugins", metavar="DIR", type=Path, help="the gateway's plugins.dir"),
+            argument("--last-version", metavar="VERSION", help="version of that generation"),
+            argument(
+                "--plugins",
+                metavar="DIR",
+                type=Path,
+                help="the gateway's plugin directory (plugins.dir)",
+            ),
             run=_check,
         ),
         "diff": action(
-            "show the records that differ: + new, ~ changed, - deleted",
+            "show the records that differ: + added, ~ changed, - deleted",
             _FILE,
             argument(
-                "other", metavar="LATER", type=Path, nargs="?", help="default: the present state"
+                "other",
+                metavar="NEWER",
+                type=Path,
+                nargs="?",
+                help="newer bundle to compare with (default: the current state)",
             ),
             argument("--exit-code", action="store_true", help="exit with 1 if any record differs"),
             run=_diff,

@@ -24,9 +24,10 @@ if TYPE_CHECKING:
 
 
 EXAMPLES = """\
-Reads what `smartgw serve` would read: the file, then SMARTGW_* variables over it
-(SMARTGW_DEADLINES__HEAD=5 is head under [deadlines]; lists as a,b,c). Prints each fault as
-file:line: key: what is wrong; what would be right. Exit code 1 if there is one.
+Validates the same settings that `smartgw serve` would load: the file, overridden by SMARTGW_*
+environment variables. For example, SMARTGW_TIMEOUTS__REQUEST_HEADERS=5 sets request_headers in
+[timeouts]; separate list items with commas. Each error is printed with its file, line, key and a
+suggested fix. The exit code is 1 if there are errors.
 
 examples:
   smartgw check --config /etc/smartgw/smartgw.toml
@@ -217,7 +218,10 @@ COMMAND = Command(
     epilog=EXAMPLES,
     arguments=(
         argument(
-            "--config", metavar="FILE", type=Path, help="the TOML file (default: $SMARTGW_CONFIG)"
+            "--config",
+            metavar="FILE",
+            type=Path,
+            help="configuration file (default: $SMARTGW_CONFIG)",
         ),
         JSON,
     ),

@@ -13,17 +13,17 @@ from smartgw.cli.output import print_result
 from smartgw.cli.parser import Command, argument
 
 EXAMPLES = """\
-The gateway is Python and runs as such. Compiled, its data path does the same with about half
-the CPU, and the messages of hosts take a third less. What is compiled lies in the environment
-of this Python and is used by whatever starts after, as long as the source has not changed since.
-The wheels of a release come compiled. A clone needs mypy, setuptools and a C compiler:
+Compiling is optional. It roughly halves the CPU usage of the data path, and cuts the cost of
+processing host messages by a third. The compiled modules are stored in the current Python
+environment, and new processes use them as long as the source is unchanged. Release wheels are
+already compiled. To compile a source checkout, install mypy, setuptools and a C compiler:
 
   apt-get install -y gcc && pip install '.[native]'
 
 examples:
-  smartgw compile               a minute or two, once for each version
-  smartgw compile --check       say whether the compiled data path is in use; exit code 1: it is not
-  SMARTGW_NATIVE=off smartgw serve --config smartgw.toml     run the Python source all the same
+  smartgw compile    takes a minute or two; run once per version
+  smartgw compile --check    exit with 1 if compiled code is not in use
+  SMARTGW_NATIVE=off smartgw serve --config smartgw.toml    ignore the compiled code
 """
 
 
@@ -71,8 +71,12 @@ def _make(folder: Path) -> None:
 COMMAND = Command(
     epilog=EXAMPLES,
     arguments=(
-        argument("--check", action="store_true", help="compile nothing; say what is in use"),
-        argument("--json", action="store_true", help="print JSON"),
+        argument(
+            "--check",
+            action="store_true",
+            help="report whether compiled code is in use, without compiling",
+        ),
+        argument("--json", action="store_true", help="print JSON instead of text"),
     ),
     run=run,
 )

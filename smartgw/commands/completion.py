@@ -21,8 +21,8 @@ from smartgw.cli.parser import Command, argument
 from smartgw.commands.main import COMMANDS, is_installed, make_parser
 
 EXAMPLES = f"""\
-Prints a script for the shell. It completes the ids of apps and hosts too, and asks the gateway for
-them at that moment: `smartgw completion ids` prints both.
+The script completes commands and options. It also completes app and host IDs by querying the
+gateway when you press Tab; `smartgw completion ids` prints those IDs.
 
 examples:
   source <(smartgw completion bash)
@@ -104,7 +104,7 @@ COMMAND = Command(
             "wanted",
             metavar="SHELL",
             choices=(*SHELLS, *_KINDS.values()),
-            help="bash, zsh or fish; or apps, hosts or ids, for the ids themselves",
+            help="bash, zsh or fish; or apps, hosts or ids to print the IDs for completion",
         ),
         *GATEWAY,
     ),

@@ -20,7 +20,8 @@ from smartgw.cli.output import beside, clean, width
 from smartgw.cli.parser import Command, argument
 
 EXAMPLES = f"""\
-Each gateway keeps its last 1,000 events. With several gateways all are asked.
+Each gateway keeps its last 1,000 events, such as host state changes, problems, reloads and
+configuration changes. If there are several gateways, all of them are queried.
 
 {WHERE}
 examples:
@@ -74,7 +75,7 @@ def _show(
 COMMAND = Command(
     epilog=EXAMPLES,
     arguments=(
-        argument("--follow", action="store_true", help="go on with new events, until Ctrl-C"),
+        argument("--follow", action="store_true", help="keep printing new events until Ctrl-C"),
         *GATEWAY,
     ),
     run=run,

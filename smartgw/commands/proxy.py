@@ -34,12 +34,13 @@ from smartgw.features.apps.cli.options import MEMBERS
 from smartgw.features.certificates.cli import root_path
 
 EXAMPLES = """\
-The domain's DNS must lead to this machine. The certificate is ordered from Let's Encrypt, whose
-terms you accept by running this. Names below .localhost and .test get one of your own authority.
+The domain's DNS records must point to this machine. The certificate comes from Let's Encrypt, and
+by running this command you accept its terms of service. Names under .localhost and .test get a
+certificate from the built-in CA instead.
 
-Ctrl-C ends it and leaves nothing. Let's Encrypt signs the same names five times a week, so name a
-folder with --save for a site that stays: the next start has its certificate at once. The folder
-also has the configuration, and units with which systemd runs the site.
+By default, nothing is kept after Ctrl-C. Let's Encrypt issues at most five certificates per week
+for the same names, so use --save for a permanent site: later starts then reuse the certificate.
+The directory also contains the configuration and systemd units for running the site.
 
 examples:
   smartgw proxy --from shop.example.com --to http://127.0.0.1:3000
@@ -249,33 +250,46 @@ COMMAND = Command(
             type=checked(canonical_hostname),
             action="append",
             required=True,
-            help="the domain; give the option again for further ones",
+            help="domain to serve (repeatable)",
         ),
         argument(
-            "--to", metavar="URL", type=checked(app_address), required=True, help="where the app is"
+            "--to",
+            metavar="URL",
+            type=checked(app_address),
+            required=True,
+            help="the app's address, such as http://127.0.0.1:3000",
         ),
-        argument("--save", metavar="DIR", type=Path, help="keep everything in this folder"),
         argument(
-            "--http-port", metavar="PORT", type=between(1, 65_535), default=80, help="default: 80"
+            "--save",
+            metavar="DIR",
+            type=Path,
+            help="store the configuration, keys and certificates in this directory",
+        ),
+        argument(
+            "--http-port",
+            metavar="PORT",
+            type=between(1, 65_535),
+            default=80,
+            help="HTTP port (default: 80)",
         ),
         argument(
             "--https-port",
             metavar="PORT",
             type=between(1, 65_535),
             default=443,
-            help="default: 443",
+            help="HTTPS port (default: 443)",
         ),
         argument(
             "--acme-directory",
             metavar="URL",
             default="letsencrypt",
-            help="another authority's ACME directory, or `local` for one of your own",
+            help="ACME directory URL, or `local` for the built-in CA (default: letsencrypt)",
         ),
         argument(
             "--acme-ca",
             metavar="FILE",
             type=Path,
-            help="PEM file with the root of its own HTTPS",
+            help="PEM file with the CA certificate for verifying the ACME server",
         ),
         argument(
             "--email",

@@ -25,7 +25,7 @@ interrupted, run it again.
 
 examples:
   smartgw restore --config /etc/smartgw/smartgw.toml monday.backup
-  smartgw restore --from-gateway           refill lost buckets from state.dir
+  smartgw restore --from-gateway    restore lost buckets from state.dir
   smartgw restore --only usage monday.backup
   smartgw restore --dry-run monday.backup  show what would change
   smartgw restore --force monday.backup    go back to Monday's state
@@ -175,29 +175,39 @@ def _check_keys(backup: "Backup", settings: "Settings") -> None:
 COMMAND = Command(
     epilog=EXAMPLES,
     arguments=(
-        argument("file", metavar="FILE", type=Path, nargs="?", help="a file from `smartgw backup`"),
+        argument(
+            "file",
+            metavar="FILE",
+            type=Path,
+            nargs="?",
+            help="backup file created by `smartgw backup`",
+        ),
         CONFIG,
         argument(
             "--from-gateway",
             action="store_true",
-            help="refill lost buckets from this gateway's copy",
+            help="restore lost buckets from this gateway's local copy",
         ),
-        argument("--empty", action="store_true", help="give up the data of lost buckets"),
+        argument(
+            "--empty",
+            action="store_true",
+            help="recreate lost buckets empty, discarding their data",
+        ),
         argument(
             "--only",
             action="append",
             choices=[kind.label for kind in DURABLE],
-            help="restore only this bucket; can be repeated",
+            help="restore only this bucket (repeatable)",
         ),
         argument("--force", action="store_true", help="overwrite and delete live records"),
         argument(
-            "--dry-run", action="store_true", help="show what would change, and write nothing"
+            "--dry-run", action="store_true", help="show what would change without writing anything"
         ),
         argument(
             "--replicas",
             type=int,
             choices=(1, 3, 5),
-            help="replicas of new buckets (default: as in the backup, and at least state.replicas)",
+            help="replica count for new buckets (default: as in the backup, but at least state.replicas)",
         ),
         argument(
             "--ignore-missing-keys",

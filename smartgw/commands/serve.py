@@ -27,11 +27,13 @@ if TYPE_CHECKING:
 
 
 EXAMPLES = """\
-Settings come from the file, then from SMARTGW_* variables over it; `smartgw check` tells what
-is wrong with them and docs/configuration.md lists them. The gateway tells about itself on
-stderr; the access log is set by [log]. SIGTERM and Ctrl-C end it in order, a second one at once;
-SIGHUP reads the configuration again and reopens the access log. Sockets that systemd passes are
-used; where processes.handover is set, a running gateway hands over to the new one.
+Settings are read from the file and can be overridden by SMARTGW_* environment variables. Validate
+them with `smartgw check`, and see docs/configuration.md for the reference. The gateway logs to
+stderr; configure the access log in [log].
+
+SIGTERM or Ctrl-C starts a graceful shutdown, and a second signal stops the gateway immediately.
+SIGHUP reloads the configuration and reopens the access log. systemd socket activation is
+supported. If processes.handover_socket is set, a new gateway takes over from the running one.
 
 examples:
   smartgw serve --config /etc/smartgw/smartgw.toml
@@ -171,10 +173,17 @@ COMMAND = Command(
     epilog=EXAMPLES,
     arguments=(
         argument(
-            "--config", metavar="FILE", type=Path, help="the TOML file (default: $SMARTGW_CONFIG)"
+            "--config",
+            metavar="FILE",
+            type=Path,
+            help="configuration file (default: $SMARTGW_CONFIG)",
         ),
-        argument("--workers", metavar="N", help="processes that carry traffic (processes.workers)"),
-        argument("--json", action="store_true", help="write stderr as JSON lines"),
+        argument(
+            "--workers",
+            metavar="N",
+            help="number of worker processes (overrides processes.workers)",
+        ),
+        argument("--json", action="store_true", help="log JSON lines to stderr"),
     ),
     run=run,
 )

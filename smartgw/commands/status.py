@@ -292,10 +292,14 @@ def _fact(name: str, facts: Iterable[object]) -> Iterable[str]:
 COMMAND = Command(
     epilog=WHERE,
     arguments=(
-        argument("--gateways", action="store_true", help="also each gateway and its parts"),
-        argument("--hosts", action="store_true", help="also the hosts, with their states and why"),
-        argument("--apps", action="store_true", help="also the announced apps, with their hosts"),
-        argument("--watch", action="store_true", help="again every 2 s, until Ctrl-C"),
+        argument(
+            "--gateways", action="store_true", help="also show each gateway and its components"
+        ),
+        argument("--hosts", action="store_true", help="also show each host and its health"),
+        argument(
+            "--apps", action="store_true", help="also show the announced apps and their hosts"
+        ),
+        argument("--watch", action="store_true", help="refresh every 2 seconds until Ctrl-C"),
         *client.GATEWAY,
     ),
     run=run,

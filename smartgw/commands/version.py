@@ -10,12 +10,12 @@ from smartgw.cli.output import print_result
 from smartgw.cli.parser import Command, argument
 
 EXAMPLES = """\
-`source` is a hash of all source files. A wheel, an image and a clone of the same source show the
-same one.
+`source` is a hash of all source files. It is the same for a wheel, an image and a checkout built
+from the same source.
 
 examples:
-  smartgw version               the same as smartgw --version
-  smartgw version --verify      name each file that has changed since the build
+  smartgw version    same as smartgw --version
+  smartgw version --verify    list files modified since the build
 """
 
 
@@ -58,8 +58,12 @@ def run(args: argparse.Namespace) -> int:
 COMMAND = Command(
     epilog=EXAMPLES,
     arguments=(
-        argument("--verify", action="store_true", help="compare the files with the build record"),
-        argument("--json", action="store_true", help="print JSON"),
+        argument(
+            "--verify",
+            action="store_true",
+            help="check the installed files against the build record",
+        ),
+        argument("--json", action="store_true", help="print JSON instead of text"),
     ),
     run=run,
 )

@@ -9,11 +9,11 @@ from smartgw.cli.parser import Command, argument
 from smartgw.cli.process import log_to_stderr, open_many_files, quiet_loop
 
 LISTENERS = {
-    "http": "to accept from",
-    "https": "to accept TLS from",
-    "links": "for links of peers",
-    "edge": "for requests from an edge proxy",
-    "trusted": "for callers inside the platform",
+    "http": "HTTP listener",
+    "https": "HTTPS listener",
+    "links": "listener for peer connections",
+    "edge": "listener for an edge proxy",
+    "trusted": "private listener",
 }
 
 
@@ -44,15 +44,26 @@ def run(args: argparse.Namespace) -> int:
 
 
 COMMAND = Command(
-    epilog="Nobody else needs it.",
+    epilog="`smartgw serve` starts workers automatically. Do not run this command yourself.",
     arguments=(
-        argument("--channel", type=int, required=True, help="descriptor to the parent"),
-        argument("--parent", type=int, required=True, help="the parent's process id"),
+        argument(
+            "--channel",
+            type=int,
+            required=True,
+            help="file descriptor of the socket to the parent process",
+        ),
+        argument("--parent", type=int, required=True, help="process ID of the parent"),
         *(
-            argument(f"--{name}", type=int, action="append", default=[], help=f"descriptor {text}")
+            argument(
+                f"--{name}",
+                type=int,
+                action="append",
+                default=[],
+                help=f"file descriptor of the {text}",
+            )
             for name, text in LISTENERS.items()
         ),
-        argument("--json", action="store_true", help="write stderr as JSON lines"),
+        argument("--json", action="store_true", help="log JSON lines to stderr"),
     ),
     run=run,
 )

@@ -306,22 +306,34 @@ def parser() -> argparse.ArgumentParser:
     options = argparse.ArgumentParser(
         prog="python -m smartgw.commands.demo.app", description=__doc__
     )
-    options.add_argument("--cluster", required=True)
-    options.add_argument("--host-id", required=True)
-    options.add_argument("--key", required=True, type=Path, help="the host's key file")
-    options.add_argument("--nats", default=[], action="append", help="nats:// URL, repeatable")
+    options.add_argument("--cluster", required=True, help="cluster ID")
+    options.add_argument("--host-id", required=True, help="host ID")
+    options.add_argument("--key", required=True, type=Path, help="the host's private key file")
+    options.add_argument("--nats", default=[], action="append", help="NATS server URL (repeatable)")
     options.add_argument(
-        "--tunnel", default=[], action="append", help="a gateway to dial instead, repeatable"
+        "--tunnel",
+        default=[],
+        action="append",
+        help="gateway URL to connect to instead of NATS (repeatable)",
     )
     options.add_argument(
-        "--gateway", default=[], action="append", help="who knows the app's owner, repeatable"
+        "--gateway",
+        default=[],
+        action="append",
+        help="gateway URL for looking up the app's owner cluster (repeatable)",
     )
-    options.add_argument("--app", required=True, action="append", help="app id, repeatable")
-    options.add_argument("--version", default="1.0", help="of the apps, as announced")
-    options.add_argument("--state", required=True, type=Path, help="folder of the counters")
-    options.add_argument("--heartbeat", default=HEARTBEAT, type=float, help="seconds")
-    options.add_argument("--address", default="127.0.0.1")
-    options.add_argument("--port", default=0, type=int, help="0 (the default): any free one")
+    options.add_argument("--app", required=True, action="append", help="app ID (repeatable)")
+    options.add_argument("--version", default="1.0", help="app version to announce")
+    options.add_argument(
+        "--state", required=True, type=Path, help="directory for the counter files"
+    )
+    options.add_argument(
+        "--heartbeat", default=HEARTBEAT, type=float, help="heartbeat interval in seconds"
+    )
+    options.add_argument("--address", default="127.0.0.1", help="address to listen on")
+    options.add_argument(
+        "--port", default=0, type=int, help="port to listen on (default: any free port)"
+    )
     return options
 
 

@@ -53,13 +53,13 @@ from smartgw.proxy.auth.api_keys import id_in
 from smartgw_hosts.ownership.clusters import owner
 
 EXAMPLES = """\
-Everything listens on loopback only. Ctrl-C ends it and leaves no process and no port behind;
-keys, configurations, logs and demo.json are in the folder.
+The demo listens only on loopback. Ctrl-C stops all of its processes. Keys, configuration files,
+logs and demo.json are stored in the demo's directory.
 
 examples:
   smartgw demo
   smartgw demo --clusters 1 --hosts 3 --port 8088
-  smartgw demo --inject-fault nats_down            beside a running demo
+  smartgw demo --inject-fault nats_down    while a demo is running
 """
 
 DOMAIN = "shop.example.test"
@@ -530,31 +530,27 @@ COMMAND = Command(
             "--clusters",
             type=between(1, len(CLUSTER_IDS)),
             default=3,
-            help="how many clusters, each with its own bus and gateway: 1 to "
-            f"{len(CLUSTER_IDS)} (default: 3)",
-        ),
+            help=f"number of clusters, 1 to {len(CLUSTER_IDS)}, each with its own NATS server and gateway (default: 3)",
+    , metavar='N'    ),
         argument(
-            "--hosts", type=between(1, MAX_HOSTS), default=2, help="hosts a cluster (default: 2)"
+            "--hosts", type=between(1, MAX_HOSTS), default=2, help='number of hosts per cluster (, metavar='N'default: 2)'
         ),
         argument(
             "--port",
             type=between(0, 65535),
             default=8080,
-            help="HTTP port of the first gateway; further gateways count up from it. HTTPS moves "
-            "with it: 21080 gives 21443. A port in use is replaced by a free one; 0 picks free "
-            "ports for everything (default: 8080)",
+            help='HTTP port of the first gateway; the others use the following ports. The HTTPS port shifts by the same amount, so 21080 gives 21443. Ports in use are replaced with free ones, and 0 picks free ports for everything (default: 8080)',
         ),
         argument(
-            "--dir", type=Path, default=Path(".demo"), help="the demo's folder (default: .demo)"
+            "--dir", type=Path, default=Path(".demo"), help="directory for the demo's files (default: .demo)"
         ),
         argument(
             "--inject-fault",
             choices=sorted(FAULTS),
             metavar="ID",
-            help="cause a fault in the running demo until Ctrl-C, to see what `smartgw status` "
-            f"says: {', '.join(sorted(FAULTS))}",
+            help=f"simulate a failure in the running demo until Ctrl-C, to see how `smartgw status` reports it: {', '.join(sorted(FAULTS))}",
         ),
-        argument("--json", action="store_true", help="print demo.json, then READY"),
+        argument("--json", action="store_true", help='print the contents of demo.json, followed by READY'),
     ),
     run=run,
 )

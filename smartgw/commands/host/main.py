@@ -45,50 +45,49 @@ _T = TypeVar("_T")
 
 
 EXAMPLES = """\
-Beside a running demo the app's address is enough. The app is named after this
-folder (or --app), registered and enrolled, and its URL is printed:
+If a demo is running, the app's address is all you need. The app is named after the current
+directory (or --app), registered and enrolled automatically, and its URL is printed:
 
   smartgw host http://127.0.0.1:3000
 
-A host of a real cluster is enrolled by its operator:
+In a real cluster, an operator must enroll the host first:
 
-  1. smartgw keypairs create shop-1.seed --host shop-1 --cluster eu-1 --app shop
-     makes the key and prints the entry for the gateways' enrollment file.
-  2. Run the app, here on port 3000, and then:
+  1. Create a key and print the entry for the gateways' enrollment file:
+     smartgw keypairs create shop-1.seed --host shop-1 --cluster eu-1 --app shop
+  2. Start the app, here on port 3000, and then run:
      smartgw host http://127.0.0.1:3000 --app shop --cluster eu-1 --id shop-1 \\
        --key shop-1.seed --listen 0.0.0.0:9000 \\
        --announce http://10.0.0.5:9000 --nats nats://10.0.0.1:4222
-  3. The same with --check tries each step in turn, and says what to do about
-     the first that fails.
+  3. To troubleshoot, add --check. It tests each step and explains how to fix
+     the first one that fails.
 
-Gateways reach the app through this process: it answers their challenges with
-the host's key and passes all other requests on. The app itself is best
-reachable from this machine only. Every option may stand in the environment:
-SMARTGW_HOST_TO for --to and so on; SMARTGW_HOST_APP, SMARTGW_HOST_NATS and
-SMARTGW_HOST_GATEWAY as a,b,c; SMARTGW_HOST_RAW=1 and SMARTGW_HOST_HTTP2=1.
+Gateways reach the app through this process, which answers their identity challenges with the host's
+key and forwards all other requests. The app itself should listen only on localhost.
 
-A host that gateways cannot reach dials them, and opens no port. It needs no bus:
+Options can also be set as environment variables, such as SMARTGW_HOST_TO for --to. Use commas to
+separate the values of SMARTGW_HOST_APP, SMARTGW_HOST_NATS and SMARTGW_HOST_GATEWAY, and 1 to
+enable SMARTGW_HOST_RAW or SMARTGW_HOST_HTTP2.
+
+If gateways cannot reach the host, use a tunnel, which needs neither an open port nor NATS:
 
   smartgw host http://127.0.0.1:3000 --app shop --id shop-1 --key shop-1.seed \\
     --tunnel https://gw.example:8443 --pin ed25519:...
 
-A model at a provider's gets its key from this process, so no gateway has it:
+For a third-party model provider, this process adds the API key, so that gateways never see it:
 
   smartgw host https://provider.example --app gpt \\
     --header-file Authorization=provider.key
 
-An app that accepts only local names, such as Ollama or Vite, needs
---host-header localhost. An https app with a self-signed certificate needs
---upstream-key; --check prints the value.
+Apps that accept only local hostnames, such as Ollama and Vite, need --host-header localhost. An
+HTTPS app with a self-signed certificate needs --upstream-key; --check prints the value. A gRPC
+server needs --http2.
 
-A gRPC server speaks HTTP/2 only: add --http2.
+With --gateway, the host rejects writes with 421 for apps that another cluster owns. With --raw or
+--http2, this protection works only through a --tunnel.
 
-With --gateway, the host refuses writes for apps that another cluster owns
-(421). With --raw or --http2, it does so only through a --tunnel.
-
-SIGTERM and Ctrl-C end it in order: it leaves the bus, finishes what is in
-flight (--shutdown-timeout) and exits; a second one ends it at once. The file
-KEY.boot beside the key remembers the last start.
+On SIGTERM or Ctrl-C, the host deregisters, finishes in-flight requests (--shutdown-timeout) and
+exits. A second signal stops it immediately. The file KEY.boot, next to the key file, records the
+last start.
 """
 
 _log = logging.getLogger("smartgw.host")
@@ -465,35 +464,41 @@ def _text(text: str) -> str:
 
 
 _SWITCHES = (
-    ("raw", "answer the challenge that opens a connection, then relay bytes unparsed"),
-    ("insecure", "dial gateways on other machines without TLS too; for development"),
-    ("http2", "the app speaks HTTP/2, as a gRPC server does"),
+    ("raw", "after the identity challenge, relay bytes to the app without parsing HTTP"),
+    ("insecure", "allow tunnels to other machines without TLS (for development only)"),
+    ("http2", "use HTTP/2 to reach the app, as gRPC servers require"),
 )
 # Each entry is (name, metavar, parser, default, help text).
 _OPTIONS: tuple[tuple[str, str, Callable[[str], object], str | None, str], ...] = (
-    ("app", "APP", checked(check_app_id), None, "the id of an app that is served"),
+    ("app", "APP", checked(check_app_id), None, "ID of an app to serve"),
     (
         "to",
         "URL",
         checked(_app_address),
         None,
-        "where the app is: http://127.0.0.1:3000, https://nas.lan/base/path or unix:/run/app.sock",
+        "the app's address: http://127.0.0.1:3000, https://nas.lan/base/path or unix:/run/app.sock",
     ),
     (
         "host-header",
         "HOST",
         checked(read_host_header),
         None,
-        "the Host header to send to the app, such as localhost (default: the client's)",
+        "Host header to send to the app, such as localhost (default: the client's)",
     ),
     (
         "upstream-key",
         "PIN",
         checked(read_pinned_key),
         None,
-        "accept an https app by its public key (sha256//...) instead of its certificate",
+        "verify an HTTPS app by its public key (sha256//...) instead of its certificate",
     ),
-    ("upstream-ca", "FILE", Path, None, "PEM file with the CAs for an https app"),
+    (
+        "upstream-ca",
+        "FILE",
+        Path,
+        None,
+        "PEM file with the CA certificates for verifying an HTTPS app",
+    ),
     (
         "cache-salt",
         "yes|no",
@@ -514,109 +519,110 @@ _OPTIONS: tuple[tuple[str, str, Callable[[str], object], str | None, str], ...] 
         "HOST:PORT",
         checked(_listener),
         None,
-        f"where gateways connect (default: {_LISTEN}; any free port beside a demo)",
+        f"address to accept gateway connections on (default: {_LISTEN}, or any free port when joining a demo)",
     ),
     (
         "announce",
         "URL",
         checked(lambda text: str(address(text))),
         None,
-        "how gateways reach --listen (default: the same, unless it is all interfaces)",
+        "URL at which gateways reach this host (default: the --listen address, unless that is a wildcard)",
     ),
     (
         "cluster",
         "ID",
         checked(lambda text: check_id("cluster id", text)),
         None,
-        "the cluster's id",
+        "cluster ID",
     ),
-    ("id", "ID", checked(lambda text: check_id("host id", text)), None, "this host's id"),
-    ("key", "FILE", Path, None, "this host's key, made by `smartgw keypairs create`"),
-    ("nats", "URL", checked(_bus), None, f"a NATS server (default: {_BUS}, or the demo's)"),
-    ("nats-nkey", "FILE", Path, None, "holds the NKey seed (SU...) that signs in to NATS"),
-    ("nats-ca", "FILE", Path, None, "holds the PEM certificates that NATS servers are checked by"),
+    ("id", "ID", checked(lambda text: check_id("host id", text)), None, "host ID"),
+    ("key", "FILE", Path, None, "this host's private key file, from `smartgw keypairs create`"),
+    (
+        "nats",
+        "URL",
+        checked(_bus),
+        None,
+        f"NATS server URL (default: {_BUS}, or the demo's server)",
+    ),
+    ("nats-nkey", "FILE", Path, None, "file with the NKey seed (SU...) for authenticating to NATS"),
+    ("nats-ca", "FILE", Path, None, "PEM file with the CA certificates for verifying NATS servers"),
     (
         "gateway",
         "URL",
         checked(lambda text: str(address(text))),
         None,
-        "a gateway of the cluster, which knows which cluster owns the app: its internal listener, "
-        "as http://10.0.0.2:9080, or its own hostname; the first that answers counts",
+        "gateway to query for the app's owner cluster: its internal listener, such as http://10.0.0.2:9080, or its own hostname; the first to respond is used",
     ),
     (
         "gateway-ca",
         "FILE",
         Path,
         None,
-        "holds the PEM certificates that https gateways are checked by (default: the system's)",
+        "PEM file with the CA certificates for verifying gateways (default: the system's trust store)",
     ),
     (
         "tunnel",
         "URL",
         checked(lambda text: str(address(text))),
         None,
-        "a gateway to dial, as https://gw.example:8443, instead of --listen and --nats",
+        "gateway to open a tunnel to, such as https://gw.example:8443; replaces --listen and --nats",
     ),
     (
         "pin",
         "KEY",
         checked(PublicKey.parse),
         None,
-        "the cluster's public key, which gateways at --tunnel must prove; the host follows key "
-        "rotations by itself (default: they need a valid certificate)",
+        "the cluster's public key, for verifying the --tunnel gateways; key rotations are followed automatically (default: require a valid certificate)",
     ),
     (
         "join",
         "STRING",
         checked(read_join),
         None,
-        "what `smartgw join-tokens create` printed: gateway, pin and token in one",
+        "join string from `smartgw join-tokens create`, which contains the gateway URL, pin and token",
     ),
     (
         "token-file",
         "FILE",
         Path,
         None,
-        "holds a token of your platform, for gateways at --tunnel that ask it (tunnels.verifier)",
+        "file with a platform token, for --tunnel gateways that require one (tunnels.verifier_url)",
     ),
     (
         "deployment",
         "ID=URL",
         checked(read_server),
         None,
-        "the server of a model's deployment, as canary=http://127.0.0.1:8001, or for all as "
-        "http://model-{id}:8000; calls of others go to --to",
+        "server for a model deployment, such as canary=http://127.0.0.1:8001, or a template for all deployments, such as http://model-{id}:8000; other calls go to --to",
     ),
     (
         "header-file",
         "NAME=FILE",
         checked(read_field),
         None,
-        "a header field for the app, such as a provider's key, whose value is in a file; changes "
-        "of it count within a second",
+        "add a request header whose value is read from a file, such as a provider's API key; changes to the file apply within a second",
     ),
     (
         "weight",
         "N",
         checked(_weight),
         "100",
-        "this host's share among those of an app, 1 to 1000 (default: 100)",
+        "load balancing weight among the app's hosts, 1 to 1000 (default: 100)",
     ),
     (
         "shutdown-timeout",
         "SECONDS",
         checked(_shutdown_timeout),
         f"{SHUTDOWN_TIMEOUT:g}",
-        "how long requests and streams in progress may take after SIGTERM "
-        f"(default: {SHUTDOWN_TIMEOUT:g})",
+        f"time allowed for in-flight requests and streams to finish after SIGTERM (default: {SHUTDOWN_TIMEOUT:g})",
     ),
-    ("region", "TEXT", checked(_text), "", "where this host is, for routes and status"),
+    ("region", "TEXT", checked(_text), "", "region label, used in routes and status"),
     (
         "app-version",
         "TEXT",
         checked(_text),
         "",
-        "which version runs here, for routes and status",
+        "app version label, used in routes and status",
     ),
 )
 
@@ -629,7 +635,7 @@ COMMAND = Command(
             metavar="URL",
             nargs="?",
             type=checked(_app_address),
-            help="where the app is, as http://127.0.0.1:3000; short for --to",
+            help="the app's address, such as http://127.0.0.1:3000 (same as --to)",
         ),
         *(
             argument(
@@ -638,7 +644,7 @@ COMMAND = Command(
                 metavar=metavar,
                 type=read,
                 action="append" if name in _MANY else "store",
-                help=f"{text}; may be repeated" if name in _MANY else text,
+                help=f"{text} (repeatable)" if name in _MANY else text,
             )
             for name, metavar, read, _, text in _OPTIONS
         ),
@@ -648,12 +654,14 @@ COMMAND = Command(
             dest="demo",
             metavar="DIR",
             type=Path,
-            help=f"join the demo that runs in this folder (default: {DEMO_FOLDER}, if one does)",
+            help=f"join the demo running in this directory (default: {DEMO_FOLDER}, if a demo is running there)",
         ),
         argument(
-            "--check", action="store_true", help="try each step in turn, say what fails, and end"
+            "--check",
+            action="store_true",
+            help="test each setup step, report the first failure and exit",
         ),
-        argument("--json", action="store_true", help="write JSON lines"),
+        argument("--json", action="store_true", help="print JSON lines instead of text"),
     ),
     run=run,
 )

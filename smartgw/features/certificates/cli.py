@@ -12,23 +12,21 @@ from smartgw.cli.parser import Command, argument
 from smartgw.cli.suggest import did_you_mean
 
 EXAMPLES = f"""\
-Without an action the certificates are listed. Gateways order and renew them by themselves, from
-the authorities that certs.authorities names.
+Gateways order and renew certificates automatically from the CAs listed in acme.directories.
 
 {WHERE}
 examples:
   smartgw certs
-  smartgw certs show shop.example.com         why there is none, and when the next attempt is
-  smartgw certs renew smart-app.example       a new key, at once
+  smartgw certs show shop.example.com    status, last error and next attempt
+  smartgw certs renew smart-app.example    renew now, with a new key
   smartgw certs upload shop.example.com --certificate shop.pem --key shop.key
-                                              one of your own, at all gateways
-  smartgw certs root > root.pem               the root of your own authority
-  smartgw certs account                       what CAA records name
+  smartgw certs root > root.pem    root certificate of the built-in CA
+  smartgw certs account    account URLs for CAA records
 """
 _PATH = "/api/v3/certificates"
 
 
-_NAME = argument("name", metavar="HOSTNAME")
+_NAME = argument("name", metavar="HOSTNAME", help="hostname of the certificate")
 
 
 def run(args: argparse.Namespace) -> int:
@@ -124,25 +122,36 @@ COMMAND = Command(
     arguments=GATEWAY,
     run=run,
     actions={
-        "list": action("all certificates"),
-        "show": action("one certificate, and why there is no newer one", _NAME),
-        "renew": action("order a new one now", _NAME),
+        "list": action("list certificates"),
+        "show": action("show a certificate and its renewal status", _NAME),
+        "renew": action("order a new certificate now", _NAME),
         "upload": action(
-            "have all gateways serve one of your own",
+            "upload your own certificate to all gateways",
             _NAME,
             argument(
                 "--certificate",
                 metavar="FILE",
                 type=Path,
                 required=True,
-                help="PEM, with its chain",
+                help="PEM file with the certificate and its chain",
             ),
-            argument("--key", metavar="FILE", type=Path, required=True, help="PEM"),
+            argument(
+                "--key",
+                metavar="FILE",
+                type=Path,
+                required=True,
+                help="PEM file with the private key",
+            ),
         ),
         "root": action(
-            "the root of your own authority, in PEM",
-            argument("name", metavar="HOSTNAME", nargs="?", help="default: the base domains"),
+            "print the root certificate of the built-in CA in PEM format",
+            argument(
+                "name",
+                metavar="HOSTNAME",
+                nargs="?",
+                help="hostname that the root covers (default: the base domains)",
+            ),
         ),
-        "account": action("the accounts with authorities"),
+        "account": action("show the ACME accounts"),
     },
 )

@@ -23,9 +23,9 @@ from smartgw.features.clusters.forecast import moves, share
 from smartgw_hosts.ownership.clusters import PATH, epoch, owner, sorted_ids
 
 EXAMPLES = f"""\
-The list of clusters is that of a running gateway; with --clusters it is what you write, and
-nobody is asked. A forecast says which share of all apps would get another owner, and names those
-of the gateway's apps, of APP and of --apps-file that would.
+The list of clusters comes from a running gateway, unless you pass --clusters to work offline. A
+forecast shows the fraction of all apps that would change owner, and lists the affected apps among
+the gateway's apps, the APP arguments and --apps-file.
 
 {WHERE}
 examples:
@@ -213,25 +213,38 @@ def _ids(text: str) -> tuple[str, ...]:
 COMMAND = Command(
     epilog=EXAMPLES,
     arguments=(
-        argument("apps", metavar="APP", nargs="*", type=_text, help="an app's id"),
+        argument("apps", metavar="APP", nargs="*", type=_text, help="app ID"),
         argument(
             "--clusters",
             metavar="ID,ID",
             type=checked(_ids),
-            help="the ids that are active or draining, instead of a gateway's list",
+            help="use these active or draining clusters instead of querying a gateway",
         ),
-        argument("--forecast", action="store_true", help="say what --add and --remove would move"),
+        argument(
+            "--forecast",
+            action="store_true",
+            help="show which apps would change owner after --add or --remove",
+        ),
         argument(
             "--add",
             metavar="ID",
             type=checked(_ids),
             default=(),
-            help="clusters that would come: a or a,b",
+            help="comma-separated clusters to add in the forecast",
         ),
         argument(
-            "--remove", metavar="ID", type=checked(_ids), default=(), help="clusters that would go"
+            "--remove",
+            metavar="ID",
+            type=checked(_ids),
+            default=(),
+            help="comma-separated clusters to remove in the forecast",
         ),
-        argument("--apps-file", metavar="FILE", type=Path, help="more app ids, one a line, UTF-8"),
+        argument(
+            "--apps-file",
+            metavar="FILE",
+            type=Path,
+            help="UTF-8 file with additional app IDs, one per line",
+        ),
         *GATEWAY,
     ),
     run=run,

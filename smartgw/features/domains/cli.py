@@ -22,9 +22,9 @@ from smartgw.cli.output import listing, print_result, show
 from smartgw.cli.parser import Command, argument
 
 EXAMPLES = f"""\
-Without an action the domains are listed. `add` prints the records to set at the DNS provider, waits
-for them, and says what it sees; the domain is served at every gateway within two seconds of its
-proof. Ctrl-C ends the waiting alone: the gateways go on looking for 7 days.
+`create` prints the records to add at your DNS provider, and reports progress while it waits for
+them. Every gateway serves the domain within two seconds of its verification. Ctrl-C only stops
+waiting: the gateways keep checking for 7 days.
 
 {WHERE}
 examples:
@@ -42,8 +42,8 @@ _AGREED: Final = 6.0
 """Seconds to wait for the remaining clusters after one cluster has found a proof."""
 
 
-_DOMAINS = argument("domains", metavar="DOMAIN", nargs="+")
-_APP = argument("--app", metavar="APP", help="where several apps claim the domain")
+_DOMAINS = argument("domains", metavar="DOMAIN", nargs="+", help="domain name")
+_APP = argument("--app", metavar="APP", help="app ID, if several apps claim the domain")
 
 
 def run(args: argparse.Namespace) -> int:
@@ -280,24 +280,28 @@ COMMAND = Command(
     run=run,
     actions={
         "create": action(
-            "claim domains for an app, and wait until they are served",
-            argument("--app", metavar="APP", required=True, help="the app's id"),
+            "add domains to an app and wait until they are served",
+            argument("--app", metavar="APP", required=True, help="app ID"),
             argument(
                 "--from",
                 metavar="APP",
                 dest="source",
-                help="an app of the same tenant that has them now",
+                help="move the domains from this app of the same tenant",
             ),
-            argument("--no-wait", action="store_true", help="print the records and end"),
+            argument(
+                "--no-wait", action="store_true", help="print the required DNS records and exit"
+            ),
             _DOMAINS,
             run=_add,
         ),
-        "check": action("look at the proof now, and say what is missing", _APP, _DOMAINS),
-        "show": action("the records to set, and what was seen", _APP, _DOMAINS),
-        "delete": action("serve them no more", _APP, _DOMAINS),
+        "check": action(
+            "verify the DNS records now and report any that are missing", _APP, _DOMAINS
+        ),
+        "show": action("show the required DNS records and the last check results", _APP, _DOMAINS),
+        "delete": action("delete domains and stop serving them", _APP, _DOMAINS),
         "list": action(
-            "all domains",
-            argument("--app", metavar="APP", help="only those of this app"),
+            "list domains",
+            argument("--app", metavar="APP", help="filter by app"),
             run=_list,
         ),
     },

@@ -18,11 +18,13 @@ from smartgw.features.probes.findings import ProbeTicket, result_of
 from smartgw_hosts.resolver import system_lookup
 
 EXAMPLES = f"""\
-Asks each address of the hostname for a nonce that only your gateways answer. So it finds a wrong
-address, another certificate, a CDN in between, and a gateway with an old state. The exit code is 1
-unless all fits. Scheme and port are those of the gateway's listener, unless you write a URL.
+Sends each of the hostname's addresses a challenge that only your gateways can answer. This detects
+wrong DNS records, unexpected certificates, a CDN in the path, and gateways with outdated
+configuration. The exit code is 1 if any check fails. The scheme and port default to those of the
+gateway's listener; pass a URL to override them.
 
-Without a hostname it lists what the gateway has seen of changed hostnames by itself.
+Without a hostname, the command lists the results of the gateway's automatic probes of recently
+changed hostnames.
 
 {WHERE}
 examples:
@@ -116,13 +118,19 @@ COMMAND = Command(
     epilog=EXAMPLES,
     arguments=(
         *GATEWAY,
-        argument("place", metavar="HOSTNAME", nargs="?", type=checked(_place), help="or a URL"),
+        argument(
+            "place",
+            metavar="HOSTNAME",
+            nargs="?",
+            type=checked(_place),
+            help="hostname or URL to probe",
+        ),
         argument(
             "--address",
             metavar="IP",
             action="append",
             type=checked(lambda text: str(ip_address(text))),
-            help="ask this address in place of those in the DNS; may be given again",
+            help="probe this address instead of those in DNS (repeatable)",
         ),
     ),
     run=run,

@@ -131,12 +131,12 @@ def _table(gateways: Sequence[Mapping[str, Any]]) -> Iterator[str]:
     return listing(("GATEWAY", "TENANTS", "CERTIFICATE", "OLD TOKEN UNTIL"), rows, nothing)
 
 
-_GATEWAY = argument("gateway", metavar="ID", help="the id of the gateway apart")
+_GATEWAY = argument("gateway", metavar="ID", help="remote gateway ID")
 
 
 def _members(*, required: bool) -> tuple[Argument, ...]:
-    tenant = "whose records it gets; may be given again"
-    certificate = 'the client certificate that it must show; "" for none'
+    tenant = "tenant whose records the gateway receives (repeatable)"
+    certificate = 'SHA-256 fingerprint of the required client certificate, or "" for none'
     return (
         _GATEWAY,
         argument("--tenant", metavar="ID", action="append", required=required, help=tenant),

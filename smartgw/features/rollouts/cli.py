@@ -40,23 +40,21 @@ ROLLOUT_OPTIONS: Final = (
         "--rollout",
         metavar="STRATEGY",
         choices=("immediate", "staged", "canary"),
-        help="take it through the gateways in waves: immediate, staged (a tenth, half, all) or "
-        "canary (a tenth of one gateway's callers, then all)",
+        help="roll the change out in waves: immediate, staged (10%%, 50%%, then all gateways) or canary (10%% of one gateway's callers, then all gateways)",
     ),
     argument(
         "--promote-after",
         metavar="SECONDS",
         type=between(0, 2_592_000),
-        help="promote each wave after this pause once enough requests have tried it, and wait for "
-        "the rollout to end",
+        help="promote each wave automatically after this delay, once it has served enough requests, and wait for the rollout to end",
     ),
     argument(
         "--min-requests",
         metavar="N",
         type=between(1, 10**9),
-        help="requests that must try a wave before it is evaluated or promoted (default: 200)",
+        help="requests that a wave must serve before it is evaluated or promoted (default: 200)",
     ),
-    argument("--no-start", action="store_true", help="make the rollout, and let it wait"),
+    argument("--no-start", action="store_true", help="create the rollout without starting it"),
 )
 """Options for the commands that can create a rollout."""
 _PATH: Final = "/api/v3/rollouts"

@@ -27,11 +27,11 @@ from smartgw.cli.wait import WAIT, conclude, patient
 from smartgw.features.apps.cli.options import MEMBERS, OPTIONS, STATES, changed_fields
 
 EXAMPLES = f"""\
-Without an action the registered apps are listed. `set` registers an app, or changes of it what is
-named and leaves the rest; a list that is given replaces the whole list, an empty one clears it.
-What is changed is in force at every gateway within two seconds.
+`set` registers an app or updates only the settings that you pass. A list option replaces the whole
+list, and passing it without values clears the list. Changes reach every gateway within two
+seconds.
 
-A suspended or retired app is answered 503 everywhere; streams that are under way go on.
+New requests to a suspended or retired app get 503, but open streams continue.
 
 {WHERE}
 examples:
@@ -186,7 +186,7 @@ def _change(api: ApiClient, query: str, args: argparse.Namespace) -> int:
     return conclude(args, app, [summary, *_suspension_notes(api, app)])
 
 
-_APP = argument("app", metavar="APP", help="the app's id")
+_APP = argument("app", metavar="APP", help="app ID")
 
 
 COMMAND = Command(
@@ -195,17 +195,17 @@ COMMAND = Command(
     run=run,
     actions={
         "list": action(
-            "the registered apps",
-            argument("--state", choices=STATES, help="only those in it"),
+            "list registered apps",
+            argument("--state", choices=STATES, help="filter by state"),
             run=_list,
         ),
-        "show": action("one app, its traffic and what went wrong", _APP),
-        "suspend": action("answer 503 app_suspended for it", _APP, *WAIT),
-        "retire": action("answer 503 app_retired for it", _APP, *WAIT),
-        "resume": action("serve it again", _APP, *WAIT),
-        "delete": action("forget what was decided about it", _APP, *WAIT),
+        "show": action("show an app's settings, traffic and recent errors", _APP),
+        "suspend": action("suspend an app, so that requests get 503 app_suspended", _APP, *WAIT),
+        "retire": action("retire an app, so that requests get 503 app_retired", _APP, *WAIT),
+        "resume": action("resume serving a suspended or retired app", _APP, *WAIT),
+        "delete": action("delete an app's registration and settings", _APP, *WAIT),
         "set": action(
-            "register an app, or change it",
+            "register an app or update its settings",
             _APP,
             *WAIT,
             *(option.argument for option in OPTIONS),

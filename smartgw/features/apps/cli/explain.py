@@ -25,9 +25,9 @@ from smartgw.cli.suggest import nearest
 from smartgw.cli.tables import hosts_table, problems_list
 
 EXAMPLES = f"""\
-Takes what a browser's address bar gives, a hostname, or the id of an app, a host, a cluster, a
-gateway, or a request: that of an error page. Nothing is sent, counted or charged. One gateway of
-each cluster answers.
+Accepts a URL, a hostname, or the ID of an app, host, cluster, gateway or request (error pages show
+the request ID). No request is sent to the app, and nothing counts against limits or budgets. One
+gateway in each cluster is queried.
 
 {WHERE}
 examples:
@@ -342,17 +342,19 @@ def _request(name: str, request: Mapping[str, Any]) -> Iterator[str]:
 COMMAND = Command(
     epilog=EXAMPLES,
     arguments=(
-        argument("host", metavar="URL|ID", help="a URL, a hostname, or an id"),
-        argument("--method", default="GET", help="the method (default: GET)"),
-        argument("--client", metavar="IP", help="the client's address (default: yours)"),
-        argument("--path", help="path and query (default: the URL's)"),
-        argument("--origin", help="of the page that sends it; with OPTIONS it is a preflight"),
+        argument("host", metavar="URL|ID", help="URL, hostname or ID to explain"),
+        argument("--method", default="GET", help="HTTP method (default: GET)"),
+        argument("--client", metavar="IP", help="client IP address (default: your own)"),
+        argument("--path", help="path and query string (default: from the URL)"),
+        argument(
+            "--origin", help="Origin header; with --method OPTIONS, simulates a CORS preflight"
+        ),
         argument(
             "--header",
             metavar="'NAME: VALUE'",
-            help="one more header, such as the browser's Cookie",
+            help="additional request header, such as Cookie",
         ),
-        argument("--key", metavar="ID", type=key_id, help="the id of the caller's API key"),
+        argument("--key", metavar="ID", type=key_id, help="ID of the caller's API key"),
         *GATEWAY,
     ),
     run=run,

@@ -10,12 +10,13 @@ from smartgw.cli.output import print_result
 from smartgw.cli.parser import JSON, Command
 
 EXAMPLES = """\
-Asks for the password, or reads it from a pipe. Only its hash goes into the rules of an app:
-{"basic_auth": {"users": {"anna": "$scrypt$..."}}}
+Prompts for a password, or reads it from stdin. Put the resulting hash in the app's rules:
+
+  {"basic_auth": {"users": {"anna": "$scrypt$..."}}}
 
 examples:
   smartgw hash-password
-  pass show door | smartgw hash-password
+  pass show wiki | smartgw hash-password
 """
 
 

@@ -14,17 +14,17 @@ from smartgw.features.changes.cli.files import FILES, NOTE, PRUNING, ChangeFiles
 from smartgw.features.rollouts.cli import ROLLOUT_OPTIONS, begin_rollout, requested_rollout
 
 APPLY_EXAMPLES = f"""\
-Up to 1,000 records come into force together, or none is stored. Each replaces its record as a
-whole, but an app keeps its state unless the file names one.
+Up to 1,000 records are applied atomically. Each one replaces the entire existing record, except
+that an app keeps its state unless the file sets it.
 
-A folder stands for all .json and .toml files in it. smartgw diff shows what would change, and
-smartgw rollback undoes it, except for zones, which are stored separately.
+For a directory, all of its .json and .toml files are applied. Preview a change with `smartgw
+diff`, and undo it with `smartgw rollback`. Zones are stored separately and cannot be rolled back.
 
-Each record remembers the manager that applied it. --prune deletes the records of this manager that
-are no longer in the files, and needs --manager or `manager` in a file. All other records stay as
-they are.
+Each record is tagged with the manager that applied it. --prune deletes that manager's records that
+are no longer in the files, and requires --manager or `manager` in a file. Other records are not
+affected.
 
-a file:
+example file:
   delete = ["rules/blog", "apps/blog"]
   [apps.shop]
   limit = 1200
@@ -49,8 +49,9 @@ def _apply(args: argparse.Namespace) -> int:
 
 
 DIFF_EXAMPLES = f"""\
-The gateway makes all checks of smartgw apply, and stores nothing. + is a new record, ~ a changed
-one, and - a deleted one. ? is a record that is no longer in the files, which --prune would delete.
+The gateway runs the same validation as for `smartgw apply`, but stores nothing. In the output, +
+marks a new record, ~ a changed record, - a deleted record, and ? a record that is no longer in the
+files and that --prune would delete.
 
 {WHERE}
 examples:
@@ -70,8 +71,8 @@ def _diff(args: argparse.Namespace) -> int:
 
 
 CHANGES_EXAMPLES = f"""\
-The last 1,000 changes at all gateways are known, the newest first. Times are UTC. The audit log has
-the records before and after each.
+The history covers the last 1,000 changes across all gateways, newest first. Times are in UTC. The
+audit log contains the records before and after each change.
 
 {WHERE}
 examples:
@@ -101,9 +102,9 @@ def _changes(args: argparse.Namespace) -> int:
 
 
 ROLLBACK_EXAMPLES = f"""\
-The records of that one change become what they were before it. Other changes stay. smartgw history
-lists the generations. Changes of apps, rules, plugins, enrollments, domains and tenants can be
-undone.
+Restores the records affected by one change to their previous values, and leaves other changes in
+place. Use `smartgw history` to find the generation number. You can undo changes to apps, rules,
+plugins, enrollments, domains and tenants.
 
 {WHERE}
 examples:
@@ -148,9 +149,7 @@ DIFF = Command(
     arguments=(
         FILES,
         *PRUNING,
-        argument(
-            "--exit-code", action="store_true", help="exit with 1 if the files and the state differ"
-        ),
+        argument("--exit-code", action="store_true", help="exit with 1 if there are differences"),
         *GATEWAY,
     ),
     run=_diff,
@@ -161,9 +160,19 @@ CHANGES = Command(
     epilog=CHANGES_EXAMPLES,
     arguments=(
         argument(
-            "match", metavar="TEXT", nargs="?", default="", help="only changes with this text"
+            "match",
+            metavar="TEXT",
+            nargs="?",
+            default="",
+            help="show only changes that contain this text",
         ),
-        argument("--limit", metavar="N", type=int, default=20, help="how many (default: 20)"),
+        argument(
+            "--limit",
+            metavar="N",
+            type=int,
+            default=20,
+            help="maximum number of changes to show (default: 20)",
+        ),
         *GATEWAY,
     ),
     run=_changes,
@@ -173,9 +182,20 @@ CHANGES = Command(
 ROLLBACK = Command(
     epilog=ROLLBACK_EXAMPLES,
     arguments=(
-        argument("generation", metavar="GENERATION", type=int, help="the number of the change"),
-        argument("--force", action="store_true", help="also if its records were changed since"),
-        argument("--dry-run", action="store_true", help="only show what would change"),
+        argument(
+            "generation",
+            metavar="GENERATION",
+            type=int,
+            help="generation number of the change to undo",
+        ),
+        argument(
+            "--force", action="store_true", help="roll back even if the records have changed since"
+        ),
+        argument(
+            "--dry-run",
+            action="store_true",
+            help="show what would change without changing anything",
+        ),
         NOTE,
         *WAIT,
         *ROLLOUT_OPTIONS,

@@ -16,23 +16,28 @@ from smartgw.cli.files import read_source
 from smartgw.cli.output import plural
 from smartgw.cli.parser import argument
 
-FILES = argument("files", metavar="FILE|DIR", nargs="+", help="JSON or TOML; - is JSON on stdin")
-NOTE = argument("--note", metavar="TEXT", help="why; the audit log keeps it")
+FILES = argument(
+    "files",
+    metavar="FILE|DIR",
+    nargs="+",
+    help="JSON or TOML files or directories, or - for JSON on stdin",
+)
+NOTE = argument("--note", metavar="TEXT", help="reason for the change, recorded in the audit log")
 PRUNING: Final = (
     argument(
         "--manager",
         metavar="NAME",
-        help="the name under which the records are remembered (default: `manager` in the files, "
-        "or else path:NAME, after the directory or file)",
+        help="name of the manager that owns the records (default: `manager` in the files, or else path:NAME, derived from the file or directory name)",
     ),
     argument(
         "--prune",
         action="store_true",
-        help="delete the manager's records that are no longer in the files; needs --manager, or "
-        "`manager` in the files",
+        help="delete the manager's records that are no longer in the files; requires --manager, or `manager` in the files",
     ),
     argument(
-        "--force", action="store_true", help="prune even all or most of the manager's records"
+        "--force",
+        action="store_true",
+        help="allow --prune to delete most or all of the manager's records",
     ),
 )
 

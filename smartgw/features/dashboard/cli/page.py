@@ -9,10 +9,12 @@ from smartgw.cli.client import GATEWAY, WHERE, connect
 from smartgw.cli.parser import Command, argument
 
 EXAMPLES = f"""\
-It prints a link, and opens it where there is a browser. The link works once, within 2 minutes. The
-page then stays signed in for 12 hours. It can only read, unless --write lets it do what you may.
+Prints a sign-in link and opens it in a browser, if one is available. The link can be used once,
+within 2 minutes, and the session lasts 12 hours. The dashboard is read-only unless you pass
+--write.
 
-From elsewhere, take the internal listener along, and run the command over there:
+To use it from another machine, forward the internal listener over SSH:
+
   ssh -L 9080:127.0.0.1:9080 gw-1 smartgw dashboard --wait
 
 {WHERE}
@@ -50,8 +52,16 @@ def _has_browser() -> bool:
 COMMAND = Command(
     epilog=EXAMPLES,
     arguments=(
-        argument("--write", action="store_true", help="with buttons for changes, in your name"),
-        argument("--wait", action="store_true", help="go on until Ctrl-C, for `ssh -L`"),
+        argument(
+            "--write",
+            action="store_true",
+            help="allow changes from the dashboard, using your permissions",
+        ),
+        argument(
+            "--wait",
+            action="store_true",
+            help="keep running until Ctrl-C, to hold an `ssh -L` tunnel open",
+        ),
         *GATEWAY,
     ),
     run=run,

@@ -14,8 +14,8 @@ from smartgw.cli.errors import CommandError
 from smartgw.cli.parser import Command
 
 EXAMPLES = f"""\
-The arrows choose a view and a row, Enter shows more, ? lists the keys. It changes nothing, and
-shows the command that would.
+Use the arrow keys to select a view and a row, Enter to show details, and ? to list all keys. `top`
+is read-only: instead of making a change, it shows the command to run.
 
 {WHERE}"""
 SECONDS = 2.0

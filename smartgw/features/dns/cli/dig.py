@@ -13,8 +13,9 @@ from smartgw.cli.output import print_result
 from smartgw.cli.parser import Command, argument
 
 EXAMPLES = """\
-Asks over HTTP, which costs a session one query. The gateway and the token are found as for other
-commands, except that a demo's session asks, not its service. For the wire there is `dig` itself.
+The query is sent over HTTP and counts against the session's query quota. The gateway and token are
+selected as for other commands, except that a demo's session token is used instead of its service
+token. To test the DNS protocol itself, use the standard `dig` tool.
 
 examples:
   smartgw dig shop.smart-app.localhost
@@ -97,8 +98,8 @@ COMMAND = Command(
     epilog=EXAMPLES,
     arguments=(
         *GATEWAY,
-        argument("name", metavar="NAME", help="absolute, with or without the last dot"),
-        argument("type", metavar="TYPE", nargs="?", default="A", help="default: A"),
+        argument("name", metavar="NAME", help="fully qualified name; the trailing dot is optional"),
+        argument("type", metavar="TYPE", nargs="?", default="A", help="record type (default: A)"),
     ),
     run=run,
 )

@@ -9,39 +9,43 @@ from smartgw.cli.errors import CommandError
 from smartgw.cli.output import clean, print_result, show, table
 from smartgw.cli.parser import argument
 
-_ZONE = argument("zone", metavar="ZONE")
+_ZONE = argument("zone", metavar="ZONE", help="zone name")
 ACTIONS = {
     "sign": action(
-        "sign a zone (DNSSEC), and show the DS for its registrar",
+        "enable DNSSEC and print the DS record for the registrar",
         _ZONE,
         argument(
             "--force",
             action="store_true",
-            help="offer the DS at once: for a new zone, which no resolver has cached",
+            help="offer the DS record immediately; safe only for a new zone that no resolver has cached",
         ),
     ),
     "rotate-key": action(
-        "replace the key of a signed zone",
+        "start a DNSSEC key rollover",
         _ZONE,
         argument(
             "--force",
             action="store_true",
-            help="during a rollover: drop the old key now, though resolvers may still need it",
+            help="remove the old key during a rollover, even though resolvers may still need it",
         ),
     ),
     "unsign": action(
-        "stop signing a zone, once its DS has left the parent",
+        "disable DNSSEC after the parent has removed the DS record",
         _ZONE,
         argument(
             "--graceful",
             dest="when_safe",
             action="store_true",
-            help="ask the parent to remove the DS, and stop signing by itself after that",
+            help="ask the parent to remove the DS record, then stop signing automatically",
         ),
-        argument("--force", action="store_true", help="now, though resolvers may then fail"),
+        argument(
+            "--force",
+            action="store_true",
+            help="stop signing now, even though validating resolvers may fail",
+        ),
     ),
     "check": action(
-        "ask the name servers of a zone and of its parent; exit 1 for a problem", _ZONE
+        "check the zone's and its parent's name servers; exit with 1 on a problem", _ZONE
     ),
 }
 _CALLS = {

@@ -28,10 +28,9 @@ from smartgw.features.dns.cli import dnssec
 from smartgw_dns.zones.provider_files import apex_of
 
 EXAMPLES = f"""\
-Without an action the zones are listed. Every change tells the answers that it changes, those of
-other names too; with --dry-run it is told and not made. What is changed is in force at every
-gateway within two seconds. Names are relative to the zone, or absolute with a dot at the end; @ is
-the zone itself.
+Every change prints the DNS answers that it affects, including those for other names. Use --dry-run
+to preview a change. Changes reach every gateway within two seconds. Names are relative to the zone
+unless they end with a dot, and @ is the zone apex.
 
 {WHERE}
 examples:
@@ -57,9 +56,9 @@ _RECORD = re.compile(rb"^[^\s;$]", re.MULTILINE)
 _FILE_NAME = re.compile(r"(?:db\.)?(.+?)(?:\.zone|\.db|\.dns|\.txt)?\Z")
 
 
-_ZONE = argument("zone", metavar="ZONE")
+_ZONE = argument("zone", metavar="ZONE", help="zone name")
 _DRY_RUN = argument(
-    "--dry-run", action="store_true", help="tell what would change, and change nothing"
+    "--dry-run", action="store_true", help="show what would change without changing anything"
 )
 
 
@@ -324,15 +323,15 @@ COMMAND = Command(
     arguments=GATEWAY,
     run=run,
     actions={
-        "list": action("all zones"),
+        "list": action("list zones"),
         "show": action(
-            "the records of a zone",
+            "show a zone's records",
             _ZONE,
-            argument("--name", help="only those at this name"),
-            argument("--type", help="only those of this type"),
+            argument("--name", help="filter by record name"),
+            argument("--type", help="filter by record type"),
         ),
         "create": action(
-            "make a zone, or say who serves it",
+            "create a zone, or update its name servers",
             _DRY_RUN,
             _ZONE,
             argument(
@@ -342,54 +341,77 @@ COMMAND = Command(
                 required=True,
                 metavar="NAME",
                 dest="nameservers",
+                help="authoritative name server (repeatable)",
             ),
-            argument("--contact", help="who is responsible: a mailbox"),
+            argument("--contact", help="email address of the zone's administrator"),
         ),
         "set": action(
-            "set the records of one type at a name",
+            "create or replace a record set",
             _DRY_RUN,
             _ZONE,
-            argument("name", metavar="NAME"),
-            argument("type", metavar="TYPE"),
-            argument("rdata", metavar="RDATA", nargs="+", help="of one record each"),
-            argument("--ttl", type=int, default=300, help="seconds (default: 300)"),
+            argument("name", metavar="NAME", help="record name"),
+            argument("type", metavar="TYPE", help="record type, such as A or TXT"),
+            argument(
+                "rdata", metavar="RDATA", nargs="+", help="record data, one argument per record"
+            ),
+            argument("--ttl", type=int, default=300, help="time to live in seconds (default: 300)"),
         ),
         "delete": action(
-            "delete records, or a whole zone",
+            "delete records or an entire zone",
             _DRY_RUN,
             _ZONE,
-            argument("name", metavar="NAME", nargs="?"),
-            argument("type", metavar="TYPE", nargs="?"),
             argument(
-                "--force", action="store_true", help="a signed zone, even if its parent has a DS"
+                "name", metavar="NAME", nargs="?", help="record name (default: the entire zone)"
+            ),
+            argument("type", metavar="TYPE", nargs="?", help="record type (default: all types)"),
+            argument(
+                "--force",
+                action="store_true",
+                help="delete a signed zone even if its parent still has a DS record",
             ),
         ),
         "import": action(
-            "make zones of master files, or replace them",
+            "create or replace zones from zone files",
             _DRY_RUN,
-            argument("files", metavar="FILE", nargs="+", type=Path, help="or a folder of files"),
+            argument(
+                "files",
+                metavar="FILE",
+                nargs="+",
+                type=Path,
+                help="zone file, or a directory of zone files",
+            ),
             argument(
                 "--zone",
-                help="of the one file; else its SOA, its $ORIGIN or its name says which zone it is",
+                help="zone name, when importing a single file (default: from its SOA record, $ORIGIN or file name)",
             ),
         ),
         "export": action(
-            "a zone as a master file",
+            "export a zone as a zone file",
             _ZONE,
-            argument("--output", "-o", metavar="FILE", type=Path, help="instead of stdout"),
             argument(
-                "--signed", action="store_true", help="with keys, signatures and NSEC records"
+                "--output",
+                "-o",
+                metavar="FILE",
+                type=Path,
+                help="write to this file instead of stdout",
+            ),
+            argument(
+                "--signed",
+                action="store_true",
+                help="include DNSSEC keys, signatures and NSEC records",
             ),
         ),
         "diff": action(
-            "what the import of a file would change",
+            "show what importing a zone file would change",
             _ZONE,
-            argument("file", metavar="FILE", type=Path),
+            argument("file", metavar="FILE", type=Path, help="zone file"),
         ),
         "wildcard": action(
-            "have every app's hostname lead to the gateways",
+            "point all app hostnames at the gateways with wildcard records",
             _DRY_RUN,
-            argument("addresses", metavar="ADDRESS", nargs="+"),
+            argument(
+                "addresses", metavar="ADDRESS", nargs="+", help="public IP address of a gateway"
+            ),
         ),
         **dnssec.ACTIONS,
     },

@@ -20,14 +20,14 @@ if TYPE_CHECKING:
 
 
 EXAMPLES = """\
-A gateway with discovery.record set writes FILE, and keeps the one before it as FILE.1; each can
-be replayed by itself. The end of the file is shown, or the moment that is named. A TIME is like
-2027-01-31T12:00:00Z, or Unix seconds.
+A gateway writes a recording when discovery.record_file is set, and rotates it to FILE.1. Each file
+can be replayed on its own. By default, the state at the end of the file is shown. TIME is a
+timestamp such as 2027-01-31T12:00:00Z, or Unix time in seconds.
 
 examples:
   smartgw replay discovery.jsonl
   smartgw replay discovery.jsonl --at 2027-01-31T12:00:00Z --host shop-1
-  smartgw replay discovery.jsonl --history shop-1       every change of one host, and its cause
+  smartgw replay discovery.jsonl --history shop-1
 """
 
 MAX_NAMED = 20
@@ -213,21 +213,30 @@ def _line(text: str) -> int:
 COMMAND = Command(
     epilog=EXAMPLES,
     arguments=(
-        argument("file", metavar="FILE", type=Path, help="what discovery.record named"),
         argument(
-            "--at", metavar="TIME", type=_time, help="as it was at this time", one_of="moment"
+            "file",
+            metavar="FILE",
+            type=Path,
+            help="recording written by a gateway (discovery.record_file)",
         ),
         argument(
-            "--until", metavar="LINE", type=_line, help="as it was after this line", one_of="moment"
+            "--at", metavar="TIME", type=_time, help="show the state at this time", one_of="moment"
         ),
-        argument("--host", metavar="ID", help="this host only", one_of="what"),
+        argument(
+            "--until",
+            metavar="LINE",
+            type=_line,
+            help="show the state after this line of the recording",
+            one_of="moment",
+        ),
+        argument("--host", metavar="ID", help="show only this host", one_of="what"),
         argument(
             "--history",
             metavar="ID",
-            help="each change of this host, with its cause",
+            help="show every state change of this host and its cause",
             one_of="what",
         ),
-        argument("--json", action="store_true", help="JSON, as the API shows hosts"),
+        argument("--json", action="store_true", help="print JSON in the format of the hosts API"),
     ),
     run=run,
 )

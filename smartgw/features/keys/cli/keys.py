@@ -20,8 +20,8 @@ from smartgw.cli.output import abbreviate, field_lines, listing, print_result
 from smartgw.cli.parser import Command, argument, between, key_id
 
 EXAMPLES = f"""\
-A key opens apps whose `callers` have `keys`: smartgw apps set chat --callers keys. Its text is
-shown once, when it is made. What is changed is in force at every gateway within two seconds.
+API keys work for apps that accept them: `smartgw apps set chat --callers keys`. A key's secret is
+shown only once, when it is created. Changes reach every gateway within two seconds.
 
 {WHERE}
 examples:
@@ -148,28 +148,35 @@ _KEY = argument(
     "key",
     metavar="KEY",
     type=key_id,
-    help="the key's id, the 12 characters behind sgw_; or its text",
+    help="key ID (the 12 characters after sgw_) or the full key",
 )
 
 
 def _some(flag: str, name: str, metavar: str, text: str, **more: Any) -> Any:
-    text += "; may be given again"
+    text += " (repeatable)"
     return argument(flag, metavar=metavar, action="append", dest=name, help=text, **more)
 
 
 def _opens(**apps: Any) -> tuple[Any, ...]:
     return (
-        _some("--app", "apps", "APP", "an app id or pattern that it opens", **apps),
-        _some("--scope", "scopes", "SCOPE", "methods and a path, as 'GET,POST /v1/*'"),
-        _some("--model", "models", "MODEL", "a model or pattern that it may ask for"),
-        _some("--group", "groups", "GROUP", "a group, for the plugin consumers"),
-        argument("--units", metavar="N", type=between(1, 1_000_000_000), help="its budget in 60 s"),
-        argument("--day", metavar="N", type=between(1, 1_000_000_000), help="its budget in a day"),
-        argument("--expires", metavar="TIME", help="when it ends: 2027-01-31T12:00:00Z"),
+        _some("--app", "apps", "APP", "ID or pattern of an app that the key can call", **apps),
+        _some("--scope", "scopes", "SCOPE", "allowed methods and path, such as 'GET,POST /v1/*'"),
+        _some("--model", "models", "MODEL", "name or pattern of a model that the key can use"),
+        _some("--group", "groups", "GROUP", "group name, for the require_caller plugin"),
+        argument(
+            "--units",
+            metavar="N",
+            type=between(1, 1_000_000_000),
+            help="budget in units per minute",
+        ),
+        argument(
+            "--day", metavar="N", type=between(1, 1_000_000_000), help="budget in units per day"
+        ),
+        argument("--expires", metavar="TIME", help="expiration time, such as 2027-01-31T12:00:00Z"),
         argument(
             "--tenant",
             metavar="ID",
-            help="the tenant whose apps it opens (default: your token's only tenant, else default)",
+            help="tenant that owns the key (default: your token's tenant if it has exactly one, otherwise `default`)",
         ),
     )
 
@@ -178,21 +185,25 @@ COMMAND = Command(
     epilog=EXAMPLES,
     arguments=GATEWAY,
     actions={
-        "list": action("the keys, without their texts", run=_list),
-        "show": action("one key, without its text", _KEY, run=_show),
-        "create": action("make a key and print its text", *_opens(required=True), run=_create),
-        "set": action("change what a key opens; its text stays", _KEY, *_opens(), run=_set),
+        "list": action("list API keys", run=_list),
+        "show": action("show an API key's settings", _KEY, run=_show),
+        "create": action(
+            "create an API key and print its secret", *_opens(required=True), run=_create
+        ),
+        "set": action(
+            "update a key's access and budgets, keeping its secret", _KEY, *_opens(), run=_set
+        ),
         "rotate": action(
-            "give a key another text",
+            "replace a key's secret",
             _KEY,
             argument(
                 "--overlap",
                 metavar="SECONDS",
                 type=between(0, 2_592_000),
-                help="time for which the present text still counts (default: a day)",
+                help="how long the old secret remains valid (default: one day)",
             ),
             run=_rotate,
         ),
-        "revoke": action("refuse a key everywhere, and close its WebSockets", _KEY, run=_revoke),
+        "revoke": action("revoke a key and close its WebSocket connections", _KEY, run=_revoke),
     },
 )

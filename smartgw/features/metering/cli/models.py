@@ -29,13 +29,13 @@ _APP_OPTIONS = (CALLERS, *METERING_OPTIONS)
 
 
 EXAMPLES = f"""\
-A catalog is an app that has models instead of hosts. Its clients name a model, and one of the
-model's deployments gets the call. A deployment is an id and the app whose hosts serve it. `set`
-makes the catalog if there is none. What is changed is in force within two seconds.
+A catalog is an app that has models instead of hosts. A client names a model, and the call goes to
+one of that model's deployments. A deployment consists of an ID and the app whose hosts serve it.
+`set` creates the catalog if necessary. Changes apply within two seconds.
 
-Options of a deployment follow it after commas: `priority` (lower numbers are tried first, default
-0), `model` (the name that its servers expect), and other `llm` settings such as `output`, `cap`,
-`weights.output` or `price.input`. A call falls back to the next host and deployment when a server
+Append options to a deployment with commas: `priority` (lower numbers are tried first, default 0),
+`model` (the name that its servers expect), and other `llm` settings such as `output`, `cap`,
+`weights.output` or `price.input`. A call falls back to the next host or deployment when a server
 is unreachable or responds with 429, 503 or 529.
 
 {WHERE}
@@ -211,8 +211,8 @@ def _target(text: str) -> dict[str, Any]:
     return {"id": deployment_id, "app": app, "weight": 1}
 
 
-_APP = argument("app", metavar="CATALOG", help="the app id of the catalog")
-_MODEL = argument("model", metavar="MODEL", help="the model's name, as clients write it")
+_APP = argument("app", metavar="CATALOG", help="app ID of the catalog")
+_MODEL = argument("model", metavar="MODEL", help="model name that clients use")
 
 
 COMMAND = Command(
@@ -220,9 +220,9 @@ COMMAND = Command(
     arguments=GATEWAY,
     run=run,
     actions={
-        "list": action("the models of all catalogs"),
+        "list": action("list the models in all catalogs"),
         "set": action(
-            "add a model, or change it",
+            "add or update a model",
             _APP,
             _MODEL,
             argument(
@@ -230,18 +230,18 @@ COMMAND = Command(
                 nargs="*",
                 metavar="ID=APP:WEIGHT",
                 type=checked(_deployment),
-                help="whose hosts serve it, and their share of the calls (default: 1); "
-                "options such as ,priority=1 or ,model=NAME may follow",
+                help="deployment ID, the app that serves it, and its traffic weight (default: 1), optionally followed by options such as ,priority=1 or ,model=NAME",
             ),
             argument(
                 "--fallback-on",
                 metavar="STATUSES",
                 type=checked(_statuses),
-                help="also fall back after 500, 502 or 500,502, although the call may have run; "
-                "none turns this off",
+                help="also fall back on these statuses (500, 502 or 500,502) even though the call may have run, or `none`",
             ),
             argument(
-                "--default", choices=("yes", "no"), help="whether calls without a model get it"
+                "--default",
+                choices=("yes", "no"),
+                help="whether to use this model for calls that do not name one",
             ),
             *(option.argument for option in _APP_OPTIONS),
             argument(
@@ -249,9 +249,9 @@ COMMAND = Command(
                 nargs="*",
                 metavar="KIND=AMOUNT",
                 type=checked(_price),
-                help="price of a million input, cached and output tokens; without values, no price",
+                help="price per million input, cached and output tokens; omit the values to clear",
             ),
         ),
-        "delete": action("forget a model", _APP, _MODEL),
+        "delete": action("delete a model from a catalog", _APP, _MODEL),
     },
 )

@@ -12,8 +12,9 @@ from smartgw.cli.output import listing, print_result
 from smartgw.cli.parser import Command, argument, key_id
 
 EXAMPLES = f"""\
-Units are what budgets count: requests, or tokens of models. All clusters are added up. The cost
-comes from the prices of `smartgw models set --price`. A tenant's token shows only its own usage.
+Budgets are measured in units, which are requests or model tokens. Totals cover all clusters. Costs
+are based on the prices set with `smartgw models set --price`. A tenant's token shows only that
+tenant's usage.
 
 {WHERE}
 examples:
@@ -84,21 +85,33 @@ def _cell(column: str, value: str | float | None) -> str:
 COMMAND = Command(
     epilog=EXAMPLES,
     arguments=(
-        argument("--app", default="", help="only this app"),
+        argument("--app", default="", help="filter by app"),
         argument(
-            "--caller", default="", type=key_id, help="only this caller, such as the id of a key"
+            "--caller", default="", type=key_id, help="filter by caller, such as an API key ID"
         ),
-        argument("--model", default="", help="only this model"),
-        argument("--tenant", default="", help="only this tenant"),
-        argument("--from", dest="first", default="", metavar="DAY", help="by default a week ago"),
-        argument("--to", dest="last", default="", metavar="DAY", help="by default today"),
+        argument("--model", default="", help="filter by model"),
+        argument("--tenant", default="", help="filter by tenant"),
+        argument(
+            "--from",
+            dest="first",
+            default="",
+            metavar="DAY",
+            help="first day, as YYYY-MM-DD (default: a week ago)",
+        ),
+        argument(
+            "--to",
+            dest="last",
+            default="",
+            metavar="DAY",
+            help="last day, as YYYY-MM-DD (default: today)",
+        ),
         argument(
             "--by",
             default="",
             metavar="FIELDS",
             help="fields to group by (default: day,tenant,app,caller,model)",
         ),
-        argument("--csv", action="store_true", help="CSV instead of text"),
+        argument("--csv", action="store_true", help="print CSV instead of text"),
         *GATEWAY,
     ),
     run=run,

@@ -15,8 +15,9 @@ from smartgw.cli.output import listing, print_result
 from smartgw.cli.parser import Command, argument
 
 EXAMPLES = f"""\
-set asks for the value, or reads it from a pipe. Nothing shows it again. The rules of the tenant's
-apps name it, for example in a request field of the plugin headers: "Bearer secret:stripe".
+`set` prompts for the value, or reads it from stdin. The value cannot be displayed afterward. The
+rules of the tenant's apps refer to a secret by name, for example as "Bearer secret:stripe" in a
+request header set by the headers plugin.
 
 {WHERE}
 examples:
@@ -72,9 +73,19 @@ def _table(secrets: Sequence[Mapping[str, Any]]) -> Iterator[str]:
 
 
 _SECRET = (
-    argument("name", metavar="NAME", help="the name of the secret"),
-    argument("--tenant", metavar="ID", one_of="whose", help="whose it is (default: default)"),
-    argument("--platform", action="store_true", one_of="whose", help="for the plugins of all apps"),
+    argument("name", metavar="NAME", help="secret name"),
+    argument(
+        "--tenant",
+        metavar="ID",
+        one_of="whose",
+        help="tenant that owns the secret (default: `default`)",
+    ),
+    argument(
+        "--platform",
+        action="store_true",
+        one_of="whose",
+        help="use a platform secret, for the plugins that apply to all apps",
+    ),
 )
 
 
@@ -82,9 +93,9 @@ COMMAND = Command(
     epilog=EXAMPLES,
     arguments=GATEWAY,
     actions={
-        "list": action("the names of the secrets", run=_list),
-        "set": action("store a secret, or replace its value", *_SECRET, run=_set),
-        "delete": action("delete a secret that no rules name", *_SECRET, run=_remove),
-        "reencrypt": action("encrypt all secrets with the vault's present key", run=_list),
+        "list": action("list secret names", run=_list),
+        "set": action("create a secret or replace its value", *_SECRET, run=_set),
+        "delete": action("delete a secret that no rules refer to", *_SECRET, run=_remove),
+        "reencrypt": action("re-encrypt all secrets with the current encryption key", run=_list),
     },
 )

@@ -156,7 +156,7 @@ def _networks(text: str) -> list[str]:
     return [] if text == "none" else text.replace(",", " ").split()
 
 
-_TENANT = argument("tenant", metavar="TENANT", help="the tenant's id")
+_TENANT = argument("tenant", metavar="TENANT", help="tenant ID")
 _KEPT: Final = {"default": argparse.SUPPRESS}
 
 
@@ -165,7 +165,7 @@ COMMAND = Command(
     arguments=GATEWAY,
     run=run,
     actions={
-        "list": action("list the tenants that have custom limits or were suspended", run=_list),
+        "list": action("list tenants that have custom limits or were suspended", run=_list),
         "show": action("show a tenant's quotas and usage", _TENANT, run=_quotas),
         "set": action(
             "change a tenant's limits; omitted options keep their values",
@@ -174,22 +174,21 @@ COMMAND = Command(
                 "--apps",
                 metavar="N",
                 type=_apps,
-                help="maximum number of apps, or default",
+                help="maximum number of apps, or `default`",
                 **_KEPT,
             ),
             argument(
                 "--routes",
                 metavar="N",
                 type=_number_or_any,
-                help="maximum routes per app, or any",
+                help="maximum routes per app, or `any`",
                 **_KEPT,
             ),
             argument(
                 "--hostnames",
                 metavar="N",
                 type=_number_or_default,
-                help="maximum unverified hostnames per app, or default "
-                "(only the operator adds them)",
+                help="maximum unverified hostnames per app, or `default` (only operators can add them)",
                 **_KEPT,
             ),
             argument(
@@ -197,25 +196,25 @@ COMMAND = Command(
                 metavar="NAME=N",
                 type=_quota,
                 action="append",
-                help="set a quota that `tenants show` lists, or NAME=default; repeatable",
+                help="set a quota listed by `tenants show`, or reset it with NAME=default (repeatable)",
             ),
             argument(
                 "--plugins",
                 metavar="A,B",
                 type=_names,
-                help="allowed plugins, none, or default (all, but only the operator adds python)",
+                help="allowed plugins, `none`, or `default` (all, but only operators can add python)",
                 **_KEPT,
             ),
             argument(
                 "--networks",
                 metavar="CIDR,CIDR",
                 type=_networks,
-                help="non-public networks that the tenant's upstream URLs may reach, or none",
+                help="private networks that the tenant's upstream URLs may reach, or `none`",
                 **_KEPT,
             ),
         ),
-        "suspend": action("stop serving all apps of a tenant, and refuse its writes", _TENANT),
-        "resume": action("undo the suspension of a tenant", _TENANT),
-        "delete": action("delete the record of a tenant that has no apps", _TENANT, run=_remove),
+        "suspend": action("stop serving a tenant's apps and reject its changes", _TENANT),
+        "resume": action("resume a suspended tenant", _TENANT),
+        "delete": action("delete a tenant that has no apps", _TENANT, run=_remove),
     },
 )
