@@ -138,12 +138,12 @@ def _tell_forecast(
     }
     lines = [
         f"now    {_named(before)}",
-        f"then   {_named(after)}",
+        f"after  {_named(after)}",
         f"moves  {of_all:.1%} of all apps; {len(moving)} of the {plural(len(apps), 'apps')} known",
     ]
     if moving:
         rows = [(move.app_id, move.owner, move.next_owner) for move in moving]
-        lines += ["", *listing(("APP", "OWNER", "THEN"), rows, "", MAX_ROWS)]
+        lines += ["", *listing(("APP", "OWNER", "NEW OWNER"), rows, "", MAX_ROWS)]
     return print_result(args, found, lines)
 
 

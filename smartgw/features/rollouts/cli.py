@@ -187,7 +187,7 @@ def _lines(rollout: Shown) -> Iterator[str]:
         "changes": _records(rollout, 8),
         "by": ": ".join(filter(None, (rollout["author"], rollout["note"]))),
         "approvals": approvals if approvers or strategy["approvals"] else "",
-        "goes on": "" if pause is None else f"automatically, after {duration(pause)} and {tried}",
+        "continues": "" if pause is None else f"automatically, after {duration(pause)} and {tried}",
         **{
             f"{side} rules": f"{count['errors']:,} of {count['requests']:,} requests failed"
             for side, count in (rollout["traffic"] or {}).items()
@@ -209,7 +209,7 @@ def _lines(rollout: Shown) -> Iterator[str]:
     yield ""
     hidden = rollout.get("hidden_gateways", 0)
     if rows or not hidden:
-        heads = ("GATEWAY", "FROM WAVE", "CALLERS", "ANSWER")
+        heads = ("GATEWAY", "FROM WAVE", "CALLERS", "STATUS")
         yield from listing(heads, rows, "no gateways remain")
     if hidden:
         yield f"Not listed: {plural(hidden, 'gateways')} operated by the platform."
@@ -240,7 +240,7 @@ def _table(rollouts: Sequence[Shown]) -> Iterator[str]:
         for one in rollouts
     ]
     nothing = "no rollouts; to start one, run: smartgw apply FILE --rollout canary"
-    return listing(("ROLLOUT", "STATE", "WAVE", "MADE (UTC)", "CHANGES"), rows, nothing)
+    return listing(("ROLLOUT", "STATE", "WAVE", "CREATED (UTC)", "CHANGES"), rows, nothing)
 
 
 _ROLLOUT = (

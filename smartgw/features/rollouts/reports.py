@@ -132,8 +132,9 @@ class Hearing:
         if new.requests >= needed:
             return ""
         return (
-            f"the new rules have handled {new.requests:,} of the {needed:,} requests needed for "
-            f"automatic promotion (min_requests) in wave {rollout.progress.wave}; wait for more "
+            f"{new.requests:,} of the {needed:,} requests needed for "
+            "automatic promotion (min_requests) have used the new rules in wave "
+            f"{rollout.progress.wave}; wait for more "
             f"traffic, or promote it manually with: smartgw rollout {rollout.id} promote"
         )
 
@@ -145,7 +146,9 @@ class Hearing:
         """Remove a silent gateway at an operator's request. Raises ActionRejected."""
         progress, least = rollout.progress, min(SILENT, rollout.strategy.ack_timeout)
         if progress.state.over:
-            raise ActRefused("rollout_finished", f"the rollout has already finished: {progress.state}")
+            raise ActRefused(
+                "rollout_finished", f"the rollout has already finished: {progress.state}"
+            )
         if gateway not in progress.members:
             message = f"the rollout has no gateway {gateway!a}; use the format CLUSTER/GATEWAY"
             raise ActRefused("not_in_rollout", message)

@@ -163,7 +163,7 @@ def _order(table: "RouteTable") -> Iterator[str]:
         )
         for number, row in enumerate(table.rows, 1)
     ]
-    heads = ("", "ROUTE", "PRIORITY", "FITS", "PLUGINS", "TO")
+    heads = ("", "ROUTE", "PRIORITY", "MATCH", "PLUGINS", "TO")
     yield from listing(heads, rows, "no routes: all requests go to the app's hosts")
 
 

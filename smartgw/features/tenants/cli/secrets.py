@@ -69,7 +69,7 @@ def _table(secrets: Sequence[Mapping[str, Any]]) -> Iterator[str]:
         for one in secrets
     ]
     nothing = "no secrets; to add one, run: smartgw secrets set NAME"
-    return listing(("SECRET", "TENANT", "SEALED BY", "CHANGED"), rows, nothing)
+    return listing(("SECRET", "TENANT", "KEY ID", "CHANGED"), rows, nothing)
 
 
 _SECRET = (

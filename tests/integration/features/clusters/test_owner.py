@@ -69,7 +69,7 @@ def test_a_forecast_offline(capsys: pytest.CaptureFixture[str], tmp_path: Path) 
     code, out, _ = run(capsys, *words, "--remove", "c1")
     assert code == 0
     assert "moves  100.0% of all apps; 4 of the 4 apps known" in out
-    assert "APP          OWNER  THEN" in out
+    assert "APP          OWNER  NEW OWNER" in out
 
 
 @pytest.mark.parametrize(
