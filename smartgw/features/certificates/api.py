@@ -103,8 +103,11 @@ class CertificateList(Model):
         description="The root certificates of the private CA in PEM format, keyed by domain."
     )
     second_key_secrets: int | None = Field(
-        description="Secrets that only `vault.second_key_file` opens: at 0 you can remove it. "
-        "null: there is no such file, or not all gateways have the same `vault.key_file`."
+        description=(
+            "The number of secrets that still need `vault.second_key_file`. You can remove that "
+            "file at 0. Null if it is not set, or if the gateways use different values of "
+            "`vault.key_file`."
+        )
     )
 
 

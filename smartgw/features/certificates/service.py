@@ -72,7 +72,7 @@ class KeyRotation:
     def start(self) -> None:
         """Start re-encrypting if a second key is configured."""
         if self._vault.second is not None:
-            self._task = asyncio.create_task(self._run(self._vault.second), name="vault")
+            self._task = asyncio.create_task(self._run(self._vault.second), name="key rotation")
 
     async def stop(self) -> None:
         """Stop re-encrypting. Another gateway continues the work."""

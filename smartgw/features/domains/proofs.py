@@ -284,8 +284,8 @@ class HttpAnswer:
     """The outcome of an HTTP request.
 
     Attributes:
-        error: Why there was no response, or "".
-        blocked_address: The address that was not allowed to be dialed, or "".
+        fault: Why there was no response, or "".
+        refused: The address that was not allowed to be dialed, or "".
     """
 
     status: int = 0

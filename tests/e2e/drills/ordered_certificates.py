@@ -487,7 +487,7 @@ def test_an_authority_of_our_own(tmp_path: Path, capsys: pytest.CaptureFixture[s
     with TlsDownstream(("127.0.0.1", port), f"shop.{BASE_DOMAIN}", context=context) as client:
         assert client.socket.getpeercert() is not None
     assert f"*.{BASE_DOMAIN}" in told("show", BASE_DOMAIN)
-    assert "ordered" in told("renew", BASE_DOMAIN)
+    assert "Renewal requested" in told("renew", BASE_DOMAIN)
     text = gateway.config.read_text()
 
     def reload(authorities: str, status: int) -> None:

@@ -80,7 +80,7 @@ class Witnesses:
 
     def start(self) -> None:
         """Start publishing this gateway's report."""
-        self._task = asyncio.create_task(self._run(), name="certificate witness")
+        self._task = asyncio.create_task(self._run(), name="certificate reports")
 
     async def stop(self) -> None:
         """Stop publishing and cancel running checks."""
@@ -121,7 +121,7 @@ class Witnesses:
             self._wake.set()
 
         if len(self._looks) < MOST_LOOKS and token not in self._own.seen:
-            task = asyncio.create_task(see(), name="certificate look")
+            task = asyncio.create_task(see(), name="certificate preflight")
             self._looks.add(task)
             task.add_done_callback(self._looks.discard)
 
