@@ -207,7 +207,10 @@ COMMAND = Command(
             "--replicas",
             type=int,
             choices=(1, 3, 5),
-            help="replica count for new buckets (default: as in the backup, but at least state.replicas)",
+            help=(
+                "replica count for new buckets (default: as in the backup, but at least "
+                "state.replicas)"
+            ),
         ),
         argument(
             "--ignore-missing-keys",

@@ -530,27 +530,47 @@ COMMAND = Command(
             "--clusters",
             type=between(1, len(CLUSTER_IDS)),
             default=3,
-            help=f"number of clusters, 1 to {len(CLUSTER_IDS)}, each with its own NATS server and gateway (default: 3)",
-    , metavar='N'    ),
+            help=(
+                f"number of clusters, 1 to {len(CLUSTER_IDS)}, each with its own NATS server and "
+                "gateway (default: 3)"
+            ),
+            metavar="N",
+        ),
         argument(
-            "--hosts", type=between(1, MAX_HOSTS), default=2, help='number of hosts per cluster (, metavar='N'default: 2)'
+            "--hosts",
+            type=between(1, MAX_HOSTS),
+            default=2,
+            help="number of hosts per cluster (default: 2)",
+            metavar="N",
         ),
         argument(
             "--port",
             type=between(0, 65535),
             default=8080,
-            help='HTTP port of the first gateway; the others use the following ports. The HTTPS port shifts by the same amount, so 21080 gives 21443. Ports in use are replaced with free ones, and 0 picks free ports for everything (default: 8080)',
+            help=(
+                "HTTP port of the first gateway; the others use the following ports. The HTTPS "
+                "port shifts by the same amount, so 21080 gives 21443. Ports in use are replaced "
+                "with free ones, and 0 picks free ports for everything (default: 8080)"
+            ),
         ),
         argument(
-            "--dir", type=Path, default=Path(".demo"), help="directory for the demo's files (default: .demo)"
+            "--dir",
+            type=Path,
+            default=Path(".demo"),
+            help="directory for the demo's files (default: .demo)",
         ),
         argument(
             "--inject-fault",
             choices=sorted(FAULTS),
             metavar="ID",
-            help=f"simulate a failure in the running demo until Ctrl-C, to see how `smartgw status` reports it: {', '.join(sorted(FAULTS))}",
+            help=(
+                "simulate a failure in the running demo until Ctrl-C, to see how `smartgw "
+                f"status` reports it: {', '.join(sorted(FAULTS))}"
+            ),
         ),
-        argument("--json", action="store_true", help='print the contents of demo.json, followed by READY'),
+        argument(
+            "--json", action="store_true", help="print the contents of demo.json, followed by READY"
+        ),
     ),
     run=run,
 )

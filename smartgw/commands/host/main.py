@@ -519,14 +519,20 @@ _OPTIONS: tuple[tuple[str, str, Callable[[str], object], str | None, str], ...] 
         "HOST:PORT",
         checked(_listener),
         None,
-        f"address to accept gateway connections on (default: {_LISTEN}, or any free port when joining a demo)",
+        (
+            f"address to accept gateway connections on (default: {_LISTEN}, or any free port when "
+            "joining a demo)"
+        ),
     ),
     (
         "announce",
         "URL",
         checked(lambda text: str(address(text))),
         None,
-        "URL at which gateways reach this host (default: the --listen address, unless that is a wildcard)",
+        (
+            "URL at which gateways reach this host (default: the --listen address, unless that "
+            "is a wildcard)"
+        ),
     ),
     (
         "cluster",
@@ -551,35 +557,50 @@ _OPTIONS: tuple[tuple[str, str, Callable[[str], object], str | None, str], ...] 
         "URL",
         checked(lambda text: str(address(text))),
         None,
-        "gateway to query for the app's owner cluster: its internal listener, such as http://10.0.0.2:9080, or its own hostname; the first to respond is used",
+        (
+            "gateway to query for the app's owner cluster: its internal listener, such as "
+            "http://10.0.0.2:9080, or its own hostname; the first to respond is used"
+        ),
     ),
     (
         "gateway-ca",
         "FILE",
         Path,
         None,
-        "PEM file with the CA certificates for verifying gateways (default: the system's trust store)",
+        (
+            "PEM file with the CA certificates for verifying gateways (default: the system's "
+            "trust store)"
+        ),
     ),
     (
         "tunnel",
         "URL",
         checked(lambda text: str(address(text))),
         None,
-        "gateway to open a tunnel to, such as https://gw.example:8443; replaces --listen and --nats",
+        (
+            "gateway to open a tunnel to, such as https://gw.example:8443; replaces --listen and "
+            "--nats"
+        ),
     ),
     (
         "pin",
         "KEY",
         checked(PublicKey.parse),
         None,
-        "the cluster's public key, for verifying the --tunnel gateways; key rotations are followed automatically (default: require a valid certificate)",
+        (
+            "the cluster's public key, for verifying the --tunnel gateways; key rotations are "
+            "followed automatically (default: require a valid certificate)"
+        ),
     ),
     (
         "join",
         "STRING",
         checked(read_join),
         None,
-        "join string from `smartgw join-tokens create`, which contains the gateway URL, pin and token",
+        (
+            "join string from `smartgw join-tokens create`, which contains the gateway URL, pin "
+            "and token"
+        ),
     ),
     (
         "token-file",
@@ -593,14 +614,20 @@ _OPTIONS: tuple[tuple[str, str, Callable[[str], object], str | None, str], ...] 
         "ID=URL",
         checked(read_server),
         None,
-        "server for a model deployment, such as canary=http://127.0.0.1:8001, or a template for all deployments, such as http://model-{id}:8000; other calls go to --to",
+        (
+            "server for a model deployment, such as canary=http://127.0.0.1:8001, or a template "
+            "for all deployments, such as http://model-{id}:8000; other calls go to --to"
+        ),
     ),
     (
         "header-file",
         "NAME=FILE",
         checked(read_field),
         None,
-        "add a request header whose value is read from a file, such as a provider's API key; changes to the file apply within a second",
+        (
+            "add a request header whose value is read from a file, such as a provider's API key; "
+            "changes to the file apply within a second"
+        ),
     ),
     (
         "weight",
@@ -614,7 +641,10 @@ _OPTIONS: tuple[tuple[str, str, Callable[[str], object], str | None, str], ...] 
         "SECONDS",
         checked(_shutdown_timeout),
         f"{SHUTDOWN_TIMEOUT:g}",
-        f"time allowed for in-flight requests and streams to finish after SIGTERM (default: {SHUTDOWN_TIMEOUT:g})",
+        (
+            "time allowed for in-flight requests and streams to finish after SIGTERM (default: "
+            f"{SHUTDOWN_TIMEOUT:g})"
+        ),
     ),
     ("region", "TEXT", checked(_text), "", "region label, used in routes and status"),
     (
@@ -654,7 +684,10 @@ COMMAND = Command(
             dest="demo",
             metavar="DIR",
             type=Path,
-            help=f"join the demo running in this directory (default: {DEMO_FOLDER}, if a demo is running there)",
+            help=(
+                f"join the demo running in this directory (default: {DEMO_FOLDER}, if a demo is "
+                "running there)"
+            ),
         ),
         argument(
             "--check",

@@ -40,13 +40,19 @@ ROLLOUT_OPTIONS: Final = (
         "--rollout",
         metavar="STRATEGY",
         choices=("immediate", "staged", "canary"),
-        help="roll the change out in waves: immediate, staged (10%%, 50%%, then all gateways) or canary (10%% of one gateway's callers, then all gateways)",
+        help=(
+            "roll the change out in waves: immediate, staged (10%%, 50%%, then all gateways) or "
+            "canary (10%% of one gateway's callers, then all gateways)"
+        ),
     ),
     argument(
         "--promote-after",
         metavar="SECONDS",
         type=between(0, 2_592_000),
-        help="promote each wave automatically after this delay, once it has served enough requests, and wait for the rollout to end",
+        help=(
+            "promote each wave automatically after this delay, once it has served enough "
+            "requests, and wait for the rollout to end"
+        ),
     ),
     argument(
         "--min-requests",

@@ -261,14 +261,20 @@ OPTIONS: Final = (
         "sticky",
         metavar="MODE",
         type=_sticky,
-        help="session affinity: cookie, cookie:NAME (a cookie set by the app), header:NAME, address or off",
+        help=(
+            "session affinity: cookie, cookie:NAME (a cookie set by the app), header:NAME, "
+            "address or off"
+        ),
     ),
     _switch("plain_http", "whether to also serve the app over plain HTTP"),
     CALLERS,
     Option(
         "exposure",
         choices=("auto", "public", "internal"),
-        help="internal apps are served only on listen.private; auto makes an app internal if a catalog uses it as a deployment",
+        help=(
+            "internal apps are served only on listen.private; auto makes an app internal if a "
+            "catalog uses it as a deployment"
+        ),
     ),
     Option("protocol", choices=("http", "v2", "llm"), help="application protocol on top of HTTP"),
     *METERING_OPTIONS,

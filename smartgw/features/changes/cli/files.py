@@ -27,12 +27,18 @@ PRUNING: Final = (
     argument(
         "--manager",
         metavar="NAME",
-        help="name of the manager that owns the records (default: `manager` in the files, or else path:NAME, derived from the file or directory name)",
+        help=(
+            "name of the manager that owns the records (default: `manager` in the files, or else "
+            "path:NAME, derived from the file or directory name)"
+        ),
     ),
     argument(
         "--prune",
         action="store_true",
-        help="delete the manager's records that are no longer in the files; requires --manager, or `manager` in the files",
+        help=(
+            "delete the manager's records that are no longer in the files; requires --manager, "
+            "or `manager` in the files"
+        ),
     ),
     argument(
         "--force",

@@ -17,7 +17,10 @@ ACTIONS = {
         argument(
             "--force",
             action="store_true",
-            help="offer the DS record immediately; safe only for a new zone that no resolver has cached",
+            help=(
+                "offer the DS record immediately; safe only for a new zone that no resolver has "
+                "cached"
+            ),
         ),
     ),
     "rotate-key": action(

@@ -382,7 +382,10 @@ COMMAND = Command(
             ),
             argument(
                 "--zone",
-                help="zone name, when importing a single file (default: from its SOA record, $ORIGIN or file name)",
+                help=(
+                    "zone name, when importing a single file (default: from its SOA record, "
+                    "$ORIGIN or file name)"
+                ),
             ),
         ),
         "export": action(

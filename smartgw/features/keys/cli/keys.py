@@ -176,7 +176,10 @@ def _opens(**apps: Any) -> tuple[Any, ...]:
         argument(
             "--tenant",
             metavar="ID",
-            help="tenant that owns the key (default: your token's tenant if it has exactly one, otherwise `default`)",
+            help=(
+                "tenant that owns the key (default: your token's tenant if it has exactly one, "
+                "otherwise `default`)"
+            ),
         ),
     )
 

@@ -230,13 +230,19 @@ COMMAND = Command(
                 nargs="*",
                 metavar="ID=APP:WEIGHT",
                 type=checked(_deployment),
-                help="deployment ID, the app that serves it, and its traffic weight (default: 1), optionally followed by options such as ,priority=1 or ,model=NAME",
+                help=(
+                    "deployment ID, the app that serves it, and its traffic weight (default: 1), "
+                    "optionally followed by options such as ,priority=1 or ,model=NAME"
+                ),
             ),
             argument(
                 "--fallback-on",
                 metavar="STATUSES",
                 type=checked(_statuses),
-                help="also fall back on these statuses (500, 502 or 500,502) even though the call may have run, or `none`",
+                help=(
+                    "also fall back on these statuses (500, 502 or 500,502) even though the call "
+                    "may have run, or `none`"
+                ),
             ),
             argument(
                 "--default",

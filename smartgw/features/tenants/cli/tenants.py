@@ -188,7 +188,10 @@ COMMAND = Command(
                 "--hostnames",
                 metavar="N",
                 type=_number_or_default,
-                help="maximum unverified hostnames per app, or `default` (only operators can add them)",
+                help=(
+                    "maximum unverified hostnames per app, or `default` (only operators can add "
+                    "them)"
+                ),
                 **_KEPT,
             ),
             argument(
@@ -196,13 +199,18 @@ COMMAND = Command(
                 metavar="NAME=N",
                 type=_quota,
                 action="append",
-                help="set a quota listed by `tenants show`, or reset it with NAME=default (repeatable)",
+                help=(
+                    "set a quota listed by `tenants show`, or reset it with NAME=default "
+                    "(repeatable)"
+                ),
             ),
             argument(
                 "--plugins",
                 metavar="A,B",
                 type=_names,
-                help="allowed plugins, `none`, or `default` (all, but only operators can add python)",
+                help=(
+                    "allowed plugins, `none`, or `default` (all, but only operators can add python)"
+                ),
                 **_KEPT,
             ),
             argument(
