@@ -55,7 +55,7 @@ def _add(args: argparse.Namespace) -> int:
     api = connect(args)
     answer = api.create(_path(args), _named(args))
     if answer.status == 412:
-        remedy = f"to get a new token, run: smartgw gateways rotate {args.gateway}"
+        remedy = f"to get a new token, run: smartgw remote-gateways rotate {args.gateway}"
         raise CommandError(f"{args.gateway} is already registered; {remedy}")
     found = done(answer, (201,))
     return print_result(args, found, _settings(found, api.responder))
@@ -127,7 +127,9 @@ def _table(gateways: Sequence[Mapping[str, Any]]) -> Iterator[str]:
         )
         for one in gateways
     ]
-    nothing = "no remote gateways; to add one, run: smartgw gateways add ID --tenant TENANT"
+    nothing = (
+        "no remote gateways; to add one, run: smartgw remote-gateways create ID --tenant TENANT"
+    )
     return listing(("GATEWAY", "TENANTS", "CERTIFICATE", "OLD TOKEN UNTIL"), rows, nothing)
 
 

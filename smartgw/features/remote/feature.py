@@ -75,7 +75,7 @@ class RemoteFeature(Feature):
         found = None if durable is None else calling_gateway(request, durable.desired, terminators)
         if found is None:
             return None
-        return Caller(Role.SERVICE, "gateway apart", found.gateway, found.gateway)
+        return Caller(Role.SERVICE, "remote gateway", found.gateway, found.gateway)
 
     def _tenants_of(self, caller: Caller) -> Collection[str]:
         durable = self.context.durable

@@ -79,10 +79,7 @@ def run(args: argparse.Namespace) -> int:
         found = api.get(_PATH)
         return print_result(args, found, _table(found["rollouts"]))
     act = None if args.action == "show" else args.action
-    if act == (
-        "remove requires a gateway, and no other action accepts one: smartgw rollout ID "
-        "remove CLUSTER/GATEWAY"
-    ):
+    if act == "exclude":
         act = f"remove?gateway={segment(args.gateway)}"
     rollout = _ask(api, args.id, act)
     waits = args.watch or act is not None

@@ -134,8 +134,8 @@ class Hearing:
         return (
             f"{new.requests:,} of the {needed:,} requests needed for "
             "automatic promotion (min_requests) have used the new rules in wave "
-            f"{rollout.progress.wave}; wait for more "
-            f"traffic, or promote it manually with: smartgw rollout {rollout.id} promote"
+            f"{rollout.progress.wave}; wait for more traffic, or promote it manually with: "
+            f"smartgw rollouts promote {rollout.id}"
         )
 
     def remote_gateways(self) -> dict[str, Collection[str]]:

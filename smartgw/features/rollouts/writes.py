@@ -236,6 +236,6 @@ def _pointed_at(desired: Desired, change: StateChange) -> Iterator[str]:
 def _in_rollout(key: str, rollout_id: str) -> ChangeRefused:
     message = (
         f"{subject_of(key)}: pinned by rollout {rollout_id}; wait for it to finish, or run: "
-        f"smartgw rollout {rollout_id} abort"
+        f"smartgw rollouts abort {rollout_id}"
     )
     return ChangeRefused("in_rollout", message, {"rollout": rollout_id})

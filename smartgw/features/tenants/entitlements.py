@@ -421,7 +421,7 @@ def check_hostnames(desired: Desired, app: App, tenant: Tenant, most: int) -> No
     """Raise NotEntitled if an app adds an unverified hostname and exceeds `limit`."""
     had = (get_app(desired, app.app_id) or App(app.app_id)).hostnames
     if len(app.hostnames) > most and {*app.hostnames}.difference(had):
-        remedy = "to use your own domain, run: smartgw domains add"
+        remedy = "to use your own domain, run: smartgw domains create"
         raise NotEntitled(tenant, f"is limited to {most} hostnames per app; {remedy}")
 
 
