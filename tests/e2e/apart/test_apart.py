@@ -199,7 +199,9 @@ def test_a_client_certificate_through_nginx(
         edge.config.write_text(edge.config.read_text().replace("[state]", files))
         with edge:
             edge.signal(signal.SIGHUP)
-            wait_until(lambda: "was read again" in edge.log() and edge.ask(SHOP).status == 200)
+            wait_until(
+                lambda: "configuration reloaded" in edge.log() and edge.ask(SHOP).status == 200
+            )
             assert reason(edge.ask(f"hidden.{BASE_DOMAIN}")) == "unknown_host"
     platform.done("DELETE", "remote-gateways/edge-2")
     wait_until(lambda: not platform.row("edge-2"))

@@ -178,7 +178,7 @@ def test_one_process_counts_in_memory_as_well(gateways: list[Gateway], tmp_path:
     assert answer.status == 429
     assert answer.one("X-RateLimit-Identity-Remaining") == "0"
     assert (
-        b"requests of your address in 60 s (12), queries of your session in 60 s (11)"
+        b"requests from your address in 60 s (12), queries in your session in 60 s (11)"
         in answer.body
     )
 

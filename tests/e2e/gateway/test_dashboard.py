@@ -93,7 +93,7 @@ async def test_the_page_shows_what_is_wrong(
             assert "#code=" not in await page.evaluate("location.href")
             problem = await page.until("document.querySelector('.warning')?.innerText")
             assert "nonsense: is no setting" in problem
-            assert "Next: Correct the file" in problem
+            assert "Next: Fix the file" in problem
             # 17.17: a sign and a word, not only a color (Kubernetes dashboard 7132).
             assert problem.split()[:2] == ["▲", "warning"]
             gateway.config.write_text(text)

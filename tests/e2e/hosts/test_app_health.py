@@ -110,7 +110,9 @@ def test_a_frozen_app_without_a_check_is_reported(clusters: Federation) -> None:
             client.send(f"GET / HTTP/1.1\r\nHost: {host.hostname}\r\n\r\n".encode())
         wait_until(lambda: len(host.upstream.requests) == 5)
         time.sleep(10.1)  # the clients' patience; any longer wait has the same result
-    expected = f"{host.host_id} fails every request for {host.app}: the last 5 got no response."
+    expected = (
+        f"{host.host_id} is failing every request for {host.app}: the last 5 got no response."
+    )
     wait_until(lambda: expected in (one["message"] for one in problems(gateway)))
 
 
@@ -138,7 +140,7 @@ def test_a_throttled_host_is_a_problem(clusters: Federation, what: str) -> None:
             gateway.ask(good.hostname, "/", "POST")
         return any(
             one["id"] == "host_failing"
-            and one["message"].startswith(f"{bad.host_id} fails every request")
+            and one["message"].startswith(f"{bad.host_id} is failing every request")
             and what in one["message"]
             and "throttled" in one["effect"]
             for one in problems(gateway)

@@ -124,4 +124,4 @@ async def test_a_store_that_is_named_is_the_one() -> None:
     counters = Counters()
     counters.redis_disconnected = 2
     (line,) = faults_told(counting.faults(counters))
-    assert "127.0.0.1:1 does not answer. 2 of 4 processes count alone" in line
+    assert "127.0.0.1:1 is not responding. 2 of 4 processes are using local counters" in line

@@ -93,9 +93,9 @@ def test_a_next_that_dies_early(generations: Cluster) -> None:
         text = before.config.read_text()
         dying.config.write_text(text.replace(generations.nats.url, "nats://127.0.0.1:1"))
         dying.spawn()
-        wait_until(lambda: "the next generation is starting" in before.log())
+        wait_until(lambda: "the new process is starting" in before.log())
         dying.kill()
-        wait_until(lambda: "going on" in before.log())
+        wait_until(lambda: "continuing to serve" in before.log())
         assert before.ask(host.hostname).one("connection") == ""
         assert len(workers(before)) == 2
         generations.gateways = []
@@ -129,7 +129,7 @@ def test_a_next_without_the_directory_does_not_take_over(
         after.spawn()
         assert exit_code(after) == 1
         assert "fix the directory and start again" in " ".join(after.log().split())
-        wait_until(lambda: "going on" in before.log())
+        wait_until(lambda: "continuing to serve" in before.log())
         assert before.internal("/readyz")[0] == 200
     finally:
         clean(after, before)
@@ -179,7 +179,7 @@ def test_one_that_does_not_hand_over(generations: Cluster) -> None:
         after.spawn()
         wait_until(lambda: not after.running)
         assert exit_code(after) == 1
-        assert "does not hand over" in after.log()
+        assert "did not hand over" in after.log()
         before.thaw()
         time.sleep(0.1)
         assert before.internal("/readyz")[0] == 200

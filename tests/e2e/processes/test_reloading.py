@@ -59,7 +59,7 @@ def test_sighup(reloading: Cluster, tmp_path: Path, workers: int) -> None:
             changed = changed.replace("heartbeat = 0.25", "heartbeat = 2.0")
             gateway.config.write_text(changed)
             os.rename(log, tmp_path / "access.log.1")
-            hang_up(gateway, "in force only after the next start: discovery.heartbeat")
+            hang_up(gateway, "these settings take effect only after a restart: discovery.heartbeat")
             wait_until(lambda: gateway.ask(f"{host.app}.other.test").status == 200)
             assert gateway.ask(host.hostname, "/" + "x" * 200).status == 414
             assert status(gateway)["gateway"]["base_domains"][1] == "other.test"

@@ -118,7 +118,7 @@ def test_a_gateway_starts_while_earlier_generations_drain(
     before = token.read_text()
     early.crash_at("before take")
     early.spawn()
-    wait_until(lambda: "going on" in first.log())
+    wait_until(lambda: "continuing to serve" in first.log())
     assert token.read_text() == before, "commands on this machine still reach the gateway"
 
     with open_stream(first, host.hostname):
@@ -207,7 +207,7 @@ def test_requests_wait_for_slow_tunnel_hosts(
         verified = tunneled(cluster, before, app="pods", host_id="pod-1", token="secret")
         hosts = [stack.enter_context(verified)]
         after.spawn()
-        wait_until(lambda: "the next generation is starting" in before.log())
+        wait_until(lambda: "the new process is starting" in before.log())
         after.freeze()
         hosts.append(stack.enter_context(tunneled(cluster, before)))
         monkeypatch.setattr(GatewayDialer, "connect", delayed_connect)

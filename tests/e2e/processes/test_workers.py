@@ -124,7 +124,7 @@ def test_a_worker_that_dies_while_it_starts_is_replaced(several: Cluster) -> Non
         os.kill(_starting(gateway)[0], signal.SIGKILL)
         wait_until(gateway.ready)
         assert len(serving(gateway)) == 2
-        assert "was ended by signal 9; replaced" in gateway.log()
+        assert "was killed by signal 9; restarting" in gateway.log()
     finally:
         gateway.stop()
 
@@ -136,7 +136,7 @@ def test_a_reload_that_is_asked_for_too_early_comes_later(several: Cluster) -> N
         gateway.spawn()
         wait_until(lambda: _starting(gateway))
         gateway.signal(signal.SIGHUP)
-        wait_until(lambda: "was read again and is in force" in gateway.log())
+        wait_until(lambda: "configuration reloaded" in gateway.log())
         wait_until(gateway.ready)
     finally:
         gateway.stop()
@@ -147,7 +147,7 @@ def test_no_worker_starts_in_a_drain(several: Cluster) -> None:
     gateway = several.gateway(TWO)
     try:
         stays = max(serving(gateway))
-        while "replaced in 2.00 s" not in gateway.log():
+        while "restarting it in 2.00 s" not in gateway.log():
             for pid in _starting(gateway):
                 if pid != stays:
                     os.kill(pid, signal.SIGKILL)

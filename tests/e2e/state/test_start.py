@@ -133,7 +133,7 @@ def test_a_bus_that_goes_away_before_all_was_heard(cluster: Cluster, tmp_path: P
     cluster.nats.kill()
     wait_until(lambda: gateway.says("bus: not connected"), what="off the bus")
     time.sleep(2 * whole + 1)
-    assert gateway.says("table: a heartbeat interval has not been listened to yet")
+    assert gateway.says("table: waiting one heartbeat interval to discover hosts")
     assert gateway.ask(f"nobody.{BASE_DOMAIN}").status == 503
     bus_back(cluster)
     began = time.monotonic()

@@ -220,7 +220,7 @@ async def test_refusals_are_in_the_gateways_words(run: Run, gateway: Gateway) ->
     store.away = True
     store.age = 90.0
     code, _, err = await run("apps", "suspend", "shop")
-    told = "the bus is away; nothing of it is stored: try again"
+    told = "the bus is away; the change was not stored: try again"
     assert (code, err) == (1, f"smartgw apps: {told}\n")
     code, out, _ = await run("apps")
     assert out.splitlines()[0] == "NATS is unavailable; this data is from 90 s ago"

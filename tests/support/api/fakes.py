@@ -95,7 +95,7 @@ REFUSED: Mapping[str, Any] = {
     "outcome": "refused",
     "status": 503,
     "reason": "no_upstream",
-    "detail": "No healthy host serves this app now.",
+    "detail": "No healthy host is available for this app.",
     "hostname": "shop.smart-app.test",
     "app_id": "shop",
     "policy": None,

@@ -147,7 +147,7 @@ def test_json(detail: str) -> None:
     error = {
         "status": 503,
         "reason": "no_upstream",
-        "message": "No healthy host serves this app now.",
+        "message": "No healthy host is available for this app.",
         **({"detail": detail} if detail else {}),
         "request_id": "id-1",
     }

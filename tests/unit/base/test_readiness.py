@@ -33,7 +33,7 @@ OVERLOADED = described(PartFault(GATEWAY_OVERLOADED, {"late": 90}), GATEWAY)
         ({"connected": False, "known": False}, ["table", "bus: not connected"], []),
         ({"known": False, "without_table": ["snapshot: none yet"]}, ["table", "snapshot"], []),
         ({"undecided": ["state: x"]}, ["state: x"], []),
-        ({"serving": False}, ["workers: none serves"], []),
+        ({"serving": False}, ["workers: no worker is serving"], []),
         ({"problems": [OVERLOADED]}, [], ["gateway_overloaded: gw-1 has too much work"]),
     ],
 )
@@ -52,5 +52,5 @@ def test_what_is_missing_and_what_is_degraded(
 def test_waits_once_for_a_table_that_fills(filling: bool, seconds: float) -> None:
     """11.2: until it has caught up, but not for ever. Later changes make no gateway unready."""
     first = FirstFill()
-    assert first.missing(True, 0.0) == ("table: the apps of the hosts are taken in",)
+    assert first.missing(True, 0.0) == ("table: still loading the hosts' apps",)
     assert first.missing(filling, seconds) == first.missing(True, seconds + 1) == ()

@@ -20,7 +20,7 @@ def test_a_secret_is_for_one_record(name: str, secret: bytes) -> None:
     vault = Vault([OLD])
     sealed = vault.seal(name, secret)
     assert vault.open(name, sealed) == secret
-    with pytest.raises(Locked, match="another record's"):
+    with pytest.raises(Locked, match="different record"):
         vault.open(f"{name}.", sealed)
 
 

@@ -270,5 +270,5 @@ async def test_a_service_has_a_window_of_its_own(tmp_path: Path) -> None:
         headers = {"Authorization": f"Bearer {issuing.token()}"}
         async with session.get(f"http://{address}/api/v3/status", headers=headers) as response:
             told = (await response.json())["error"]["message"]
-        assert told == "the limit of one service is 1 request in 60 s"
+        assert told == "the rate limit per service is 1 request in 60 s"
     await credentials.stop()

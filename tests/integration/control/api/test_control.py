@@ -212,7 +212,7 @@ async def test_a_value_has_one_spelling(call: Caller, path: str, parameter: str)
         ({"origins": ["https://a.example", "a.example"]}, "/origins/1", "scheme://host"),
         ({"origins": ["https://a.example/x"]}, "/origins/0", "no path"),
         ({"origins": ["*"]}, "/origins/0", "scheme://host"),
-        ({"hostnames": ["a.example", "*.b.example"]}, "/hostnames/1", "no wildcards"),
+        ({"hostnames": ["a.example", "*.b.example"]}, "/hostnames/1", "wildcards are not allowed"),
         ({"hostnames": ["shop"]}, "/hostnames/0", "two labels"),
         ({"hostnames": [f"{n:03}{'x' * 59}.example" for n in range(850)]}, "", "shorten"),
         ({"hostnames": ["10.0.0.1"]}, "/hostnames/0", "ends in a number"),
@@ -252,7 +252,7 @@ async def test_all_faults_are_told_at_once(call: Caller) -> None:
         *("/label", "/hostnames/1", "/hostnames/2", "/state", "/origins/0"),
         *("/labels/a b~1~0", "/labels/[key]", "/labels/c"),
     ]
-    assert "no wildcards" in faults["/hostnames/2"]
+    assert "wildcards are not allowed" in faults["/hostnames/2"]
     assert answer.error["pointer"] == "/label"
     assert answer.error["message"] == f"/label: {faults['/label']}"
     wrong = {"key": "x", "apps": ["a\u0007", "b", ""], "expires": "soon", "y": 1}
@@ -380,7 +380,7 @@ async def test_reads_go_on_and_writes_are_refused_while_the_bus_is_away(call: Ca
         answer = await call(method, "/api/v3/apps/shop", body)
         assert (answer.status, answer.error["reason"]) == (503, "state_unavailable")
         assert answer.fields["Retry-After"] == "1"
-        told = "the bus is away; nothing of it is stored: try again"
+        told = "the bus is away; the change was not stored: try again"
         assert answer.error["message"] == told
     read = await call("GET", "/api/v3/apps/shop")
     assert (read.status, read.fields["Age"]) == (200, "42")
@@ -392,7 +392,7 @@ async def test_reads_go_on_and_writes_are_refused_while_the_bus_is_away(call: Ca
         assert (await call("GET", path)).error["message"].endswith("; ask again")
     for method, body in (("PUT", {"limit": 1}), ("DELETE", None)):
         refused = await call(method, "/api/v3/apps/shop", body)
-        assert refused.error["message"].endswith("; nothing of it is stored: try again")
+        assert refused.error["message"].endswith("; the change was not stored: try again")
 
 
 async def test_a_write_whose_answer_was_lost(call: Caller) -> None:
@@ -403,7 +403,7 @@ async def test_a_write_whose_answer_was_lost(call: Caller) -> None:
 
     call.store.write = lost  # type: ignore[method-assign]
     answer = await call("PUT", "/api/v3/apps/shop", {})
-    told = "the answer was lost; it may be stored all the same: read it, or send it again"
+    told = "the answer was lost; the change may have been stored anyway: check, or send it again"
     assert (answer.status, answer.error["message"]) == (503, told)
 
 

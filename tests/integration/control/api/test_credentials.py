@@ -82,7 +82,7 @@ async def test_what_is_missing_is_not_malformed(
         assert await made.caller([]) is None
         assert made.refused[Refusal.MISSING] == made.refused.total() == 3
         found = [(each.levelname, each.getMessage()) for each in caplog.records]
-        assert found == [("INFO", "API: a credential is refused: missing")]
+        assert found == [("INFO", "API: rejected a credential: missing")]
         await made.caller(["Basic x"])
         assert caplog.records[-1].levelname == "WARNING"
         assert "malformed" in caplog.records[-1].getMessage()
@@ -163,7 +163,7 @@ async def test_a_changed_file_counts_soon(
             pytest.fail("the new key does not count")
         path.write_text("{")
         await eventually(lambda: list(made.faults()))
-        assert "no JWK set" in faults_told(made.faults())[0]
+        assert "not a JWK set" in faults_told(made.faults())[0]
         assert await made.service(field, internal=False)
         os.unlink(path)
         await eventually(lambda: "No such file" in faults_told(made.faults())[0])
@@ -171,7 +171,7 @@ async def test_a_changed_file_counts_soon(
         path.write_bytes(issuing.key_set("k1"))
         await eventually(lambda: not list(made.faults()))
         assert await made.service(field, internal=False) is None
-    assert "the last ones stay in force" in caplog.text
+    assert "still using the previous keys" in caplog.text
 
 
 class Endpoint:
@@ -228,7 +228,7 @@ async def test_an_unknown_key_has_the_url_asked_once_in_a_while() -> None:
         (500, b"", "answered 500"),
         (302, issuing.key_set("k1"), "answered 302"),
         (200, b" " * (MAX_JWKS_BYTES + 1), "larger than"),
-        (200, b"<html>", "no JWK set"),
+        (200, b"<html>", "not a JWK set"),
     ],
 )
 async def test_a_url_that_gives_no_keys(status: int, body: bytes, said: str) -> None:
@@ -252,9 +252,9 @@ async def test_a_url_that_gives_no_keys(status: int, body: bytes, said: str) -> 
     ("changes", "said"),
     [
         ({}, ""),
-        ({"issuer": "https://evil.example"}, "describes another issuer"),
-        ({"jwks_uri": "http://evil.example/jwks"}, "names no https URL"),
-        ({"jwks_uri": None}, "names no https URL"),
+        ({"issuer": "https://evil.example"}, "reports a different issuer"),
+        ({"jwks_uri": "http://evil.example/jwks"}, "has no https jwks_uri"),
+        ({"jwks_uri": None}, "has no https jwks_uri"),
     ],
 )
 async def test_an_issuer_names_its_keys_itself(changes: dict[str, str], said: str) -> None:

@@ -80,7 +80,7 @@ async def test_a_failure_halfway_closes_each_descriptor_once(
         async with saying(path, body, [one.fileno(), other.fileno()]):
             closed: list[int] = []
             monkeypatch.setattr(os, "close", closed.append)
-            with pytest.raises(handover.HandoverFailed, match="does not hand over"):
+            with pytest.raises(handover.HandoverFailed, match="did not hand over"):
                 await handover.ask(str(path))
             monkeypatch.undo()
             assert closed == [], "the socket objects own them"
@@ -95,7 +95,7 @@ async def test_what_is_no_socket(tmp_path: Path) -> None:
     before = descriptors()
     with socket.create_server(("127.0.0.1", 0)) as listening:
         async with saying(path, body, [listening.fileno(), reading, writing]):
-            with pytest.raises(handover.HandoverFailed, match="does not hand over"):
+            with pytest.raises(handover.HandoverFailed, match="did not hand over"):
                 await handover.ask(str(path))
     assert descriptors() <= before
     os.close(reading)

@@ -70,7 +70,7 @@ def test_an_issuer_of_the_environment(tmp_path: Path) -> None:
     ("line", "said"),
     [
         ('jwks_file = "none.json"', "No such file or directory"),
-        ('jwks_file = "smartgw.toml"', "is no JWK set"),
+        ('jwks_file = "smartgw.toml"', "is not a JWK set"),
         ('jwks_url = "ftp://id.example/"', "11: auth.issuer.jwks_url: 'ftp://id.example/' is not"),
         ('jwks_url = "http://id.example/"', 'write "https://id.example/"'),
         ('jwks_url = "https://u:p@id.example/"', "is not a URL"),

@@ -84,7 +84,7 @@ def test_what_the_format_does_not_allow_is_refused(families: list[Family]) -> No
 @pytest.mark.parametrize("bounds", [(), (1.0, 1.0), (2.0, 1.0)])
 def test_bounds_must_rise(bounds: tuple[float, ...]) -> None:
     """11.3: a histogram's buckets are ordered."""
-    with pytest.raises(ValueError, match="must rise"):
+    with pytest.raises(ValueError, match="must be strictly increasing"):
         Histogram(bounds)
 
 

@@ -89,7 +89,9 @@ def test_a_gateway_that_does_not_follow_the_state() -> None:
     for now in (12.0, 20.0):
         book.take(late, now, 9)
     (fault,) = book.outdated(20.0)
-    assert described(fault, GATEWAY).message.endswith("has an old state: revision 7, not 9.")
+    assert described(fault, GATEWAY).message.endswith(
+        "is out of date: it has revision 7 instead of 9."
+    )
     book.take(late.model_copy(update={"revision": 9}), 21.0, 9)
     assert list(book.outdated(21.0)) == []
 

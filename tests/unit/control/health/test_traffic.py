@@ -45,7 +45,7 @@ def test_a_host_that_becomes_slow() -> None:
     (problem,) = told
     assert problem.id == "app_slow"
     assert problem.message.endswith(" Only shop-2 is slow.")
-    assert problem.next == "Take it out, then look at its machine: smartgw drain --host shop-2"
+    assert problem.next == "Drain the host, then check its machine: smartgw drain --host shop-2"
     assert [traffic.send(fast, ("shop-2", 200, 0.08)) for _ in range(STEPS)][-1] == []
 
 
@@ -75,15 +75,13 @@ def test_an_app_that_fails() -> None:
     assert traffic.send(("shop-1", 200, 0.01), ("", 502, 0.01)) == []
     problem, host = traffic.send(("shop-1", 200, 0.01), ("shop-2", 500, 0.01))
     assert host.id == "host_failing"
-    assert "20 of 80 answers of the last minute are its own 5xx, all from shop-2." in (
-        problem.message
-    )
+    assert "5xx for 20 of 80 requests in the last minute, all from shop-2." in (problem.message)
     assert [traffic.send(("shop-1", 200, 0.01)) for _ in range(STEPS + 1)][-1] == []
 
 
 @pytest.mark.parametrize(
     ("reason", "what"),
-    [("plugin_failed", "A Python plugin"), ("auth_unavailable", "The login service")],
+    [("plugin_failed", "A Python plugin"), ("auth_unavailable", "The authentication service")],
 )
 def test_a_plugin_that_fails(reason: str, what: str) -> None:
     """17.8: it is told from 5 % of the requests on."""
@@ -94,7 +92,7 @@ def test_a_plugin_that_fails(reason: str, what: str) -> None:
     assert traffic.send(("shop-1", 200, 0.01)) == []
     traffic.watch.add(counts, traffic.now)
     (problem,) = traffic.send()
-    assert problem.message == f"{what} of shop failed for 2 of 22 requests of the last minute."
+    assert problem.message == f"{what} for shop failed on 2 of 22 requests in the last minute."
 
 
 def test_a_client_over_its_limit() -> None:
@@ -102,7 +100,7 @@ def test_a_client_over_its_limit() -> None:
     traffic = Traffic()
     (problem,) = traffic.send(("shop-1", 200, 0.01), ("", 429, 0.0), refused="198.51.100.7")
     assert problem.message == (
-        "shop refused 20 of 40 requests of the last minute; 198.51.100.7 sent 100 % of them "
+        "shop rate limited 20 of 40 requests in the last minute; 198.51.100.7 sent 100% of them "
         "(its limit: 600 a minute)."
     )
     assert traffic.send(("shop-1", 200, 0.01)) == []
@@ -181,6 +179,8 @@ def test_a_throttled_host_is_reported_below_the_error_rate_of_the_app() -> None:
     assert step(0.0, 200, 200) == []
     assert step(STEP, 500, 500, 500) == []
     (problem,) = step(2 * STEP, 500, 500)
-    assert problem.message == "shop-2 fails every request for shop: the last 5 got a 5xx status."
+    assert (
+        problem.message == "shop-2 is failing every request for shop: the last 5 got a 5xx status."
+    )
     assert "throttled" in problem.effect
     assert step(3 * STEP, 404) == []

@@ -23,4 +23,4 @@ def test_a_file_of_the_previous_cluster_key_is_reported_once(
         assert file.read() == []
         file.write()
         file.close()
-    assert caplog.text.count("is ignored") == 1
+    assert caplog.text.count("ignoring") == 1

@@ -68,7 +68,7 @@ def test_a_signature_covers_the_claims(algorithm: str) -> None:
     "fields", [{"key_ops": ["encrypt"]}, {"key_ops": "verify"}, {"kty": "EC"}, {"crv": "X25519"}]
 )
 def test_a_key_that_is_not_for_verification_is_ignored(fields: dict[str, Any]) -> None:
-    with pytest.raises(KeysRefused, match="no key for signatures"):
+    with pytest.raises(KeysRefused, match="no usable signing key"):
         verify(sign(), jwk(**fields))
 
 

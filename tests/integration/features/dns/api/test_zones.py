@@ -518,7 +518,7 @@ async def test_what_cannot_be_stored_is_refused(example: Api) -> None:
     wanted = {"ttl": 60, "rdata": ["192.0.2.2"]}
     status, error = await example.refused("PUT", path, wanted)
     assert (status, error["reason"]) == (503, "state_unavailable")
-    assert error["message"] == "the bus is away; nothing of it is stored: try again"
+    assert error["message"] == "the bus is away; the change was not stored: try again"
     await example.done("GET", f"{ZONES}/example.com")
     await example.done("PUT", f"{path}?dry_run=true", wanted)
 
@@ -763,7 +763,7 @@ async def test_what_is_done_of_several_zones_is_told(
     status, error = await api.refused("PUT", "/api/v3/dns/app-wildcards", wanted)
     assert (status, error["message"]) == (
         503,
-        "b.test: the bus is away; nothing of it is stored: try again (already changed: a.test.)",
+        "b.test: the bus is away; the change was not stored: try again (already changed: a.test.)",
     )
 
 
