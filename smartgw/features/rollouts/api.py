@@ -192,7 +192,7 @@ class GoneGateway(Model):
 _ACTS: Final = {
     "approve": "Each caller counts once. The author's own approval fails with 409 `self_approval`.",
     "start": "Starts the first wave. Fails with 409 `not_approved` if approvals are missing.",
-    "promote": "Starts the next wave. Fails with 409 `wave_in_progress` unless the rollout is paused.",
+    "promote": "Starts the next wave. Fails with 409 `wave_in_progress` unless it is paused.",
     "retry": (
         "Retries the failed gateways. Fails with 409 `not_stopped` unless the rollout is stopped."
     ),
@@ -365,8 +365,8 @@ class RolloutsApi(Endpoints, tag="changes"):
     async def remove_from_rollout(self, call: Call) -> Reply:
         """Remove an unavailable gateway from a rollout.
 
-        Fails with 409 `gateway_still_reporting` unless the gateway has not reported for 60 seconds, or for
-        `ack_timeout` if that is shorter. If the gateway returns, it joins the last wave.
+        Fails with 409 `gateway_still_reporting` unless the gateway has not reported for 60 seconds,
+        or for `ack_timeout` if that is shorter. If the gateway returns, it joins the last wave.
         """
 
         def do(machine: RolloutMachine, rollout: Rollout) -> None:

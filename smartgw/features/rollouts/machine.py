@@ -71,7 +71,8 @@ class RolloutMachine:
                 self._tell_next()
             case "promote", _:
                 raise ActRefused(
-                    "wave_in_progress", f"only a paused rollout can be promoted; its state is {state}"
+                    "wave_in_progress",
+                    f"only a paused rollout can be promoted; its state is {state}",
                 )
             case "retry", RolloutState.STOPPED:
                 self._set(why="")

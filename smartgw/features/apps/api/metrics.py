@@ -86,7 +86,8 @@ def app_families(apps: Mapping[str, AppTotals]) -> Iterator[Family]:
     )
     yield Family(
         "smartgw_upstream_requests_total",
-        "Completed requests by app, route and upstream. For a catalog, the route is the model and the upstream is the deployment.",
+        "Completed requests by app, route and upstream. For a catalog, the route is the model "
+        "and the upstream is the deployment.",
         "counter",
         {
             (("app", app_id), ("route", route), ("upstream", upstream)): count
