@@ -177,7 +177,7 @@ def test_a_refusal_is_seen_everywhere(both: list[Gateway], folder: Path, run: Ru
     assert [said(gateway, "b") for gateway in both] == ["new", "old"]
     assert apply(both[0], apps={"c": {}})["acked"] == BOTH
     code, text = run("gateways")
-    assert (code, "no file geo.py" in text) == (1, True)
+    assert (code, "plugin file geo.py not found" in text) == (1, True)
     assert "change_rejected" in str(call(both[1], "GET", "/readyz")["degraded"])
     assert b'smartgw_gateway_degraded{reporter="c1/gw-1"} 1' in both[0].internal("/metrics")[1]
     lines = map(json.loads, (folder / "gw-0/audit.log").read_text().splitlines())

@@ -193,7 +193,7 @@ def test_a_lost_gateway_is_reported_once(installation: Installation, run: Run) -
 
     wait_until(lambda: reporters() == [[name(east1), name(west)]], what=reporters)
     output = shows(run, west, "status", f"{name(east2)} silent", "one gateway left")
-    assert output.count(f"{id_of(east2)} of east has not reported") == 1
+    assert output.count(f"{id_of(east2)} in cluster east has not reported") == 1
     rows = {row["gateway"]: row for row in get(east1, "gateways")["gateways"]}
     assert rows[id_of(east2)]["status"] == "silent"
     assert rows[id_of(east2)]["last_seen_seconds"] >= 15

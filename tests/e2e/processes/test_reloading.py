@@ -73,7 +73,7 @@ def test_sighup(reloading: Cluster, tmp_path: Path, workers: int) -> None:
         assert gateway.ask(f"{host.app}.other.test").status == 200
 
         gateway.config.write_text(good)
-        hang_up(gateway, "is in force")
+        hang_up(gateway, "configuration reloaded")
         wait_until(lambda: gateway.ask(f"{host.app}.other.test").status == 404)
         assert gateway.ask(host.hostname, "/" + "x" * 200).status == 200
         assert end(gateway) == 0
@@ -96,7 +96,7 @@ def test_sighup_changes_the_enrollment_file(reloading: Cluster, tmp_path: Path) 
         hang_up(gateway, "the current one stays active")
         assert gateway.state(host.host_id) == "healthy"
         other.write_text("")
-        hang_up(gateway, "is in force")
+        hang_up(gateway, "configuration reloaded")
         wait_until(lambda: gateway.state(host.host_id) == "unhealthy")
         other.write_text("\n".join(reloading.entries))
         wait_until(lambda: gateway.state(host.host_id) == "healthy")

@@ -178,7 +178,7 @@ def test_a_stuck_worker_is_replaced(several: Cluster, pair: Gateway) -> None:
     wait_until(lambda: victim not in serving(pair) and len(serving(pair)) == 2)
     assert not alive(victim)
     # Whoever looks for the cause sees that it was stopped.
-    assert re.search(rf"worker \d \(pid {victim}, state T in \w+\) says nothing", pair.log())
+    assert re.search(rf"worker \d \(pid {victim}, state T in \w+\) is not responding", pair.log())
 
 
 def test_a_change_reaches_every_worker(several: Cluster, pair: Gateway) -> None:

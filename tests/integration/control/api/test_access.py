@@ -96,7 +96,7 @@ async def test_everybody_but_services_gets_the_same_401(place: Place) -> None:
     ((body, shown_fields),) = seen
     assert body == (
         b'{"error":{"status":401,"reason":"unauthorized",'
-        b'"message":"this needs the credential of a service"}}\n'
+        b'"message":"this operation requires a valid service token"}}\n'
     )
     assert dict(shown_fields)["WWW-Authenticate"].startswith('Bearer realm="smartgw"')
     assert place.store.writes == 0

@@ -210,7 +210,7 @@ async def test_a_value_has_one_spelling(call: Caller, path: str, parameter: str)
         ({"cors_passthrough": "yes"}, "/cors_passthrough", "valid boolean"),
         ({"origins": "https://a.example"}, "/origins", "valid array"),
         ({"origins": ["https://a.example", "a.example"]}, "/origins/1", "scheme://host"),
-        ({"origins": ["https://a.example/x"]}, "/origins/0", "no path"),
+        ({"origins": ["https://a.example/x"]}, "/origins/0", "without a path"),
         ({"origins": ["*"]}, "/origins/0", "scheme://host"),
         ({"hostnames": ["a.example", "*.b.example"]}, "/hostnames/1", "wildcards are not allowed"),
         ({"hostnames": ["shop"]}, "/hostnames/0", "two labels"),

@@ -137,7 +137,7 @@ def test_a_folder_that_takes_no_file_is_passed_over(
     folders = [tmp_path / "file", tmp_path / "none" / "none", tmp_path]
     operator.write(folders, "127.0.0.1:9080")
     assert operator.path == tmp_path / "operator.json"
-    assert "cannot be written" in caplog.text
+    assert "cannot write the operator token file" in caplog.text
 
 
 # ---- where keys come from ----
@@ -225,8 +225,8 @@ async def test_an_unknown_key_has_the_url_asked_once_in_a_while() -> None:
 @pytest.mark.parametrize(
     ("status", "body", "said"),
     [
-        (500, b"", "answered 500"),
-        (302, issuing.key_set("k1"), "answered 302"),
+        (500, b"", "responded with status 500"),
+        (302, issuing.key_set("k1"), "responded with status 302"),
         (200, b" " * (MAX_JWKS_BYTES + 1), "larger than"),
         (200, b"<html>", "not a JWK set"),
     ],

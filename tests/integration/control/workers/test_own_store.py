@@ -87,7 +87,7 @@ async def test_a_program_that_is_none(tmp_path: Path) -> None:
     bad.write_text("#!/bin/sh\nexit 3\n")
     bad.chmod(0o755)
     store = OwnStore(str(bad))
-    with pytest.raises(OSError, match="ended with 3"):
+    with pytest.raises(OSError, match="exited during startup with status 3"):
         await store.start()
     assert not Path(store.url.removeprefix("unix://")).parent.exists()
     assert find({"SMARTGW_VALKEY_SERVER": str(tmp_path / "no such")}) is None

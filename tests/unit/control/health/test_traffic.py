@@ -101,7 +101,7 @@ def test_a_client_over_its_limit() -> None:
     (problem,) = traffic.send(("shop-1", 200, 0.01), ("", 429, 0.0), refused="198.51.100.7")
     assert problem.message == (
         "shop rate limited 20 of 40 requests in the last minute; 198.51.100.7 sent 100% of them "
-        "(its limit: 600 a minute)."
+        "(limit: 600 per minute)."
     )
     assert traffic.send(("shop-1", 200, 0.01)) == []
 
