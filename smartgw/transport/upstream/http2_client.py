@@ -1,6 +1,7 @@
-"""HTTP/2 connections to a host, their streams and their pool (RFC 9113).
+"""HTTP/2 connections to a host, with their streams and their pool (RFC 9113).
 
-A connection opens and is verified over HTTP/1.1, as for any host. Its first request uses HTTP/2.
+A connection is opened and verified over HTTP/1.1, as for any host, and switches to HTTP/2 for its
+first request.
 """
 
 import asyncio
@@ -46,19 +47,20 @@ from smartgw_hosts.tunnel.windows import GROWN, GrowingWindow, Windows
 STREAMS: Final = 100
 """Maximum number of streams on a connection, unless the host allows fewer."""
 _STREAM_WINDOW: Final = 262_144
-"""First flow control window of a response. The connection's window has room for all streams, so a
-slow client delays only its own response."""
+"""Initial flow control window of a response. The connection's window is large enough for all
+streams, so a slow client delays only its own response.
+"""
 _LINGER_SECONDS: Final = 5.0
 """Time for the host to read the last data before the connection closes."""
-_NEARLY: Final = 0.01  # timers come a little early
+_NEARLY: Final = 0.01  # timers can fire slightly early
 
 
 class Opened(Protocol):
-    """A connection to a verified host, on which HTTP/2 begins.
+    """A verified connection to a host, on which HTTP/2 is about to start.
 
     Attributes:
-        keep: seconds that it may be idle.
-        names: the kinds of response fields.
+        idle_timeout: seconds that the connection may stay idle.
+        names: classifies response headers.
     """
 
     bounds: Bounds
@@ -69,38 +71,38 @@ class Opened(Protocol):
     names: FieldNames
 
     def hand_over(self, protocol: asyncio.Protocol) -> asyncio.Transport:
-        """Pass the transport to a protocol, which calls `dismissed` after its end."""
+        """Pass the transport to a protocol, which must call `transport_closed` when it ends."""
 
     def dismissed(self) -> None:
-        """Forget the transport that was passed on, because it has closed."""
+        """Release the transport that was handed over, because it has closed."""
 
 
 class ClientOwner(Protocol):
-    """The events of a connection, for the pool that holds it."""
+    """Receives the events of an HTTP/2 connection. Implemented by the pool that holds it."""
 
     def has_room(self) -> None:
-        """Use a stream that is free, or the first one of a new connection."""
+        """Handle a stream that has become available, including on a new connection."""
 
     def overdue(self, client: "Http2Client", exchange: Exchange, now: float) -> float:
-        """Check a host that has not responded for long. Return the time of the next check."""
+        """Health-check a host that is slow to respond. Return the time of the next check."""
 
     def count_relay(self, change: int) -> None:
-        """Count a relay that has started (1) or ended (-1)."""
+        """Add `change` to the number of open relays: 1 when a relay starts, -1 when it ends."""
 
     def forget(self, client: "Http2Client") -> None:
         """Remove a closed connection."""
 
 
 class Http2Client(Http2ClientSession["ClientStream"]):
-    """An HTTP/2 connection. What verified the host in `opened` used HTTP/1.1.
+    """An HTTP/2 connection to a host that has already been verified over HTTP/1.1.
 
     Attributes:
-        flushes: how often frames were passed to the transport.
-        heard: monotonic time of the last received data.
-        long_lived: the numbers of the streams that carry a WebSocket or a response that stays open.
-        ready: the host has sent its SETTINGS. Before that it gets no requests.
-        reports: the host may say that an answer is not its app's (3.7).
-        speaks_grpc: the app may be a gRPC server, which gets calls of gRPC-Web translated.
+        flushes: how many times frames have been passed to the transport.
+        last_received: monotonic time of the last received data.
+        long_lived: the ids of the streams that carry a WebSocket or a streaming response.
+        ready: the host has sent its SETTINGS. It receives no requests before that.
+        reports: the host may mark a response as coming from its sidecar, not the app (3.7).
+        speaks_grpc: the app may be a gRPC server, so gRPC-Web calls are translated.
     """
 
     __slots__ = (
@@ -138,11 +140,13 @@ class Http2Client(Http2ClientSession["ClientStream"]):
         *,
         any_resets: bool = False,
     ) -> None:
-        """Args:
-        windows: limits how far the windows of responses grow.
-        patience: seconds to wait for the host's SETTINGS.
-        most: maximum number of streams.
-        window: first flow control window of each response, in bytes.
+        """Start HTTP/2 on a verified connection.
+
+        Args:
+            windows: limits how far the flow control windows of responses grow.
+            settings_timeout: seconds to wait for the host's SETTINGS.
+            max_streams: maximum number of concurrent streams.
+            window: initial flow control window of each response, in bytes.
         """
         handler, self.bounds = opened.handler, opened.bounds
         super().__init__(
@@ -173,25 +177,26 @@ class Http2Client(Http2ClientSession["ClientStream"]):
         self.deadlines.hasten(self)
         self.flush_soon()
 
-    # ---- what its pool calls ----
+    # ---- called by the pool ----
 
     def open_stream(self) -> "ClientStream | None":
         """Return a stream for the next request, or None if all are in use."""
         if self._leaving or self._closing or not self.ready or len(self.streams) >= self._most:
             return None
         if not self._h2.can_send_request or (not self.streams and self._poll.poll(0)):
-            # Its numbers are used up, or the host's end lies in the socket, unread by the loop.
+            # Stream ids are exhausted, or the host has closed the socket and the loop has not
+            # noticed yet.
             self.leave()
             return None
         return self.new_stream()
 
     def new_stream(self) -> "ClientStream":
-        """Return a stream for a request, whether or not there is room for it."""
+        """Return a stream for a request, regardless of the stream limit."""
         return ClientStream(self, self._h2)
 
     @property
     def idle(self) -> bool:
-        """Whether it carries nothing, and could."""
+        """Whether the connection is usable and has no open streams."""
         return self.ready and not (self.streams or self._leaving or self._closing)
 
     def leave(self) -> None:
@@ -214,7 +219,7 @@ class Http2Client(Http2ClientSession["ClientStream"]):
         self.opened.dismissed()
 
     def _flush(self) -> None:
-        # What a broken connection would lose stays here, so that another one can carry it.
+        # Keep frames back from a closing connection, so that their requests can be retried.
         if not self.transport.is_closing():
             self.flushes += not self._choked
             super()._flush()
@@ -223,7 +228,7 @@ class Http2Client(Http2ClientSession["ClientStream"]):
         if not self._closing:
             self._closing = True
             self.deadline = self.loop.time() + _LINGER_SECONDS
-            self._lose_streams(Reason.UPSTREAM_MALFORMED, "the host does not keep to HTTP/2")
+            self._lose_streams(Reason.UPSTREAM_MALFORMED, "the host violated the HTTP/2 protocol")
             self.transport.close()
 
     def _lose_streams(self, reason: Reason, detail: str) -> None:
@@ -232,7 +237,7 @@ class Http2Client(Http2ClientSession["ClientStream"]):
             stream.lost(reason, detail)
 
     def expire(self, now: float) -> None:
-        """Close an idle connection, or check a host that is slow to respond (5.1)."""
+        """Close an idle connection, or health-check a host that is slow to respond (5.1)."""
         if self._closing or not self.ready:
             self.transport.abort()
         elif not self.streams:
@@ -241,9 +246,9 @@ class Http2Client(Http2ClientSession["ClientStream"]):
             self._look_after(now)
 
     def _look_after(self, now: float) -> None:
-        """Check the host if the oldest request has waited for long.
+        """Health-check the host if the oldest request has waited too long.
 
-        Responses that have begun and are still open by then count as long-lived streams (3.7).
+        Responses that have started and are still open by then count as long-lived streams (3.7).
         """
         seconds = self.deadlines.answer
         self.deadline = NEVER
@@ -259,7 +264,7 @@ class Http2Client(Http2ClientSession["ClientStream"]):
                 self.deadlines.hasten(self)
                 return
 
-    # ---- frames that came ----
+    # ---- received frames ----
 
     def _settle(self) -> None:
         """Apply the host's SETTINGS, such as its limit of streams."""
@@ -271,7 +276,7 @@ class Http2Client(Http2ClientSession["ClientStream"]):
             self.agreed()
 
     def agreed(self) -> None:
-        """Take requests from now on, because the host has sent its SETTINGS."""
+        """Start accepting requests, because the host has sent its SETTINGS."""
         self.ready = True
         self.deadline = self.loop.time() + self._keep
         self._owner.has_room()
@@ -281,7 +286,7 @@ class Http2Client(Http2ClientSession["ClientStream"]):
             self.deadline = self.loop.time() + self._keep
         self._owner.has_room()
 
-    # ---- what streams call ----
+    # ---- called by streams ----
 
     @property
     def takes_websockets(self) -> bool:
@@ -296,7 +301,7 @@ class Http2Client(Http2ClientSession["ClientStream"]):
         self.handler.counters.http2_floods += 1
 
     def begin(self, stream: "ClientStream", fields: OutgoingFields, done: bool) -> int:
-        """Send a request head. Return the number of its stream."""
+        """Send a request head, and return its stream id."""
         number = self._h2.send_request(fields, end_stream=done)
         stream.flushes = self.flushes
         self.streams[number] = stream
@@ -312,16 +317,16 @@ class Http2Client(Http2ClientSession["ClientStream"]):
             self._owner.has_room()
 
     def relay(self, change: int) -> None:
-        """Count a relay that has started (1) or ended (-1)."""
+        """Add `change` to the number of open relays: 1 when a relay starts, -1 when it ends."""
         self._owner.count_relay(change)
 
 
 class ClientStream(UpstreamStream):
-    """A stream with one exchange, or with the bytes of a WebSocket (RFC 8441).
+    """A stream that carries one exchange or one WebSocket (RFC 8441).
 
     Attributes:
-        asked: monotonic time at which the request was sent.
-        flushes: those of the connection before this request.
+        sent_at: monotonic time at which the request was sent.
+        flushes: the connection's flush count before this request.
     """
 
     __slots__ = (
@@ -376,7 +381,7 @@ class ClientStream(UpstreamStream):
         """Whether the response has begun and not ended."""
         return self._answered and self.exchange is not None
 
-    # ---- what the host gets ----
+    # ---- sending the request ----
 
     def send_request(
         self, exchange: Exchange, request: RequestHead, pending: list[bytes] | None
@@ -389,7 +394,7 @@ class ClientStream(UpstreamStream):
         if client.speaks_grpc and (headers.CREDENTIAL in request.noted or exchange.routed):
             fields = without_connection_auth(fields)
         upgrade = exchange.upgrade
-        # Apps that speak HTTP/2 have no other upgrade than WebSocket.
+        # WebSocket is the only upgrade that an HTTP/2 app supports.
         if (
             upgrade is not None
             and client.takes_websockets
@@ -413,7 +418,12 @@ class ClientStream(UpstreamStream):
                 payload = web.request_body(payload)
             except ValueError:
                 handler = self._client.handler
-                handler.run(exchange, handler.give_up, Reason.BAD_REQUEST, "the body is no base64")
+                handler.run(
+                    exchange,
+                    handler.give_up,
+                    Reason.BAD_REQUEST,
+                    "the gRPC-Web request body is not valid base64",
+                )
                 return
         if payload and self._client.has(self):
             self._h2.send_data(self.number, payload)
@@ -448,12 +458,12 @@ class ClientStream(UpstreamStream):
     def cut(self) -> None:
         exchange, handler = self.exchange, self._client.handler
         if exchange is not None:
-            detail = "the host may not be spoken to any more"
+            detail = "the host is no longer trusted"
             handler.run(exchange, handler.upstream_failed, Reason.UPSTREAM_RESET, detail)
         else:
             self.reset()
 
-    # ---- what the host answers ----
+    # ---- receiving the response ----
 
     def take_head(self, fields: tuple[tuple[bytes, bytes], ...], done: bool) -> None:
         """Process the head of a response, or of a 1xx response. `done`: there is no body."""
@@ -482,7 +492,7 @@ class ClientStream(UpstreamStream):
         elif head.status < 200:
             self._interim += 1
             if self._interim > MAX_INTERIM:
-                self._refused(exchange, f"more than {MAX_INTERIM} interim answers")
+                self._refused(exchange, f"more than {MAX_INTERIM} interim responses")
             else:
                 handler.run(exchange, handler.interim, head)
         else:
@@ -493,27 +503,24 @@ class ClientStream(UpstreamStream):
                 self._answer_web(exchange, self._web, head, done)
                 return
             if head.length > 0 and not done and not client.has(self):
-                self._head = head  # the stream's end came with it, so the body follows at once
+                self._head = head  # the stream has already ended, so the body follows immediately
             else:
                 self._reply(exchange, head, b"", done)
 
     def _reply(self, exchange: Exchange, head: ResponseHead, payload: bytes, done: bool) -> None:
-        """Pass on the head and the first part of the body. `done`: that is all of it."""
+        """Pass on the head and the first part of the body, which is complete if `done`."""
         handler = self._client.handler
         try:
             if done:
                 self._complete(exchange)
             handler.reply(exchange, head, payload, done)
-        except Exception as error:  # other streams came in the same read
+        except Exception as error:  # the same read may contain other streams
             handler.crashed(exchange, error)
 
     def _answer_web(
         self, exchange: Exchange, web: GrpcWebCall, head: ResponseHead, done: bool
     ) -> None:
-        """Start the response to a gRPC-Web call.
-
-        It always has a body, because that holds the trailers.
-        """
+        """Start the response to a gRPC-Web call, which always has a body for the trailers."""
         handler = self._client.handler
         head.lines = web.answer_lines(head.lines)
         trailers = [line for line in head.lines if line.startswith(b"grpc-")] if done else []
@@ -563,7 +570,7 @@ class ClientStream(UpstreamStream):
             handler.run(exchange, handler.reply_end, trailers)
 
     def closed(self, error: int) -> None:
-        """Handle the end of the stream. If the exchange is not over, the host has aborted it."""
+        """Handle a closed stream. If the exchange has not ended, the host has aborted it."""
         self._client.long_lived.discard(self.number)
         if self._window is not None:
             self._window.close()
@@ -576,7 +583,7 @@ class ClientStream(UpstreamStream):
             handler = self._client.handler
             handler.run(exchange, handler.not_begun)
         elif exchange is not None or self._relay is not None:
-            self.lost(Reason.UPSTREAM_RESET, f"the host gave up its answer (error {error})")
+            self.lost(Reason.UPSTREAM_RESET, f"the host reset the stream (HTTP/2 error {error})")
 
     def lost(self, reason: Reason, detail: str) -> None:
         """Fail the exchange of a stream that has ended early."""
@@ -587,7 +594,7 @@ class ClientStream(UpstreamStream):
         if relay is not None:
             relay.connection_lost(None)
         elif exchange is not None and self.flushes == self._client.flushes:
-            # Nothing of it has left this process.
+            # No part of the request has left this process.
             handler.run(exchange, handler.not_begun)
         elif exchange is not None:
             handler.run(exchange, handler.upstream_failed, reason, detail)
@@ -606,7 +613,7 @@ class ClientStream(UpstreamStream):
         """End the exchange after its response.
 
         A host that responded before the end of the request does not need the rest, so the stream is
-        reset. A request for a WebSocket has no end.
+        reset. A WebSocket request never ends by itself.
         """
         exchange.upstream = None
         sending = self._upgrading or not exchange.request_done
@@ -636,17 +643,17 @@ class ClientStream(UpstreamStream):
 
 
 _LOG_SECONDS = 60.0
-# Streams are not counted by app: there are fifty thousand.
+# Streams are not counted per app, because a pool can have 50,000 of them.
 _NO_SHARES: Shares[UpstreamConnection] = Shares()
 
 _log = RateLimitedLogger(_LOG_SECONDS, logging.getLogger(__name__))
 
 
 class Http2HostPool(HostPool):
-    """The connections to one host.
+    """The HTTP/2 connections to one host.
 
-    The oldest connection with a free stream gets the next request. So later ones become idle and
-    close.
+    The oldest connection with a free stream gets the next request, so that newer connections become
+    idle and close.
     """
 
     __slots__ = ("_clients",)
@@ -655,7 +662,7 @@ class Http2HostPool(HostPool):
         super().__init__(pools, host)
         self._clients: dict[Http2Client, None] = {}
 
-    # ---- lending ----
+    # ---- assigning streams ----
 
     def take(self, exchange: Exchange) -> UpstreamStream | None:
         stream = self._stream()
@@ -687,9 +694,9 @@ class Http2HostPool(HostPool):
     # ---- opening ----
 
     def dial(self) -> None:
-        """Prepare one more connection if a request waits. All waiting requests share it.
+        """Prepare one more connection if a request is waiting. All waiting requests share it.
 
-        It uses an idle verified connection, or else opens a new one.
+        An idle verified connection is reused if there is one. Otherwise a new connection is opened.
         """
         exchange = self._next()
         if exchange is None or not all(client.ready for client in self._clients):
@@ -731,18 +738,18 @@ class Http2HostPool(HostPool):
         """Remove a closed connection. If it never spoke HTTP/2, no request was sent on it."""
         del self._clients[client]
         if not client.ready and not self.retired:
-            text = f"host {self.host_id} announces HTTP/2, and its app does not answer by it"
+            text = f"Host {self.host_id} announces HTTP/2, but its app does not speak HTTP/2"
             _log(logging.WARNING, self.host_id, text)
             self.doubt(self._endpoint, text)
             self.turn_away(Reason.UPSTREAM_REFUSED)
 
-    # ---- what is there ----
+    # ---- open connections ----
 
     def streams(self, endpoint: PoolEndpoint) -> list[UpstreamStream]:
         return [stream for client in self._clients for stream in client.streams.values()]
 
     def overdue(self, client: Http2Client, exchange: Exchange, now: float) -> float:
-        """Check a host that has not responded for long, unless it just sent something."""
+        """Health-check a host that is slow to respond, unless it has sent data recently."""
         due = client.heard + self.pools.probe_after
         if now < due:
             return due
@@ -750,7 +757,7 @@ class Http2HostPool(HostPool):
         return self.ask(now)
 
     def count_relay(self, change: int) -> None:
-        """Count a relay that has started (1) or ended (-1)."""
+        """Add `change` to the number of open relays: 1 when a relay starts, -1 when it ends."""
         self.outstanding += change
 
     def close_idle(self, endpoint: PoolEndpoint) -> None:

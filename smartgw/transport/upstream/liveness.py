@@ -1,7 +1,6 @@
-"""Checks whether a host or peer that keeps requests waiting still answers (5.1).
+"""Checks whether a host or peer that keeps requests waiting is still alive (contract 5.1).
 
-There is at most one check at a time for each host and each gateway of a peer. It uses its own
-connection.
+Each host and each peer gateway has at most one check at a time, on a separate connection.
 """
 
 import asyncio
@@ -11,11 +10,12 @@ from typing import Protocol
 from smartgw_hosts.registry.token_bucket import TokenBucket
 
 RATE, BURST = 200.0, 20.0
-"""Maximum number of checks in a second and at once, because thousands of hosts may be slow."""
-_NEARLY = 0.99  # timers come a little early
-# A question that ends so many seconds too late ends late for us: we did not run (contract 1.7).
+"""Maximum checks per second and burst size, because thousands of hosts may be slow at once."""
+_NEARLY = 0.99  # timers can fire slightly early
+# A check that overruns its timeout by this many seconds means that this process stalled, not the
+# host (contract 1.7).
 _STALL = 0.5
-# Between two questions, where the first one failed at once.
+# Seconds between two checks when the first failed immediately.
 _PAUSE = 0.25
 
 
@@ -23,7 +23,7 @@ class Asked(Protocol):
     """A host, or one gateway of a peer.
 
     Attributes:
-        heard: monotonic time of its last response to anything.
+        last_response: monotonic time of its last response of any kind.
     """
 
     heard: float
@@ -34,18 +34,18 @@ class Asked(Protocol):
     def fell_silent(self) -> bool:
         """Retry elsewhere all requests for which that is safe.
 
-        Return whether others still wait here.
+        Return whether other requests are still waiting for this target.
         """
 
 
 class Asking(Protocol):
-    """The settings and counters that all checks of a process share.
+    """The settings and counters that all liveness checks of a process share.
 
     Attributes:
-        questions: the number of checks that may still start.
-        probe_after: seconds without a response before a check.
+        check_budget: limits the rate at which checks start.
+        probe_after: seconds without a response before a check starts.
         connect_seconds: timeout of a check.
-        silence: seconds without a response after which a host counts as silent.
+        silence: seconds without a response after which a host counts as unresponsive.
     """
 
     loop: asyncio.AbstractEventLoop
@@ -59,7 +59,7 @@ class Asking(Protocol):
 
 
 class Liveness:
-    """The check of one host or gateway while requests wait for it."""
+    """Checks one host or gateway while requests are waiting for it."""
 
     def __init__(self, asked: Asked, pools: Asking) -> None:
         self._asked = asked
@@ -82,7 +82,7 @@ class Liveness:
         return now + max(wait, pools.probe_after)
 
     async def _ask(self) -> None:
-        """Repeat the check until there is a response or no request waits."""
+        """Repeat the check until there is a response or no request is waiting."""
         pools, asked = self._pools, self._asked
         since = began = pools.loop.time()
         try:

@@ -1,6 +1,7 @@
-"""Resolves the addresses of peer gateways and checks that they respond (contract 2.5, 17.3).
+"""Resolves the addresses of peer gateways, and checks that they respond (contract 2.5, 17.3).
 
-Names are resolved repeatedly. The dialer refuses the addresses.
+Names are resolved periodically, so that the dialer never connects to a gateway as if it were a
+host.
 """
 
 import asyncio
@@ -21,9 +22,10 @@ _log = logging.getLogger(__name__)
 
 
 class PeerReach:
-    """`unreachable` has the clusters of which no gateway answers, and why, by gateway URL.
+    """Periodically checks whether each peer cluster is reachable.
 
-    One gateway of each cluster is asked, and all of them if that one fails.
+    One gateway per cluster is checked, and all of them if that one fails. `unreachable` maps each
+    cluster without a responding gateway to the errors, by gateway URL.
     """
 
     def __init__(self, links: PeerLinks, view: Callable[[], ClusterView]) -> None:
@@ -41,8 +43,8 @@ class PeerReach:
                 del self.unreachable[gone]
             try:
                 await asyncio.gather(*map(self._look, peers))
-            except Exception:  # an error of ours must not end the checks
-                _log.exception("other clusters could not be checked")
+            except Exception:  # an internal error must not stop the checks
+                _log.exception("Failed to check whether the other clusters are reachable")
 
     async def _look(self, cluster_id: str) -> None:
         link = self._links.link(cluster_id)
@@ -51,7 +53,7 @@ class PeerReach:
         async with self._room:
             failed = await link.examine(whole=cluster_id in self.unreachable)
             if failed:
-                # Once more: a gateway that restarts is away for a moment.
+                # Check again, because a restarting gateway is briefly unreachable.
                 failed = await link.examine(whole=True)
         if failed and len(failed) == len(link.endpoints):
             self.unreachable[cluster_id] = failed
@@ -66,10 +68,10 @@ Endpoints = frozenset[tuple[str, int]]
 
 
 class GatewayResolver:
-    """Follows the addresses of gateways. Create it in its loop.
+    """Tracks the IP addresses of all gateways. Create it inside the running event loop.
 
-    `tell` is called with all IP addresses and ports when they change. `resolver` is also the
-    dialer's.
+    `on_change` is called with all IP addresses and ports whenever they change. `resolver` is shared
+    with the dialer.
     """
 
     def __init__(self, tell: Callable[[Endpoints], None], resolver: CachingResolver) -> None:
@@ -81,7 +83,7 @@ class GatewayResolver:
         self._task: asyncio.Task[None] | None = None
 
     def follow(self, view: ClusterView) -> None:
-        """Apply a new list of clusters. Its IP addresses take effect at once."""
+        """Apply a new list of clusters. Literal IP addresses take effect immediately."""
         self._listed = view.endpoints
         listed = () if view.clusters is None else view.clusters.clusters
         every = {(one.host, one.port) for cluster in listed for one in cluster.gateways}
@@ -89,7 +91,7 @@ class GatewayResolver:
         self._names = {name: known.get(name, frozenset()) for name in every - self._listed}
         self._told()
         if self._names and self._task is None:
-            self._task = asyncio.create_task(self._resolve_again(), name="whereabouts of gateways")
+            self._task = asyncio.create_task(self._resolve_again(), name="gateway address resolver")
         self._changed.set()
 
     async def stop(self) -> None:
@@ -108,7 +110,7 @@ class GatewayResolver:
                     await self._changed.wait()
 
     async def _resolve(self, host: str, port: int) -> None:
-        """Report the addresses of a name. If it cannot be resolved, the previous ones stay."""
+        """Resolve a name and report its addresses. On failure, keep the previous addresses."""
         with contextlib.suppress(OSError):
             async with asyncio.timeout(_TIMEOUT):
                 found = await self._resolver.resolve(host, proven=True)

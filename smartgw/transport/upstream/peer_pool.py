@@ -36,17 +36,17 @@ from smartgw_hosts.pinned_tls import key_of
 from smartgw_hosts.protocol.addresses import authority_of
 from smartgw_hosts.protocol.challenge import Proof, Verdict, refused_as_elsewhere
 
-# The receiver ends a connection that nothing has come on for as long as it says. Ours ends before,
-# with time for a request that is on its way.
+# The receiver announces its idle timeout. The sender closes earlier, which leaves time for a
+# request that is already in transit.
 _PART_OF_KEPT = 0.8
 
 
 class PeerOpening(Marking):
-    """See `Opening` and `Marking` in `smartgw.transport.upstream.http1_client`.
+    """The handshake and token signer of one peer connection. See `http1_client.py`.
 
     Attributes:
-        link: the state of the peer connection, None before the handshake.
-        kept: seconds that the connection may be idle.
+        session: the result of the handshake, None until it completes.
+        idle_timeout: seconds that the connection may stay idle.
     """
 
     __slots__ = (
@@ -83,17 +83,15 @@ class PeerOpening(Marking):
         self._sealer: TokenSigner | None = None
 
     def question(self, transport: asyncio.Transport) -> bytes | Verdict:
-        """Return the handshake request, or refuse if the TLS certificate is not the peer's."""
+        """Return the handshake request, or a failure if the TLS key is not the peer's."""
         tls: ssl.SSLObject | None = transport.get_extra_info("ssl_object")
         if tls is not None and key_of(tls) not in self._cluster.keys:
-            return Verdict(
-                Proof.BAD_SIGNATURE, "speaks TLS with a key that the directory does not list"
-            )
-        # A new one for each connection: the first address of a name may be somebody else's.
+            return Verdict(Proof.BAD_SIGNATURE, "the peer's TLS key is not listed in the directory")
+        # Use a new nonce for each connection, because a name may first resolve to the wrong server.
         self._nonce = os.urandom(NONCE_BYTES)
         value = hello(self._ring, self._cluster.id, self._nonce)
         if value is None:
-            return Verdict(Proof.REFUSED, "the directory lists no key of this peer")
+            return Verdict(Proof.REFUSED, "the directory lists no key for this peer")
         host = authority_of(self._gateway.host, self._gateway.port).encode()
         return (
             b"POST %b HTTP/1.1\r\nHost: %b\r\nx-smartgw-link: %b\r\nContent-Length: 0\r\n\r\n"
@@ -101,11 +99,15 @@ class PeerOpening(Marking):
 
     def judge(self, status: int, body: bytes) -> Verdict:
         if status != 200:
-            hint = ": it does not list our key, or does not know the directory yet"
+            hint = (
+                ": the peer does not list this cluster's key, or has not loaded the directory yet"
+            )
             return Verdict(Proof.BAD_STATUS, f"status {status}{hint if status == 404 else ''}")
         found = finish(body.strip(), self._ring, self._cluster.id, self._nonce)
         if not isinstance(found, Handshake):
-            return Verdict(Proof.BAD_SIGNATURE, f"does not prove its cluster's key: {found.value}")
+            return Verdict(
+                Proof.BAD_SIGNATURE, f"the peer did not prove its cluster's key: {found.value}"
+            )
         self.link = found
         self._sealer = TokenSigner(found.key, found.nonce)
         self.kept = found.kept * _PART_OF_KEPT
@@ -120,12 +122,12 @@ class PeerOpening(Marking):
     def head(self, exchange: Exchange, request: RequestHead) -> bytes:
         sealer, view = self._sealer, exchange.view
         asked, kind = exchange.asked, exchange.forward
-        assert sealer is not None, "nothing is carried before the opening"
-        assert asked is not None, "only what has a vhost is carried"
-        assert kind is not None, "the path says why it goes to a peer"
-        assert view is not None, "only a list names peers"
+        assert sealer is not None, "requests are sent only after the handshake"
+        assert asked is not None, "only routed requests are forwarded"
+        assert kind is not None, "the router sets the reason for a forward"
+        assert view is not None, "peers exist only with a directory"
         epoch = view.epoch
-        assert epoch is not None, "only a list names peers"
+        assert epoch is not None, "peers exist only with a directory"
         now = self._loop.time()
         left = int((exchange.until - now) * 1000)
         self._counter += 1
@@ -144,7 +146,7 @@ class PeerOpening(Marking):
             request.target,
             None if exchange.routed is None else _chosen(exchange, asked),
             exchange.consumer,
-            # Gateways of the version before know nothing of it, and serve apps that need it not.
+            # Older gateways do not know this flag, so it is set only for apps that need it.
             asked.policy.terms is not None and exchange.inside,
         )
         return headers.forward_head(
@@ -153,38 +155,40 @@ class PeerOpening(Marking):
 
 
 def _chosen(exchange: Exchange, asked: VirtualHost) -> SomeHosts | None:
-    """Return which hosts a route has chosen, or None if the hostname tells the peer enough."""
+    """Return the hosts that a route selected, or None if the hostname is enough for the peer."""
     if isinstance(asked.upstream, SomeHosts):
         return asked.upstream
     vhost = exchange.vhost
     return None if vhost is None or vhost.app_id == asked.app_id else SomeHosts()
 
 
-# A gateway that could not be reached is tried again in the background, so that no request waits
-# for one that is still away.
+# An unreachable gateway is retried in the background, so that no request waits for a gateway that
+# is still down.
 _PROBE_SECONDS = 5.0
 
 _AVOID_SECONDS = 2.0
-"""How long a gateway that had no host for an app gets none of that app's requests."""
+"""Seconds for which a gateway that had no host for an app receives no requests for that app."""
 _AVOID_LARGE_SECONDS = 60.0
-"""The same for requests whose body may be too large to be sent to a second gateway."""
+"""The same, for requests whose body may be too large to resend to a second gateway."""
 _MAX_AVOIDED_APPS = 4096
 _MAX_SUBSETS = 16
-"""Pools for subsets of one peer's gateways."""
+"""Maximum number of pools for subsets of one peer's gateways."""
 
 FIRST_DIALS, _MOST_DIALS = 32, 256
-"""The first and the largest size of a `DialWindow`."""
+"""The initial and the maximum size of a `DialWindow`."""
 _BUSY = Verdict(Proof.UNREACHABLE, "busy with handshakes")
-"""A lost handshake that is tried again. It fails no request, and the gateway stays in use."""
+"""The verdict for a dropped handshake that is retried. No request fails, and the gateway stays in
+use.
+"""
 
 _log = logging.getLogger(__name__)
 
 
 class DialWindow:
-    """How many TLS connections may be opened to a gateway at once: `size`.
+    """Limits concurrent TLS handshakes with a gateway to `size`.
 
-    The handshakes of all its peers share its CPU and one limit. So the window grows and shrinks
-    like that of TCP (RFC 5681 3.1).
+    Handshakes from all peers share that gateway's CPU and its handshake limit, so the window grows
+    and shrinks like TCP's congestion window (RFC 5681 3.1).
     """
 
     __slots__ = ("_halved_at", "size")
@@ -194,13 +198,13 @@ class DialWindow:
         self._halved_at = 0.0
 
     def succeed(self, *, wanted: bool) -> None:
-        """Count a new connection. `wanted`: requests still wait, else the window starts anew."""
+        """Grow the window if requests are still waiting (`wanted`), and reset it otherwise."""
         self.size = min(self.size + 1, _MOST_DIALS) if wanted else FIRST_DIALS
 
     def back_off(self, began: float, now: float) -> bool:
-        """Count a lost handshake. Return False if fewer at once cannot help.
+        """Halve the window after a dropped handshake. Return False if it cannot shrink further.
 
-        All that `began` before the last halving count as one.
+        All handshakes that started before the last halving count as a single loss.
         """
         if began < self._halved_at:
             return True
@@ -216,9 +220,10 @@ class GatewayEndpoint(PoolEndpoint):
     """One gateway of a peer.
 
     Attributes:
-        failing: its last error, empty if there is none.
-        probed: this gateway is checked again in the background. `probing`: a check is in progress.
-        window: limits `dialing`, if the link has TLS.
+        failing: the last error, or empty.
+        probed: the gateway is scheduled for background checks.
+        probing: a background check is in progress.
+        window: limits `dialing` if the connections use TLS.
     """
 
     __slots__ = ("failing", "gateway", "probed", "probing", "window")
@@ -285,11 +290,11 @@ class PeerPool(ExchangePool):
         return subset or self._subset(_since(reported, now - _AVOID_SECONDS)) or self
 
     def had_no_host(self, exchange: Exchange) -> "PeerPool | None":
-        """Record that the gateway that answered has no host for the app of an exchange.
+        """Record that the gateway that responded has no host for the exchange's app.
 
         Returns:
-            The pool of the gateways that may have one, or None if there are none. Each such pool
-            excludes more gateways than the last, so a request visits a gateway at most once.
+            The pool of the gateways that may still have a host, or None. Each such pool excludes
+            more gateways than the last, so a request visits a gateway at most once.
         """
         used = exchange.link
         asked = exchange.asked
@@ -320,7 +325,7 @@ class PeerPool(ExchangePool):
         self._subsets[excluded] = subset
         return subset
 
-    # ---- which gateway, and which connection ----
+    # ---- choosing a gateway and a connection ----
 
     def take(self, exchange: Exchange) -> UpstreamStream | None:
         if len(self._gates) < 2:
@@ -333,7 +338,7 @@ class PeerPool(ExchangePool):
         return connection
 
     def _two(self) -> tuple[GatewayEndpoint, GatewayEndpoint]:
-        """Return two gateways to try, working ones first, then the less loaded one."""
+        """Pick two gateways to try, preferring working ones, with the less loaded first."""
         gates = self._gates
         sound = [gate for gate in gates if not gate.failing]
         if len(sound) == 1:
@@ -349,7 +354,7 @@ class PeerPool(ExchangePool):
     ) -> float:
         others = [gate for gate in self._gates if gate is not endpoint and not gate.failing]
         if others:
-            # If the whole cluster stands still, no time is lost by trying another gateway next.
+            # Check another gateway now, so that no time is lost if the whole cluster is down.
             random.choice(others).ask(now)
         return endpoint.ask(now)
 
@@ -362,7 +367,7 @@ class PeerPool(ExchangePool):
         self.open_at(min(self._choices(), key=lambda gate: (gate.load, random.random())))
 
     def _choices(self) -> list[GatewayEndpoint]:
-        """Return the gateways to dial now. A request rather waits for one that works."""
+        """Return the gateways that can be dialed now, preferring to wait for a working one."""
         gates = [gate for gate in self._gates if not gate.failing] or self._gates
         return [gate for gate in gates if gate.is_wanted() and not self._is_crowded(gate)]
 
@@ -370,7 +375,7 @@ class PeerPool(ExchangePool):
         return gate.dialing >= gate.window.size and not self._cluster.plain
 
     async def connect(self, endpoint: PoolEndpoint, prove: bool) -> UpstreamConnection:
-        """Open a peer connection. These are always verified; `prove` tells that it is a check."""
+        """Open a peer connection, which is always verified. `prove` marks a health check."""
         gate = cast("GatewayEndpoint", endpoint)
         opening = PeerOpening(self._cluster, gate.gateway, self._ring, self.pools.loop)
         tls = None if self._cluster.plain else self._links.tls
@@ -396,7 +401,7 @@ class PeerPool(ExchangePool):
     def opened(
         self, endpoint: PoolEndpoint, connection: UpstreamConnection | None, verdict: Verdict
     ) -> bool:
-        # The list may have changed meanwhile.
+        # The directory may have changed while connecting.
         unlisted = connection is not None and not self._is_listed(connection)
         if endpoint.retired or unlisted or verdict is _BUSY:
             if connection is not None:
@@ -406,7 +411,7 @@ class PeerPool(ExchangePool):
         return super().opened(endpoint, connection, verdict)
 
     def _is_listed(self, connection: UpstreamConnection) -> bool:
-        """Return whether the key of a connection is still on the list of clusters."""
+        """Return whether the key of a connection is still in the directory."""
         opening = connection.marking
         return not isinstance(opening, PeerOpening) or opening.key in self._ring.offers(
             self.cluster_id
@@ -416,21 +421,24 @@ class PeerPool(ExchangePool):
         gate = cast("GatewayEndpoint", endpoint)
         if gate.failing:
             gate.failing = ""
-            _log.info("%s of cluster %s is there again", gate.gateway.url, self.cluster_id)
+            _log.info(
+                "Gateway %s of cluster %s is reachable again", gate.gateway.url, self.cluster_id
+            )
         self.pools.handler.counters.peer_connections_opened += 1
         opening, keep = connection.marking, self.pools.idle
         if isinstance(opening, PeerOpening):
             keep = min(keep, opening.kept)
         endpoint.adopt(connection, keep)
         gate.window.succeed(wanted=bool(self.waiting))
-        # One in its place, and one by which the window has grown.
+        # Dial twice: to replace this handshake, and because the window has grown by one.
         self.dial()
         self.dial()
 
     def tell(self, endpoint: PoolEndpoint, verdict: Verdict) -> None:
         super().tell(endpoint, verdict)
         if self.doubts_all() and len(self.waiting) > sum(gate.dialing for gate in self._gates):
-            # Else those without a handshake of their own would wait for one failure after another.
+            # Otherwise, requests without their own handshake would wait through one failure after
+            # another.
             self.turn_away(ANSWER_FOR[verdict.reason], moving=refused_as_elsewhere(verdict))
 
     def count_failure(self, verdict: Verdict) -> None:
@@ -441,7 +449,12 @@ class PeerPool(ExchangePool):
     def doubt(self, endpoint: PoolEndpoint, why: str) -> None:
         gate = cast("GatewayEndpoint", endpoint)
         if not gate.failing:
-            _log.warning("%s of cluster %s: %s", gate.gateway.url, self.cluster_id, why)
+            _log.warning(
+                "Cannot connect to gateway %s of cluster %s: %s",
+                gate.gateway.url,
+                self.cluster_id,
+                why,
+            )
         gate.failing = why
         if not gate.probed:
             gate.probed = True
@@ -451,7 +464,7 @@ class PeerPool(ExchangePool):
         return all(gate.failing for gate in self._gates)
 
     def _probe(self, gate: GatewayEndpoint) -> None:
-        """Check a failed gateway repeatedly, until it works or leaves the list."""
+        """Check a failed gateway periodically, until it recovers or leaves the directory."""
         gate.probed = bool(gate.failing) and not gate.retired
         if not gate.probed:
             return
@@ -462,7 +475,10 @@ class PeerPool(ExchangePool):
             self.pools.spawn(self._look(gate))
 
     async def _look(self, gate: GatewayEndpoint) -> None:
-        connection, verdict = None, Verdict(Proof.UNREACHABLE, "the attempt was given up")
+        connection, verdict = (
+            None,
+            Verdict(Proof.UNREACHABLE, "the connection attempt was cancelled"),
+        )
         try:
             connection = await self.connect(gate, prove=True)
         except ConnectFailed as failed:
@@ -474,9 +490,9 @@ class PeerPool(ExchangePool):
             self.pools.freed()
 
     async def examine(self, *, whole: bool) -> dict[str, str]:
-        """Open a connection to one gateway, or to all. Return why each one failed, by its URL.
+        """Connect to one gateway, or to all, and return the errors by gateway URL.
 
-        This changes nothing for requests.
+        This does not affect how requests are routed.
         """
         gates = self._gates if whole or not self._gates else [random.choice(self._gates)]
         failed: dict[str, str] = {}
@@ -490,7 +506,7 @@ class PeerPool(ExchangePool):
                 connection.close()
         return failed
 
-    # ---- changes of the list ----
+    # ---- directory changes ----
 
     def follow(self, cluster: Cluster, ring: Keyring) -> None:
         """Apply a new list of clusters.
@@ -520,7 +536,7 @@ class PeerPool(ExchangePool):
             self.dial()
 
     def retire(self) -> None:
-        """Stop new requests, because the peer left the list of clusters."""
+        """Stop accepting requests, because the peer has left the directory."""
         before = self._gates
         self._set_gates([])
         for gate in before:
@@ -580,15 +596,15 @@ class PeerLinks:
 
     @property
     def tls(self) -> ssl.SSLContext:
-        """The TLS context for gateways that do not use plain HTTP."""
+        """The TLS context for peer gateways that do not use plain HTTP."""
         if self._tls is None:
             self._tls = pinned_tls.sending()
         return self._tls
 
     def link(self, cluster_id: str) -> PeerPool | None:
-        """Return the pool of a peer.
+        """Return the pool for a peer.
 
-        Return None if the peer has left the list of clusters, or has no key that both sides know.
+        Return None if the peer has left the directory, or if the two clusters share no key.
         """
         link = self._links.get(cluster_id)
         if link is None:
@@ -598,7 +614,7 @@ class PeerLinks:
         return link
 
     def follow(self, view: ClusterView, ring: Keyring) -> None:
-        """Apply a new list of clusters. `ring` holds its keys."""
+        """Apply a new list of clusters and its keys."""
         self._peers = view.peers
         self._ring = ring
         for cluster_id, link in list(self._links.items()):
