@@ -62,7 +62,7 @@ def judge(
     """Return the unmet readiness conditions and the current problems.
 
     Args:
-        exiting: The process exits after the drain.
+        ending: The process exits after the drain.
         known: The routing table is complete, or hosts restored from before the restart can serve.
         serving: At least one process is serving traffic.
         without_table: What the routing table is still waiting for, if it is not known.
@@ -72,7 +72,7 @@ def judge(
     missing: list[str] = []
     if phase is not Phase.SERVING:
         how = "drained" if phase is Phase.DRAINED else "draining"
-        why = "for the gateway is ending" if ending else "because the gateway is shutting down"
+        why = "for shutdown" if ending else "by an operator; smartgw undrain"
         missing.append(f"drain: {how} {why}")
     if not known:
         missing.append("table: waiting one heartbeat interval to discover hosts")

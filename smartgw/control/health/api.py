@@ -88,7 +88,7 @@ class ListedProblem(Model):
     """A problem reported by one or more gateways."""
 
     id: str = Field(
-        examples=["The problem type, from a fixed set."], description="From a fixed set."
+        examples=["cluster_unreachable"], description="The problem type, from a fixed set."
     )
     subject: ProblemSubject
     severity: Literal["critical", "warning", "info"]

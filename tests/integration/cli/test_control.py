@@ -284,7 +284,7 @@ async def test_who_may_not_is_told_what_to_do(run: Run, tmp_path: Path) -> None:
         ("hosts show ship-1", "no host ship-1 is known; did you mean shop-1?"),
         ("hosts show zebra", "no host zebra is known"),
         ("drain --host shop1", "no host shop1 is known; did you mean shop-1?"),
-        ("enrollments delete shop-11", "no enrollment shop-11 is there; did you mean shop-1?"),
+        ("enrollments delete shop-11", "enrollment shop-11 not found; did you mean shop-1?"),
     ],
 )
 async def test_the_nearest_name_is_told(run: Run, gateway: Gateway, words: str, said: str) -> None:

@@ -28,7 +28,7 @@ OVERLOADED = described(PartFault(GATEWAY_OVERLOADED, {"late": 90}), GATEWAY)
         ({}, [], []),
         ({"phase": Phase.UNREADY}, ["drain: draining by an operator; smartgw undrain"], []),
         ({"phase": Phase.DRAINED}, ["drain: drained by an operator; smartgw undrain"], []),
-        ({"phase": Phase.LEAVING, "ending": True}, ["drain: draining for the gateway"], []),
+        ({"phase": Phase.LEAVING, "ending": True}, ["drain: draining for shutdown"], []),
         ({"connected": False}, [], []),
         ({"connected": False, "known": False}, ["table", "bus: not connected"], []),
         ({"known": False, "without_table": ["snapshot: none yet"]}, ["table", "snapshot"], []),

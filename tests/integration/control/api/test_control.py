@@ -389,7 +389,7 @@ async def test_reads_go_on_and_writes_are_refused_while_the_bus_is_away(call: Ca
     call.store.age = None
     for path in ("/api/v3/apps", "/api/v3/apps/shop", "/api/v3/apps/none"):
         assert (await call("GET", path)).error["reason"] == "state_unavailable"
-        assert (await call("GET", path)).error["message"].endswith("; ask again")
+        assert (await call("GET", path)).error["message"].endswith("; try again")
     for method, body in (("PUT", {"limit": 1}), ("DELETE", None)):
         refused = await call(method, "/api/v3/apps/shop", body)
         assert refused.error["message"].endswith("; the change was not stored: try again")
