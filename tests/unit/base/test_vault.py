@@ -45,7 +45,7 @@ def test_two_keys_count_during_a_rotation() -> None:
 
 def test_a_gateway_without_the_key_says_so() -> None:
     """9.4: the remedy is named, and no secret is."""
-    with pytest.raises(Locked, match=r"vault\.key_file"):
+    with pytest.raises(Locked, match=r"encryption\.key_file"):
         Vault([NEW]).open("shop", Vault([OLD]).seal("shop", b"secret"))
 
 
