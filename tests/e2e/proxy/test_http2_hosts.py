@@ -348,7 +348,7 @@ def test_an_app_without_http2_gets_no_request(gateway: Gateway, make_host: MakeH
     assert (
         gateway.ask(host.hostname, "/", "POST", body=b"x").one("x-smartgw-request-sent") == "none"
     )
-    wait_until(lambda: "does not answer by it" in gateway.log())
+    wait_until(lambda: "does not speak HTTP/2" in gateway.log())
     assert host.upstream.requests == []
 
 
