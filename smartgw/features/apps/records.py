@@ -121,8 +121,6 @@ class Timeouts:
     response_headers: Annotated[
         _Seconds | None,
         Alias("head"),
-        Alias("head"),
-        Alias("head"),
         Writable(
             examples=[300],
             description="Time to wait for the response headers, across all attempts.",

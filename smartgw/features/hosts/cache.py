@@ -71,6 +71,7 @@ def encode(
     tunneled: int = 0,
 ) -> bytes:
     """Return the signed file with hosts from `encode_host`."""
+    # "tunnelled" is the stored spelling, which existing cache files use.
     head = json.dumps({**Stamp(cluster, generation, time).members(), "tunnelled": tunneled})
     body = b'%b, "hosts": [\n%b\n]}\n' % (head[:-1].encode(), ",\n".join(hosts).encode())
     return FORM.seal(body, identity)

@@ -192,7 +192,7 @@ async def test_error_behind_a_preflight_with_no_host(
     assert json.loads(answer["body"])["error"]["reason"]
 
 
-async def test_own_cors(shared: PolicyGateway, page: Page, make_host: MakeHost) -> None:
+async def test_cors_passthrough(shared: PolicyGateway, page: Page, make_host: MakeHost) -> None:
     """3.9: an app that does its own CORS decides by itself who reads it."""
     make_host(each(cors_passthrough), OWN)
     answer = await fetched(page, url(shared, OWN))

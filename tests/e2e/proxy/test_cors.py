@@ -282,7 +282,7 @@ def test_r45_our_own_errors(shared: PolicyGateway, make_host: MakeHost) -> None:
 # ---- opting out ----
 
 
-def test_own_cors(shared: PolicyGateway, make_host: MakeHost) -> None:
+def test_cors_passthrough(shared: PolicyGateway, make_host: MakeHost) -> None:
     """3.9: an app that does its own CORS gets its preflights, and its answers pass as they are."""
     own = ("Access-Control-Allow-Origin: *", "Vary: Accept", "Access-Control-Max-Age: 5")
     host = make_host(answering(says(*own)), OWN)
@@ -299,7 +299,7 @@ def test_own_cors(shared: PolicyGateway, make_host: MakeHost) -> None:
     assert preflight.one("access-control-request-headers") == "authorization, x-a"
 
 
-def test_our_errors_for_own_cors(shared: PolicyGateway, make_host: MakeHost) -> None:
+def test_our_errors_for_cors_passthrough(shared: PolicyGateway, make_host: MakeHost) -> None:
     """3.9: where the app cannot speak for itself, its list does if it has one."""
     broken = answering(b"nonsense\r\n\r\n")
     for app, allowed in ((OWN, ""), (OWN_LISTED, PAGE)):

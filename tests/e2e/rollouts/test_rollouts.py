@@ -259,7 +259,7 @@ def test_the_commands(pair: Pair, app: str, tmp_path: Path) -> None:
     # A success shows nothing that looks like a failure (flyctl 72).
     assert ": complete" in out
     assert out.count("acked") == len(pair)
-    assert not any(word in out for word in ("why", "pending", "refused", "silent"))
+    assert not any(word in out for word in ("reason", "pending", "refused", "silent"))
     assert served(pair, app) == [{"new"}, {"new"}]
     assert "complete" in smartgw(*out.split()[-2:], "--rollout", "immediate")
     assert served(pair, app) == [{"old"}, {"old"}]

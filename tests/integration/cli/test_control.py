@@ -167,7 +167,7 @@ async def test_an_app_is_registered_changed_and_forgotten(run: Run) -> None:
     await run("apps", "set", "shop", "--timeout", "300", "--idle-timeout", "20")
     await run("apps", "set", "shop", "--idle-timeout", "default")
     code, out, _ = await run("apps", "show", "shop")
-    assert "timeouts  response_headers=300\n" in out
+    assert "timeouts   response_headers=300\n" in out
     for words, shown in (
         ("cookie", "cookie"),
         ("cookie:sid", "cookie=sid"),

@@ -175,7 +175,7 @@ def test_an_app_without_a_list_does_its_own() -> None:
     assert cors.of_ours(DEFAULT_POLICY, SHOP) == [b"Vary: Origin"]
 
 
-def test_own_cors() -> None:
+def test_cors_passthrough() -> None:
     """3.9: an app that does its own CORS has all of its fields passed, and none of ours."""
     lines = [b"Access-Control-Allow-Origin: *", b"Vary: Accept", b"Access-Control-Max-Age: 5"]
     assert completed(OPTED_OUT, SHOP, *lines) == lines

@@ -227,7 +227,7 @@ async def test_the_page_stands_in_no_frame_and_loads_nothing_from_elsewhere(
     assert "Set-Cookie" not in fields
     status, fields = await visitor.fields("/dashboard/lit-html/directives/repeat.js")
     assert (status, fields["Content-Type"]) == (200, "text/javascript; charset=utf-8")
-    for path in ("/dashboard/..%2F__init__.py", "/page/README.md", "/dashboard/"):
+    for path in ("/dashboard/..%2F__init__.py", "/dashboard/README.md", "/dashboard/"):
         assert (await visitor.fields(path))[0] == 404
 
 
