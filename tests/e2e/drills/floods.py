@@ -173,7 +173,7 @@ def drill(args: argparse.Namespace) -> tuple[str, bool]:
             known = sum(
                 value - first.get(name, 0.0)
                 for name, value in now.items()
-                if "refused" in name or "drops" in name
+                if "rejected" in name or "dropped" in name
             )
             print(
                 f"before: {before}\nflood of {sent}: {flooded}, control process "
