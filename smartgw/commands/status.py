@@ -144,7 +144,7 @@ def head(status: Mapping[str, Any]) -> Iterable[str]:
         facts += [
             plural(bus[key], key) for key in ("servers", "reconnects", "drops") if bus.get(key)
         ]
-        yield from _fact("bus", facts)
+        yield from _fact("NATS", facts)
     if shared := status.get("shared_state"):
         yield from _fact("state", _shared(shared))
     if (peers := status.get("peers")) and peers["mode"] != "none":

@@ -104,7 +104,7 @@ async def test_the_table_shows_what_an_operator_looks_for(
         "gateway   g1 of cluster east · version 0.1.0 · pid 7",
         "listens   127.0.0.1:8080 · internal 127.0.0.1:9080",
         "ready     yes",
-        "bus       away · 1 server · 2 reconnects",
+        "NATS      disconnected · 1 server · 2 reconnects",
         "traffic   12 requests · 1 in flight · 2xx 11",
         "refused   NATS messages: stale 3",
         "",
@@ -217,7 +217,7 @@ def test_the_shared_state_is_shown(shared: dict[str, Any] | None, line: str | No
             "zones not loaded yet · 0 zones · 0 records · served at ::1 port 53 · 0 queries",
         ),
         (
-            {"zones": 1, "records": 1, "faults": {"z.": "a part of it is not there"}},
+            {"zones": 1, "records": 1, "errors": {"z.": "a part of it is not there"}},
             "1 zone · 1 record · 1 with unapplied changes",
         ),
     ],
@@ -225,7 +225,7 @@ def test_the_shared_state_is_shown(shared: dict[str, Any] | None, line: str | No
 def test_zones_are_shown(dns: dict[str, Any], line: str | None) -> None:
     """8.4, 11.3: how many zones there are, where they are served, and what is wrong with them."""
     facts = {"zones": 0, "records": 0, "listen": [], "known": True, "queries": 0, "limited": 0}
-    shown = list(status.head({"dns": {**facts, "faults": {}, **dns}}))
+    shown = list(status.head({"dns": {**facts, "errors": {}, **dns}}))
     # What does not fit in a line goes on in the next.
     found = " ".join(text.removeprefix("dns").strip() for text in shown[1:])
     assert found == (line or "")

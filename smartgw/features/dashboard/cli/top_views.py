@@ -179,7 +179,7 @@ def _apps(told: Sequence[Answers]) -> Iterator[ViewRow]:
     served = set()
     for one in told:
         cluster = one["status"]["gateway"]["cluster"]
-        for app in one["status"].get("apps", {}).get("shown", ()):
+        for app in one["status"].get("apps", {}).get("items", ()):
             served.add(app["app_id"])
             known = registered.get(app["app_id"], {"state": others, "served": ()})
             yield _app(app["app_id"], cluster, app["hosts"], known)
