@@ -72,7 +72,7 @@ def test_examples_can_be_copied() -> None:
         ("apps suspned shop", "unknown action suspned; did you mean suspend?"),
         ("apps remove shop", "unknown action remove; did you mean delete?"),
         ("zones exprot x", "unknown action exprot; did you mean export?"),
-        ("hosts list --stat healthy --endpont x", "arguments: --endpont; did you mean --endpoint?"),
+        ("hosts list --stat healthy --endpont x", "arguments: --endpont x; did you mean --endpoint?"),
         ("apps set shop --orgins x", "; did you mean --origins?"),
         ("hosts list --state unhelthy", "drained; did you mean unhealthy?"),
         ("hosts show shop-1 shop-2", "unrecognized arguments: shop-2"),
