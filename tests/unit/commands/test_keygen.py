@@ -31,7 +31,7 @@ def test_the_key_of_a_vault_is_ready_to_name(
     """9.4, 12.4: the lines of the configuration are printed as they stand there."""
     path = tmp_path / "vault.seed"
     assert main.main(["keypairs", "create", "--encryption", str(path)]) == 0
-    lines = capsys.readouterr().out.partition("[vault]")[2]
+    lines = capsys.readouterr().out.partition("[encryption]")[2]
     assert tomllib.loads(lines) == {"key_file": str(path)}
 
 

@@ -101,7 +101,7 @@ class ChangeFiles:
             if field in content:
                 raise CommandError(
                     f"{file}: {field} must belong to an app; move them under rules.APP.{field}, "
-                    "which smartgw rules also accepts"
+                    "which smartgw rules set also accepts"
                 )
         for field in ("prune", "force"):
             if field in content:
