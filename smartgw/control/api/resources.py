@@ -401,7 +401,7 @@ class Resource:
     `Records`.
 
     Attributes:
-        kind: The prefix of the kind of record. It also names the list in a page.
+        kind: The key prefix of the record kind.
         name: The singular noun for operation ids, errors and the audit log.
         path: The path of one record. The list is at the part before the first parameter.
         tag: The OpenAPI tag.
@@ -434,6 +434,11 @@ class Resource:
     docs: Mapping[str, tuple[str, str]] = field(default_factory=dict)
     created: str = "Created."
 
+    @property
+    def plural(self) -> str:
+        """The plural noun, which names the list operation and the list in a page."""
+        return f"{self.name}s"
+
     def routes(self, context: Context) -> tuple[Bound, ...]:
         """Return the four operations with their handlers."""
         records = Records(lambda: context.durable, context.audit, self.kind, self.name, self.shown)
@@ -451,14 +456,14 @@ class Resource:
             # Errors name the first value of the subject, so the record's own id comes first.
             return await records.delete(call, self.key(*ids.values()), dict(reversed(ids.items())))
 
-        items: dict[str, Any] = {self.kind: (GenericAlias(list, self.model), ...)}
+        items: dict[str, Any] = {self.plural: (GenericAlias(list, self.model), ...)}
         page = self.page or create_model(f"{self.model.__name__}Page", __base__=StoredPage, **items)
-        listed = ResponseSpec(200, f"A page of {self.kind}.", page)
+        listed = ResponseSpec(200, f"A page of {self.plural}.", page)
         found = ResponseSpec(200, f"The {self.name}.", self.model)
         replaced = ResponseSpec(200, "Replaced, or unchanged.", self.model)
         created = ResponseSpec(201, self.created, self.model)
         return (
-            (self._operation("list", "GET", listed), partial(records.page, members=self.kind)),
+            (self._operation("list", "GET", listed), partial(records.page, members=self.plural)),
             (self._operation("read", "GET", found), read),
             (self._operation("put", "PUT", replaced, created, CONFLICT), put),
             (self._operation("delete", "DELETE", DELETED, CONFLICT), delete),
@@ -473,7 +478,7 @@ class Resource:
 
     def _operation(self, verb: str, method: str, *responses: ResponseSpec) -> Operation:
         is_list = verb == "list"
-        noun = self.kind if is_list else self.name
+        noun = self.plural if is_list else self.name
         summary, description = self.docs.get(verb, (f"{verb.capitalize()} {noun}", ""))
         return Operation(
             name=f"{verb}_{noun}",

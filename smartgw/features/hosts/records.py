@@ -163,6 +163,7 @@ KINDS: Final = (
         key=lambda enrollment: enrollment_key(enrollment.cluster, enrollment.host_id),
         read=_ENROLLMENT.load,
         write=_ENROLLMENT.dump,
+        path=lambda key: key.replace(ENROLLMENTS, "enrollments", 1).replace(".", "/"),
         describe=lambda name: (
             f"enrollment {name}" if name.count(".") == 1 else f"{ENROLLMENTS}.{name}"
         ),

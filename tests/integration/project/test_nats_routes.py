@@ -160,10 +160,10 @@ async def test_only_the_gateway_can_write_the_state_in_the_compose_example(
         ):
             bucket = await gateway.jetstream().create_key_value(bucket="smartgw")
             heard = await gateway.subscribe("smartgw.eu-1.host.*.*")
-            await bucket.put("enrollments.eu-1.shop-1", b"{}")
+            await bucket.put("enrolments.eu-1.shop-1", b"{}")
             await host.publish("smartgw.eu-1.host.shop-1.announce", b"")
             await heard.next_msg(PATIENCE)
-            await host.publish("$KV.smartgw.enrollments.eu-1.stranger", b"{}")
+            await host.publish("$KV.smartgw.enrolments.eu-1.stranger", b"{}")
             assert "permissions violation" in str(await errors.get()).lower()
         reader, writer = await asyncio.open_connection("127.0.0.1", server.port)
         writer.write(b"CONNECT {}\r\nPING\r\n")
