@@ -20,7 +20,8 @@ from smartgw.base.telemetry.traffic_counts import SideKey, TrafficCounts
 from smartgw.proxy.log_line import TARGET, Entry, Formatter, count, count_usage, wrong_request
 
 FLUSH_INTERVAL = 0.1
-# A slice of 256 lines, or of so many bytes of targets, holds the loop for well under a millisecond.
+# Limits per slice (lines, and bytes of request targets), so that formatting one slice blocks the
+# event loop for well under a millisecond.
 SLICE = 256
 SLICE_BYTES = 65_536
 MAX_ENTRIES = 32_768
@@ -28,11 +29,10 @@ MAX_PENDING_BYTES = 4 << 20
 
 
 class _Writer(threading.Thread):
-    """A thread that writes batches to one descriptor.
+    """A thread that writes batches of log lines to one file descriptor.
 
-    It drops what it cannot write, and never raises.
-
-    `path` None is standard output. A file that was deleted or moved away is opened again.
+    Lines that cannot be written are dropped without raising. If `path` is None, the thread writes
+    to standard output. A deleted or renamed file is reopened.
     """
 
     def __init__(self, path: str | None) -> None:
@@ -43,7 +43,7 @@ class _Writer(threading.Thread):
         self._torn = False
         self._reopen = False
         self._is_pipe = False
-        # Each is written by one thread only, so no lock is needed to read them.
+        # Each counter is updated by a single thread, so reading needs no lock.
         self.queued_bytes = 0
         self.done_bytes = 0
         self.written = 0
@@ -55,7 +55,7 @@ class _Writer(threading.Thread):
             self._fd = sys.__stdout__.fileno() if sys.__stdout__ is not None else 1
             self._is_pipe = stat.S_ISFIFO(os.fstat(self._fd).st_mode)
             return
-        # Without O_NONBLOCK the open of a FIFO that nobody reads would hang.
+        # Without O_NONBLOCK, opening a FIFO that has no reader would block.
         flags = os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC | os.O_NONBLOCK
         self._fd = os.open(self._path, flags, 0o640)
         self._is_pipe = stat.S_ISFIFO(os.fstat(self._fd).st_mode)
@@ -86,7 +86,7 @@ class _Writer(threading.Thread):
             self._follow_file()
         except OSError:
             return 0
-        # A batch that was cut in the middle of a line must not spoil the next one's first.
+        # If the previous write ended mid-line, start this batch on a new line.
         lead = 1 if self._torn else 0
         data = b"\n" + data if lead else data
         view = memoryview(data)
@@ -105,7 +105,7 @@ class _Writer(threading.Thread):
         return written
 
     def _wait_for_room(self) -> None:
-        # Not select(), which takes no descriptor from 1,024 up: a busy gateway has them.
+        # Use poll() because select() only supports file descriptors below 1,024.
         room = select.poll()
         room.register(self._fd, select.POLLOUT)
         room.poll()
@@ -145,12 +145,11 @@ class _Writer(threading.Thread):
 
 
 class AccessLog:
-    """Collects entries on the hot path and writes them in the background.
+    """Collects log entries on the hot path and writes them in the background.
 
-    `append(entry)` costs as little as `deque.append`. `sink` is "stdout" (or "-"), "off", or the
-    path of a file. `written` and `dropped` count lines.
-
-    Also without a sink, the requests are counted by app and host, and wrong ones are kept.
+    `append(entry)` is as cheap as `deque.append`. `sink` is "stdout" (or "-"), "off", or a file
+    path. `written` and `dropped` count lines. Even when logging is off, requests are counted by app
+    and host, and recent failed requests are recorded.
     """
 
     append: Callable[[Entry], None]
@@ -184,7 +183,7 @@ class AccessLog:
         return self._dropped + self._writer.dropped if self._writer else 0
 
     def start(self) -> None:
-        """Start to flush on the running loop. Raises OSError if the file cannot be opened."""
+        """Start periodic flushing. Raises OSError if the file cannot be opened."""
         if self._writer is not None:
             self._writer.open()
             self._writer.start()
@@ -196,10 +195,7 @@ class AccessLog:
             self._writer.reopen()
 
     async def stop(self, timeout: float = 1.0) -> None:
-        """Write the remaining lines.
-
-        Give up on a sink that accepts nothing for `timeout` seconds.
-        """
+        """Flush the remaining lines, waiting at most `timeout` seconds for the writer."""
         if self._timer is None:
             return
         self._timer.cancel()
@@ -227,7 +223,7 @@ class AccessLog:
         self._timer = loop.call_later(delay, self._tick, loop)
 
     def _tick(self, loop: asyncio.AbstractEventLoop) -> None:
-        # The rest of a long queue comes in the next turns of the loop, between other work.
+        # Drain a long queue over several loop iterations so that other work can run.
         full = self._flush_slice()
         self._schedule(loop, 0.0 if full and self._entries else FLUSH_INTERVAL)
 

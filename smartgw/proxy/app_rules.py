@@ -1,4 +1,4 @@
-"""Reads the rules of apps with all that the gateway knows: plugins, header fields, hostnames."""
+"""Parses and validates app rules, including their plugins, headers and hostnames."""
 
 import logging
 from collections.abc import Sequence
@@ -32,10 +32,10 @@ def _passes(name: bytes) -> bool:
 
 
 def read(value: object, secrets: Reveal | None = None, *, strict: bool = True) -> Rules:
-    """Return the rules of a JSON value. Raises RulesRefused with all faults.
+    """Parse app rules from a JSON value. Raises RulesRefused listing every error.
 
-    Stored rules are read without `strict`, because they must keep loading when a later version
-    rejects more mistakes at write time.
+    Stored rules are parsed with `strict=False`, because they must keep loading when a later version
+    adds write-time validation.
     """
     plugin = partial(read_plugin, reveal=secrets, strict=strict)
     return read_rules(value, Readers(plugin, _passes, canonical_label, strict))
@@ -44,7 +44,7 @@ def read(value: object, secrets: Reveal | None = None, *, strict: bool = True) -
 def read_platform(
     value: object, secrets: Reveal | None = None, *, strict: bool = True
 ) -> tuple[PluginEntry, ...]:
-    """Return the plugins for all apps. Raises RulesRefused with all faults."""
+    """Parse the platform-wide plugins. Raises RulesRefused listing every error."""
     faults: list[RulesFault] = []
     form = RulesForm(value, "", faults)
     plugins = read_plugins(form, partial(read_plugin, reveal=secrets, strict=strict))
@@ -57,7 +57,7 @@ def read_platform(
 
 
 def _revealer(vault: Vault | None, secrets: Sequence[Secret]) -> Reveal:
-    """Return a function that reveals the secrets of one document, up to `MAX_REVEALED_BYTES`."""
+    """Return a function that decrypts a document's secrets, up to `MAX_REVEALED_BYTES`."""
     values: dict[str, str] = {}
     total = 0
 
@@ -77,26 +77,27 @@ def _revealer(vault: Vault | None, secrets: Sequence[Secret]) -> Reveal:
 
 
 def ruled(update: AppUpdate, vault: Vault | None = None) -> AppUpdate:
-    """Return the update of an app with its rules in its policy."""
+    """Return the app update with its rules compiled into its policy."""
     if update.rules is None:
         return update
     try:
         rules = read(parse_object(update.rules), _revealer(vault, update.secrets), strict=False)
         table = RouteTable(update.app_id, rules)
     except Exception as error:
-        # Another version wrote them, or it is an error of ours, which must not hold up other apps.
-        _log.error("the rules of app %r cannot be read: %r", update.app_id, error)
+        # The rules come from another version or triggered a bug. Either way, other apps must not be
+        # blocked.
+        _log.error("failed to load the rules of app %r: %r", update.app_id, error)
         table = RouteTable(update.app_id, None)
     return replace(update, policy=replace(update.policy, rules=table), rules=None)
 
 
 def platform_plugins(update: PlatformUpdate, vault: Vault | None) -> tuple[PluginEntry, ...] | None:
-    """Return the stored plugins for all apps, or None if they cannot be read."""
+    """Return the stored platform-wide plugins, or None if they cannot be parsed."""
     if update.rules is None:
         return ()
     try:
         secrets = _revealer(vault, update.secrets)
         return read_platform(parse_object(update.rules), secrets, strict=False)
     except Exception as error:
-        _log.error("the plugins for all apps cannot be read: %r", error)
+        _log.error("failed to load the platform-wide plugins: %r", error)
         return None

@@ -1,4 +1,4 @@
-"""Finds the app of a request that comes through an edge of the operator's own (contract 15.16)."""
+"""Resolves the app for requests arriving via the operator's edge proxy (contract 15.16)."""
 
 from typing import Final
 
@@ -15,9 +15,9 @@ _APP: Final = b"x-gateway-id"
 def scoped(
     request: RequestHead, named: VirtualHost | None, snapshot: Snapshot
 ) -> tuple[VirtualHost, RequestHead] | None:
-    """Return the virtual host, and the request as it is without the edge. None: there is none.
+    """Return the virtual host and the request without the edge prefix and headers.
 
-    `named` is the virtual host of the hostname.
+    `hostname_vhost` is the virtual host that matches the hostname. Returns None if no app matches.
     """
     if not request.target.startswith(_PREFIX):
         return None

@@ -1,8 +1,8 @@
 """Explains how a request would be routed, and why, without sending it (contract 10.4).
 
-It walks the real filter table and asks the real limits and circuit breakers, but charges, counts
-and logs nothing. A filter is run only if it has no side effects.
-The result is JSON, because another process may ask for it.
+The explanation uses the real filter table, rate limits and circuit breakers, but nothing is
+charged, counted or logged. A filter runs only if it has no side effects. The result is JSON because
+it may be sent to another process.
 """
 
 import math
@@ -33,15 +33,16 @@ MAX_ROUTES: Final = 20
 
 MAX_HOSTS: Final = 50
 """Maximum number of hosts in an explanation."""
-_FULL: Final = "its tunnels carry as many requests as they may"
+_FULL: Final = "all tunnels are at their concurrent request limit"
 
 
 @dataclass(frozen=True, slots=True)
 class Question:
-    """A hypothetical request.
+    """A hypothetical request to explain.
 
-    `origin` is empty if no page sends it. An OPTIONS request with an origin is a preflight.
-    `header` is one more header line, or empty. `key` is the id of the caller's API key, or empty.
+    `origin` is empty for non-browser requests, and an OPTIONS request with an origin is a
+    preflight. `header` is an optional extra header line. `key` is the optional ID of the caller's
+    API key.
     """
 
     host: str
@@ -54,7 +55,7 @@ class Question:
 
 
 class Explanation:
-    """Builds the answer to one `Question`.
+    """Builds the explanation for one `ExplainRequest`.
 
     Args:
         now: the monotonic time of the hypothetical request.
@@ -110,7 +111,7 @@ class Explanation:
         return True
 
     def _head(self) -> bytes:
-        """Return the request head, with only the fields that affect the decision."""
+        """Build the request head with only the headers that affect routing."""
         asked = self._question
         lines = [f"{asked.method} {asked.target} HTTP/1.1", f"Host: {asked.host}"]
         if asked.origin:
@@ -134,7 +135,7 @@ class Explanation:
         for rollout_id, _, new in () if exchange.side is None else exchange.side.keys:
             rules = "new" if new else "old"
             self._recorder.step(
-                "match", f"this caller has the {rules} rules of the rollout {rollout_id}"
+                "match", f"this caller gets the {rules} rules in rollout {rollout_id}"
             )
         if result is not None:
             # A request that opens a tunnel is not for an app.
@@ -143,7 +144,7 @@ class Explanation:
             return False
         assert exchange.vhost is not None
         if exchange.vhost is self._proxy.router.own_vhost:
-            self._recorder.step("match", "it is the gateway's own")
+            self._recorder.step("match", "handled by the gateway's API")
             if self._within_limit(exchange):
                 self._found["outcome"] = "api"
             return False
@@ -159,7 +160,7 @@ class Explanation:
         preflight, exchange.preflight = exchange.preflight, None
         if self._filters.secure(exchange) is not None:
             self._recorder.step(
-                "secure", f"by plain HTTP the answer is a redirect to {exchange.detail}"
+                "secure", f"plain HTTP requests are redirected to {exchange.detail}"
             )
         exchange.preflight = preflight
         return True
@@ -167,7 +168,9 @@ class Explanation:
     def _limit(self, exchange: Exchange) -> bool:
         if exchange.preflight is None:
             return self._within_limit(exchange)
-        self._recorder.step("preflight", "answered here, host up or not; free")
+        self._recorder.step(
+            "preflight", "answered by the gateway, even if no host is up; not rate limited"
+        )
         self._found.update(status=204, outcome="preflight")
         self._within_limit(exchange, enforced=False)
         return False
@@ -198,7 +201,7 @@ class Explanation:
         if refusal is not None:
             self._recorder.refuse("callers", refusal.reason, refusal.detail)
         elif exchange.vhost.policy.terms is not None:
-            self._recorder.step("callers", f"{exchange.caller} may call it")
+            self._recorder.step("callers", f"{exchange.caller} is allowed to call the app")
         return refusal is None
 
     def _refuse_unmatched(self, exchange: Exchange, reason: Reason) -> None:
@@ -206,7 +209,7 @@ class Explanation:
         if self._within_limit(exchange, enforced=reason not in UNLIMITED):
             inner = self._proxy.router.snapshot.lookup_inside(exchange.hostname)
             internal = reason is Reason.UNKNOWN_HOST and inner is not None
-            detail = "its app is internal, and served at listen.trusted only" if internal else ""
+            detail = "the app is internal and is only served on listen.private" if internal else ""
             self._recorder.refuse("match", reason, detail)
 
     def _within_limit(self, exchange: Exchange, *, enforced: bool = True) -> bool:
@@ -221,7 +224,7 @@ class Explanation:
             "remaining": max(0, limit - used),
             "reset_seconds": seconds,
         }
-        usage = f"{used} of {limit} are used"
+        usage = f"{used} of {limit} requests used"
         if used < limit or not enforced:
             self._recorder.step("limit", usage)
             return True
@@ -272,7 +275,7 @@ class Explanation:
             self._plan(exchange, asked)
 
     def _describe_route(self, routed: Routed) -> None:
-        """Report the route, and the plugins in the order in which the request meets them."""
+        """Report the route and its plugins in execution order."""
         found, plugins = routed.found, [plugin.name for plugin in routed.plugins]
         if found is not None:
             route = found.route
@@ -303,12 +306,16 @@ class Explanation:
         if self._found["route"] is not None:
             self._found["route"]["upstream"] = routed.upstream
             others = [name for name in dict.fromkeys(routed.left) if name != routed.upstream]
-            then = f"; without a healthy host {', then '.join(others)}" if others else ""
+            then = (
+                f"; falls back to {', then '.join(others)} if it has no healthy host"
+                if others
+                else ""
+            )
             self._recorder.step("upstream", routed.upstream + then)
         return asked
 
     def _has_hosts(self, asked: VirtualHost) -> bool:
-        """Return whether an upstream has hosts here, or another cluster knows them."""
+        """Return whether an upstream has local hosts or is owned by another cluster."""
         if asked.hosts or asked.outside:
             return bool(asked.hosts)
         view = self._proxy.router.view
@@ -349,7 +356,7 @@ class Explanation:
                 attempts.append(self._at(following.place, following.cluster, local))
                 first = Outcome.REFUSED
         whose = f"{owner or 'this cluster'} serves the app" if owned else "any cluster may serve it"
-        self._recorder.step("plan", whose if view.peers else "there is one cluster")
+        self._recorder.step("plan", whose if view.peers else "single cluster")
         if not attempts:
             self._recorder.refuse("attempt", Reason.NO_UPSTREAM)
             return
@@ -377,13 +384,10 @@ class Explanation:
         return attempts
 
     def _keep(self, exchange: Exchange, vhost: VirtualHost, elsewhere: str | None) -> None:
-        """Report the caller's sticky host.
-
-        `elsewhere`: the cluster that chose it, if not this one.
-        """
+        """Report the caller's sticky host. `remote_cluster` is set if a peer chooses it."""
         host = None
         if elsewhere is not None:
-            why = f"{elsewhere} decides it"
+            why = f"chosen by cluster {elsewhere}"
         else:
             callers = self._proxy.router.callers
             host = callers.host(vhost, exchange.request, exchange.client)

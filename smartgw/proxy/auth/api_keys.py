@@ -1,8 +1,7 @@
-"""API keys: their format, validity and scopes (contract 14.4, 14.5, 14.9).
+"""API key format, validation and scopes (contract 14.4, 14.5, 14.9).
 
-A scope is methods with commas between, or `*`, then a space and a path. `/x/*` is all below `/x/`.
-
-Only the digest of a key is kept, so nobody can read a key back.
+A scope is a comma-separated list of methods (or `*`), a space and a path. `/x/*` matches every path
+under `/x/`. Only a key's digest is stored, so the key cannot be recovered.
 """
 
 import hmac
@@ -23,9 +22,10 @@ from smartgw_hosts.protocol.enrollment import allows
 
 EVERYTHING: Final = "* /*"
 MAX_SCOPE: Final = 1_024
-"""Characters of a scope."""
+"""Maximum length of a scope, in characters."""
 _ALL: Final = b"/"
-# Hosts decode, merge slashes, resolve dots and cut parameters, each in its own way.
+# Backends differ in how they decode escapes, merge slashes, resolve dot segments and strip path
+# parameters.
 _ODD: Final = re.compile(
     rb"[^\x21-\x7e]|//|[\\;]|/\.\.?(?=/|\Z)|%(?![0-9A-Fa-f]{2})"
     rb"|%(?:[01].|25|2[D-Fd-f]|3[0-9Bb]|4[1-9A-Fa-f]|5[0-9ACFacf]|6[1-9A-Fa-f]|7[0-9AEFaef])"
@@ -34,7 +34,7 @@ _ODD: Final = re.compile(
 
 @dataclass(frozen=True, slots=True)
 class Scope:
-    """One scope. `methods` None: any. `below`: all below the path fits."""
+    """A parsed scope. `methods=None` allows any method; `is_prefix` includes subpaths."""
 
     methods: frozenset[bytes] | None
     path: bytes
@@ -47,23 +47,25 @@ def read_scope(text: str) -> Scope:
     named, space, path = text.partition(" ")
     methods = named.encode().split(b",")
     if not space or len(text) > MAX_SCOPE or path[:1] != "/":
-        raise ValueError('must be methods and a path, such as "GET,POST /v1/*"')
+        raise ValueError('must be a list of methods followed by a path, such as "GET,POST /v1/*"')
     if named != "*" and not all(is_token(one) and one.isupper() for one in methods):
-        raise ValueError("methods must be in capitals, with commas between, or *")
+        raise ValueError("methods must be uppercase and separated by commas, or * for all methods")
     below = path.endswith("/*")
     plain = path.encode().removesuffix(b"*") if below else path.encode()
     if b"?" in plain or _ODD.search(plain):
-        raise ValueError("no request can have this path; write it plainly, without a query")
+        raise ValueError(
+            "the path can never match a request; use a normalized path without a query string"
+        )
     return Scope(None if named == "*" else frozenset(methods), plain, below)
 
 
 def is_odd(path: bytes) -> bool:
-    """Return whether hosts may read a path otherwise than it is written. `*` is no path."""
+    """Return whether backends could interpret a path differently. True for `*`."""
     return path[:1] != b"/" or _ODD.search(path) is not None
 
 
 def may_use(scopes: Iterable[str], method: bytes, target: bytes) -> bool:
-    """Return whether one of the scopes has this request."""
+    """Return whether any of the scopes allows this method and target."""
     path, odd = target.partition(b"?")[0], None
     for text in scopes:
         scope = read_scope(text)
@@ -84,24 +86,24 @@ ID_ALPHABET: Final = "0123456789abcdefghijklmnopqrstuvwxyz"
 ALPHABET: Final = "0123456789ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz"
 _TEXT: Final = re.compile(r"(sgw_([0-9a-z]{12})_[0-9A-Za-z]{32})([0-9A-Za-z]{6})")
 _CHECK: Final = 6
-# Compared where there is no key, so that how long a refusal takes tells nothing (14.8).
+# Compared when the key does not exist, so that response timing reveals nothing (14.8).
 _NOBODYS: Final = "0" * 64
 
 
 @dataclass(frozen=True, slots=True)
 class ApiKey:
-    """An API key, without its text.
+    """The stored record of an API key, which excludes the secret.
 
     Attributes:
-        digest: SHA-256 of the whole text in hex.
-        apps, models: patterns, in which `*` matches any characters.
+        digest: hex SHA-256 of the full key string.
+        apps, models: patterns in which `*` matches any characters.
         scopes: the methods and paths that the key may use.
-        groups: for the plugin `require_caller`.
-        budget: its own budgets at each app, or None.
-        expires: Unix seconds, None for never.
-        labels: the platform's own keys and values, sorted by key. They have no effect.
-        before: the digest of the text before the last rotation, and the end of its time.
-        revoked: Unix seconds, None for a key that is not revoked.
+        groups: groups checked by the `require_caller` plugin.
+        budget: the key's budgets, applied per app, or None.
+        expires: expiry in Unix seconds, or None if the key never expires.
+        labels: user-defined metadata, sorted by key.
+        before: the digest from before the last rotation, and when that digest expires.
+        revoked: revocation time in Unix seconds, or None.
     """
 
     key_id: str
@@ -119,7 +121,7 @@ class ApiKey:
 
     @property
     def consumer(self) -> Consumer:
-        """Who calls with this key."""
+        """The consumer that this key identifies."""
         return Consumer(
             ConsumerKind.KEY,
             self.key_id,
@@ -130,18 +132,18 @@ class ApiKey:
 
 
 def make_text(key_id: str, secret: str) -> str:
-    """Return the text of a key. `secret` has 32 characters of `ALPHABET`."""
+    """Build the full key string. `secret` is 32 characters from `ALPHABET`."""
     text = f"{PREFIX}{key_id}_{secret}"
     return text + _check_of(text)
 
 
 def digest_of(text: str) -> str:
-    """Return the digest by which a text is known."""
+    """Return the hex SHA-256 digest of a key string."""
     return sha256(text.encode()).hexdigest()
 
 
 def id_in(text: str) -> str | None:
-    """Return the id in the text of a key, or None for any other text."""
+    """Return the ID in a key string, or None if the format or checksum is invalid."""
     found = _TEXT.fullmatch(text)
     return found[2] if found is not None and _check_of(found[1]) == found[3] else None
 
@@ -149,11 +151,13 @@ def id_in(text: str) -> str | None:
 def judge_key(
     text: str, key: ApiKey | None, app_id: str, tenant: str, now: float
 ) -> CallerRefusal | None:
-    """Return why a key does not open an app, or None. Anyone may know what a valid text tells.
+    """Return why a key is rejected for an app, or None if it is accepted.
+
+    A specific reason is returned only if the caller presented the correct secret.
 
     Args:
-        key: what is known of the id in `text`, None if nothing is.
-        tenant: the tenant of the app.
+        key: the stored record for the ID in `text`, or None if there is none.
+        tenant: the app's tenant.
         now: Unix seconds.
     """
     digest = digest_of(text)
@@ -168,20 +172,20 @@ def judge_key(
 
 
 def end_of(key: ApiKey, text: str) -> float | None:
-    """Return when one of the two texts of a key ends, in Unix seconds. None: never."""
+    """Return when the current or previous key string expires (Unix seconds), or None."""
     if key.before is None or digest_of(text) == key.digest:
         return key.expires
     return key.before[1] if key.expires is None else min(key.expires, key.before[1])
 
 
 def refusal_of(key: ApiKey, ends: float | None, app_id: str, now: float) -> CallerRefusal | None:
-    """Return why a key with a good text does not open an app, or None. `ends`: that of the text."""
+    """Return why an authenticated key is rejected for an app, or None if it is allowed."""
     if key.revoked is not None:
         return CallerRefusal(Reason.CREDENTIAL_REVOKED)
     if ends is not None and now >= ends:
         return CallerRefusal(Reason.CREDENTIAL_EXPIRED)
     if not allows(key.apps, app_id):
-        return CallerRefusal(Reason.NOT_ALLOWED, "the key does not open this app")
+        return CallerRefusal(Reason.NOT_ALLOWED, "the API key is not authorized for this app")
     return None
 
 

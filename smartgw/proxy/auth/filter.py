@@ -1,9 +1,9 @@
-"""Authenticates the caller of a request, and ends requests whose credential is revoked.
+"""Authenticates callers, and terminates requests whose credential is revoked.
 
-A watched request costs one dictionary insertion and removal. One timer per process checks the open
+Tracking a request costs one dictionary insertion and removal. One timer per process checks the open
 requests, and it runs only while there are any.
 
-The credential ends here: no host and no other gateway gets it.
+Credentials are stripped here, so they are never forwarded to hosts or other gateways.
 """
 
 import asyncio
@@ -93,11 +93,11 @@ class CredentialWatch:
             self._timer = None
 
     def refusal(self, exchange: Exchange) -> CallerRefusal | None:
-        """Return why a request that has waited may not continue, or None."""
+        """Return why a suspended request may not resume, or None if it may."""
         return self._open.get(exchange) or self._lapsed(exchange, time.time())
 
     def take_keys(self, changes: Mapping[str, ApiKey | None]) -> None:
-        """End the requests that changed or deleted API keys no longer allow."""
+        """Terminate open requests that changed or deleted API keys no longer allow."""
         now = time.time()
         for exchange, earlier in list(self._open.items()):
             consumer = exchange.consumer
@@ -148,7 +148,7 @@ class CredentialWatch:
             relay.close()
             return
         self._open[exchange] = refusal
-        # A response that waits for a plugin is ended by a later check.
+        # If the response is waiting for a plugin, a later check terminates it.
         if not exchange.stopped:
             self._handler.run(exchange, self._handler.give_up, refusal.reason, refusal.detail)
 
@@ -163,7 +163,7 @@ def requires_caller(routed: Routed | None) -> bool:
 def _apply_key(
     exchange: Exchange, before: Consumer, key: ApiKey | None, now: float
 ) -> CallerRefusal | None:
-    """Give a request the new version of its key. Return why it must end, or None."""
+    """Re-check a request against its updated key. Return why it must end, or None."""
     credential = exchange.credential
     assert credential is not None
     if key is None or key.revoked is not None:
@@ -197,7 +197,7 @@ def _apply_key(
 
 
 def _app_refusal(exchange: Exchange, snapshot: Snapshot) -> CallerRefusal | None:
-    """Return why the current record of an app no longer admits the caller, or None."""
+    """Return why the app's current policy no longer admits the caller, or None."""
     vhost = exchange.vhost
     consumer = exchange.consumer
     if vhost is None or consumer is None or exchange.mark is not None:
@@ -232,7 +232,7 @@ _PREFIX: Final = PREFIX.encode()
 _MAX_FIELDS: Final = 512
 _MAX_OPENED: Final = 8_192
 _ANY: Final = AppTerms(keys=True, sessions=True)
-"""The terms behind the plugin `require_caller`, which decides who of them may pass."""
+"""The policy used with the `require_caller` plugin, which does its own authorization."""
 _STALE: Final = CallerRefusal(Reason.ACCESS_POLICY_STALE)
 _OUT_OF_SCOPE: Final = CallerRefusal(
     Reason.NOT_ALLOWED, "the key does not allow this method and path"
@@ -240,7 +240,7 @@ _OUT_OF_SCOPE: Final = CallerRefusal(
 
 
 class _ValidText:
-    """The text of a key that has opened an app."""
+    """The cached result of verifying an API key for an app."""
 
     __slots__ = ("consumer", "credential", "scopes")
 
@@ -251,12 +251,12 @@ class _ValidText:
 
 
 class Authenticator:
-    """Knows the API keys, and asks for those of issuers.
+    """Authenticates callers by API key or JWT.
 
     Attributes:
-        source: where the keys of issuers come from, None without any.
-        stale: the shared state is so old that nobody knows who may call (14.21).
-        watch: ends open requests when their credential is no longer valid.
+        source: provides the issuers' signing keys, or None if there is no provider.
+        stale: whether the shared state is too old to make access decisions (14.21).
+        watch: terminates open requests when their credential is no longer valid.
     """
 
     def __init__(
@@ -269,7 +269,7 @@ class Authenticator:
         self.watch = CredentialWatch(handler, snapshot, self._is_trusted)
         self._then: Then = self._go_on
         self._keys: dict[str, tuple[ApiKey, Consumer]] = {}
-        # What was judged before, for clients repeat their fields and show one key many times.
+        # Cache results, because clients send the same headers and keys repeatedly.
         self._fields: dict[tuple[bytes, ...], ShownCredential] = {}
         self._opened: dict[tuple[bytes, str, str], _ValidText] = {}
         self._tokens: AppTokens | None = None
@@ -289,13 +289,13 @@ class Authenticator:
             self._tokens.configure(_issuers(auth), auth.skew)
 
     async def stop(self) -> None:
-        """Give up all questions about issuers."""
+        """Stop the credential watch and cancel pending issuer key fetches."""
         self.watch.stop()
         if self._tokens is not None:
             await self._tokens.stop()
 
     def take_keys(self, changes: Mapping[str, ApiKey | None]) -> None:
-        """Apply changed and removed API keys, also to open requests."""
+        """Apply API key changes and deletions to both new and open requests."""
         if changes:
             self._opened.clear()
         for key_id, key in changes.items():
@@ -306,7 +306,7 @@ class Authenticator:
         self.watch.take_keys(changes)
 
     def settle(self, exchange: Exchange, terms: AppTerms | None) -> Reason | FilterAction | None:
-        """Settle who calls an app with these terms, or of which nothing is said."""
+        """Authenticate a request under the app's access policy, which may be None."""
         if exchange.mark is not None:
             return self._told(exchange, self._hold(exchange, terms))
         if terms is None or not terms.asks:
@@ -320,7 +320,7 @@ class Authenticator:
         return found if isinstance(found, FilterAction) else self._told(exchange, found)
 
     def withhold(self, exchange: Exchange) -> None:
-        """Remove the credentials that remain in a request which a tenant will see (14.20)."""
+        """Strip any remaining credentials from a request bound for a tenant's app (14.20)."""
         request, routed = exchange.request, exchange.routed
         lines = self._issued.removed(request.lines)
         if lines is not request.lines:
@@ -336,9 +336,11 @@ class Authenticator:
     def identify(
         self, exchange: Exchange, terms: AppTerms, then: Then
     ) -> CallerRefusal | FilterAction | None:
-        """Set the consumer of a request, and remove its credential.
+        """Identify the request's consumer and strip its credential.
 
-        Return why the caller may not go on, or None. WAIT: `then` gets that later.
+        Returns:
+            The rejection, or None if the caller may proceed. WAIT means that the result will be
+            passed to `callback` later.
         """
         request = exchange.request
         found = self._shown(request)
@@ -351,7 +353,7 @@ class Authenticator:
         credential = found.credential
         if credential is None and found.cookie is not None and _is_own_page(exchange):
             credential = found.cookie
-        # Who is inside the platform needs none. One that is shown is judged all the same.
+        # Private-listener callers need no credential, but one that is sent is still verified.
         optional = terms.anyone or exchange.inside
         if credential is None:
             return None if optional else _UNAUTHORIZED
@@ -363,7 +365,7 @@ class Authenticator:
             assert self._auth is not None
             if not _issuers(self._auth) or self.source is None:
                 return _UNAUTHORIZED
-            # Late, for it takes memory that others need not spend.
+            # Created lazily to save memory when tokens are not used.
             from smartgw.proxy.auth.token_cache import AppTokens
 
             self._tokens = AppTokens(self._handler, self.source)
@@ -371,8 +373,8 @@ class Authenticator:
         return self._tokens.identify(exchange, credential, terms, then, optional=optional)
 
     def _shown(self, request: RequestHead) -> ShownCredential:
-        """Return what a request shows. Clients repeat most of their fields."""
-        if request.upgrade:  # each WebSocket has a key of its own
+        """Extract the request's credential, caching the result by header lines."""
+        if request.upgrade:  # each handshake has a unique Sec-WebSocket-Key
             return shown(request.lines, self._cookies)
         lines = tuple(request.lines)
         found = self._fields.get(lines)
@@ -384,10 +386,10 @@ class Authenticator:
         return found
 
     def presume(self, request: RequestHead) -> str | None:
-        """Return the id of the consumer that a request claims to come from, or None.
+        """Return the consumer ID that a request claims, without verifying it, or None.
 
-        Nothing is verified. It chooses the side of a rollout, which comes before the route that
-        may ask for a consumer. Who may call is the same on both sides.
+        The ID selects the rollout variant, which must happen before routing and authentication.
+        This is safe because both variants have the same access policy.
         """
         found = self._shown(request)
         credential = (found.credential or found.cookie or b"").decode("latin-1")
@@ -404,9 +406,9 @@ class Authenticator:
         return self._tokens is not None and self._tokens.is_trusted(credential)
 
     def foresee(self, exchange: Exchange, key_id: str) -> CallerRefusal | None:
-        """Return why a caller with this key may not call the app, or None.
+        """Predict why a caller with this key would be rejected, or return None.
 
-        Without a key, only the address is known.
+        An empty `key_id` stands for an anonymous caller.
         """
         vhost, request = exchange.vhost, exchange.request
         assert vhost is not None
@@ -448,7 +450,7 @@ class Authenticator:
     def _judge(
         self, exchange: Exchange, text: str, app_id: str, tenant: str
     ) -> _ValidText | CallerRefusal:
-        """Judge the text of a key. The log names who has the right one, even if it is refused."""
+        """Verify an API key. A correct key is identified in the log even if access is denied."""
         known = self._keys.get(id_in(text) or "")
         refusal = judge_key(
             text,
@@ -463,7 +465,7 @@ class Authenticator:
         return refusal or _ValidText(key, known[1], text)
 
     def _hold(self, exchange: Exchange, terms: AppTerms | None) -> CallerRefusal | None:
-        """Hold what another gateway says of the caller against our own records (14.2)."""
+        """Check the caller identity forwarded by a peer against local records (14.2)."""
         mark = exchange.mark
         assert mark is not None
         if self.stale and terms is not None and terms.closed:
@@ -488,7 +490,7 @@ class Authenticator:
         return _UNAUTHORIZED if consumer is None else WRONG_KIND
 
     def _keep_ours(self, exchange: Exchange) -> None:
-        """Remove API keys from a request for an app that has credentials of its own (14.20)."""
+        """Strip gateway API keys from a request to an app that does its own auth (14.20)."""
         request = exchange.request
         sent = request.noted.get(headers.CREDENTIAL)
         if sent is not None and has_key(sent):
@@ -507,7 +509,7 @@ class Authenticator:
 
 
 def reaches_tenant(vhost: VirtualHost) -> bool:
-    """Return whether an app is a tenant's, or is a catalog, whose hosts may be a tenant's."""
+    """Return whether requests to this app or catalog may reach a tenant's hosts."""
     if vhost.tenant and vhost.tenant != DEFAULT_TENANT:
         return True
     terms = vhost.policy.terms
@@ -515,15 +517,15 @@ def reaches_tenant(vhost: VirtualHost) -> bool:
 
 
 def _issuers(auth: "AuthConfig") -> "Sequence[IssuerConfig]":
-    """Return the issuers whose tokens callers of apps may have."""
+    """Return the issuers whose tokens are accepted from app callers."""
     return [one for one in auth.issuer if {"caller", "session"} & {*one.roles}]
 
 
 def _is_own_page(exchange: Exchange) -> bool:
-    """Return whether a cookie counts: for reads, and for requests of the app's own pages.
+    """Return whether cookie authentication applies: for reads and same-origin requests.
 
-    Any page can have a browser send the cookie. WebSockets can be read by any page, so they count
-    as writes.
+    Any site can make a browser send the cookie (CSRF). WebSockets are readable across origins, so
+    they are treated as writes.
     """
     request = exchange.request
     origin = request.noted.get(headers.ORIGIN)

@@ -1,8 +1,8 @@
-"""Keeps the installation's credentials away from the apps of tenants (contract 14.20).
+"""Prevents platform credentials from reaching tenant apps (contract 14.20).
 
-A token of a configured issuer is valid at the apps of all tenants, and browsers send an issuer's
-cookie to open apps too. Tokens are recognized by their `iss` and `aud` claims, in any header. The
-signature is not verified, because removing a forged or expired token does no harm.
+A token from a configured issuer is valid for every tenant's apps, and browsers also send the
+issuer's cookie to public apps. Tokens are recognized by their `iss` and `aud` claims, in any
+header. The signature is not verified, because removing a forged or expired token does no harm.
 """
 
 import base64
@@ -20,7 +20,7 @@ _PAYLOAD: Final = re.compile(rb"\.((?:e[wy]|[CDI])[\w-]{18,}+)(?=\.)")
 _SIGNATURE: Final = re.compile(rb"(\.[\w-]{20,}+\.)[\w.-]++")
 _SEPARATORS: Final = {COOKIE: b";", SUBPROTOCOLS: b","}
 _MAX_PAYLOADS: Final = 32
-"""Payloads decoded for one request. With more, each counts as a credential."""
+"""Maximum payloads decoded per request. Above this, all are treated as credentials."""
 _MAX_CACHED: Final = 256
 
 
@@ -28,7 +28,7 @@ class IssuedTokens:
     """Finds the tokens of the configured issuers, and API keys, in header lines."""
 
     def __init__(self, issuers: Iterable[tuple[str, str]]) -> None:
-        """`issuers` has the `iss` and `aud` of each issuer."""
+        """Take the `(iss, aud)` pair of each configured issuer."""
         self._issuers = tuple(issuers)
         self._cache: dict[bytes, bool] = {}
 

@@ -1,7 +1,7 @@
-"""Verifies bearer tokens, for the API and for apps (contract 10.2, 14.7).
+"""Verifies bearer tokens for the API and for apps (contract 10.2, 14.7).
 
-A token is a signed JWT. Its issuer, audience and times must be right. Nothing in its payload counts
-before the signature is verified.
+A token is a signed JWT with a valid issuer, audience and validity period. The payload is not
+trusted until the signature is verified.
 """
 
 import json
@@ -35,11 +35,11 @@ MAX_TOKEN_BYTES: Final = 8_192
 _MAX_AUDIENCES: Final = 32
 _MAX_VALUES: Final = 512
 """Maximum number of JSON values in the header and in the claims."""
-# RFC 8725 3.11: a token of another kind, such as a logout token, is no credential.
+# RFC 8725 3.11: other token types, such as logout tokens, are not credentials.
 _KINDS: Final = frozenset(("jwt", "at+jwt", "application/at+jwt"))
 _BEARER = re.compile(r"[Bb][Ee][Aa][Rr][Ee][Rr] ([A-Za-z0-9_-]+\.[A-Za-z0-9_-]+\.[A-Za-z0-9_-]+)")
-# Signed by a key that nobody trusts: verified where there is nothing to verify, so that how long
-# a refusal takes tells nothing (10.1).
+# A decoy is verified when there is no real signature to check, so that response timing reveals
+# nothing (10.1).
 _DECOY_KEY = parse_keys(
     b'{"keys":[{"kty":"OKP","crv":"Ed25519","x":"11qYAYKxCrfVS_7TyWQHOg7hcvPapiMlrwIaaPcHURo"}]}'
 ).nameless[0]
@@ -47,7 +47,7 @@ _DECOY_TOKEN = f"eyJhbGciOiJFZERTQSJ9.{'QUFB' * 60}.{'A' * 85}Q"
 
 
 class Role(StrEnum):
-    """The kind of a caller. The API knows only the first two."""
+    """The type of caller. The API accepts only services and sessions."""
 
     SERVICE = "service"
     SESSION = "session"
@@ -55,7 +55,7 @@ class Role(StrEnum):
 
 
 class Refusal(StrEnum):
-    """Why a credential is refused. Operators see it, callers do not."""
+    """Why a credential was rejected. Shown to operators but not to callers."""
 
     MISSING = "missing"
     MALFORMED = "malformed"
@@ -76,13 +76,13 @@ class Caller:
     """An authenticated caller.
 
     Attributes:
-        issuer: the issuer of the token, or "operator".
+        issuer: the token's issuer, or "operator".
         subject: the token's subject, 1 to 256 characters.
         session_id: the token's `sid`, or else its subject. Limits and quotas identify a session by
-            issuer and session id (contract 8.5).
-        roles: the roles that the issuer gives it, for apps.
-        ends: Unix seconds at which its token ends, clocks that differ included.
-        rights: what a service may do at the API.
+            issuer and session ID (contract 8.5).
+        roles: the app roles granted by the issuer.
+        ends: when the token expires, in Unix seconds, including the allowed clock skew.
+        rights: a service's API permissions.
     """
 
     role: Role
@@ -96,13 +96,13 @@ class Caller:
 
 @dataclass(frozen=True, slots=True)
 class Issuer:
-    """A trusted issuer of tokens.
+    """A trusted token issuer.
 
     Attributes:
         name, audience: required values of `iss` and `aud`.
-        roles: the roles that it may grant. With only one, a token may omit its role.
-        role_claim: the claim with the caller's roles for apps. Dots lead into an object.
-        may: the most that its services may do at the API.
+        roles: the roles that the issuer may grant. If there is only one, tokens may omit it.
+        role_claim: the claim that holds the caller's app roles. Dots select nested fields.
+        may: the maximum API permissions of the issuer's service tokens.
     """
 
     name: str
@@ -114,9 +114,7 @@ class Issuer:
 
 
 def bearer(fields: Sequence[str]) -> str | Refusal:
-    """Return the token in the Authorization fields of a request (RFC 6750 2.1), or why there is
-    none.
-    """
+    """Extract the bearer token from Authorization headers (RFC 6750 2.1), or a refusal."""
     if not fields:
         return Refusal.MISSING
     found = _BEARER.fullmatch(fields[0])
@@ -157,9 +155,9 @@ def claimed(token: str) -> Claimed | Refusal:
 
 
 def claimed_consumer(token: str, has_sessions: Mapping[str, bool]) -> str | None:
-    """Return the `Consumer.text` that a token claims, or None. Nothing is verified.
+    """Return the `Consumer.text` that a token claims, without verifying it, or None.
 
-    `has_sessions` tells for each known issuer whether its tokens may be those of sessions.
+    `has_sessions` maps each known issuer to whether it may issue session tokens.
     """
     found = claimed(token)
     if isinstance(found, Refusal) or found.issuer not in has_sessions:
@@ -172,10 +170,10 @@ def claimed_consumer(token: str, has_sessions: Mapping[str, bool]) -> str | None
 def judge(
     token: str | Refusal, issuers: Mapping[str, Issuer], *, now: float, skew: float
 ) -> Caller | Refusal:
-    """Verify a token. Return its caller, or why it is refused.
+    """Verify a token and return its caller, or the reason for rejecting it.
 
-    `now` is in Unix seconds, `skew` in seconds. It verifies exactly one signature, whatever the
-    token.
+    `now` is in Unix seconds and `skew` in seconds. Exactly one signature is verified for any input,
+    to keep timing uniform.
     """
     found = token if isinstance(token, Refusal) else claimed(token)
     issuer = key = None
@@ -199,18 +197,18 @@ def judge(
 
 
 def refused(refusal: Refusal) -> CallerRefusal:
-    """Return what a caller of an app hears. Only who has a good signature hears more."""
+    """Return the error shown to an app's caller. Only expiry is reported specifically."""
     expired = refusal is Refusal.EXPIRED
     return CallerRefusal(Reason.CREDENTIAL_EXPIRED if expired else Reason.UNAUTHORIZED)
 
 
 def consumer_of(caller: Caller, terms: AppTerms, *, optional: bool) -> Consumer | CallerRefusal:
-    """Return who calls an app with a good token, or why the token does not open it.
+    """Return the consumer for a verified token, or why the app rejects it.
 
-    `optional`: the app is for everybody, or the caller needs no credential.
+    `optional` is true if the app is public or the caller needs no credential.
     """
     if caller.role is Role.SERVICE:
-        return CallerRefusal(Reason.UNAUTHORIZED)  # one for our API is nobody's here
+        return CallerRefusal(Reason.UNAUTHORIZED)  # service tokens are API-only
     if caller.role is Role.SESSION:
         return identity_of(caller) if terms.sessions or optional else WRONG_KIND
     rule = rule_for(terms.issuers, caller.issuer, caller.subject, caller.roles)
@@ -220,7 +218,7 @@ def consumer_of(caller: Caller, terms: AppTerms, *, optional: bool) -> Consumer 
 
 
 def identity_of(caller: Caller, role: str = "") -> Consumer:
-    """Return whom a verified caller or session token identifies. This grants no access."""
+    """Return the consumer that a verified token identifies, without authorizing it."""
     if caller.role is Role.SESSION:
         return Consumer(ConsumerKind.SESSION, caller.session_id, caller.issuer, groups=caller.roles)
     return Consumer(
@@ -284,12 +282,12 @@ def _role(claims: Mapping[str, Any], granted: frozenset[Role]) -> Role | None:
     told = claims.get("role", default)
     if isinstance(told, str) and told in granted:
         return Role(told)
-    # Issuers that are not made for this gateway use the claim as they like, or not at all.
+    # Third-party issuers may omit this claim or use it for other purposes.
     return Role.CALLER if Role.CALLER in granted else None
 
 
 def _app_roles(claims: Mapping[str, Any], name: str) -> frozenset[str]:
-    """Return the roles in a claim: a list, or words with spaces between."""
+    """Return the roles in a claim, which is a list or a space-separated string."""
     found: object = claims.get(name)
     if found is None:
         found = claims
@@ -347,7 +345,6 @@ def mint(
     rights: ServiceRights = UNBOUNDED,
 ) -> str:
     """Return a signed token that is valid from `now` (Unix seconds) for `ttl` seconds."""
-    # Late, for gateways make none.
     import jwt
 
     key = load_der_private_key(identity.pkcs8(), None)

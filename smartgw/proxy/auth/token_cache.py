@@ -1,6 +1,6 @@
-"""Verifies the tokens of apps' callers, and follows the keys of their issuers (contract 14.7).
+"""Verifies app callers' tokens and keeps issuer keys up to date (contract 14.7).
 
-A token is verified once, then known by its hash until it ends.
+Each token is verified once and then cached by its hash until it expires.
 """
 
 import asyncio
@@ -32,9 +32,9 @@ if TYPE_CHECKING:
     from smartgw.base.settings.core import IssuerConfig
 
 FRESH_SECONDS: Final = 5.0
-"""Age at which the keys of an issuer are asked for again, with requests going on."""
+"""Age at which an issuer's keys are refreshed in the background."""
 OLD_SECONDS: Final = 30.0
-"""Age at which requests wait for them: a key may have been withdrawn."""
+"""Age at which requests wait for a refresh, because a key may have been revoked."""
 WAIT_SECONDS: Final = 3.0
 _MAX_KNOWN: Final = 16_384
 _UNAVAILABLE: Final = CallerRefusal(Reason.ISSUER_UNAVAILABLE)
@@ -43,20 +43,23 @@ Then = Callable[[Exchange, CallerRefusal | None], None]
 
 
 class IssuerSource(Protocol):
-    """Knows the keys of issuers. With several workers, it is in the control process."""
+    """Provides issuer signing keys. With several workers, the control process does this."""
 
     async def issuer_keys(self, issuer: str, kid: str | None) -> tuple[bytes | None, bool]:
-        """Return the JWK set of an issuer, None without any, and whether it is up to date.
+        """Return an issuer's JWK set (None if unavailable) and whether it is up to date.
 
-        If it has no key `kid`, it is read anew first, unless that was done lately.
+        If the set lacks `kid`, it is refetched first, unless it was fetched recently.
         """
 
 
 class _KnownIssuer:
-    """An issuer with its keys.
+    """An issuer and its cached keys.
 
-    `content`: the JWK set. `asked_at`: when the last answer came. `asking`: another is on its way.
-    `waiting`: the key id and the callback of each request that waits for an answer.
+    Attributes:
+        content: the raw JWK set.
+        fetched_at: when the last fetch completed.
+        fetching: whether a fetch is in progress.
+        waiting: the key ID and callback of each request that is waiting for the fetch.
     """
 
     __slots__ = ("asked_at", "asking", "content", "issuer", "waiting")
@@ -70,7 +73,7 @@ class _KnownIssuer:
 
 
 class _Verified:
-    """A good token. `consumer`: who it was for an app with these `terms`, which it mostly is."""
+    """A verified token, with its authorization result cached for the last policy used."""
 
     __slots__ = ("caller", "consumer", "credential", "optional", "terms")
 
@@ -83,7 +86,7 @@ class _Verified:
 
 
 class AppTokens:
-    """The issuers, and the tokens that this process has verified."""
+    """A per-process cache of issuer keys and verified tokens."""
 
     def __init__(self, handler: ExchangeHandler, source: IssuerSource) -> None:
         self._handler = handler
@@ -115,7 +118,7 @@ class AppTokens:
             self._issuers[one.issuer] = made
 
     async def stop(self) -> None:
-        """Give up all questions."""
+        """Cancel all pending key fetches."""
         await end(*self._tasks)
 
     def identify(
@@ -141,12 +144,12 @@ class AppTokens:
         then: Then,
         optional: bool,
     ) -> CallerRefusal | FilterAction | None:
-        """Identify the caller by a token that is new, or whose issuer's keys are old."""
+        """Identify the caller when the token is not cached or its issuer's keys are stale."""
         now = time.monotonic()
         found = claimed(token)
         known = None if isinstance(found, Refusal) else self._issuers.get(found.issuer)
         if known is None or isinstance(found, Refusal):
-            # Judged all the same, so that how long it takes tells nothing.
+            # Verify anyway, so that response timing reveals nothing.
             return self._settle(exchange, self._judge(token, digest), terms, optional=optional)
         has_key = known.issuer.keys.find(found.kid) is not None
         if has_key and now < known.asked_at + OLD_SECONDS:
@@ -205,10 +208,10 @@ class AppTokens:
         verified = self._verified[digest] = _Verified(caller, credential)
         return verified
 
-    # ---- the keys of issuers ----
+    # ---- issuer keys ----
 
     def is_trusted(self, credential: ValidCredential) -> bool:
-        """Return whether the key that signed a token is still one of a configured issuer.
+        """Return whether a configured issuer still publishes the key that signed a token.
 
         This also refreshes the issuer's keys, because open streams may be the only traffic.
         """
@@ -232,12 +235,12 @@ class AppTokens:
         if issuer.asking:
             return
         issuer.asking = True
-        task = asyncio.get_running_loop().create_task(self._query(issuer), name="keys of an issuer")
+        task = asyncio.get_running_loop().create_task(self._query(issuer), name="fetch issuer keys")
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
 
     async def _query(self, issuer: _KnownIssuer) -> None:
-        """Run one query, and resume the requests that its answer decides."""
+        """Fetch the issuer's keys once, and resume the requests that the result resolves."""
         name = issuer.issuer.name
         covered = len(issuer.waiting)
         keys = issuer.issuer.keys
@@ -270,12 +273,12 @@ class AppTokens:
             self._ask(issuer)
 
     def _take(self, known: _KnownIssuer, content: bytes | None) -> None:
-        """Put keys into force. Without new ones, the last ones stay."""
+        """Apply a new key set. The previous keys are kept if it is missing or invalid."""
         if content is None or content == known.content:
             return
         try:
             keys = parse_keys(content)
-        except KeysRefused:  # the process that has read them says why
+        except KeysRefused:  # already reported by the process that fetched them
             return
         old = known.issuer
         known.issuer = Issuer(old.name, old.audience, old.roles, keys, old.role_claim)
@@ -285,5 +288,5 @@ class AppTokens:
 
 @lru_cache(maxsize=512)
 def _digest_of(token: bytes) -> bytes:
-    """Return the hash of a token. Clients show the same one many times in a row."""
+    """Hash a token. Cached because clients send the same token repeatedly."""
     return sha256(token).digest()
