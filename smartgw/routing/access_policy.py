@@ -1,6 +1,6 @@
-"""What an app's record says about its callers and their budgets (contract 14.1).
+"""An app's access policy: who may call it, and with which budgets (contract 14.1).
 
-`features/apps/terms.py` builds these values from API requests and stored records.
+The apps feature builds these values from API requests and stored records.
 """
 
 from dataclasses import dataclass, field
@@ -11,14 +11,14 @@ from smartgw.routing.model_catalog import Catalog, ModelPrice
 
 CALLER_KINDS: Final = ("anyone", "keys", "sessions")
 MAX_TEXT: Final = 256
-"""Characters of an issuer, a role, a subject and a model."""
+"""Maximum length of an issuer, role, subject or model name."""
 CAPS: Final = range(1, 10_000_001)
-"""Tokens that a call may ask for."""
+"""The valid range of a call's output token limit."""
 THOUSANDTHS: Final = 1_000
 
 
 class AppProtocol(StrEnum):
-    """What an app speaks above HTTP (contract 14.10)."""
+    """The protocol that an app speaks on top of HTTP (contract 14.10)."""
 
     HTTP = "http"
     V2 = "v2"
@@ -27,9 +27,9 @@ class AppProtocol(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class IssuerRule:
-    """Callers with a token of an issuer: all with a role, or the one with a subject.
+    """Admits callers with a token from an issuer, either by role or by subject.
 
-    One of `role` and `subject` is empty.
+    Exactly one of `role` and `subject` is set.
     """
 
     issuer: str
@@ -39,13 +39,13 @@ class IssuerRule:
 
 @dataclass(frozen=True, slots=True)
 class UnitBudgets:
-    """Capacities of buckets in units, None for no such bucket (contract 14.11).
+    """Budget capacities in units. None means that there is no such budget (contract 14.11).
 
     Attributes:
-        app: of all callers together.
-        caller: of each caller.
-        day: of each caller in a day (UTC).
-        smallest: the units that fit into all of them when they are empty, None for any number.
+        app: the capacity for all callers together.
+        caller: the capacity for each caller.
+        day: the capacity for each caller per UTC day.
+        smallest: the smallest of these capacities, or None if there is no budget.
     """
 
     app: int | None = None
@@ -60,9 +60,9 @@ class UnitBudgets:
 
 @dataclass(frozen=True, slots=True)
 class TokenWeights:
-    """What a token costs, in thousandths of a unit.
+    """The cost of a token, in thousandths of a unit.
 
-    `input` counts for the whole prompt but its cached part.
+    `input` applies to the part of the prompt that is not cached.
     """
 
     input: int = THOUSANDTHS
@@ -72,14 +72,14 @@ class TokenWeights:
 
 @dataclass(frozen=True, slots=True)
 class LlmTerms:
-    """How calls of a model are read and priced (contract 14.10 to 14.14).
+    """How model calls are parsed and priced (contract 14.10 to 14.14).
 
     Attributes:
-        output: tokens to ask the host for if a call has no cap.
-        cap: the member of a call that caps them.
-        bytes_per_token: in thousandths.
-        model: the model that the host is asked for in place of the client's, or None.
-        paths: units of a call by method and path, for paths that no format has.
+        output: the output token limit to add to a call that has none.
+        cap: the request field that holds that limit.
+        bytes_per_token: the ratio for estimating prompt tokens, in thousandths.
+        model: the model name to send to the host instead of the client's, or None.
+        paths: the fixed cost in units by method and path, for paths outside the known formats.
         prices: token prices for usage reports, sorted by model.
     """
 
@@ -96,7 +96,7 @@ LLM_BUDGETS: Final = UnitBudgets(1_000_000, 250_000)
 LLM_BODY: Final = 32 << 20
 LLM_HEAD: Final = 600
 LLM_GAP: Final = 300
-"""Deadlines in seconds of an app of models that names none."""
+"""Default response and idle timeouts of a model app, in seconds."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -104,12 +104,12 @@ class AppTerms:
     """Who may call an app, and what that costs.
 
     Attributes:
-        anyone, keys, sessions, issuers: who may call. One that fits is enough.
-        internal: the app is served at `listen.trusted` only.
+        anyone, keys, sessions, issuers: the accepted kinds of callers. Any match is enough.
+        internal: the app is served only on `listen.private`.
         max_body: maximum size of a request body in bytes, or None.
         llm: None unless `protocol` is LLM.
-        catalog: the models that the app has instead of hosts, or None (contract 13.14).
-        public: the app is served to the outside even if a catalog deploys it (contract 13.14).
+        catalog: the models that the app serves instead of having hosts, or None (contract 13.14).
+        public: the app stays reachable from outside even if a catalog deploys it (contract 13.14).
     """
 
     anyone: bool = True
@@ -124,9 +124,9 @@ class AppTerms:
     catalog: Catalog | None = None
     public: bool = False
     asks: bool = field(init=False)
-    """Credentials are the gateway's affair here, not the app's."""
+    """Whether the gateway, rather than the app, checks credentials."""
     is_free: bool = field(init=False)
-    """Calls cost nothing, and may be anything."""
+    """Whether calls are unmetered and unrestricted."""
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "asks", bool(self.keys or self.sessions or self.issuers))
@@ -135,12 +135,12 @@ class AppTerms:
 
     @property
     def closed(self) -> bool:
-        """Whether it would be wrong to serve the app to everybody."""
+        """Whether access to the app is restricted."""
         return self.internal or not self.anyone
 
 
 OPEN: Final = AppTerms()
-"""The terms of an app of which nothing is said."""
+"""The default policy, which lets anyone call the app."""
 
 
 def check_printable(field_name: str, text: str) -> str:

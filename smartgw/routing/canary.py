@@ -1,4 +1,4 @@
-"""A rollout as the data path sees it: its new rules, and the side of a request."""
+"""The data path's view of a rollout: its new rules, and which variant a request gets."""
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
@@ -12,14 +12,14 @@ from smartgw.routing.table import AppUpdate, PlatformUpdate
 
 @dataclass(frozen=True, slots=True)
 class Trial:
-    """The new rules of a rollout, and who has them at this gateway (contract 16.10).
+    """The new rules of a rollout, and the share of callers that get them here (contract 16.10).
 
     Attributes:
-        step: that of the rollout. Requests are counted for each step apart.
-        share: percent of the callers, 0 at a gateway that is in no wave yet.
-        apps: the changed apps. With a share of 0 they come without their rules.
-        gone: the ids of the deleted apps.
-        platform: the plugins for all apps, None if they stay as they are.
+        step: the rollout's current step. Requests are counted separately for each step.
+        share: percentage of callers, 0 at a gateway whose wave has not started.
+        apps: the changed apps. With a share of 0, their rules are omitted.
+        deleted: the ids of the deleted apps.
+        platform: the plugins for all apps, None if they are unchanged.
     """
 
     rollout_id: str
@@ -32,14 +32,14 @@ class Trial:
 
 @dataclass(frozen=True, slots=True)
 class RolloutSide:
-    """The old or the new rules, chosen once for a request (contract 16.7, 16.10).
+    """The old or the new rules, chosen once per request (contract 16.7, 16.10).
 
     Attributes:
-        table: returns the routing table of this side, with the present hosts.
+        table: returns this variant's routing table, with the current hosts.
         platform: the plugins for all apps, None if they cannot be read.
-        cookie: the value of a new cookie that keeps the caller on its side, or None.
-        keys: the rollouts that concern the request, and its side in each.
-        count: takes `keys`, and the status and the reason with which the request ends.
+        cookie: the value of a new cookie that pins the caller to this variant, or None.
+        keys: the rollouts that affect the request, and its variant in each.
+        count: called with `keys` and the request's final status and error reason.
     """
 
     table: Callable[[], Snapshot]

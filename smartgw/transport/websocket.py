@@ -13,10 +13,11 @@ _LONGEST_HEAD = 14
 
 
 class FrameTracker:
-    """Tracks frame boundaries in a stream of arbitrary pieces. It buffers no payload.
+    """Tracks frame boundaries in a stream that arrives in arbitrary chunks, without buffering
+    payloads.
 
     Attributes:
-        closing: a close frame has begun, and no other may follow it (RFC 6455 5.5.1).
+        closing: a close frame has started, and no frame may follow it (RFC 6455 5.5.1).
     """
 
     __slots__ = ("_head", "_left", "closing")
@@ -32,7 +33,7 @@ class FrameTracker:
         return not self._left and not self._head
 
     def feed(self, data: bytes, most: int = sys.maxsize) -> int:
-        """Process at most `most` frame heads and payloads. Return the number of processed bytes."""
+        """Process at most `max_steps` frame headers and payloads. Return the bytes consumed."""
         size, place = len(data), 0
         while place < size and most:
             place = self._advance(data, place)

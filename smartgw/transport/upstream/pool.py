@@ -1,6 +1,6 @@
-"""Keep-alive connections to hosts, and the queues of requests that wait for one (contract 3.7).
+"""Keep-alive connections to hosts, and the queues of requests that wait for them (contract 3.7).
 
-It also verifies hosts: a verification opens a connection in the same way as a request.
+The pools also verify hosts, because a verification opens a connection just as a request does.
 """
 
 import asyncio
@@ -33,7 +33,7 @@ from smartgw_hosts.tunnel.windows import Windows
 if TYPE_CHECKING:
     from smartgw.base.settings.core import Settings
 
-# How long a verification watches whether the host keeps the connection (contract 2.3).
+# Seconds for which a verification checks that the host keeps the connection open (contract 2.3).
 _KEEPALIVE_WATCH = 0.05
 _SUSPECT_SECONDS = 10.0
 _LATELY = 1.5
@@ -54,9 +54,9 @@ ANSWER_FOR = {
 
 
 def probe_after(settings: "Settings") -> float:
-    """Return the seconds without a response after which a host is checked.
+    """Return the seconds without a response after which a host is health-checked.
 
-    They are fewer if the response deadline is short, so that time remains for another host.
+    A short response timeout lowers this value, so that time remains to try another host.
     """
     return min(settings.upstream.probe_after, settings.deadlines.response_head / 4)
 
@@ -65,11 +65,11 @@ class Resting(Protocol):
     """A pool that may have idle connections."""
 
     def close_oldest(self) -> bool:
-        """End the one that has been idle longest; False when there is none."""
+        """Close the connection that has been idle longest. Return False if there is none."""
 
 
 class PoolEndpoint(ConnectionOwner):
-    """The connections to one address: that of a host, or of one gateway of a peer.
+    """The connections to one address: a host, or one gateway of a peer.
 
     Attributes:
         pool: the pool that this endpoint belongs to.
@@ -77,9 +77,9 @@ class PoolEndpoint(ConnectionOwner):
         long_lived: the connections that carry a WebSocket or another long-lived stream. They do not
             count toward the limit of the pool, which is sized for short requests.
         dialing: the number of connections being opened for waiting requests.
-        heard: monotonic time of the last response.
+        last_response: monotonic time of the last response.
         retired: connections are closed after their exchange.
-        shares: the connections that each app holds, once half of the pool is in use.
+        shares: the connections that each app holds, tracked once half of the pool is in use.
     """
 
     __slots__ = (
@@ -130,7 +130,7 @@ class PoolEndpoint(ConnectionOwner):
         return self.pool.limit - self.pooled + len(self.idle)
 
     def next_waiting(self) -> Exchange | None:
-        """Return the next request that may have a connection here, or None."""
+        """Return the next waiting request that may use a connection to this endpoint, or None."""
         return self.pool.waiting.first(self.shares, self.free)
 
     @property
@@ -143,11 +143,11 @@ class PoolEndpoint(ConnectionOwner):
         return not self.retired and self.pooled + self.dialing < self.pool.limit
 
     def is_wanted(self) -> bool:
-        """Return whether another connection may be opened, and a request waits for it."""
+        """Return whether a request is waiting and another connection may be opened for it."""
         return self.has_room() and self.next_waiting() is not None
 
     def adopt(self, connection: UpstreamConnection, keep: float) -> None:
-        """Add a new verified connection, which may be idle for `keep` seconds."""
+        """Add a new verified connection, which may stay idle for `idle_timeout` seconds."""
         connection.owner = self
         connection.keep = keep
         self.connections.add(connection)
@@ -194,9 +194,10 @@ class PoolEndpoint(ConnectionOwner):
         self.pool.lost()
 
     def broke(self, connection: UpstreamConnection) -> None:
-        # Behind a head it is an app's answer that broke off, and a gateway can show it only so.
+        # A peer gateway closes the connection when its app's response breaks off, so an error after
+        # the response head is not held against that gateway.
         if connection.head is None or self.pool.host_id:
-            self.pool.doubt(self, "ended a connection that it had just opened")
+            self.pool.doubt(self, "it closed a connection right after the handshake")
 
     def count_relay(self, change: int) -> None:
         self.pool.outstanding += change
@@ -205,13 +206,13 @@ class PoolEndpoint(ConnectionOwner):
         return self.pool.unanswered(self, connection, now)
 
     def ask(self, now: float) -> float:
-        """Check the endpoint, unless it has just responded. Return the time of the next check."""
+        """Health-check the endpoint unless it responded recently. Return the next check time."""
         if self._liveness is None:
             self._liveness = Liveness(self, self.pool.pools)
         return self._liveness.overdue(now)
 
     async def answers(self) -> bool:
-        """See `Asked` in `liveness.py`. The new connection stays in the pool."""
+        """Return whether a new connection gets any response. The connection stays in the pool."""
         try:
             connection = await self.pool.connect(self, prove=True)
         except ConnectFailed as failed:
@@ -224,9 +225,9 @@ class PoolEndpoint(ConnectionOwner):
         return True
 
     def fell_silent(self) -> bool:
-        """See `Asked` in `liveness.py`."""
-        self.pool.doubt(self, "does not answer any more")
-        # They lead to the same silence, and a new one has to be proven.
+        """Retry the waiting requests elsewhere where that is safe. Return whether any remain."""
+        self.pool.doubt(self, "it has stopped responding")
+        # Idle connections lead to the same unresponsive server, so force a new verification.
         self.pool.close_idle(self)
         if self.pool.doubts_all():
             self.pool.turn_away(Reason.CONNECT_TIMEOUT)
@@ -250,13 +251,13 @@ class PoolEndpoint(ConnectionOwner):
 
 
 class ExchangePool(ConnectionPool):
-    """Lends the connections of a host or a peer, and opens new ones for waiting requests.
+    """Hands out connections to a host or a peer, and opens new ones for waiting requests.
 
     Attributes:
         pools: the state that all pools of this process share.
-        endpoints: the addresses for connections. A host has one.
-        waiting: the exchanges that wait for a connection.
-        paused: this machine has no free port, so no connection is opened for a moment.
+        endpoints: the addresses to connect to. A host has exactly one.
+        waiting: the exchanges that are waiting for a connection.
+        paused: this machine has run out of ports, so no connection is opened for a moment.
     """
 
     __slots__ = ("endpoints", "paused", "pools", "waiting")
@@ -268,7 +269,7 @@ class ExchangePool(ConnectionPool):
         self.waiting: FairQueue[Exchange] = FairQueue()
         self.paused = False
 
-    # ---- where they differ ----
+    # ---- implemented by subclasses ----
 
     @property
     def limit(self) -> int:
@@ -282,9 +283,9 @@ class ExchangePool(ConnectionPool):
 
     @abstractmethod
     async def connect(self, endpoint: PoolEndpoint, prove: bool) -> UpstreamConnection:
-        """Open a connection.
+        """Open a connection. Raises ConnectFailed.
 
-        With `prove`, verify it whatever the settings say. Raises ConnectFailed.
+        With `prove`, the connection is verified regardless of the settings.
         """
 
     @abstractmethod
@@ -293,7 +294,7 @@ class ExchangePool(ConnectionPool):
 
     @abstractmethod
     def doubt(self, endpoint: PoolEndpoint, why: str) -> None:
-        """Mark an endpoint as suspect after an error or silence. Others are preferred."""
+        """Mark an endpoint as suspect after an error or a timeout, so that others are preferred."""
 
     @abstractmethod
     def doubts_all(self) -> bool:
@@ -306,7 +307,7 @@ class ExchangePool(ConnectionPool):
         """See `ConnectionOwner.unanswered`."""
 
     def answered(self) -> None:
-        """Record the response of an endpoint to a check."""
+        """Record that an endpoint responded to a health check."""
 
     def streams(self, endpoint: PoolEndpoint) -> list[UpstreamStream]:
         """Return the streams of an endpoint."""
@@ -317,14 +318,14 @@ class ExchangePool(ConnectionPool):
         endpoint.close_idle()
 
     def count_failure(self, verdict: Verdict) -> None:
-        """Count a failure to connect."""
+        """Count a connection failure."""
 
     def lost(self) -> None:
         """Handle a closed connection."""
         if self.waiting:
             self.dial()
 
-    # ---- lending ----
+    # ---- assigning connections ----
 
     def take(self, exchange: Exchange) -> UpstreamStream | None:
         connection = self.endpoints[0].take(exchange, self.pools.loop.time())
@@ -333,7 +334,7 @@ class ExchangePool(ConnectionPool):
         return connection
 
     def await_one(self, exchange: Exchange) -> None:
-        """Queue an exchange until a connection is free and its app has its turn."""
+        """Queue an exchange until a connection is free and its app is next in the fair queue."""
         self.waiting.add(exchange)
         self.dial()
         limit = self.reached_limit()
@@ -354,7 +355,7 @@ class ExchangePool(ConnectionPool):
         return CapacityLimit.CONNECTIONS_PER_HOST
 
     def is_full(self) -> bool:
-        """Return whether a request has to wait until another one frees a connection."""
+        """Return whether a request has to wait until another request frees a connection."""
         dialing = 0
         pooled = 0
         for endpoint in self.endpoints:
@@ -412,9 +413,7 @@ class ExchangePool(ConnectionPool):
             self._reject_waiting(CapacityLimit.OPEN_FILES)
 
     def wants_one(self) -> bool:
-        """Return whether a request waits without a connection being opened for it, and one
-        may be.
-        """
+        """Return whether a waiting request needs a new connection, and the limits allow one."""
         wanted, room = len(self.waiting), False
         for one in self.endpoints:
             wanted -= one.dialing
@@ -432,10 +431,15 @@ class ExchangePool(ConnectionPool):
         self.pools.spawn(self._open(endpoint))
 
     async def _open(self, endpoint: PoolEndpoint) -> None:
-        connection, verdict = None, Verdict(Proof.UNREACHABLE, "the attempt was given up")
+        connection, verdict = (
+            None,
+            Verdict(Proof.UNREACHABLE, "the connection attempt was cancelled"),
+        )
         try:
             connection = await self.connect(endpoint, prove=False)
-            verdict = Verdict(Proof.NO_KEEPALIVE, "closed after its proof")
+            verdict = Verdict(
+                Proof.NO_KEEPALIVE, "the connection was closed right after verification"
+            )
         except ConnectFailed as failed:
             verdict = failed.verdict
         finally:
@@ -448,10 +452,7 @@ class ExchangePool(ConnectionPool):
     def opened(
         self, endpoint: PoolEndpoint, connection: UpstreamConnection | None, verdict: Verdict
     ) -> bool:
-        """Process the result of an attempt to connect.
-
-        Return whether it failed, as `verdict` says.
-        """
+        """Process the result of a connection attempt. Return True if it failed with `verdict`."""
         if connection is not None and connection.alive(b"POST", 0.0):
             self.adopt(endpoint, connection)
         elif verdict.reason is Proof.NOT_TRIED:
@@ -465,9 +466,7 @@ class ExchangePool(ConnectionPool):
         return False
 
     def tell(self, endpoint: PoolEndpoint, verdict: Verdict) -> None:
-        """Retry at another endpoint after a failure to connect, or fail the request if none is
-        left.
-        """
+        """After a connection failure, try another endpoint, or fail the request if none is left."""
         exchange = endpoint.next_waiting()
         failures = 0 if exchange is None else self.waiting.count_failure(exchange)
         if exchange is not None and failures >= len(self.endpoints) and self.doubts_all():
@@ -485,10 +484,11 @@ class HostPool(ExchangePool):
     Attributes:
         weight: the host's share of traffic.
         suspect: a recent connection failed. The host is chosen last until it is verified again.
-        retired: the host gets no new requests. The pool is removed when it is unused.
+        retired: the host gets no new requests. The pool is removed once it is unused.
         entries: the keys of this pool in `Pools`.
         http2: the host's app speaks HTTP/2, so this is an `Http2HostPool`.
-        url: the address, if it is no host's. `fault`: why its last connection failed, or empty.
+        url: the upstream URL, if the pool serves a URL instead of a host.
+        last_error: why the last connection to that URL failed, or empty.
     """
 
     __slots__ = (
@@ -521,7 +521,7 @@ class HostPool(ExchangePool):
     @property
     def limit(self) -> int:
         if self.key is None:
-            # Of the gateway's own API we have the other end as well.
+            # Connections to the gateway's own API use two file descriptors in this process.
             return min(self.pools.limit, descriptors.auxiliary())
         return self.pools.limit
 
@@ -552,7 +552,7 @@ class HostPool(ExchangePool):
         endpoint.adopt(connection, self.pools.idle)
 
     def adopt_if_room(self, connection: UpstreamConnection) -> bool:
-        """Add a connection that a verification has opened. Return False if the pool is full."""
+        """Add a connection that was opened for a verification. Return False if the pool is full."""
         room = self._endpoint.has_room()
         if room:
             self.adopt(self._endpoint, connection)
@@ -579,7 +579,7 @@ class HostPool(ExchangePool):
         return endpoint.ask(now)
 
     def ask(self, now: float) -> float:
-        """Check the host, unless it has just responded. Return the time of the next check."""
+        """Health-check the host unless it responded recently. Return the next check time."""
         return self._endpoint.ask(now)
 
     def opened(
@@ -597,7 +597,7 @@ class HostPool(ExchangePool):
             self.pools.on_suspect(self.host_id)
 
     def avoid(self) -> bool:
-        """Choose the host last for a while. Return whether that is new."""
+        """Deprioritize the host for a while. Return False if it is already deprioritized."""
         if self.suspect:
             return False
         self.suspect = True
@@ -605,14 +605,14 @@ class HostPool(ExchangePool):
         return True
 
     def is_out(self) -> bool:
-        """Return whether the host gets no requests. The table knows no such hosts."""
+        """Return whether the pool is ejected. Unhealthy hosts leave the routing table instead."""
         return False
 
     def doubts_all(self) -> bool:
         return True
 
     def _absolve(self) -> None:
-        # If it still refuses, the next attempt makes it suspect again.
+        # If the host is still failing, the next attempt marks it as suspect again.
         self.suspect = False
 
     def serves(self, host: HostEntry) -> bool:
@@ -620,7 +620,7 @@ class HostPool(ExchangePool):
         return (self.address, self.key, self.http2) == (host.address, host.key, host.http2)
 
     def revive(self) -> None:
-        """Forget earlier failures, because the host is verified again."""
+        """Reset earlier failures, because the host has been verified again."""
         if self._endpoint.retired:
             self._endpoint.retired = False
             self.failures.clear()
@@ -628,7 +628,7 @@ class HostPool(ExchangePool):
     def retire(self, cut: bool) -> None:
         """Close idle connections, because the host gets no more requests.
 
-        With `cut`, abort the others.
+        With `abort`, also abort the connections that are in use.
         """
         self._endpoint.retired = True
         self.close_idle(self._endpoint)
@@ -647,7 +647,7 @@ class HostPool(ExchangePool):
         revoked = {app_id for app_id in carried if app_id is not None and not may_carry(app_id)}
         if not revoked:
             return
-        # First who waits, lest one of them gets the place of a connection that is cut.
+        # Remove waiting requests first, so that none takes the slot of an aborted connection.
         waiting = [exchange for exchange in self.waiting if exchange.app_id in revoked]
         for exchange in waiting:
             self.waiting.discard(exchange)
@@ -672,13 +672,13 @@ class Pools:
         make_pool: Callable[["Pools", HostEntry], HostPool] = HostPool,
         link_url: Callable[[HostEntry], HostPool] | None = None,
     ) -> None:
-        """`make_pool` creates the pool of a host, and `link_url` returns the pool of a URL."""
+        """`make_pool` creates the pool for a host, and `url_pool` returns the pool for a URL."""
         self.dialer = Dialer(settings, loop, deadlines, bounds, self.freed)
         self.loop = loop
         self.deadlines = deadlines
         self.on_suspect = on_suspect
         self.most = 0
-        """Connections to hosts and peers that may be open at once, all together."""
+        """The maximum total number of open connections to hosts and peers."""
         self.dialing = 0
         self.tunnels_due = 0.0
         """Loop time until which requests wait for a host's first tunnel after a handover."""
@@ -686,11 +686,11 @@ class Pools:
         """Limits the growth of flow control windows for hosts that speak HTTP/2."""
         self.questions = TokenBucket(RATE, BURST)
         self.wanting: dict[ExchangePool, None] = {}
-        """Who would open a connection if there were room, in the order of its coming free."""
+        """The pools that are waiting for capacity to open a connection, longest waiting first."""
         self._make_pool = make_pool
         self._link_url = link_url
         self.resting: dict[Resting, None] = {}
-        """Who has idle connections, and perhaps some that have none any more."""
+        """The pools with idle connections. Entries may be stale."""
         self._links: dict[HostEntry, HostPool] = {}
         self._by_host: dict[str, list[HostPool]] = {}
         self._moving: set[str] = set()
@@ -725,7 +725,7 @@ class Pools:
         link = self._links.get(host)
         if link is None:
             if host.url is not None:
-                assert self._link_url is not None, "rules with URLs need `link_url`"
+                assert self._link_url is not None, "rules with URLs require a URL pool factory"
                 return self._link_url(host)
             links = self._by_host.setdefault(host.host_id, [])
             link = next((one for one in links if one.serves(host)), None)
@@ -737,10 +737,7 @@ class Pools:
         return link
 
     def make_room(self) -> bool:
-        """Return whether another connection may be opened.
-
-        If needed, an idle one is closed for it.
-        """
+        """Return whether another connection may be opened, closing an idle one if necessary."""
         if self.handler.counters.upstream_connections + self.dialing < self.most:
             return True
         while self.resting:
@@ -756,9 +753,10 @@ class Pools:
         self.freed()
 
     def freed(self) -> None:
-        """Use a slot that is free, or an idle connection that can be closed for it.
+        """Give a free connection slot to the pool that has waited longest.
 
-        The pool that has waited longest gets it. A pool that needs several goes back to the end.
+        An idle connection is closed to free a slot if necessary. A pool that needs several slots
+        goes to the back of the queue.
         """
         wanting = self.wanting
         while wanting:
@@ -773,8 +771,7 @@ class Pools:
                     wanting[link] = None
 
     def pause(self, link: ExchangePool) -> None:
-        """Stop opening connections for this pool for a moment, because this machine has no free
-        port.
+        """Briefly stop opening connections for a pool, because this machine is out of ports.
 
         Waiting requests can still use connections that become free.
         """
@@ -788,9 +785,9 @@ class Pools:
         self.freed()
 
     def follow(self, host_id: str, current: HostEntry | None, cut: bool) -> None:
-        """Apply a change of a host. `current` is None if it gets no more requests.
+        """Apply a change to a host. `current` is None if the host gets no more requests.
 
-        Pools that do not match the host any more are retired.
+        Pools that no longer match the host are retired.
         """
         for link in list(self._by_host.get(host_id, ())):
             for entry in link.entries:
@@ -812,7 +809,7 @@ class Pools:
     def forget_if_unused(self, link: HostPool) -> None:
         """Remove a retired pool that is no longer in use."""
         if link.retired and not link.in_use:
-            # A host may have opened a tunnel since.
+            # The host may have opened a tunnel in the meantime.
             for entry in link.entries:
                 self._links.pop(entry, None)
             links = self._by_host.get(link.host_id, [])
@@ -822,14 +819,14 @@ class Pools:
                 self._by_host.pop(link.host_id, None)
 
     def lately(self, now: float) -> float:
-        """Return the time since which a host must have responded to be tried after a silent one.
+        """Return the time after which a host must have responded to be tried as a fallback.
 
-        Both hosts were checked at the same time.
+        The fallback and the unresponsive host were health-checked at the same time.
         """
         return now - _LATELY * self.silence
 
     def desert(self, streams: list[UpstreamStream]) -> bool:
-        """Retry the requests of silent connections elsewhere. Return whether some remain."""
+        """Retry the requests of unresponsive connections elsewhere. Return whether any remain."""
         left = False
         for stream in streams:
             exchange = stream.unanswered
@@ -839,9 +836,9 @@ class Pools:
         return left
 
     def move_reads(self, host_id: str) -> None:
-        """Retry elsewhere the reads that wait at a host whose app is frozen (contract 3.7).
+        """Retry elsewhere the reads that are waiting at a host whose app is frozen (contract 3.7).
 
-        This repeats until the host is back or no request waits, because the retry budget may
+        This repeats until the host recovers or no request is waiting, because the retry budget may
         not cover all reads at once, and another host may appear later.
         """
         if host_id not in self._moving:
@@ -859,7 +856,7 @@ class Pools:
             self._moving.discard(host_id)
 
     def spawn(self, coroutine: Coroutine[None, None, None]) -> None:
-        """Run an attempt to connect as a task, and keep a reference to it."""
+        """Run a connection attempt as a task, and keep a reference to the task."""
         task = self.loop.create_task(coroutine)
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
@@ -886,7 +883,7 @@ class Pools:
                     return Verdict(Proof.NO_KEEPALIVE, NO_KEEPALIVE)
             links = self._by_host.get(host_id, ())
             for link in links:
-                # A proven connection is worth keeping: the next request need not open one.
+                # Keep the verified connection, so that the next request need not open one.
                 if link.address == address and link.key == key and link.adopt_if_room(connection):
                     kept = True
                     break

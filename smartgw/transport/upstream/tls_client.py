@@ -1,4 +1,4 @@
-"""The TLS handshake with a host, a peer's gateway or an address of rules."""
+"""The TLS handshake with a host, a peer gateway or an upstream URL."""
 
 import asyncio
 import errno
@@ -14,10 +14,10 @@ _warn = RateLimitedLogger(60.0, logging.getLogger(__name__))
 
 
 class TlsClient(TlsLayer):
-    """The TLS of an outgoing connection. `above` gets the connection after the handshake.
+    """The TLS layer of an outgoing connection. `app_protocol` takes over after the handshake.
 
     Attributes:
-        outcome: why the handshake has failed, or None after its success.
+        outcome: resolves to the handshake's error, or to None on success.
     """
 
     __slots__ = ("_fd", "_next", "_renegotiated", "outcome")
@@ -44,15 +44,20 @@ class TlsClient(TlsLayer):
 
     def connection_lost(self, exc: Exception | None) -> None:
         if not self.outcome.done():
-            self.outcome.set_result(exc or ConnectionResetError(errno.ECONNRESET, "no handshake"))
+            self.outcome.set_result(
+                exc
+                or ConnectionResetError(
+                    errno.ECONNRESET, "the connection was closed during the TLS handshake"
+                )
+            )
         self._next = None
         tls = self._tls
         if self._renegotiated and tls is not None and tls.version() is None:
-            text = "renegotiated TLS, and its connection ended; let it use TLS 1.3"
+            text = "renegotiated TLS and then closed the connection; configure it to use TLS 1.3"
             _warn(logging.WARNING, "renegotiation", f"{tls.server_hostname} {text}")
         try:
             if exc is not None and self._above is not None:
-                # An early response may lie in the socket behind a write that failed (RFC 9112 9.5).
+                # An early response may still be in the socket after a failed write (RFC 9112 9.5).
                 self._decrypt(bytes(self._unread or b"") + unread(self._fd))
         finally:
             super().connection_lost(exc)
@@ -66,8 +71,8 @@ class TlsClient(TlsLayer):
     def _shake_hands(self, data: bytes) -> None:
         above = self._next
         if above is None or self.outcome.done():
-            return  # it has failed, or was given up
-        # What follows the handshake in this read has the limits of all later data.
+            return  # the handshake has failed or was cancelled
+        # Data after the handshake in this read is subject to the same limits as later data.
         size = at_once(data)
         for start in range(0, len(data) or 1, size):
             self._incoming.write(data[start : start + size])
@@ -85,21 +90,21 @@ class TlsClient(TlsLayer):
         except ssl.SSLWantReadError:
             return False
         except ssl.SSLError as error:
-            # Its traceback would hold this object in a cycle.
+            # The traceback would keep this object in a reference cycle.
             self.outcome.set_result(error.with_traceback(None))
             return False
         finally:
-            self._flush()  # also the alert that tells the server why
+            self._flush()  # also sends the alert that explains a failure to the server
         self.outcome.set_result(None)
         return True
 
     def is_closing(self) -> bool:
-        """Return True also while the data before close_notify is passed on.
+        """Return True as soon as close_notify is seen, even while earlier data is being delivered.
 
-        If that completes a response, the connection must not get the next request.
+        If that data completes a response, the connection must not be reused.
         """
         return (self._ended and not self._half_open) or self.transport.is_closing()
 
     def _send(self, record: bytes) -> None:
-        # The protocol above has decided which writes may wait.
+        # The protocol above has already decided which writes to delay.
         self.transport.write(record)

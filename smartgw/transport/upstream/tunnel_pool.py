@@ -29,32 +29,33 @@ from smartgw_hosts.tunnel.windows import (
 )
 
 _MAX_MISSED: Final = 3
-"""PINGs in a row after which a silent tunnel ends. They are counted, for while this process stood
-still it could hear nothing."""
+"""Consecutive unanswered PINGs after which a tunnel is closed. PINGs are counted instead of
+seconds, because a stalled process could not have received the replies.
+"""
 _PATIENCE: Final = 10.0
-"""Seconds for the host's SETTINGS and its answer about the places."""
+"""Seconds to wait for the host's SETTINGS and its response to the list of replicas."""
 _RESETS_SECONDS: Final = 0.1
-"""Between two looks whether resets that wait may be sent."""
+"""Seconds between attempts to send deferred stream resets."""
 _PLACES: Final = b"/.well-known/smartgw/places"
 
 
 class TunnelHolder(ClientOwner, Protocol):
-    """The events of a tunnel, for the pool of its host."""
+    """Receives the events of a tunnel. Implemented by the pool of its host."""
 
     def joined(self, tunnel: "TunnelClient") -> None:
-        """Use a tunnel that takes requests from now on."""
+        """Start using a tunnel that has become ready for requests."""
 
     def fell_silent(self, tunnel: "TunnelClient") -> None:
-        """Handle a host that does not answer a PING while requests wait."""
+        """Handle a host that does not answer a PING while requests are waiting."""
 
 
 class TunnelClient(Http2Client):
-    """A tunnel. The host is told the places first, and gets no request before it has answered.
+    """A tunnel. The host receives the list of replicas first, and requests only after it responds.
 
     Attributes:
-        boot: that of the host's process.
-        end: why it has ended, or will.
-        round_trip: seconds between the last PING and its answer, 0 before the first.
+        boot: the boot number of the host's process.
+        end: why the tunnel has ended or is ending.
+        round_trip: seconds between the last PING and its reply, 0 before the first.
     """
 
     __slots__ = (
@@ -84,9 +85,11 @@ class TunnelClient(Http2Client):
         places: bytes,
         most: int,
     ) -> None:
-        """Args:
-        places: the body of the request that tells the places.
-        most: maximum number of requests, not counting long-lived streams.
+        """Start HTTP/2 on an admitted tunnel.
+
+        Args:
+            replicas: the body of the request that sends the list of replicas.
+            max_requests: maximum number of requests, not counting long-lived streams.
         """
         self.boot = admitted.boot
         self.end = TunnelEnd.LOST
@@ -121,33 +124,33 @@ class TunnelClient(Http2Client):
 
     @property
     def takes_requests(self) -> bool:
-        """Whether it takes requests, now or when others have ended."""
+        """Whether the tunnel accepts requests, now or once it has a free stream."""
         return self.ready and not (self._leaving or self._closing)
 
     @property
     def has_stream(self) -> bool:
-        """Whether it takes another request now."""
+        """Whether the tunnel can take another request now."""
         return self.takes_requests and not self.is_busy and len(self.streams) < self._most
 
     @property
     def is_busy(self) -> bool:
-        """Whether it carries `tunnels.streams` requests. Long-lived streams do not count."""
+        """Whether the tunnel has reached its request limit. Long-lived streams do not count."""
         return len(self.streams) - len(self.long_lived) >= self._max_requests
 
-    # ---- places ----
+    # ---- replicas ----
 
     def agreed(self) -> None:
         self._tell()
 
     def tell(self, places: bytes) -> None:
-        """Tell the host which places there are now."""
+        """Send the current list of replicas to the host."""
         self._places = places
         self._untold = True
         if self.ready:
             self._tell()
 
     def _tell(self) -> None:
-        # One at a time: the last of several changes is enough.
+        # Send one list at a time. Of several pending changes, only the last matters.
         if self._untold and not self._telling and self._h2.can_send_request:
             self._untold = False
             self._telling = True
@@ -156,7 +159,7 @@ class TunnelClient(Http2Client):
                 self.deadline = self.loop.time() + _PATIENCE
 
     def told(self) -> None:
-        """Continue after the host has answered about the places, by whatever status."""
+        """Continue after the host has responded to the list of replicas, with any status."""
         self._telling = False
         if not self.ready:
             super().agreed()
@@ -190,7 +193,7 @@ class TunnelClient(Http2Client):
         self.round_trip = self.loop.time() - self._pinged
 
     def ask(self, now: float, patience: float) -> None:
-        """Check a host that keeps requests waiting. It has `patience` seconds for any byte."""
+        """Ping a host that keeps requests waiting. Any data within `timeout` seconds counts."""
         if not self._asked_at and self.ready and not self._closing:
             self._asked_at = now
             self._ping(now)
@@ -201,10 +204,10 @@ class TunnelClient(Http2Client):
         if self.heard < asked_at and not self._closing:
             self._tunnel_owner.fell_silent(self)
 
-    # ---- the end ----
+    # ---- closing ----
 
     def finish(self, end: TunnelEnd) -> None:
-        """Take no more requests, and close after the present ones."""
+        """Accept no more requests, and close after the current ones."""
         self.end = end
         self.leave()
 
@@ -216,7 +219,7 @@ class TunnelClient(Http2Client):
 
     def _end(self) -> None:
         if not self._closing:
-            # So that the host does not take it for a broken connection.
+            # Send GOAWAY, so that the host does not mistake the close for a broken connection.
             with contextlib.suppress(ngh2.NGH2Error):
                 self._h2.terminate_connection(NO_ERROR)
                 self.transport.post(self._h2.data_to_send())
@@ -228,10 +231,10 @@ class TunnelClient(Http2Client):
         self._late.clear()
         super().connection_lost(exc)
 
-    # ---- what clients give up (13.10) ----
+    # ---- requests that clients cancel (13.10) ----
 
     def cancel(self, stream: SessionStream, error: int = CANCEL) -> None:
-        """Abort a stream. Some hosts end the connection after many, so these wait."""
+        """Reset a stream. Resets are rate-limited, because some hosts disconnect after too many."""
         if not self.has(stream):
             return
         if self._any_resets or (not self._late and not self._resets.take(self.loop.time())):
@@ -242,14 +245,14 @@ class TunnelClient(Http2Client):
         self._late[stream] = error
 
     def _cancel_late(self) -> None:
-        """Send the resets that may be sent now. Streams that have ended meanwhile need none."""
+        """Send the deferred resets that the rate limit now allows."""
         late, self._late = self._late, {}
         for stream, error in late.items():
             self.cancel(stream, error)
 
 
 class PlacesStream(ClientStream):
-    """The request that tells a host the places of all gateways (13.6)."""
+    """The request that sends a host the list of all gateway replicas (contract 13.6)."""
 
     __slots__ = ("_tunnel",)
 
@@ -266,7 +269,6 @@ class PlacesStream(ClientStream):
         return None
 
     def tell(self, places: bytes) -> None:
-        """Send the request."""
         fields = [
             (b":method", b"PUT"),
             (b":scheme", b"http"),
@@ -279,21 +281,21 @@ class PlacesStream(ClientStream):
         self._h2.send_data(self.number, places, end_stream=True)
 
     def take_head(self, fields: tuple[tuple[bytes, bytes], ...], done: bool) -> None:
-        """Ignore the head: any answer will do."""
+        """Ignore the response head, because any response is accepted."""
 
     def closed(self, error: int) -> None:
         self._tunnel.told()
 
 
-_AWAY = "no tunnel leads to this process"
-# Streams are not counted by app: there are few.
+_AWAY = "the host has no tunnel to this worker"
+# Streams are not counted per app, because a tunnel has few apps.
 _NO_SHARES: Shares[UpstreamConnection] = Shares()
 
 
 class TunnelPool(HostPool):
-    """The tunnels of one host. A request takes the one with the fewest others, or none at all.
+    """The tunnels of one host. A request uses the least loaded tunnel.
 
-    While there is none, the host is suspect, and requests that no other host takes wait.
+    While the host has no tunnel it is suspect, and requests that no other host can take wait.
     """
 
     __slots__ = ("_tunnels", "_until")
@@ -328,7 +330,7 @@ class TunnelPool(HostPool):
         return CapacityLimit.TUNNEL_STREAMS if busy else CapacityLimit.HOST_STREAMS
 
     def _stream(self) -> UpstreamStream | None:
-        """Return a stream of the tunnel that has the fewest, or None if all are full."""
+        """Return a stream on the least loaded tunnel, or None if all tunnels are full."""
         while True:
             best: TunnelClient | None = None
             for tunnel in self._tunnels:
@@ -336,7 +338,7 @@ class TunnelPool(HostPool):
                     best = tunnel
             if best is None:
                 return None
-            # One that turns out to have ended has no stream from then on.
+            # A tunnel that turns out to be closed is skipped in the next round.
             stream = best.open_stream()
             if stream is not None:
                 return stream
@@ -349,7 +351,7 @@ class TunnelPool(HostPool):
         return not any(tunnel.has_stream for tunnel in self._tunnels)
 
     def has_room(self) -> None:
-        """Give free streams to the requests that have waited for a tunnel."""
+        """Assign free streams to the requests that have been waiting for a tunnel."""
         while (exchange := self.waiting.first(_NO_SHARES, 1)) is not None:
             stream = self._stream()
             if stream is None:
@@ -358,16 +360,16 @@ class TunnelPool(HostPool):
             self.pools.handler.carry(exchange, stream)
 
     def dial(self) -> None:
-        """Do nothing: the host dials."""
+        """Do nothing, because the host opens the connections."""
 
     # ---- tunnels ----
 
     def add(self, tunnel: TunnelClient) -> None:
-        """Add a new tunnel, which takes no requests yet."""
+        """Add a new tunnel that is not ready for requests yet."""
         self._tunnels[tunnel] = None
 
     def joined(self, tunnel: TunnelClient) -> None:
-        """Use a new tunnel. Those of an older process only finish what they have."""
+        """Start using a new tunnel, and drain the tunnels from the host's earlier processes."""
         self.suspect = False
         self.fault = ""
         for other in list(self._tunnels):
@@ -384,7 +386,7 @@ class TunnelPool(HostPool):
         self.pools.forget_if_unused(self)
 
     def _look(self) -> None:
-        """Begin to wait for the next tunnel when none is left that takes requests."""
+        """Start waiting for a reconnect if no tunnel accepts requests any more."""
         if not self.fault and not any(tunnel.takes_requests for tunnel in self._tunnels):
             self._await_return()
 
@@ -404,7 +406,7 @@ class TunnelPool(HostPool):
         return bool(self.outstanding or self._tunnels)
 
     def retire(self, cut: bool) -> None:
-        """Give the host no more requests. Its tunnels stay, unless it lost its enrollment."""
+        """Send the host no more requests. Its tunnels stay open, unless it lost its enrollment."""
         self._endpoint.retired = True
         self.turn_away(Reason.NO_UPSTREAM)
         if cut:
@@ -422,7 +424,7 @@ class TunnelPool(HostPool):
         return [stream for tunnel in self._tunnels for stream in tunnel.streams.values()]
 
     def overdue(self, client: Http2Client, exchange: Exchange, now: float) -> float:
-        """Check a host that has not responded for long, unless it just sent something."""
+        """Health-check a host that is slow to respond, unless it has sent data recently."""
         due = client.heard + self.pools.probe_after
         if now < due:
             return due
@@ -435,7 +437,7 @@ class TunnelPool(HostPool):
         return now + self.pools.probe_after
 
     def fell_silent(self, tunnel: TunnelClient) -> None:
-        """Retry the requests of a silent tunnel elsewhere, where that is safe."""
+        """Retry the requests of an unresponsive tunnel elsewhere, where that is safe."""
         self.avoid()
         self.pools.desert(list(tunnel.streams.values()))
 
@@ -443,5 +445,5 @@ class TunnelPool(HostPool):
         self.suspect = bool(self.fault)
 
     def count_relay(self, change: int) -> None:
-        """Count a relay that has started (1) or ended (-1)."""
+        """Add `change` to the number of open relays: 1 when a relay starts, -1 when it ends."""
         self.outstanding += change

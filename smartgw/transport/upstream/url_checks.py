@@ -28,7 +28,7 @@ class _Upstream(NamedTuple):
 
 
 class _TenantChecks:
-    """The checked upstreams of one tenant, each with the number of watchers that name it."""
+    """The health-checked upstreams of one tenant, with a reference count for each."""
 
     def __init__(self) -> None:
         self.upstreams: Counter[_Upstream] = Counter()
@@ -103,7 +103,7 @@ class UrlChecks:
         return max(self._pools.url_check / max(1, checks.url_count), 1 / MAX_PER_SECOND_PER_TENANT)
 
     async def _cycle(self, tenant: str, checks: _TenantChecks) -> None:
-        # A gateway that starts learns of all tenants at once.
+        # Start at a random offset, because a starting gateway loads all tenants at once.
         await asyncio.sleep(random.random() * self._gap(checks))
         while True:
             visited: set[str] = set()

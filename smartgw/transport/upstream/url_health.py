@@ -1,15 +1,15 @@
-"""Decides whether an address that is no host's gets requests (contract 15.10)."""
+"""Decides whether an upstream URL is healthy enough to receive requests (contract 15.10)."""
 
 from typing import Final
 
 _FAILURES: Final = 5
-"""Requests in a row without a response after which it gets none for a while."""
+"""Consecutive requests without a response after which the URL is ejected for a while."""
 _CHECKS: Final = 2
-"""Checks in a row with another result than before that count."""
+"""Consecutive health checks with a different result that change the URL's state."""
 
 
 class UrlHealth:
-    """The health of one address. Times are monotonic seconds."""
+    """The health of one upstream URL. Times are monotonic seconds."""
 
     __slots__ = ("_back", "_differing", "_failures", "_sound")
 
@@ -20,14 +20,11 @@ class UrlHealth:
         self._differing = 0
 
     def is_out(self, now: float) -> bool:
-        """Return whether the address gets no requests."""
+        """Return whether the URL is currently excluded from traffic."""
         return now < self._back or not self._sound
 
     def failed(self, now: float, seconds: float) -> bool:
-        """Count a request without a response.
-
-        Return whether the address gets none for the next `seconds`.
-        """
+        """Count a request without a response. Return whether that ejects the URL for `seconds`."""
         self._failures += 1
         if self._failures < _FAILURES:
             return False
@@ -36,11 +33,11 @@ class UrlHealth:
         return True
 
     def answered(self) -> None:
-        """Forget the failures, because there was a response, whatever its status."""
+        """Reset the failure count, because a response of any status was received."""
         self._failures = 0
 
     def checked(self, good: bool) -> bool:
-        """Count the result of a check. Return whether that changes anything."""
+        """Count the result of a health check. Return whether the URL's state changed."""
         if good is self._sound:
             self._differing = 0
             return False

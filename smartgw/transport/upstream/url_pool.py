@@ -1,6 +1,6 @@
 """Connection pools for the upstream URLs in rules (contract 15.9, 15.10).
 
-Rules come and go, so a pool belongs to a URL and a tenant, not to an app. Tenants never share a
+Rules change often, so a pool belongs to a URL and a tenant, not to an app. Tenants never share a
 pool, its health state or its circuit breaker. A pool is removed after it has been unused for a
 while.
 """
@@ -19,7 +19,7 @@ from smartgw_hosts.protocol.challenge import Verdict
 from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
 
 _KEEP_SECONDS: Final = 300.0
-"""How long an unused pool stays."""
+"""Seconds for which an unused pool is retained."""
 _LOG_SECONDS: Final = 60.0
 _CHECK: Final = "GET %s HTTP/1.1\r\nHost: %s\r\n%sConnection: close\r\n\r\n"
 _STATUS = re.compile(rb"HTTP/1\.[01] ([1-5][0-9][0-9])[ \r]")
@@ -29,11 +29,11 @@ _log = RateLimitedLogger(_LOG_SECONDS, logging.getLogger(__name__))
 
 
 class UrlPool(HostPool):
-    """The connections to one address.
+    """The connections to one upstream URL.
 
     Attributes:
-        health: whether it gets requests.
-        networks: what the address may resolve to; see `AppPolicy`.
+        health: decides whether the URL receives requests.
+        networks: the networks that the URL may resolve to; see `AppPolicy`.
         used: monotonic time of the last request or check.
     """
 
@@ -83,7 +83,11 @@ class UrlPool(HostPool):
         if answered:
             self.health.answered()
         elif self.health.failed(self.pools.loop.time(), self.pools.url_out):
-            _log(logging.WARNING, self.address, f"{self.host_id} gets no requests for a while")
+            _log(
+                logging.WARNING,
+                self.address,
+                f"Upstream {self.host_id} is temporarily ejected after repeated failures",
+            )
 
     def succeeded(self, app_id: str) -> None:
         super().succeeded(app_id)
@@ -91,7 +95,7 @@ class UrlPool(HostPool):
         self.health.answered()
 
     async def check(self) -> None:
-        """Request the path of the check, and count the result."""
+        """Run one health check, and record the result."""
         url, good = self.url, False
         assert url is not None
         try:
@@ -103,12 +107,14 @@ class UrlPool(HostPool):
             head = _CHECK % (self._path, self.host_header or url.authority, via)
             good = 200 <= await _status(connection, head.encode(), self.pools.silence) < 400
         if self.health.checked(good):
-            text = f"{self.host_id} {'passes' if good else 'fails'} its checks"
+            text = (
+                f"Upstream {self.host_id} is {'passing' if good else 'failing'} its health checks"
+            )
             _log(logging.INFO if good else logging.WARNING, self.address, text)
 
 
 class UrlPools:
-    """The pools of all addresses."""
+    """The pools of all upstream URLs."""
 
     def __init__(self, pools: Pools) -> None:
         self._pools = pools
@@ -116,12 +122,13 @@ class UrlPools:
         self._tidy_at = 0.0
 
     def link(self, host: HostEntry) -> UrlPool:
-        """Return the pool of an address. It is created on first use."""
+        """Return the pool for a URL, creating it on first use."""
         now = self._pools.loop.time()
         pool = self._by_address.get(host.address)
         if pool is None:
             if now >= self._tidy_at:
-                # Not for each new one: a gateway that starts may meet thousands.
+                # Clean up only periodically, because a starting gateway may create thousands of
+                # pools.
                 self._tidy_at = now + _KEEP_SECONDS
                 # The health of a checked URL must last until its next check.
                 keep = _KEEP_SECONDS + 2 * self._pools.url_check
