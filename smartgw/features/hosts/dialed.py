@@ -1,6 +1,6 @@
-"""Knows the hosts that have dialed this gateway, and decides their state (contract 13.7).
+"""Tracks the hosts connected to this gateway by tunnels, and their state (contract 13.7).
 
-Enrollments apply to them as to other hosts. Times are monotonic seconds.
+Enrollments apply to tunneled hosts as they do to any other host. Times are monotonic seconds.
 """
 
 from collections.abc import Callable, Iterable, Mapping
@@ -15,7 +15,7 @@ from smartgw_hosts.registry.records import HostRecord, HostState, KnownHost
 from smartgw_hosts.tunnel.opening import TunnelOpening
 
 TunnelId = tuple[str, int]
-"""The id of a place, and a number there."""
+"""A replica ID and the tunnel's number within that replica."""
 GrantOf = Callable[[str, PublicKey], Grant]
 
 _READY: Final = "verified"
@@ -23,7 +23,7 @@ _READY: Final = "verified"
 
 @dataclass(slots=True)
 class Tunnel:
-    """A tunnel. `round_trip`: seconds between the last PING and its answer, 0 if unknown."""
+    """An open tunnel. `round_trip` is the RTT of the last PING in seconds, or 0 if unknown."""
 
     host_id: str
     since: float
@@ -42,11 +42,11 @@ class _Host:
 
 
 class TunneledHosts:
-    """The hosts by id, with their tunnels.
+    """Tunneled hosts and their tunnels, indexed by host ID.
 
     Args:
-        patience: seconds without a tunnel after which a host is unhealthy.
-        kept: seconds for which an unhealthy host is shown.
+        reconnect_timeout: seconds without a tunnel after which a host becomes unhealthy.
+        retention: seconds for which an unhealthy host remains listed.
     """
 
     def __init__(self, patience: float, kept: float) -> None:
@@ -74,7 +74,7 @@ class TunneledHosts:
         return [host.record for host in self._hosts.values()]
 
     def record(self, host_id: str) -> HostRecord | None:
-        """Return a host, or None if it has not dialed."""
+        """Return a host's record, or None if the host is not tunneled."""
         host = self._hosts.get(host_id)
         return None if host is None else host.record
 
@@ -88,7 +88,7 @@ class TunneledHosts:
         return self._hosts[host_id].opening.pins
 
     def last_end(self, host_id: str) -> str:
-        """Return why the last tunnel of a host ended, or empty."""
+        """Return the reason why a host's last tunnel closed, or an empty string."""
         host = self._hosts.get(host_id)
         return "" if host is None else host.last_end
 
@@ -101,7 +101,7 @@ class TunneledHosts:
     def expect(self, known: KnownHost, grant: Grant, now: float, timeout: float) -> None:
         """Add a host that had tunnels to the previous generation.
 
-        It counts as healthy for `timeout` seconds, within which it should dial this one.
+        The host counts as healthy for `timeout` seconds, which gives it time to reconnect.
         """
         host_id, boot, said = known.host_id, known.boot, known.description
         claims = Message(
@@ -128,12 +128,12 @@ class TunneledHosts:
         self._judge(host, grant, now)
 
     def is_expected(self, host_id: str) -> bool:
-        """Return whether a host of the previous generation still has time for its first tunnel."""
+        """Return whether a host from the previous generation is still expected to reconnect."""
         host = self._hosts.get(host_id)
         return host is not None and host.expected_until > 0
 
     def _host(self, opening: TunnelOpening, now: float) -> _Host:
-        """Return the host of an opening. It is new at the first one."""
+        """Return the host for a handshake, creating it if necessary."""
         claims, said = opening.claims, opening.description
         host = self._hosts.get(claims.host_id)
         if host is None:
@@ -155,10 +155,10 @@ class TunneledHosts:
         return host
 
     def opened(self, tunnel: TunnelId, opening: TunnelOpening, grant: Grant, now: float) -> None:
-        """Add a tunnel. What a host says with the newest boot and sequence applies."""
+        """Add a tunnel. The host description with the highest boot and sequence number wins."""
         claims, host = opening.claims, self._host(opening, now)
         before = host.opening.claims
-        # A process without tunnels has ended, and the next one may have a lower number.
+        # A process without tunnels has exited, and its successor may have a lower boot number.
         other = not host.tunnels and claims.boot != before.boot
         if other or (claims.boot, claims.sequence) >= (before.boot, before.sequence):
             host.opening = opening
@@ -169,7 +169,7 @@ class TunneledHosts:
         self._judge(host, grant, now)
 
     def ended(self, tunnel: TunnelId, why: str, now: float) -> Tunnel | None:
-        """Remove a tunnel, and return it. Unknown ones are ignored."""
+        """Remove and return a tunnel, or return None if it is unknown."""
         host_id = self._tunnels.pop(tunnel, None)
         if host_id is None:
             return None
@@ -184,9 +184,9 @@ class TunneledHosts:
         return removed
 
     def yields(self, announced: HostRecord) -> bool:
-        """Return whether a host that the bus knows by the same id replaces this one (13.1).
+        """Return whether a host announced on NATS replaces the tunneled host with its ID (13.1).
 
-        Then this one is forgotten. The newest process counts, once it is verified.
+        If so, the tunneled host is removed. The newest process wins once it has been verified.
         """
         host = self._hosts.get(announced.host_id)
         if host is None:
@@ -201,14 +201,14 @@ class TunneledHosts:
         return True
 
     def measured(self, place: str, round_trips: Mapping[int, float]) -> None:
-        """Record the round trips of tunnels, by their number at a place."""
+        """Record the round-trip times of a replica's tunnels, keyed by tunnel number."""
         for number, seconds in round_trips.items():
             host_id = self._tunnels.get((place, number))
             if host_id is not None:
                 self._hosts[host_id].tunnels[place, number].round_trip = seconds
 
     def by_place(self, places: Iterable[str]) -> dict[str, int]:
-        """Return how many hosts have tunnels to each of these places."""
+        """Return the number of hosts that have tunnels to each of the given replicas."""
         counts = {place: 0 for place in places}
         for place, _ in {(place, host_id) for (place, _), host_id in self._tunnels.items()}:
             if place in counts:
@@ -216,18 +216,19 @@ class TunneledHosts:
         return counts
 
     def left(self, place: str, now: float) -> None:
-        """Remove all tunnels of a process that has ended."""
+        """Remove all tunnels of a replica that has exited."""
         for tunnel in [tunnel for tunnel in self._tunnels if tunnel[0] == place]:
             self.ended(tunnel, "lost", now)
 
     def look(self, grant_of: GrantOf, now: float) -> None:
-        """Apply changed enrollments and the time that has passed. Call it every half second."""
+        """Apply enrollment changes and timeouts. Call this every half second."""
         for host_id, host in list(self._hosts.items()):
             if now >= host.expected_until:
                 host.expected_until = 0.0
             grant = grant_of(host_id, host.record.key)
             if not host.tunnels or grant is not host.grant:
-                # Time alone changes no host with tunnels, and there may be thousands.
+                # Skip unchanged hosts with tunnels: they cannot time out, and there may be
+                # thousands.
                 self._judge(host, grant, now)
             if not (host.tunnels or host.expected_until) and now >= host.lost_at + self._kept:
                 del self._hosts[host_id]
@@ -240,7 +241,7 @@ class TunneledHosts:
         return hosts, [host_id for host_id in changed if host_id not in self._hosts]
 
     def _judge(self, host: _Host, grant: Grant, now: float) -> None:
-        """Set the state of a host."""
+        """Recompute the state of a host."""
         host.grant = grant
         claims, said = host.opening.claims, host.opening.description
         if isinstance(grant, Enrollment) and grant.key != said.key:
@@ -252,7 +253,7 @@ class TunneledHosts:
         elif not (host.tunnels or host.expected_until) and now >= host.lost_at + self._patience:
             in_order = host.last_end == "drained"
             reason = "left" if in_order else "tunnels_lost"
-            detail = "" if in_order else "the host's log says why it does not come back"
+            detail = "" if in_order else "check the host's log to see why it has not reconnected"
         elif not said.ready:
             reason = said.unready_reason
             detail = UNREADY_REASONS[reason]

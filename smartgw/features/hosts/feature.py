@@ -47,15 +47,15 @@ from smartgw_hosts.registry.records import HostRecord, KnownHost
 
 _FORGED = (str(MessageFault.BAD_SIGNATURE), str(MessageFault.UNKNOWN_KEY))
 _SLICE_SECONDS = 0.002
-"""How long the search for faults may run before yielding to the event loop."""
+"""How long a check may run before yielding to the event loop."""
 
 
 class HostsFeature(Feature):
     """Hosts: discovery, enrollment and draining."""
 
     api_tags = (
-        Tag("enrollments", "Who may host what."),
-        Tag("hosts", "The hosts of this cluster, in full."),
+        Tag("enrollments", "Which hosts may serve which apps."),
+        Tag("hosts", "The hosts of this cluster."),
     )
     path_parameters = (
         PathParameter("host_id", "The host's id.", example="shop-1"),

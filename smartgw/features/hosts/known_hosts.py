@@ -1,4 +1,4 @@
-"""All hosts of a gateway as one table: those that announce themselves, and those that dial it."""
+"""Combines the hosts discovered through NATS and the hosts connected by tunnels into one table."""
 
 import time
 from collections.abc import Callable, Collection, Sequence
@@ -18,13 +18,14 @@ from smartgw_hosts.resolver import CachingResolver
 
 
 class KnownHosts:
-    """Passes changed hosts to `route`: their records, their updates, and the removed ids.
+    """Tracks all hosts of a gateway and passes changes to the routing table.
 
-    `update` returns the update of a host for the routing table.
+    `route` receives the changed records, their routing updates and the IDs of removed hosts.
+    `update` builds the routing update for a host.
 
     Attributes:
-        drained: the ids of the hosts that an operator has drained.
-        discovery: None before the start.
+        drained: IDs of the hosts that an operator has drained.
+        discovery: the discovery service, or None until it has been loaded.
     """
 
     def __init__(
@@ -58,12 +59,12 @@ class KnownHosts:
         return next((one for one in found if one.host_id == host_id), None)
 
     def suspect(self, host_id: str) -> None:
-        """Have a host verified again, because a request to it has failed."""
+        """Schedule a new verification of a host after a request to it has failed."""
         if self.discovery is not None:
             self.discovery.suspect(host_id)
 
     def drain(self, host_id: str, *, undo: bool) -> bool:
-        """Drain a host on this gateway only, or undo that. Return False if it is unknown."""
+        """Drain or undrain a host on this gateway only. Return False if the host is unknown."""
         if (self._dialed.record(host_id) or self._pool.record(host_id)) is None:
             return False
         (self.drained.discard if undo else self.drained.add)(host_id)
@@ -71,7 +72,7 @@ class KnownHosts:
         return True
 
     def follow_drains(self, host_ids: set[str]) -> None:
-        """Apply the drains of the shared state, which also hold for hosts that join later."""
+        """Apply the drains in the shared state, which also cover hosts that join later."""
         before = self._shared_drains
         self._shared_drains = host_ids
         self.drained -= before - host_ids
@@ -89,9 +90,9 @@ class KnownHosts:
         self.drained.difference_update(one for one in removed if one not in self._shared_drains)
 
     def announced(self, updates: Sequence[HostRecord], removed: Sequence[str]) -> None:
-        """Apply changed and removed hosts of the bus."""
+        """Apply host changes and removals reported through NATS."""
         if len(dialed := self._dialed):
-            # An id joins in one way. What has dialed is told apart.
+            # A host ID is either announced or tunneled. Tunneled hosts are reported separately.
             updates = [one for one in updates if dialed.yields(one)]
             removed = [host_id for host_id in removed if host_id not in dialed]
         self._route(updates, [*map(self._update, updates)], removed)
@@ -99,8 +100,8 @@ class KnownHosts:
         self._state.changed(updates)
 
     def dialed(self, updates: Sequence[HostRecord], removed: Sequence[str]) -> None:
-        """Apply changed and removed hosts that have dialed this gateway."""
-        # What they call their address is that of a gateway.
+        """Apply changes and removals of tunneled hosts."""
+        # The address that a tunneled host reports is the gateway's, so it must not be dialed.
         told = [replace(self._update(one), address=TUNNEL, resolved=()) for one in updates]
         self._route([replace(one, address="") for one in updates], told, removed)
         self._forget_drains(removed)
@@ -113,7 +114,7 @@ class KnownHosts:
         return [shown(record, self.drained) for record in records] if self.drained else records
 
 
-# Reasons of an unhealthy host that nobody may speak to any more (contract 1.4).
+# Reasons for which all connections to an unhealthy host are closed (contract 1.4).
 _UNTRUSTED = frozenset(
     (
         Refusal.NOT_ENROLLED,
@@ -127,10 +128,7 @@ _UNTRUSTED = frozenset(
 def host_update(
     record: HostRecord, drained: Collection[str], resolver: CachingResolver
 ) -> HostUpdate:
-    """Return the update for the routing table from a host's record.
-
-    Hosts in `drained` get no new callers.
-    """
+    """Build the routing table update for a host. Hosts in `drained` get no new callers."""
     healthy = record.state is HostState.HEALTHY
     return HostUpdate(
         host_id=record.host_id,

@@ -1,7 +1,7 @@
-"""Finds lost and unproven hosts, and apps that no host serves.
+"""Detects unreachable and unverified hosts, and apps that have no healthy host.
 
-It follows the changes of the pool, so that healthy hosts cost a search nothing. The apps of the
-others are looked at in steps.
+The monitor is updated incrementally, so healthy hosts add no cost to a check. The apps of unhealthy
+hosts are processed in batches.
 """
 
 from collections import defaultdict
@@ -33,19 +33,21 @@ from smartgw_hosts.protocol.messages import (
 from smartgw_hosts.registry.records import HostRecord, HostState
 
 RESTART_SECONDS: Final = 10.0
-"""An app whose hosts all left in order may be restarting for so long."""
+"""Grace period before an app whose hosts all shut down cleanly is reported as down."""
 STEP: Final = 500
-"""Apps that a search looks at in one step."""
+"""Number of apps checked per batch."""
 
 _VERIFICATION: Final = "verification: "
 _IMPOSTORS: Final = frozenset(
     f"{_VERIFICATION}{proof}" for proof in (Proof.BAD_STATUS, Proof.BAD_ANSWER, Proof.BAD_SIGNATURE)
 )
-"""Another program answers at the host's address."""
+"""Reasons indicating that a different program is listening at the host's address."""
 _GONE: Final = frozenset(
     {"lease_expired", *(f"{_VERIFICATION}{one}" for one in (Proof.UNREACHABLE, Proof.TIMEOUT))}
 )
-"""The process or its machine does not answer. Which of these shows it is chance."""
+"""Reasons indicating that the host is not responding. Which of them appears first depends on
+timing.
+"""
 _UNTRUSTED: Final = frozenset(
     {
         str(MessageFault.NOT_ENROLLED),
@@ -56,7 +58,7 @@ _UNTRUSTED: Final = frozenset(
 )
 _QUIET: Final = frozenset({"left", "verified", "unverified", "restored"})
 _APP_FIXES: Final = {
-    APP_UNREACHABLE: "start the app; the host itself runs.",
+    APP_UNREACHABLE: "start the app. The host process is already running.",
     APP_UNHEALTHY: "read the app's log to see why it fails its health check.",
     APP_UNRESPONSIVE: "check whether the app is frozen or overloaded, and restart it if needed.",
 }
@@ -66,13 +68,13 @@ _HOST_FIX: Final = (
 
 Owns = Callable[[str], bool]
 _Effect = Callable[[Sequence[str], bool], str]
-"""Describes the effect of apps without a host, given whether this cluster owns them."""
+"""Describes the impact of apps having no host, given whether this cluster owns them."""
 
 
 class HostWatch:
-    """Knows which hosts are not healthy, and how many hosts each app has.
+    """Tracks unhealthy hosts and the number of hosts per app.
 
-    `cluster` is this one. Hosts that dial the gateway have no address here.
+    `cluster` is the local cluster. Tunneled hosts are recorded without an address.
     """
 
     def __init__(self, cluster: str, events: EventLog) -> None:
@@ -92,7 +94,7 @@ class HostWatch:
 
     @property
     def total(self) -> int:
-        """The number of all hosts."""
+        """The total number of hosts."""
         return len(self._hosts)
 
     @property
@@ -101,7 +103,7 @@ class HostWatch:
         return tuple(self._known)
 
     def of_app(self, app_id: str) -> tuple[int, int]:
-        """Return how many hosts of an app are healthy, and how many it has."""
+        """Return an app's healthy and total host counts."""
         healthy, known = self._healthy.shard(app_id), self._known.shard(app_id)
         return healthy.get(app_id, 0), known.get(app_id, 0)
 
@@ -122,7 +124,7 @@ class HostWatch:
     ) -> None:
         touched: dict[str, HostRecord] = {}
         for record, step in ((before, -1), (after, 1)):
-            # Whoever has never been verified serves nothing, whatever it announces.
+            # A host that has never been verified does not count toward the apps it announces.
             if record is None or record.verified_at is None:
                 continue
             for app_id in record.apps:
@@ -143,7 +145,7 @@ class HostWatch:
         if after.state is not HostState.HEALTHY:
             self._sick[host_id] = after
 
-    # ---- what is wrong ----
+    # ---- findings ----
 
     def faults(
         self,
@@ -157,16 +159,18 @@ class HostWatch:
         missed: Iterable[str] = (),
         catalog_only: Callable[[str], bool] = lambda _: False,
     ) -> Iterator[PartFault | None]:
-        """Yield the faults of hosts and apps, and None between steps. Hosts may change meanwhile.
+        """Yield findings about hosts and apps, with None between batches.
+
+        Hosts may change while the generator is suspended.
 
         Args:
-            skewed: hosts whose messages are ignored because of their clock.
-            owns: whether this cluster owns an app.
-            expected: whether an app is registered and active.
-            peers: other clusters can answer reads.
-            duplicates: hosts with two processes, and the address of the older one.
+            skewed: hosts whose messages are ignored because of clock skew.
+            owns: returns whether this cluster owns an app.
+            expected: returns whether an app is registered and active.
+            peers: whether other clusters can serve reads.
+            duplicates: hosts that run twice, each with the address of the older process.
             missed: apps whose recent requests found no host.
-            catalog_only: whether an app is reached only as a deployment of a catalog.
+            catalog_only: returns whether an app is used only as a model deployment.
         """
         without_host = partial(_without_host, peers=peers, catalog_only=catalog_only)
         for host_id, address in duplicates:
@@ -205,7 +209,8 @@ class HostWatch:
             yield None
         for (_, severe), (last, apps) in down.items():
             yield self._down(last, sorted(apps), without_host, severe=severe)
-        # Only its requests show an app that never had a host here, or none since the last start.
+        # An app that has had no host since the gateway started can only be detected by its failed
+        # requests.
         self._missed = {
             app_id: self._missed.get(app_id, now)
             for app_id in missed
@@ -231,9 +236,9 @@ class HostWatch:
         owns: Owns,
         without_host: _Effect,
     ) -> Iterator[PartFault | None]:
-        """Yield one fault for all hosts with one reason, and add their apps to `explained`.
+        """Yield one finding for all hosts that share a reason, and add their apps to `explained`.
 
-        Impostors each have their own fault.
+        Hosts whose address is used by another program are reported individually.
         """
         groups = [[record] for record in records] if reason in _IMPOSTORS else [records]
         for group in groups:
@@ -245,7 +250,7 @@ class HostWatch:
                 apps |= new
                 explained |= new
                 found = self._unserved.keys() & new
-                # Only the first ones are named.
+                # Only the first few apps are listed, so the rest need no sorting.
                 down += found if len(down) >= SHOWN else sorted(found)
                 severe = severe or any(map(owns, found))
                 yield None
@@ -260,14 +265,14 @@ class HostWatch:
                     "host": host.host_id,
                     "address": host.address.partition("://")[2],
                     "port": parse_address(host.address).port,
-                    "why": f"it answered with {host.detail}" if host.detail else what,
+                    "why": f"it responded with {host.detail}" if host.detail else what,
                 }
                 subject = Subject(SubjectKind.HOST, host.host_id)
                 yield PartFault(HOST_UNVERIFIED, facts, subject, severity, apps=apps)
                 continue
             reasons = sorted({one.reason.removeprefix(_VERIFICATION) for one in group})
             addresses = sorted(one.address.partition("://")[2] for one in group if one.address)
-            # Whoever has never been verified is not missed.
+            # Hosts that have never been verified are excluded from the total.
             strangers = sum(one.verified_at is None for one in self._sick.values())
             facts |= {
                 "lost": len(group),
@@ -283,14 +288,17 @@ class HostWatch:
     def _no_effect(self, apps: set[str]) -> str:
         first = next(iter(apps), "")
         if len(apps) > 1:
-            return f"Nothing fails yet: the {len(apps)} apps have other hosts."
+            return f"No requests are failing yet: all {len(apps)} apps have other hosts."
         served, known = self.of_app(first)
-        return f"Nothing fails yet: {first} has {served} of {known} hosts."
+        return f"No requests are failing yet: {first} has {served} of {known} hosts."
 
     def _down(
         self, last: HostRecord, apps: list[str], without_host: _Effect, *, severe: bool
     ) -> PartFault:
-        """Return the fault of apps with the same last host. `severe`: this cluster owns them."""
+        """Return the finding for apps that lost the same last host.
+
+        `severe` is true if this cluster owns the apps.
+        """
         address, names = last.address.partition("://")[2], named(apps)
         machine = address.rpartition(":")[0] or "its machine"
         effect = without_host(apps, severe)
@@ -299,7 +307,7 @@ class HostWatch:
         facts = {
             "app": names,
             "cluster": self._cluster,
-            "why": f"the last one was {last.host_id}{f' at {address}' if address else ''}",
+            "why": f"the last host was {last.host_id}{f' at {address}' if address else ''}",
             "effect": effect,
             "next": f"On {machine}: start smartgw host again. With systemd: "
             f"systemctl start smartgw-host@{last.host_id}",
@@ -311,13 +319,16 @@ class HostWatch:
     def _never_served(
         self, apps: Sequence[str], without_host: _Effect, *, peers: bool
     ) -> PartFault:
-        """Return the fault of apps of this cluster that have never had a healthy host."""
+        """Return the finding for locally owned apps that have never had a healthy host."""
         facts = {
             "app": named(apps),
             "cluster": self._cluster,
             "why": "none has joined this cluster" + (", the owner" if peers else ""),
             "effect": without_host(apps, True),
-            "next": f"Start a host in {self._cluster}. If one runs, add --check to its command.",
+            "next": (
+                f"Start a host in {self._cluster}. If a host is already running, add --check to "
+                "its command to diagnose it."
+            ),
         }
         wanted = set(apps)
         waiting = [
@@ -349,9 +360,9 @@ def _without_host(
     if all(map(catalog_only, app_ids)):
         return f"Model calls for {apps} fall back to another deployment, or get 503 if none is up."
     if not severe:
-        return f"Nothing fails while the owner cluster of {apps} has a host."
+        return f"No requests fail as long as the owner cluster of {apps} has a host."
     if peers:
-        return f"Writes to {apps} get 503. So do reads, unless another cluster has a host."
+        return f"Writes to {apps} get 503. Reads also fail unless another cluster has a host."
     return f"Clients of {apps} get 503."
 
 
@@ -361,7 +372,7 @@ def _class_of(reason: str) -> str:
 
 def _untrusted(reason: str, records: Sequence[HostRecord], cluster: str) -> PartFault:
     facts = {"hosts": _names(records), "why": reason}
-    # One that has served is one of ours, and was not left out by chance.
+    # A host that was verified before is legitimate, so losing its enrollment deserves a warning.
     ours = any(record.verified_at is not None for record in records)
     severity = Severity.WARNING if ours else None
     subject = Subject(SubjectKind.CLUSTER, cluster)

@@ -1,4 +1,4 @@
-"""Problems of hosts and their discovery."""
+"""Problem types for hosts and host discovery."""
 
 from smartgw.base.telemetry.problem import ProblemType, Severity
 from smartgw.state.problems import NATS_DOWN
@@ -6,7 +6,7 @@ from smartgw.state.problems import NATS_DOWN
 APP_DOWN = ProblemType(
     id="app_down",
     severity=Severity.CRITICAL,
-    message="No host of {cluster} serves {app}: {why}.",
+    message="App {app} has no healthy hosts in {cluster}: {why}.",
     effect="{effect}",
     next="{next}",
     symptom=True,
@@ -21,58 +21,61 @@ HOST_CLOCK_SKEW = ProblemType(
 ENROLLMENT_REJECTED = ProblemType(
     id="enrollment_rejected",
     severity=Severity.WARNING,
-    message="The enrollment file is rejected: {why}.",
-    effect="The previous list stays in force. New hosts are not trusted.",
-    next="A corrected file is read within 2 s. See its errors: smartgw check --config FILE",
+    message="The enrollment file was rejected: {why}.",
+    effect="The previous enrollments remain active. New hosts are not trusted.",
+    next="Fix the file; it is reloaded within 2 s. To list its errors: smartgw check --config FILE",
 )
 TRUST_ON_FIRST_USE = ProblemType(
     id="trust_on_first_use",
     severity=Severity.WARNING,
     message="Hosts are trusted on first use, which is for development only.",
-    effect="Anyone who reaches the bus can take an app's traffic.",
+    effect="Anyone who can connect to NATS can take over an app's traffic.",
     next='Set trust.mode = "enrollment", and enroll the hosts: smartgw enrollments create',
 )
 FORGED_MESSAGES = ProblemType(
     id="forged_messages",
     severity=Severity.WARNING,
-    message="{count:,} messages on the bus had a wrong key or signature in the last minute.",
+    message="{count:,} NATS messages had a wrong key or signature in the last minute.",
     effect="They are ignored.",
-    next="The log of the gateway names the hosts. Restrict access to the bus.",
+    next="Check the gateway log for the affected hosts, and restrict access to NATS.",
 )
 HOST_DUPLICATE = ProblemType(
     id="host_duplicate",
     severity=Severity.WARNING,
-    message="Two processes are {host}: an older one still runs at {address}.",
-    effect="Only the newer one gets requests.",
-    next="Stop the older one, or give it an id and a key of its own: smartgw keypairs create",
+    message="Two processes are running as {host}; the older process is at {address}.",
+    effect="Only the newer process receives requests.",
+    next="Stop the older process, or give it its own id and key: smartgw keypairs create",
 )
 HOST_NOT_ENROLLED = ProblemType(
     id="host_not_enrolled",
     severity=Severity.INFO,
-    message="The announcement of {hosts} is not trusted: {why}.",
-    effect="They get no traffic.",
-    next="If they are yours: smartgw enrollments create HOST --key KEY --app APP",
+    message="Announcements from {hosts} are not trusted: {why}.",
+    effect="These hosts receive no traffic.",
+    next="To enroll a host: smartgw enrollments create HOST --key KEY --app APP",
 )
 HOST_UNVERIFIED = ProblemType(
     id="host_unverified",
     severity=Severity.WARNING,
-    message="{host} did not prove its key: {address} is not the host ({why}).",
+    message="{host} failed verification: another program is listening at {address} ({why}).",
     effect="{effect}",
-    next="On its machine, find the program at this port: ss -ltnp 'sport = :{port}'",
+    next="On the host's machine, find the program that uses this port: ss -ltnp 'sport = :{port}'",
 )
 HOSTS_UNREACHABLE = ProblemType(
     id="hosts_unreachable",
     severity=Severity.WARNING,
-    message="{lost} of {all} hosts of {cluster} are lost: {hosts} ({why}).",
+    message="{lost} of {all} hosts in {cluster} are unreachable: {hosts} ({why}).",
     effect="{effect}",
     next="On their machines{at}: {next}",
 )
 HOSTS_FROM_CACHE = ProblemType(
     id="hosts_from_cache",
     severity=Severity.INFO,
-    message="The hosts are those from {age} s ago, before the restart.",
-    effect="They serve after a new proof. New hosts are unknown until the bus answers.",
-    next="Wait for the bus.",
+    message="The host list was restored from a cache saved {age} s ago, before the restart.",
+    effect=(
+        "Cached hosts receive traffic once they are verified again. New hosts are not discovered "
+        "until NATS is available."
+    ),
+    next="Wait for NATS to become available.",
 )
 HEARTBEATS_MISSING = ProblemType(
     id="heartbeats_missing",

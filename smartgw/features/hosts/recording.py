@@ -1,7 +1,7 @@
-"""Writes the recording of discovery to disk (contract 1.9).
+"""Records discovery events to disk (contract 1.9).
 
-A thread writes, so the event loop never waits. If the disk is too slow, the recording starts again
-with the whole state, so that it can always be replayed.
+A background thread does the writing, so the event loop never blocks. If the disk is too slow, the
+recording restarts with a full snapshot so that it can always be replayed.
 """
 
 import contextlib
@@ -22,19 +22,19 @@ from smartgw_hosts.registry.pool import Pool
 
 FLUSH: Final = 0.2
 QUEUED: Final = 50_000
-"""Inputs that wait to be written; a message is a kilobyte or so."""
+"""Maximum number of inputs waiting to be written. Each takes about one kilobyte."""
 SLICE: Final = 32
-"""Lines that are encoded before the event loop can have the interpreter again."""
+"""Number of lines to encode before releasing the GIL to the event loop."""
 RETRY: Final = 10.0
-"""Seconds until a recording that failed begins anew."""
+"""Seconds before a failed recording is restarted."""
 
 _log = logging.getLogger(__name__)
 
 
 class Recording:
-    """Appends to `path`.
+    """Appends discovery events to `path`.
 
-    Together with the previous file, `path`.1, it takes at most `most` bytes.
+    The file and its rotated predecessor, `path`.1, together take at most `max_bytes` bytes.
     """
 
     def __init__(self, path: Path, most: int) -> None:
@@ -47,24 +47,24 @@ class Recording:
         self._pool: Pool | None = None
         self._queue: deque[Input] = deque()
         self._begin = "start"
-        """Why the next input has to be preceded by a beginning; empty when it has not."""
+        """The reason why a snapshot must precede the next input, or empty if none is needed."""
         self._begin_at = 0.0
         self._wake = threading.Event()
         self._ending = False
         self._thread = threading.Thread(target=self._run, name="recording", daemon=True)
-        # What follows is the thread's.
+        # The remaining attributes are used only by the writer thread.
         self._descriptor: int | None = None
         self._size = 0
         self._sum = ""
         self._asked = False
 
     def start(self, pool: Pool) -> None:
-        """Start to write the inputs of `pool`."""
+        """Start recording the inputs of `pool`."""
         self._pool = pool
         self._thread.start()
 
     def stop(self) -> None:
-        """Write the remaining lines. This blocks for 5 s at most."""
+        """Flush the remaining lines, blocking for at most 5 seconds."""
         self._ending = True
         self._wake.set()
         if self._thread.is_alive():
@@ -87,10 +87,10 @@ class Recording:
         self._queue.append(entry)
 
     def status(self) -> dict[str, Any]:
-        """Return the section of the status."""
+        """Return the recording's section of the status."""
         return {"file": str(self.path), "error": self.fault or None, **self.counters}
 
-    # --- the thread
+    # --- writer thread
 
     def _run(self) -> None:
         while True:
@@ -116,7 +116,7 @@ class Recording:
         while self._queue:
             try:
                 entry = self._queue.popleft()
-            except IndexError:  # the loop gave up what waited
+            except IndexError:  # the event loop cleared the queue
                 break
             if entry[0] == "begin":
                 self._flush(lines)
@@ -135,14 +135,12 @@ class Recording:
                 time.sleep(0)
         self._flush(lines)
         if self._size > self._most * 0.9 and not self._asked:
-            # The loop precedes its next input with a beginning, which then opens the next file.
+            # The event loop queues a snapshot before its next input, which rotates the file.
             self._asked = True
             self._begin = "full"
 
     def _turn(self, why: str) -> None:
-        """Open the file for a new start of the recording: the same one, or the next if it is
-        full.
-        """
+        """Open the file for a new snapshot, rotating it first if it is full."""
         self._asked = False
         if self._descriptor is None:
             self._open()
@@ -151,12 +149,12 @@ class Recording:
             os.replace(self.path, self.before)
             self._open()
         if self.fault:
-            _log.info("recording: written again")
+            _log.info("recording: writing has resumed")
         self.fault = ""
 
     def _too_full(self, entry: Input) -> None:
         if entry[0] == "begin" and self._size == 0:
-            self._failed("the hosts known do not fit: raise discovery.record_bytes")
+            self._failed("the host snapshot does not fit; increase discovery.record_bytes")
             return
         self.counters["lost"] += 1
         self._close()
@@ -168,10 +166,10 @@ class Recording:
         try:
             fcntl.flock(self._descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError as error:
-            # In a handover the old generation writes to its end.
-            raise OSError(error.errno, "another process writes it") from None
+            # During a handover, the old generation keeps writing until it exits.
+            raise OSError(error.errno, "another process is writing to it") from None
         self._size = os.fstat(self._descriptor).st_size
-        # A line that a kill or a full disk cut off would stand in the middle.
+        # Remove a partial last line left by a crash or a full disk before appending.
         end = self._size
         while end > 0:
             start = max(0, end - (64 << 10))
@@ -200,7 +198,11 @@ class Recording:
 
     def _failed(self, reason: str) -> None:
         self.fault = f"{self.path} cannot be written ({reason})"
-        self._log(logging.ERROR, reason, f"recording: {self.fault}; it begins anew when it can")
+        self._log(
+            logging.ERROR,
+            reason,
+            f"recording: {self.fault}; recording will restart when the file is writable",
+        )
         self._restart(RETRY)
 
     def _restart(self, delay: float) -> None:

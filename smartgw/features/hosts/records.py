@@ -1,7 +1,7 @@
-"""The records of enrollments, enrollment tokens and drained hosts (contract 1.4, 11.1, 13.5).
+"""Stored records for enrollments, enrollment tokens and drained hosts (contract 1.4, 11.1, 13.5).
 
-A token's record lists the hosts that it has enrolled, so one write enrolls a host, and deleting
-the token revokes all of them.
+A token's record lists the hosts enrolled with it, so a single write enrolls a host, and deleting
+the token revokes all of its hosts.
 """
 
 from collections.abc import Mapping
@@ -19,7 +19,7 @@ from smartgw_hosts.protocol.enrollment import Enrollment, check_patterns
 from smartgw_hosts.protocol.identity import PublicKey
 
 TOKENS: Final = "tokens"
-"""The first word of their keys."""
+"""The key prefix of stored enrollment tokens."""
 
 AppPatterns = Annotated[list[AppId], judged(lambda apps: check_patterns(tuple(apps)))]
 Digest = Annotated[str, judged(check_digest)]
@@ -29,7 +29,7 @@ OptionalExpiry = Annotated[
         RequestTime | None,
         examples=["2027-01-31T12:00:00Z"],
         json_schema_extra={"format": "date-time"},
-        description="When it ends, with an offset; null for never.",
+        description="Expiration time with a UTC offset, or null for no expiration.",
     ),
 ]
 _PublicKey = Annotated[PublicKey, stored_as(str, load=PublicKey.parse, dump=str)]
@@ -58,13 +58,16 @@ TOKEN_FIELDS: Final = {
             min_length=1,
             max_length=100,
             examples=[["shop"]],
-            description="Apps that its hosts may serve; `*` stands for any characters.",
+            description="Apps that hosts enrolled with this token may serve. `*` is a wildcard.",
         ),
     ],
     "uses": Annotated[
         int,
         Field(ge=1, le=MAX_USES),
-        Writable(default=1, description="Number of hosts that it may have enrolled at once."),
+        Writable(
+            default=1,
+            description="Maximum number of hosts enrolled with this token at the same time.",
+        ),
     ],
     "expires": Annotated[
         UnixSeconds,
@@ -72,15 +75,25 @@ TOKEN_FIELDS: Final = {
             RequestTime,
             examples=["2027-01-31T12:00:00Z"],
             json_schema_extra={"format": "date-time"},
-            description="When it ends, with an offset. Its hosts stay enrolled.",
+            description=(
+                "Expiration time with a UTC offset. Hosts that are already enrolled stay enrolled."
+            ),
         ),
     ],
-    "prefix": Annotated[Id | Literal[""], Writable(description="The beginning of its hosts' ids.")],
+    "prefix": Annotated[
+        Id | Literal[""],
+        Writable(description="Required prefix for the IDs of hosts enrolled with this token."),
+    ],
     "hosts": Annotated[
         Any, stored_as(dict[Id, _PublicKey], load=lambda hosts: (*hosts.items(),), dump=dict)
     ],
     "ephemeral": Annotated[
-        bool, Writable(description="A host's enrollment ends five minutes after its last tunnel.")
+        bool,
+        Writable(
+            description=(
+                "Whether a host's enrollment is removed five minutes after its last tunnel closes."
+            )
+        ),
     ],
     "ended": Annotated[int, Field(ge=0), OPTIONAL],
 }
@@ -107,7 +120,7 @@ MAX_DRAINS: Final = 10_000
 
 @dataclass(frozen=True, slots=True)
 class HostDrain:
-    """An operator has drained this host, so the gateways of its cluster send it no new callers."""
+    """Marks a host as drained, so that the gateways of its cluster send it no new callers."""
 
     cluster: Id
     host_id: Id
@@ -137,7 +150,7 @@ ENROLLMENT_FIELDS: Final = {
             max_length=100,
             json_schema_extra={"pattern": "^(ed25519:[A-Za-z0-9_-]{43}|[0-9A-Fa-f]{64})$"},
             examples=["ed25519:11qYAYKxCrfVS_7TyWQHOg7hcvPapiMlrwIaaPcHURo"],
-            description="Its public key, as `smartgw keypairs create` prints it.",
+            description="The host's public key, as printed by `smartgw keypairs create`.",
         ),
     ],
     "cluster": Id,
@@ -147,7 +160,7 @@ ENROLLMENT_FIELDS: Final = {
         Writable(
             _EnrolledApps,
             examples=[["shop", "shop-*"]],
-            description="Apps that it may serve; `*` stands for any characters.",
+            description="Apps that the host may serve. `*` is a wildcard.",
         ),
     ],
     "expires": OptionalExpiry,

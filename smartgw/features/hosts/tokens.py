@@ -1,4 +1,4 @@
-"""Enrollment tokens, by which a host without an enrollment gets one (contract 13.5)."""
+"""Enrollment tokens, which let hosts enroll themselves (contract 13.5)."""
 
 import hashlib
 import hmac
@@ -17,7 +17,7 @@ from smartgw_hosts.tunnel.opening import parse_keys
 
 SECRET_BYTES: Final = 32
 MAX_USES: Final = 400
-"""The number of hosts that fit into the record of a token."""
+"""The maximum number of hosts that fit in a token's record."""
 
 _DIGEST = re.compile(r"[0-9a-f]{64}")
 _PREFIX: Final = "smartgw-join:"
@@ -28,14 +28,14 @@ class EnrollmentToken:
     """The stored record of a token. The secret itself is not stored.
 
     Attributes:
-        digest: SHA-256 of the secret, as hex digits.
-        apps: the apps that hosts may serve, with `*` as in enrollments.
-        uses: the number of hosts that it may have enrolled at the same time.
-        expires: Unix seconds.
-        prefix: the beginning that the ids of these hosts must have.
-        hosts: the ids and keys that it has enrolled. They stay enrolled after its end.
-        ephemeral: each enrollment ends some time after the host's last tunnel.
-        ended: the number of enrollments that have ended so.
+        digest: hex-encoded SHA-256 hash of the secret.
+        apps: the apps that enrolled hosts may serve. `*` is a wildcard.
+        uses: the maximum number of hosts enrolled at the same time.
+        expires: expiration time in Unix seconds.
+        prefix: the required prefix of host IDs.
+        hosts: IDs and keys of the enrolled hosts, which stay enrolled after the token expires.
+        ephemeral: whether an enrollment is removed some time after the host's last tunnel closes.
+        ended: the number of ephemeral enrollments that have been removed.
     """
 
     token_id: str
@@ -51,16 +51,16 @@ class EnrollmentToken:
 
     @property
     def enrollments(self) -> Iterator[Enrollment]:
-        """The enrollments that it has made."""
+        """The enrollments created with this token."""
         for host_id, key in self.hosts:
             yield Enrollment(host_id, key, self.cluster, self.apps)
 
     def enroll(self, host_id: str, key: PublicKey) -> "EnrollmentToken":
-        """Return the token after one more use."""
+        """Return a copy of the token with the host enrolled."""
         return replace(self, hosts=(*self.hosts, (host_id, key)))
 
     def end(self, host_ids: Container[str]) -> "EnrollmentToken":
-        """Return the token without the enrollments of these hosts. Their uses become free."""
+        """Return a copy of the token without these hosts, which frees their uses."""
         left = tuple(one for one in self.hosts if one[0] not in host_ids)
         return replace(self, hosts=left, ended=self.ended + len(self.hosts) - len(left))
 
@@ -69,38 +69,38 @@ class EnrollmentToken:
         return hmac.compare_digest(digest_of(secret), self.digest)
 
     def is_over(self, wall: float) -> bool:
-        """Return whether the token enrolls nobody any more. `wall`: Unix seconds."""
+        """Return whether the token is used up or has expired at `wall` (Unix seconds)."""
         return len(self.hosts) >= self.uses or self.expires <= wall
 
 
 def digest_of(secret: str) -> str:
-    """Return the hash of a secret, which is stored instead of it."""
+    """Return the hash that is stored in place of a secret."""
     return hashlib.sha256(secret.encode()).hexdigest()
 
 
 def check_digest(value: object) -> str:
-    """Return the hash of a secret if it is one. Raises ValueError."""
+    """Validate and return a hex-encoded SHA-256 digest. Raises ValueError."""
     if isinstance(value, str) and _DIGEST.fullmatch(value):
         return value
-    raise ValueError("digest: must be 64 hex digits in lower case")
+    raise ValueError("digest: must be 64 lowercase hex digits")
 
 
 def token_text(token_id: str, secret: bytes) -> str:
-    """Return a token as hosts send it."""
+    """Encode a token in the format that hosts send."""
     return f"{token_id}.{encode64(secret)}"
 
 
 @dataclass(frozen=True, slots=True)
 class JoinString:
-    """All that a host needs to join, in one string.
+    """Everything that a host needs to join a cluster, encoded as a single string.
 
     Attributes:
         url: the gateway's address.
-        pin: the key that the gateway must prove, or None for a certificate of an authority.
-        token: as hosts send it.
-        apps: the apps that the host serves, unless it is told others.
-        prefix: the beginning of the host's id.
-        cluster: the cluster that the token belongs to, or "" if the string does not say.
+        pin: the gateway's pinned public key, or None to verify its certificate against a CA.
+        token: the encoded enrollment token.
+        apps: the apps that the host serves by default.
+        prefix: the required prefix of the host ID.
+        cluster: the cluster that the token belongs to, or "" if unspecified.
         other_pins: the cluster's other keys during a key rotation.
     """
 
@@ -114,11 +114,11 @@ class JoinString:
 
     @property
     def pins(self) -> tuple[PublicKey, ...]:
-        """All keys that the gateway may prove."""
+        """All pinned gateway keys."""
         return () if self.pin is None else (self.pin, *self.other_pins)
 
     def encode(self) -> str:
-        """Return the string."""
+        """Encode the fields as a join string."""
         members = {
             "url": self.url,
             "pin": None if self.pin is None else self.pin.text,
@@ -133,7 +133,7 @@ class JoinString:
 
 
 def read_join(text: str) -> JoinString:
-    """Parse a join string. Raises ValueError, which never shows a part of it."""
+    """Parse a join string. Raises ValueError with a message that never quotes the input."""
     try:
         members = parse_object(decode64(text.strip().removeprefix(_PREFIX)))
         url, pin, token = (members[name] for name in ("url", "pin", "token"))
@@ -152,4 +152,6 @@ def read_join(text: str) -> JoinString:
         )
     except (KeyError, ValueError):
         pass
-    raise ValueError("it is no join string; copy all that `smartgw join-tokens create` printed")
+    raise ValueError(
+        "invalid join string; copy the complete string printed by `smartgw join-tokens create`"
+    )

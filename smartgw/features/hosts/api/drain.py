@@ -1,4 +1,4 @@
-"""The API's operation that drains this gateway, or a host of any cluster (contract 11.1)."""
+"""The API operation that drains this gateway or a host in any cluster (contract 11.1)."""
 
 from typing import Final
 
@@ -21,25 +21,30 @@ from smartgw.features.hosts.records import DRAINS, MAX_DRAINS, HostDrain
 from smartgw.state.interface import ChangeRefused, Conflict, DurableState, StateUnavailable
 
 CONFIRM_SECONDS: Final = 5.0
-"""How long the drain of a host waits for all gateways to apply it."""
+"""How long to wait for all gateways to apply a host drain."""
 
 
 class DrainWrite(models.Model):
-    """The gateway or host to drain, or to use again."""
+    """The gateway or host to drain or undrain."""
 
     host: models.Id | None = Field(
-        default=None, examples=["shop-1"], description="A host instead of the gateway."
+        default=None,
+        examples=["shop-1"],
+        description="The host to drain. Omit it to drain the gateway.",
     )
     cluster: models.Id | None = Field(
         default=None,
         examples=[None],
-        description="The host's cluster. By default this one, else the one that has the host.",
+        description=(
+            "The host's cluster. Defaults to the cluster that has the host, preferring the local "
+            "cluster."
+        ),
     )
-    undo: bool = Field(default=False, description="Back into use.")
+    undo: bool = Field(default=False, description="Whether to undo the drain.")
 
 
 class Drained(models.Model):
-    """The result: `phase` of the gateway, or `drained` of the host."""
+    """The result of a drain: `phase` for a gateway, or `drained` for a host."""
 
     phase: str | None = Field(default=None, examples=["unready"])
     host: str | None = Field(default=None, examples=["shop-1"])
@@ -65,29 +70,36 @@ class DrainApi(Endpoints, tag="gateway"):
     @endpoint(
         "POST",
         "/api/v3/drain",
-        ResponseSpec(200, "Done, or begun.", Drained),
-        ResponseSpec(404, "The host is not known.", models.Error),
-        ResponseSpec(409, "The gateway is ending, or `cluster` is needed.", models.Error),
-        ResponseSpec(503, "The drain of the host could not be stored.", models.Error),
+        ResponseSpec(200, "The drain has started or completed.", Drained),
+        ResponseSpec(404, "The host was not found.", models.Error),
+        ResponseSpec(409, "The gateway is shutting down, or `cluster` is required.", models.Error),
+        ResponseSpec(503, "The host drain could not be stored.", models.Error),
         stateless=True,
     )
     async def drain(self, call: Call, body: DrainWrite) -> Reply:
-        """Take this gateway, or a host, out of use and back.
+        """Drain or undrain this gateway or a host.
 
-        Safe to repeat. A restart ends the drain of a gateway. The drain of a host is stored in the
-        shared state, and holds on every gateway until it is undone.
+        This operation is idempotent. A gateway drain lasts until the gateway restarts. A host drain
+        is stored in the shared state and applies on every gateway until it is undone.
         """
         if body.host is not None:
             drain = await self._locate(body.host, body.cluster, undo=body.undo)
             return await self._drain_host(call, drain, undo=body.undo)
         if body.cluster is not None:
-            raise ApiError(400, "bad_parameter", "cluster: needs a host", pointer="/cluster")
+            raise ApiError(
+                400,
+                "bad_parameter",
+                "cluster: can only be used together with host",
+                pointer="/cluster",
+            )
         leaving = self._gateway.leaving
         before = {"phase": leaving.phase.value}
         if not body.undo:
             await leaving.begin()
         elif not await leaving.undo():
-            raise ApiError(409, "shutting_down", "the gateway is ending, which cannot be undone")
+            raise ApiError(
+                409, "shutting_down", "the gateway is shutting down, which cannot be undone"
+            )
         done = {"phase": leaving.phase.value}
         action = "drain.undo" if body.undo else "drain"
         await self._gateway.audit.note(call.service, call.request_id, action, {}, before, done)
@@ -112,7 +124,7 @@ class DrainApi(Endpoints, tag="gateway"):
         return drain.cluster == self._cluster
 
     async def _locate(self, host_id: str, cluster: str | None, *, undo: bool) -> HostDrain:
-        """Find the cluster of a host, by default this one if it has the host. Raises ApiError."""
+        """Find a host's cluster, preferring the local cluster. Raises ApiError."""
         durable = self._gateway.durable
         drains = [] if durable is None else [*durable.desired.listed_records(DRAINS, HostDrain)]
         # A drain can be undone even when its host is gone.
@@ -132,7 +144,9 @@ class DrainApi(Endpoints, tag="gateway"):
             raise unknown_host(host_id)
         if len(clusters) > 1:
             names = ", ".join(sorted(clusters))
-            message = f"several clusters have a host {host_id} ({names}); choose one with --cluster"
+            message = (
+                f"host {host_id} exists in several clusters ({names}); choose one with --cluster"
+            )
             raise ApiError(409, "ambiguous_host", message, pointer="/cluster")
         return HostDrain(clusters.pop(), host_id)
 
@@ -149,7 +163,7 @@ class DrainApi(Endpoints, tag="gateway"):
                 if not self._is_local(drain) or durable.desired.record(drain.key) is not None:
                     raise not_stored(error) from None
             except ChangeRefused as refused:
-                # The same holds during an upgrade, and while the bucket is lost.
+                # The same applies during an upgrade and while the bucket is missing.
                 is_temporary = refused.reason in ("gateway_too_old", "bucket_lost")
                 if not (is_temporary and self._is_local(drain)):
                     raise
@@ -173,7 +187,10 @@ async def _store(durable: DurableState, drain: HostDrain, *, undo: bool) -> None
     """Write or delete the record of a drain. Raises StateUnavailable, ChangeRefused, ApiError."""
     desired = durable.desired
     if not undo and drain.key not in desired.records and len(desired.listed(DRAINS)) >= MAX_DRAINS:
-        message = f"{MAX_DRAINS:,} hosts are drained already; undo the drains of removed hosts"
+        message = (
+            f"the limit of {MAX_DRAINS:,} drained hosts has been reached; undrain hosts that no "
+            "longer exist"
+        )
         raise ApiError(409, "too_many_records", message)
     try:
         await (durable.delete(drain.key) if undo else durable.write(drain))

@@ -1,4 +1,4 @@
-"""The API's operations on enrollments and enrollment tokens (contract 10.1, 1.4)."""
+"""API operations for enrollments and enrollment tokens (contract 10.1, 1.4)."""
 
 from collections.abc import Callable
 from dataclasses import replace
@@ -34,7 +34,7 @@ from smartgw_hosts.protocol.ids import check_id
 
 
 def enrollment_of(cluster: str, host_id: str, wanted: EnrollmentWrite) -> Enrollment:
-    """Return the record of an enrollment."""
+    """Build an enrollment record from a request body."""
     key, apps = PublicKey.parse(wanted.key), tuple(wanted.apps)
     expires = None if wanted.expires is None else models.unix_of(wanted.expires)
     return Enrollment(host_id, key, cluster, apps, expires)
@@ -69,16 +69,22 @@ ENROLLMENTS_API = Resource(
     docs={
         "list": (
             "Enrollments",
-            "Those made here, of every cluster; entries of enrollment files are not among them.",
+            (
+                "Returns the stored enrollments of all clusters. Entries in enrollment files are "
+                "not included."
+            ),
         ),
-        "read": ("One enrollment", "As it is in force at this gateway."),
+        "read": ("One enrollment", "Returns the enrollment as currently applied on this gateway."),
         "put": (
-            "Trust a host with a key and apps, or replace that",
-            "In force at every gateway of its cluster within two seconds. Safe to repeat.",
+            "Create or replace an enrollment",
+            (
+                "Takes effect on every gateway of the host's cluster within two seconds. This "
+                "operation is idempotent."
+            ),
         ),
         "delete": (
-            "Trust a host no more",
-            "Its traffic and its connections end within two seconds.",
+            "Delete an enrollment",
+            "The host stops receiving traffic and its connections are closed within two seconds.",
         ),
     },
     created="Enrolled.",
@@ -86,10 +92,10 @@ ENROLLMENTS_API = Resource(
 
 
 class TokensApi(Endpoints, tag="enrollments"):
-    """Enrollment tokens.
+    """API operations for enrollment tokens.
 
     Args:
-        dialed: returns the URL at which hosts dial a cluster, if known, and the keys to pin there.
+        dialed: returns a cluster's tunnel URL, if known, and the keys that hosts should pin.
     """
 
     def __init__(
@@ -113,26 +119,26 @@ class TokensApi(Endpoints, tag="enrollments"):
         query=models.Page,
     )
     async def list_enrollment_tokens(self, call: Call) -> Reply:
-        """Enrollment tokens.
+        """List enrollment tokens.
 
-        Of every cluster, with the hosts that each has enrolled.
+        Returns the tokens of all clusters, each with the hosts enrolled with it.
         """
         return await self._tokens.page(call, "tokens")
 
     @endpoint(
         "PUT",
         "/api/v3/enrollment-tokens/{cluster}/{token_id}",
-        ResponseSpec(200, "It was there already.", TokenResource),
+        ResponseSpec(200, "The token already exists.", TokenResource),
         ResponseSpec(201, "Created.", TokenResource),
-        ResponseSpec(409, "There is another token with this id.", models.Error),
+        ResponseSpec(409, "A different token with this ID already exists.", models.Error),
         UNAVAILABLE,
         versioned=True,
     )
     async def put_enrollment_token(self, call: Call, body: TokenWrite) -> Reply:
-        """Let hosts enroll themselves by a secret.
+        """Create an enrollment token.
 
-        Hosts that dial a gateway of the cluster show it once. Safe to repeat; a token never
-        changes.
+        A host presents the token's secret the first time it connects to a gateway of the cluster.
+        This operation is idempotent, and a token cannot be modified.
         """
         cluster, token_id = _token(call)
         token = EnrollmentToken(
@@ -148,9 +154,12 @@ class TokensApi(Endpoints, tag="enrollments"):
         durable = self._context.durable
         found = durable and durable.desired.records.get(token_key(cluster, token_id))
         if isinstance(found, Stored) and isinstance(found.record, EnrollmentToken):
-            # What it has enrolled stays.
+            # Preserve the hosts that are already enrolled.
             if replace(found.record, hosts=(), ended=0) != token:
-                message = f"there is another enrollment token {token_id}; choose another id"
+                message = (
+                    f"a different enrollment token named {token_id} already exists; choose "
+                    "another id"
+                )
                 raise ApiError(409, "conflict", message)
             token = found.record
         return await self._tokens.put(call, token, {"token_id": token_id, "cluster": cluster})
@@ -164,9 +173,9 @@ class TokensApi(Endpoints, tag="enrollments"):
         versioned=True,
     )
     async def delete_enrollment_token(self, call: Call) -> Reply:
-        """Take a token back, and what it has enrolled.
+        """Delete an enrollment token and revoke its enrollments.
 
-        The traffic and the connections of these hosts end within two seconds.
+        The hosts stop receiving traffic and their connections are closed within two seconds.
         """
         cluster, token_id = _token(call)
         subject = {"token_id": token_id, "cluster": cluster}

@@ -1,4 +1,4 @@
-"""The API's operations that list hosts (contract 10.1, 11.3)."""
+"""API operations that list hosts (contract 10.1, 11.3)."""
 
 import asyncio
 import heapq
@@ -56,13 +56,14 @@ class HostsApi(Endpoints, tag="hosts"):
     @endpoint(
         "GET",
         "/api/v3/hosts",
-        ResponseSpec(200, "A page of hosts, by id.", HostDetailList),
+        ResponseSpec(200, "A page of hosts, sorted by ID.", HostDetailList),
         relayed=True,
     )
     async def list_hosts(self, call: ReadCall, query: Page) -> Reply:
-        """Hosts in full.
+        """List hosts.
 
-        Every host that this gateway knows, with its state, the reason and since when.
+        Returns every host known to this gateway, with its state, the reason for that state and when
+        it last changed.
         """
         later = (host for host in self._known.all() if host.host_id > query.cursor)
         found = heapq.nsmallest(query.limit + 1, later, key=lambda host: host.host_id)
@@ -81,9 +82,9 @@ class HostsApi(Endpoints, tag="hosts"):
         "GET", "/api/v3/hosts/{host_id}", ResponseSpec(200, "The host.", HostDetail), relayed=True
     )
     async def read_host(self, call: ReadCall) -> Reply:
-        """One host in full.
+        """Get a host.
 
-        A host that this gateway knows.
+        Returns the details of a host known to this gateway.
         """
         host = self._known.find(call.path["host_id"])
         if host is None:
@@ -94,14 +95,14 @@ class HostsApi(Endpoints, tag="hosts"):
     @endpoint(
         "GET",
         "/api/v3/discovery/hosts",
-        ResponseSpec(200, "A page of hosts, by id.", HostSummaryList),
+        ResponseSpec(200, "A page of hosts, sorted by ID.", HostSummaryList),
         tag="discovery",
         access=Access.OPEN,
     )
     async def discover_hosts(self, call: Call, query: Page) -> web.Response:
-        """Hosts in brief.
+        """List host summaries.
 
-        The hosts of this cluster that were verified, up to a second old.
+        Returns the verified hosts of this cluster. The list is cached for up to one second.
         """
         async with self._made:
             if time.monotonic() - self._made_at >= KEPT_SECONDS:
@@ -115,7 +116,7 @@ class HostsApi(Endpoints, tag="hosts"):
         return json_body(f'{{"hosts":[{found}],"next_cursor":{following}}}\n')
 
     async def _make(self) -> list[tuple[str, str]]:
-        """Format all hosts in steps, so that requests are served meanwhile."""
+        """Serialize all hosts in batches, yielding to the event loop between batches."""
         known = self._known.all()
         runs: list[list[tuple[str, str]]] = []
         for start in range(0, len(known), HOSTS_AT_ONCE):
@@ -147,7 +148,7 @@ class HostsApi(Endpoints, tag="hosts"):
 
 def unknown_host(host_id: str) -> ApiError:
     """Return the error for an unknown host."""
-    return ApiError(404, "unknown_host", f"no host {host_id} is known", parameter="host_id")
+    return ApiError(404, "unknown_host", f"host {host_id} was not found", parameter="host_id")
 
 
 def host_json(
@@ -157,12 +158,12 @@ def host_json(
     dialed: TunneledHosts | None = None,
     is_closed: Callable[[str], bool] = lambda _: False,
 ) -> dict[str, Any]:
-    """Return a host as JSON.
+    """Return the JSON representation of a host.
 
     Args:
-        offset: converts monotonic times to Unix seconds.
-        dialed: the hosts that have tunnels.
-        is_closed: returns whether an app is not for everybody, yet open on the host's own port.
+        offset: added to monotonic times to get Unix seconds.
+        dialed: the tunneled hosts.
+        is_closed: returns whether an app is internal or requires a credential.
     """
     tunnels = {} if dialed is None else dialed.tunnels(host.host_id)
     verified = None if host.verified_at is None else rfc3339(host.verified_at + offset)

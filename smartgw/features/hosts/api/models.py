@@ -20,7 +20,7 @@ from smartgw_hosts.protocol.enrollment import Enrollment
 
 
 class HostSummary(Model):
-    """A verified host, in brief."""
+    """A summary of a verified host."""
 
     host_id: str = Field(examples=["shop-1"])
     state: str = Field(examples=["healthy"])
@@ -28,14 +28,14 @@ class HostSummary(Model):
 
 
 class HostSummaryList(Model):
-    """A page of hosts in brief."""
+    """A page of host summaries."""
 
     hosts: list[HostSummary]
     next_cursor: NextCursor
 
 
 class RefusedApp(Model):
-    """An app that a host announced and may not serve."""
+    """An app that a host announced but is not allowed to serve."""
 
     app_id: str = Field(examples=["bank"])
     reason: str = Field(examples=["app_not_enrolled"])
@@ -44,14 +44,18 @@ class RefusedApp(Model):
 class HostTunnel(Model):
     """A connection that a host has opened to a process of this gateway."""
 
-    replica: str = Field(examples=["6823ecc60d4b29a6"], description="The id of the process.")
+    replica: str = Field(
+        examples=["6823ecc60d4b29a6"], description="The ID of the gateway process."
+    )
     since: Time
-    seconds: float = Field(examples=[12.5], description="How long it has stood.")
-    rtt_seconds: float | None = Field(examples=[0.012], description="Seconds of the last PING.")
+    seconds: float = Field(examples=[12.5], description="How long the tunnel has been open.")
+    rtt_seconds: float | None = Field(
+        examples=[0.012], description="Round-trip time of the last PING."
+    )
 
 
 class HostDetail(HostSummary):
-    """A host in full."""
+    """The details of a host."""
 
     reason: str = Field(examples=["verified"])
     detail: str = Field(examples=[""])
@@ -65,7 +69,9 @@ class HostDetail(HostSummary):
     refused_apps: list[RefusedApp]
     open_port: list[str] = Field(
         examples=[[]],
-        description="Its apps that are not for everybody, but for whoever reaches its port.",
+        description=(
+            "Restricted apps that anyone with access to the host's port can reach directly."
+        ),
     )
     key: str = Field(examples=["ed25519:11qYAYKxCrfVS_7TyWQHOg7hcvPapiMlrwIaaPcHURo"])
     weight: int = Field(examples=[100])
@@ -77,7 +83,7 @@ class HostDetail(HostSummary):
 
 
 class HostDetailList(Model):
-    """A page of hosts in full."""
+    """A page of host details."""
 
     hosts: list[HostDetail]
     next_cursor: NextCursor
@@ -88,7 +94,7 @@ class EnrollmentWrite(request_model(Enrollment, ENROLLMENT_FIELDS)):  # type: ig
 
 
 class EnrollmentResource(StoredObject):
-    """An enrollment, as in force at this gateway."""
+    """An enrollment, as currently applied on this gateway."""
 
     host_id: str = Field(examples=["shop-1"])
     cluster: str = Field(examples=["eu-1"])
@@ -113,11 +119,11 @@ class EnrollmentListQuery(Page):
 
 
 class TokenWrite(request_model(EnrollmentToken, TOKEN_FIELDS)):  # type: ignore[misc]
-    """An enrollment token. Its secret stays with the caller."""
+    """An enrollment token. The request contains only a hash of the secret."""
 
 
 class TokenResource(StoredObject):
-    """An enrollment token, as in force at this gateway."""
+    """An enrollment token, as currently applied on this gateway."""
 
     token_id: str = Field(examples=["join-4f1c9a"])
     cluster: str = Field(examples=["eu-1"])
@@ -126,12 +132,16 @@ class TokenResource(StoredObject):
     expires: Time
     prefix: str
     ephemeral: bool
-    hosts: list[str] = Field(description="The hosts that it has enrolled.")
+    hosts: list[str] = Field(description="The hosts enrolled with this token.")
     url: str | None = Field(
         examples=["https://gw.example:8443"],
-        description="Where hosts reach the token's cluster; null if this gateway does not know.",
+        description="The URL that hosts use to connect to the token's cluster, or null if unknown.",
     )
-    pin: str | None = Field(description="The key that it proves; null: its certificate counts.")
+    pin: str | None = Field(
+        description=(
+            "The gateway key to pin, or null if hosts verify the gateway's certificate instead."
+        )
+    )
     other_pins: list[str] = Field(description="The cluster's other keys during a key rotation.")
 
 
