@@ -1,1 +1,1 @@
-"""The SDK and the sidecar for hosts, and their discovery by the gateway."""
+"""The host SDK and sidecar, and the gateway's host discovery."""

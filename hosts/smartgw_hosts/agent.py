@@ -31,15 +31,15 @@ from smartgw_hosts.tasks import end
 from smartgw_hosts.write_guard import WriteGuard
 
 FIRST_SECONDS: Final = 10.0
-"""From the announcement to the first challenge; an enrolled host waits less than 2 s."""
+"""Time allowed between the announcement and the first challenge, which normally takes under 2 s."""
 NEXT_SECONDS: Final = 180.0
-"""Between two challenges: three times what a gateway takes by default (`discovery.reverify`)."""
+"""Time allowed between challenges: three times the gateway's default re-verification interval."""
 AGAIN_SECONDS: Final = 600.0
-"""Between two warnings of one kind."""
+"""Minimum time between two warnings of the same kind."""
 
 
 class ChallengeWatch:
-    """Decides when a warning starts and ends."""
+    """Tracks challenges and decides when to warn that the host is not receiving any."""
 
     def __init__(self, now: float) -> None:
         self._since = now
@@ -58,14 +58,14 @@ class ChallengeWatch:
         return ended
 
     def silence(self, now: float, *, connected: bool) -> float | None:
-        """Return the seconds without a challenge if a warning is due, else None.
+        """Return the seconds since the last challenge if a warning is due, otherwise None.
 
-        `connected`: the host is connected to the bus. The two cases have separate warnings.
+        Warnings are rate-limited separately depending on whether the host is `connected` to NATS.
         """
         if connected and not self._announced:
             self._announced = True
             if self._allowed == FIRST_SECONDS:
-                self._since = now  # no gateway could know of the host before
+                self._since = now  # no gateway could have known about the host earlier
         silent = now - self._since
         if silent < self._allowed or now < self._next[connected]:
             return None
@@ -84,55 +84,74 @@ def advice(
     connected: bool,
     declined: str,
 ) -> tuple[str, str]:
-    """Return the possible reasons with their remedies, and the missing enrollment entry or "".
+    """Return the likely causes with their fixes, and the missing enrollment entry or "".
 
     Args:
-        bus: the bus servers, without secrets.
-        declined: why a challenge was not signed.
+        nats: the NATS server addresses, without credentials.
+        declined: the reason why the host declined to sign a challenge, if it did.
     """
     if not connected:
-        return f"it is not connected to the bus ({bus}): start the bus, or name another", ""
+        return (
+            (
+                f"the host is not connected to NATS ({bus}): start the NATS server or correct its "
+                "address"
+            ),
+            "",
+        )
     if declined:
-        return f"a challenge came, and this host did not sign it: {declined}", ""
+        return f"the host received a challenge but did not sign it: {declined}", ""
     reasons = (
-        "why that may be:",
-        "- it is not enrolled, or with another key: add the entry below to the enrollment file of "
-        f"the gateways of cluster {cluster}",
-        f"- the gateways are of another cluster than {cluster}: give this host their cluster",
-        f"- the gateways are on another bus than {bus}: give this host their bus",
-        "- several processes share its port, and another of them was asked: then all is well",
+        "possible causes:",
+        (
+            "- the host is not enrolled, or is enrolled with a different key: add the entry "
+            f"below to the enrollment file of the gateways in cluster {cluster}"
+        ),
+        f"- the gateways are not in cluster {cluster}: configure this host with their cluster",
+        (
+            f"- the gateways do not use the NATS server {bus}: configure this host with their "
+            "NATS server"
+        ),
+        (
+            "- several processes share this port and another process answered the challenge: no "
+            "action is needed"
+        ),
     )
     return "\n".join(reasons), enrollment_entry(host_id, key, cluster, apps)
 
 
 HEARTBEAT: Final = 5.0
-"""Maximum time between two heartbeats (contract 1.6). Each comes up to a tenth earlier."""
+"""Maximum seconds between heartbeats (contract 1.6). Jitter shortens each interval by up to 10%."""
 LEAVE_TIMEOUT: Final = 2.0
-"""Timeout for the leave message at the end."""
+"""Timeout for sending the leave message at shutdown."""
 WATCH_INTERVAL: Final = 1.0
-"""Time between two checks for challenges."""
+"""Interval between checks for missing challenges."""
 SKEW_LOG: Final = 60.0
-"""Minimum time between two log lines about a wrong clock."""
+"""Minimum interval between clock skew warnings."""
 OLD_ADDRESS: Final = 15.0
-"""Seconds for which the host signs for its previous address. Gateways use it until the new one is
-verified."""
+"""How long the host keeps signing challenges for its previous address, which gateways use until
+they have verified the new one.
+"""
 
 _log = logging.getLogger(__name__)
 
 
 class HostAgent:
-    """Announces one host during an `async with HostAgent(...) as agent` block.
+    """Announces a host to the gateways for the duration of an `async with` block.
+
+    If NATS is unavailable, the agent announces the host once it connects. Use a new agent for each
+    block.
 
     Args:
-        address: where gateways reach the app, such as `http://10.0.0.5:9000` (contract 2.5).
-        apps: the app ids that it serves.
-        http2: the app speaks HTTP/2, as gRPC needs it.
-        boot_file: file for the last boot number, so that it rises even if the clock steps back.
-        gateways: URLs of gateways for the list of clusters, which `guard` needs (contract 4.8).
-        gateway_tls: TLS context for `https` ones.
+        address: the URL at which gateways reach the app, such as `http://10.0.0.5:9000` (contract
+            2.5).
+        apps: the ids of the apps that the host serves.
+        http2: whether the app speaks HTTP/2, which gRPC requires.
+        boot_file: stores the last boot number, so that it increases even if the clock steps back.
+        gateways: gateway URLs from which `guard` fetches the cluster list (contract 4.8).
+        gateway_tls: the TLS context for `https` gateway URLs.
 
-    Raises ValueError for values that every gateway would refuse. If the bus is down, the agent
-    raises nothing, and announces the host later. Use a new agent for each block.
+    Raises:
+        ValueError: if an argument has a value that gateways would reject.
     """
 
     def __init__(
@@ -173,9 +192,7 @@ class HostAgent:
             version=version,
             http2=http2,
         )
-        self._encode(
-            MessageKind.ANNOUNCE
-        )  # what cannot be put on the bus is refused here, not later
+        self._encode(MessageKind.ANNOUNCE)  # fail early if the message cannot be encoded
         self.bus = Bus(
             bus_servers,
             name=f"smartgw-host-{host_id}",
@@ -194,7 +211,7 @@ class HostAgent:
 
     @property
     def description(self) -> messages.Description:
-        """The content of the next message."""
+        """The host description that the next message will carry."""
         return self._description
 
     @property
@@ -202,11 +219,11 @@ class HostAgent:
         return self.bus.connected
 
     def addresses(self) -> tuple[str, ...]:
-        """The addresses that this host signs challenges for: the present one, and for a while the
-        previous.
+        """Return the addresses for which this host signs challenges.
 
-        There are none after the host has left, so that a gateway that missed the leave message
-        stops using the host at its next challenge.
+        These are the current address and any recently replaced ones. The result is empty after the
+        host has left, so that a gateway that missed the leave message drops the host at the next
+        challenge.
         """
         now = time.monotonic()
         if self._left_at is not None and now > self._left_at + LEAVE_TIMEOUT:
@@ -229,10 +246,16 @@ class HostAgent:
         ready: bool | None = None,
         reason: str = messages.APP_UNREACHABLE,
     ) -> None:
-        """Announce changed values at once. Raises ValueError, and then changes nothing.
+        """Update the host description and announce it immediately.
 
-        `ready`: the app accepts connections. With false, gateways send no requests.
-        `reason`: why not: `app_unreachable`, `app_unhealthy` or `app_unresponsive`.
+        Args:
+            ready: whether the app accepts connections. Gateways send no requests while this is
+                false.
+            reason: why the app is not ready: `app_unreachable`, `app_unhealthy` or
+                `app_unresponsive`.
+
+        Raises:
+            ValueError: if a value is invalid, in which case nothing changes.
         """
         if reason not in messages.UNREADY_REASONS:
             raise ValueError(f"reason: must be one of {', '.join(messages.UNREADY_REASONS)}")
@@ -282,12 +305,12 @@ class HostAgent:
         await self.guard.stop()
         try:
             async with asyncio.timeout(LEAVE_TIMEOUT):
-                await self.bus.stop()  # first sends what was published
+                await self.bus.stop()  # flushes published messages first
         except Exception as fault:
-            _log.warning("the bus did not close cleanly: %r", fault)
+            _log.warning("the NATS connection did not close cleanly: %r", fault)
 
     async def _leave(self) -> None:
-        """Send the leave message, and repeat it through another server if this one is silent."""
+        """Send the leave message, and resend it through another server if there is no response."""
         self._send(MessageKind.LEAVE)
         if len(self.bus.configured) == 1 and not self.bus.advertised:
             return
@@ -303,8 +326,12 @@ class HostAgent:
 
     def _on_skew(self, gateway: str, seconds: float) -> None:
         way = "behind" if seconds > 0 else "ahead of"
-        text = f"this host's clock is {abs(seconds):.0f} s {way} that of gateway {gateway}"
-        self._log(logging.WARNING, "skew", f"{text}, which heeds nothing it says: set the clock")
+        text = f"this host's clock is {abs(seconds):.0f} s {way} the clock of gateway {gateway}"
+        self._log(
+            logging.WARNING,
+            "skew",
+            f"{text}, so the gateway ignores its messages; synchronize the clock",
+        )
 
     def _on_bus_state(self, connected: bool) -> None:
         if connected and self._beat is not None:
@@ -312,14 +339,14 @@ class HostAgent:
 
     async def _heartbeats(self) -> None:
         while True:
-            # Spread, so that hosts started together do not beat together. Never later than the
-            # interval: three missed ones end the lease.
+            # Add jitter so that hosts started together do not stay in sync. Never exceed the
+            # interval, because three missed heartbeats expire the lease.
             await asyncio.sleep(self._heartbeat * random.uniform(0.9, 1.0))
             self._send(MessageKind.HEARTBEAT)
 
     async def _watch_challenges(self) -> None:
-        """Log a warning if no gateway challenges this host, because it gets no requests then
-        (contract 17.31).
+        """Warn when no gateway challenges this host, which means it gets no requests (contract
+        17.31).
         """
         watch = ChallengeWatch(time.monotonic())
         while True:
@@ -332,13 +359,11 @@ class HostAgent:
             if silent is not None:
                 why, entry = self.unchallenged()
                 text = f"no gateway has challenged this host for {silent:.0f} s; {why}"
-                # Whoever formats the lines can leave the entry as it is, to be copied.
+                # The `copy` extra lets the log formatter print the entry verbatim for copying.
                 _log.warning("%s", f"{text}\n\n{entry}" if entry else text, extra={"copy": entry})
 
     def unchallenged(self) -> tuple[str, str]:
-        """Return why no gateway may have challenged this host, and the missing enrollment entry or
-        "".
-        """
+        """Return the likely causes of missing challenges, and the enrollment entry or ""."""
         return advice(
             host_id=self._host_id,
             key=self._identity.public_key,
@@ -350,14 +375,16 @@ class HostAgent:
         )
 
     def _send(self, kind: MessageKind) -> bool:
-        """Send a message now or never, because a delayed one would be stale (contract 1.2)."""
+        """Send a message without buffering, because a delayed message would be stale (contract
+        1.2).
+        """
         if not self.bus.connected:
             return False
         try:
             subject, payload = self._encode(kind)
             return self.bus.publish(subject, payload)
         except Exception as fault:
-            _log.warning("%s was not sent: %r", kind, fault)
+            _log.warning("failed to send the %s message: %r", kind, fault)
             return False
 
     def _encode(self, kind: MessageKind) -> tuple[str, bytes]:

@@ -1,4 +1,4 @@
-"""Numbers the starts of a host."""
+"""Generates the boot number, which increases each time a host starts."""
 
 import contextlib
 import logging
@@ -10,7 +10,7 @@ _last_boot = 0
 
 
 def last_boot(boot_file: Path | None) -> int:
-    """Return the highest boot number that is known here, or 0."""
+    """Return the highest boot number seen by this process or stored in the file, or 0."""
     if boot_file is not None:
         with contextlib.suppress(OSError, ValueError):
             return max(_last_boot, int(boot_file.read_text()))
@@ -18,7 +18,7 @@ def last_boot(boot_file: Path | None) -> int:
 
 
 def next_boot(boot_file: Path | None) -> int:
-    """Return the boot number: Unix milliseconds, but higher than any known one (contract 1.2)."""
+    """Return a new boot number: Unix milliseconds, forced to increase (contract 1.2)."""
     global _last_boot
     known = last_boot(boot_file)
     _last_boot = max(time.time_ns() // 1_000_000, known + 1)
@@ -26,5 +26,5 @@ def next_boot(boot_file: Path | None) -> int:
         try:
             boot_file.write_text(f"{_last_boot}\n")
         except OSError as fault:
-            _log.warning("boot id not kept in %s: %s", boot_file, fault)
+            _log.warning("failed to save the boot id to %s: %s", boot_file, fault)
     return _last_boot

@@ -1,4 +1,6 @@
-"""Decides whether a host may process a write: only the owner cluster may (contract 4.8)."""
+"""Decides whether a host may process a write, which only the owner cluster may do
+(contract 4.8).
+"""
 
 import json
 from collections.abc import Collection, Iterable
@@ -10,48 +12,47 @@ from smartgw_hosts.ownership.clusters import ClusterList
 from smartgw_hosts.protocol.ids import check_app_id
 
 APP_FIELD: Final = b"x-smartgw-app"
-"""Field with the app of a request whose hostname does not show it. Only gateways set it (contract
-3.5)."""
+"""Header that names the app when the hostname does not. Only gateways set it (contract 3.5)."""
 DEPLOYMENT_FIELD: Final = b"x-smartgw-deployment"
-"""Field with the deployment that a call of a model is for (contract 13.18). No owner counts."""
+"""Header that names the deployment for a model call (contract 13.18). Ownership does not apply."""
 SALT_LENGTH_HEADER: Final = b"x-smartgw-salt-length"
 """Header with the length of the `cache_salt` field that starts a call's body (contract 13.19)."""
 OWNER_FIELD: Final = b"x-smartgw-owner"
-"""Field that marks a 421 of the guard."""
+"""Header that identifies a 421 response from the write guard."""
 FLAG: Final = (b"x-smartgw-owner-unknown", b"yes")
-"""Response field that marks a write with an unknown owner."""
+"""Response header for a write that was accepted while the owner was unknown."""
 GRACE: Final = 30.0
-"""Seconds for which the last list applies if no gateway responds (contract 4.4)."""
+"""How long the last cluster list stays valid when no gateway responds (contract 4.4)."""
 SAFE_METHODS: Final = frozenset(("GET", "HEAD", "OPTIONS"))
-"""Methods of reads. All others are writes."""
+"""Methods that count as reads. All others are writes."""
 
-# Of the token characters of RFC 9110 5.6.2 those that are not written out already.
+# Token characters (RFC 9110 5.6.2) to leave unencoded, in addition to the default safe set.
 _PLAIN: Final = "!#$&'*+^`|"
 
 
 class NotOwner(Exception):
-    """The write must not be processed here.
+    """The write must not be processed by this cluster.
 
-    `owner` is the cluster that may, according to list `epoch`.
+    `owner` is the cluster that owns the app, according to the cluster list with the given `epoch`.
     """
 
     def __init__(self, owner: str, epoch: str) -> None:
-        super().__init__(f"cluster {owner} owns the app, by the list of clusters {epoch}")
+        super().__init__(f"cluster {owner} owns the app according to cluster list epoch {epoch}")
         self.owner = owner
         self.epoch = epoch
 
     @property
     def field(self) -> tuple[bytes, bytes]:
-        """Return the response field by which gateways recognize this 421."""
+        """Return the response header by which gateways recognize this 421."""
         return OWNER_FIELD, f"{self.owner}; epoch={self.epoch}".encode()
 
     @property
     def body(self) -> bytes:
-        """Return the body of the 421 in the gateway's form (contract 3.10)."""
+        """Return the 421 response body in the gateway's error format (contract 3.10)."""
         error = {
             "status": 421,
             "reason": "not_owner",
-            "message": "The app is another cluster's; nothing was done.",
+            "message": "This app is owned by another cluster. The request was not processed.",
             "owner": self.owner,
             "epoch": self.epoch,
         }
@@ -64,14 +65,15 @@ class Accept(Enum):
     SURE = auto()
     """This cluster owns the app, or the directory has no affinity."""
     UNSURE = auto()
-    """The owner is unknown. The write is allowed and flagged, so that a directory outage stops no
-    app (4.4)."""
+    """The owner is unknown. The write is allowed and flagged, so that a directory outage does not
+    take apps down (4.4).
+    """
 
 
 class Guard:
-    """Judges writes for a host of `cluster`. Times are monotonic seconds.
+    """Checks writes for a host in `cluster`. Times are monotonic seconds.
 
-    `counters` counts refused writes, and writes with an unknown owner.
+    `counters` counts rejected writes and writes with an unknown owner.
     """
 
     def __init__(self, cluster: str) -> None:
@@ -85,36 +87,34 @@ class Guard:
     # ---- the list ----
 
     def take(self, clusters: ClusterList, now: float, age: float = 0.0) -> None:
-        """Put a list of clusters in force. Its origin confirmed it `age` seconds ago."""
+        """Apply a cluster list that its origin confirmed `age` seconds ago."""
         self._clusters = clusters
         self._alone = False
         self._confirmed = now - age
         self._deadline = float("inf")
 
     def failed(self) -> None:
-        """Start the grace period of the present list, because no gateway responded."""
+        """Start the grace period for the current list, because no gateway responded."""
         self._deadline = self._confirmed + GRACE
 
     def forget(self) -> None:
-        """Forget the list, because the cluster's gateways have none in force."""
+        """Discard the list, because the cluster's gateways have no active list."""
         self._clusters = None
         self._alone = False
 
     def alone(self) -> None:
-        """Allow all writes, because the gateways have no directory, so there are no other
-        clusters.
-        """
+        """Allow all writes, because the gateways have no directory and thus no other clusters."""
         self._clusters = None
         self._alone = True
 
     def clusters(self, now: float) -> ClusterList | None:
-        """Return the list in force, or None if there is none or it is empty."""
+        """Return the active cluster list, or None if it is missing, expired or empty."""
         clusters = self._clusters
         return (
             clusters if clusters is not None and now < self._deadline and clusters.voters else None
         )
 
-    # ---- questions ----
+    # ---- queries ----
 
     def owner_of(self, app_id: str, now: float) -> str | None:
         """Return the cluster that owns an app, or None if it is unknown.
@@ -128,7 +128,7 @@ class Guard:
         return None if clusters is None else clusters.owner(app_id)
 
     def judge(self, app_id: str | None, now: float) -> Accept | NotOwner:
-        """Judge a write for an app, and count the result. `app_id` None: the app is unknown."""
+        """Check a write and count the result. `app_id` is None if the app is unknown."""
         if self._alone:
             return Accept.SURE
         clusters = self.clusters(now)
@@ -150,10 +150,10 @@ def is_write(method: str) -> bool:
 
 
 def app_of(fields: Iterable[tuple[bytes, bytes]], apps: Collection[str]) -> str | None:
-    """Return the app of a gateway's request, or None if it is unknown.
+    """Return the app that a gateway's request is for, or None if it is unknown.
 
     Args:
-        fields: name and value of each header field.
+        headers: the request headers as name-value pairs.
         apps: the apps that this host serves.
     """
     named: list[bytes] = []
@@ -173,9 +173,9 @@ def app_of(fields: Iterable[tuple[bytes, bytes]], apps: Collection[str]) -> str 
 
 
 def app_line(app_id: str) -> bytes:
-    """Return the field line that names an app.
+    """Return the header line that names an app.
 
-    The id is percent-encoded, because it may have any character.
+    The id is percent-encoded because it may contain any character.
     """
     return b"X-Smartgw-App: " + quote_from_bytes(app_id.encode(), safe=_PLAIN).encode()
 

@@ -1,7 +1,7 @@
-"""Reads and writes the file with a host's private key.
+"""Reads and writes a host's private key file.
 
-The file has `smartgw-seed:` and the seed in base64url. Only its owner may read it. If others can,
-the file is refused, because they may have read the key.
+The file contains `smartgw-seed:` followed by the seed in base64url. A file that anyone other than
+its owner can access is rejected, because the key may have leaked.
 """
 
 import os
@@ -17,7 +17,7 @@ _MOST_BYTES = 256
 
 
 class KeyFileError(Exception):
-    """A key file that cannot be used. The message has the file, the reason and the remedy."""
+    """A key file cannot be used. The message gives the path, the reason and the fix."""
 
 
 def generate(path: str | Path) -> Identity:
@@ -27,9 +27,9 @@ def generate(path: str | Path) -> Identity:
         descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
     except FileExistsError:
         raise KeyFileError(
-            f"{path}: exists, and a key is never overwritten; `smartgw keypairs show {path}` tells "
-            "its public key (its entry too, with --host, --app and --cluster); "
-            "for a new key move it away or choose another name"
+            f"{path}: the file already exists, and a key is never overwritten; run `smartgw "
+            f"keypairs show {path}` to print its public key (add --host, --app and --cluster for "
+            "its enrollment entry), or choose another name to create a new key"
         ) from None
     except OSError as error:
         raise KeyFileError(f"{path}: cannot be created ({error.strerror})") from None
@@ -39,7 +39,7 @@ def generate(path: str | Path) -> Identity:
             file.flush()
             os.fsync(file.fileno())
     except OSError as error:
-        # A file without a whole key would only be in the way of the next attempt.
+        # Remove the incomplete file, which would block the next attempt.
         os.unlink(path)
         raise KeyFileError(f"{path}: cannot be written ({error.strerror})") from None
     return Identity.from_seed(seed)
@@ -54,44 +54,49 @@ def make_folder(path: str | Path) -> None:
     try:
         folder.mkdir(mode=0o700, parents=True, exist_ok=True)
     except OSError as error:
-        reason = "a file is in its place" if isinstance(error, FileExistsError) else error.strerror
-        raise KeyFileError(f"{folder}: cannot be made a folder ({reason})") from None
+        reason = (
+            "a file with that name exists" if isinstance(error, FileExistsError) else error.strerror
+        )
+        raise KeyFileError(f"{folder}: cannot create the directory ({reason})") from None
 
 
 def load(path: str | Path) -> Identity:
     """Read a key file. Raises KeyFileError if it is invalid or others can read it."""
     try:
         with open(path, "rb", opener=open_at_once) as file:
-            # Asked of the open file, so that what is judged is what is read.
+            # Check the open file rather than the path, to avoid a race.
             _check_mode(path, os.fstat(file.fileno()).st_mode)
             content = file.read(_MOST_BYTES)
     except OSError as error:
         raise KeyFileError(
-            f"{path}: cannot be read ({error.strerror}); make a key with `smartgw keypairs create`"
+            f"{path}: cannot be read ({error.strerror}); create a key with `smartgw keypairs "
+            "create`"
         ) from None
     try:
         return Identity.from_seed(_seed(content.decode("ascii")))
     except ValueError:
-        # The cause is left out, and its context too: either could show a part of the seed.
+        # Raise outside the handler, because the cause or context could reveal part of the seed.
         pass
     raise KeyFileError(
-        f"{path}: not a key file (one line, {_PREFIX} and 43 characters of base64url); "
-        "restore it, or make a new key with `smartgw keypairs create` and enroll that"
+        f"{path}: not a key file (expected one line: {_PREFIX} and 43 base64url characters); "
+        "restore it, or create a new key with `smartgw keypairs create` and enroll the new key"
     )
 
 
 def open_at_once(path: str, flags: int) -> int:
-    """Open a file without blocking, so that a FIFO at this path is refused and not waited for."""
+    """Open a file without blocking, so that a FIFO at this path cannot hang the process."""
     return os.open(path, flags | os.O_NONBLOCK)
 
 
 def _check_mode(path: str | Path, mode: int) -> None:
     if not stat.S_ISREG(mode):
-        raise KeyFileError(f"{path}: not a file; name the file that `smartgw keypairs create` made")
+        raise KeyFileError(
+            f"{path}: not a file; specify a file created by `smartgw keypairs create`"
+        )
     if mode & 0o077:
         raise KeyFileError(
-            f"{path}: open to group or others (mode {stat.S_IMODE(mode):04o}); "
-            f"run `chmod 600 {path}`, and make a new key if anyone may have read this one"
+            f"{path}: accessible by group or others (mode {stat.S_IMODE(mode):04o}); run `chmod "
+            f"600 {path}`, and create a new key if this one may have been exposed"
         )
 
 

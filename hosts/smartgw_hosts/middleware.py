@@ -11,12 +11,12 @@ from smartgw_hosts.guard import FLAG, Accept, NotOwner
 from smartgw_hosts.protocol.challenge import BODY_BYTES, PATH, ChallengeResponder
 from smartgw_hosts.write_guard import WriteGuard
 
-if TYPE_CHECKING:  # the light installation has no aiohttp
+if TYPE_CHECKING:  # aiohttp is an optional dependency
     from aiohttp import web
     from aiohttp.typedefs import Middleware
 
 BODY_TIMEOUT: Final = 2.0
-"""Seconds for the body of a challenge: what a gateway waits for its answer (contract 2.1)."""
+"""Timeout for reading a challenge body, equal to the gateway's challenge timeout (contract 2.1)."""
 
 Scope = MutableMapping[str, Any]
 Receive = Callable[[], Awaitable[MutableMapping[str, Any]]]
@@ -24,18 +24,18 @@ Send = Callable[[MutableMapping[str, Any]], Awaitable[None]]
 ASGIApp = Callable[[Scope, Receive, Send], Awaitable[None]]
 
 _FLAG_TEXT = tuple(part.decode() for part in FLAG)
-_LATE = (408, json.dumps({"error": "the body of the challenge did not come in time"}).encode())
+_LATE = (408, json.dumps({"error": "timed out reading the challenge body"}).encode())
 
 
 class SmartgwASGI:
-    """ASGI middleware that answers challenges and refuses writes for apps of other clusters.
+    """ASGI middleware that answers challenges and rejects writes for apps owned by other clusters.
 
     Use `app.add_middleware(SmartgwASGI, agent=agent)` or `SmartgwASGI(app, agent)`. All other
     requests go to `app`.
 
     Args:
-        agent: the HostAgent, or a Responder with its key.
-        guard: judges writes (contract 4.8). By default the agent's, False for none.
+        agent: the HostAgent, or a ChallengeResponder with the host's key.
+        guard: checks writes (contract 4.8). Defaults to the agent's guard; False disables it.
     """
 
     def __init__(
@@ -73,7 +73,8 @@ class SmartgwASGI:
         else:
             if body is None:
                 return
-            # A query cannot be told from an empty one (`?`) here; neither is ours to sign.
+            # ASGI cannot distinguish an empty query (`?`) from none. Any other query is passed on
+            # and rejected.
             query = b"?" + scope["query_string"] if scope.get("query_string") else b""
             status, answer = _answer(
                 self._responder,
@@ -108,18 +109,17 @@ def _flagging(send: Send) -> Send:
 
 
 def _is_challenge(scope: Scope) -> bool:
-    """Return whether the path is exactly that of challenges. Gateways use no other spelling."""
+    """Return whether the path is exactly the challenge path. Gateways use no other spelling."""
     raw: bytes | None = scope.get("raw_path")
     if raw is None:
-        # Decoded, `%63hallenge` looks like ours too; the gateway lets no spelling of it through.
+        # `%63hallenge` also matches once decoded, but the gateway blocks every spelling of the
+        # path.
         return bool(scope["path"].encode("utf-8", "surrogateescape") == PATH)
     return raw == PATH
 
 
 async def _asgi_body(receive: Receive) -> bytes | None:
-    """Return the body, at most one byte more than a challenge may have; None if the client has
-    left.
-    """
+    """Read the body until it exceeds the challenge size limit. Return None on disconnect."""
     body = b""
     while len(body) <= BODY_BYTES:
         event = await receive()
@@ -134,11 +134,11 @@ async def _asgi_body(receive: Receive) -> bytes | None:
 def aiohttp_middleware(
     agent: HostAgent | ChallengeResponder, *, guard: WriteGuard | bool = True
 ) -> "Middleware":
-    """Return middleware that answers challenges and refuses writes for apps of other clusters.
+    """Return middleware that answers challenges and rejects writes for other clusters' apps.
 
-    Put it first: `web.Application(middlewares=[aiohttp_middleware(agent)])`. `guard` judges writes
-    (contract 4.8): by default the agent's, False for none. Streamed responses do not get the flag
-    for an unknown owner.
+    Put it first: `web.Application(middlewares=[aiohttp_middleware(agent)])`. `guard` checks writes
+    (contract 4.8); it defaults to the agent's guard, and False disables it. Streamed responses do
+    not get the unknown-owner header.
     """
     from aiohttp import web  # only an aiohttp app comes here, and it has aiohttp
 

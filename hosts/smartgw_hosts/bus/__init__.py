@@ -1,1 +1,1 @@
-"""The client of the message bus (NATS)."""
+"""The NATS client."""

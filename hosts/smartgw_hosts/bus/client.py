@@ -1,7 +1,7 @@
-"""A NATS connection that reconnects by itself.
+"""A NATS client that reconnects automatically.
 
-Each connection uses a new client of the NATS library. So the library's own reconnection and its
-buffer for unsent messages are never used.
+Each connection uses a new instance of the NATS library's client, so the library's own reconnection
+logic and its buffer of unsent messages are never used.
 """
 
 import asyncio
@@ -23,23 +23,23 @@ from smartgw_hosts.resolver import CachingResolver
 _log = logging.getLogger(__name__)
 
 LIMIT = 20_000
-"""Messages of a subscription that wait to be handled."""
+"""Default maximum number of queued messages per subscription."""
 DISCOVERED = 16
-"""Servers learnt from others that are remembered."""
+"""Maximum number of discovered servers to remember."""
 PING_INTERVAL = 2.0
-"""A server that is silent for three intervals is abandoned, well within a host's lease of 15 s."""
+"""A server is dropped after three intervals without a response, well within the 15 s host lease."""
 AVOID_SECONDS = 60.0
-"""Seconds for which a server that failed is dialed after the others."""
+"""How long a failed server stays at the end of the dial order."""
 
 
 class BusAway(ConnectionError):
-    """The bus did not respond: there is no connection, or the response did not arrive in time."""
+    """There is no NATS connection, or the server did not respond in time."""
 
 
 def dial_order(
     servers: Iterable[BusAddress], failed_at: Mapping[str, float], now: float
 ) -> list[BusAddress]:
-    """Return each server once, in the given order, but with the most recent failures last."""
+    """Deduplicate the servers, preserving order but moving recently failed servers to the end."""
     unique: dict[str, BusAddress] = {}
     for server in servers:
         unique.setdefault(str(server), server)
@@ -48,7 +48,7 @@ def dial_order(
 
 
 def _discard_result(task: asyncio.Task[BusConnection | None]) -> None:
-    """Close the connection of a dial that succeeded after another one had won."""
+    """Close the connection from a dial that succeeded after another dial had already won."""
     if not task.cancelled() and task.exception() is None and (connection := task.result()):
         connection.discard()
 
@@ -57,11 +57,12 @@ class Bus:
     """A supervised NATS connection.
 
     Args:
-        servers: URLs in order of preference. Other servers of the NATS cluster are discovered.
-        on_state: called on the event loop after each change, with whether the bus is connected.
-        before: called before each batch of messages, for urgent work.
+        servers: URLs in order of preference. Other servers in the NATS cluster are discovered.
+        on_state: called on the event loop with the new state after each connect or disconnect.
+        before_batch: called before each batch of messages, so that urgent work can run first.
 
-    Raises ValueError for an invalid server or seed, without showing it.
+    Raises:
+        ValueError: if a server URL or the seed is invalid. The message omits the value.
     """
 
     def __init__(
@@ -78,9 +79,10 @@ class Bus:
         backoff: tuple[float, float] = (0.2, 5.0),
     ) -> None:
         if not servers:
-            raise ValueError("bus: no server given; expected at least one nats://host:port")
+            raise ValueError("nats: no server configured; expected at least one nats://host:port")
         self._configured = tuple(
-            BusAddress.parse(text, f"bus server {number}") for number, text in enumerate(servers, 1)
+            BusAddress.parse(text, f"NATS server {number}")
+            for number, text in enumerate(servers, 1)
         )
         self._discovered: tuple[BusAddress, ...] = ()
         self._failed_at: dict[str, float] = {}
@@ -90,8 +92,8 @@ class Bus:
         if self._nkey_seed is not None:
             try:
                 nkeys.from_seed(bytearray(self._nkey_seed.encode())).wipe()
-            except Exception:  # the library raises many kinds, some of which quote the seed
-                raise ValueError("bus: the NKey seed is not a valid one (SU...)") from None
+            except Exception:  # the library raises many exception types, and some include the seed
+                raise ValueError("nats: invalid NKey seed; expected a user seed (SU...)") from None
         self._name = name
         self._tls = tls
         self._on_state = on_state
@@ -104,9 +106,9 @@ class Bus:
         self._log = RateLimitedLogger(30.0, _log)
         self._told: dict[str, str] = {}
         self.fault = ""
-        """Why there is no connection, or what the server refused on this one; without secrets."""
+        """The last connection or permission error, with secrets redacted."""
         self.back_at: float | None = None
-        """Monotonic time of the last connection that followed an outage."""
+        """Monotonic time of the last reconnection after an outage."""
         self._connection: BusConnection | None = None
         self._lost_at: float | None = None  # monotonic; None before the first connection
         self._task: asyncio.Task[None] | None = None
@@ -139,9 +141,9 @@ class Bus:
         return "" if self._connection is None else self._connection.server_name
 
     def pinned_to(self, address: BusAddress) -> "Bus":
-        """Return a new connection with the same credentials that uses only one server.
+        """Return a new client with the same credentials that connects only to `address`.
 
-        It is not started, and it logs no connects or disconnects: its owner reports them.
+        The client is not started, and it leaves logging of connects and disconnects to its owner.
         """
         bus = Bus(
             [address.url],
@@ -163,12 +165,12 @@ class Bus:
 
     @property
     def failing(self) -> Mapping[str, str]:
-        """Why each server could not be reached, since it last was."""
+        """The last error of each server that is currently unreachable."""
         return self._told
 
     @property
     def connected(self) -> bool:
-        """Whether there is a connection with all subscriptions."""
+        """Whether the client is connected and all subscriptions are active."""
         return self._connection is not None and self._connection.alive
 
     def subscribe(
@@ -181,17 +183,17 @@ class Bus:
         self.follow(subject, lambda delivery: handler(delivery.subject, delivery.payload), limit)
 
     def follow(self, subject: str, handler: Handler, limit: int = LIMIT) -> None:
-        """Subscribe as `subscribe` does. The handler gets a `Delivery`, and may return a `Job`."""
+        """Like `subscribe`, but the handler receives a `Delivery` and may return a `Job`."""
         assert self._task is None, "subscribe before start()"
         self.queue.feeds[subject] = Feed(handler, limit)
 
     def publish(
         self, subject: str, payload: bytes, *, reply: str = "", headers: bytes = b""
     ) -> bool:
-        """Send a message. Return False without a connection, because nothing is kept for later.
+        """Publish a message. Return False if it cannot be sent now; nothing is buffered for later.
 
-        `subject`, `reply` and `headers` must be valid for the protocol. True does not mean that the
-        message arrived.
+        `subject`, `reply` and `headers` must be valid in the NATS protocol. True does not guarantee
+        delivery.
         """
         connection = self._connection
         if connection is None or not connection.alive:
@@ -203,40 +205,40 @@ class Bus:
         return connection.send(pub_cmd(subject, reply, payload))
 
     async def ping(self) -> float:
-        """Wait for an answer of the server. Return the round trip time in seconds.
+        """Ping the server and return the round-trip time in seconds.
 
-        All messages that arrived before the answer are handled first. Raises BusAway.
+        All messages received before the reply are handled first. Raises NatsUnavailable on failure.
         """
         connection = self._connection
         if connection is None or not connection.alive:
-            raise BusAway("no connection to the bus")
+            raise BusAway("not connected to NATS")
         try:
             seconds = await connection.exchange(self._timeout)
         except TimeoutError:
-            raise BusAway(f"no answer from the bus within {self._timeout:g} s") from None
+            raise BusAway(f"no response from NATS within {self._timeout:g} s") from None
         await self.queue.handled()
         return seconds
 
     async def wait_connected(self) -> None:
-        """Wait until there is a connection. This may wait for ever, so use a timeout."""
+        """Wait until the client is connected. This can block forever, so use a timeout."""
         while not self.connected:
             self._up.clear()  # set by an earlier connection
             await self._up.wait()
 
     async def start(self) -> None:
-        """Start to connect in the background."""
-        assert self._task is None, "started already"
+        """Start connecting in the background."""
+        assert self._task is None, "already started"
         self._task = asyncio.create_task(self._supervise(), name="bus")
 
     async def stop(self) -> None:
-        """Send published messages for at most 1 s, then disconnect. Further calls do nothing."""
+        """Flush published messages for up to 1 s, then disconnect. Safe to call more than once."""
         connection, task = self._connection, self._task
         if connection is not None and connection.alive:
             with contextlib.suppress(Exception):
                 await connection.exchange(min(1.0, self._timeout))
         while task is not None and not task.done():
-            # Again if need be: until Python 3.12, wait_for() loses a cancellation that comes as
-            # its dial fails.
+            # Cancel repeatedly: before Python 3.12, wait_for() loses a cancellation that arrives
+            # just as the dial fails.
             task.cancel()
             await asyncio.wait({task}, timeout=0.1)
         self.queue.close()
@@ -250,8 +252,8 @@ class Bus:
             try:
                 if (dialed := await self._dial_any()) is not None:
                     await self._serve(*dialed)
-            except Exception as error:  # an error of ours must not leave the gateway without a bus
-                self._log(logging.ERROR, "supervisor", "bus: unexpected error", error=error)
+            except Exception as error:  # a bug must not leave the gateway permanently disconnected
+                self._log(logging.ERROR, "supervisor", "nats: unexpected error", error=error)
             first, longest = self._backoff
             attempt = 0 if time.monotonic() - began > 2 * longest else attempt + 1
             await asyncio.sleep(min(longest, first * 2 ** min(attempt, 16)) * random.random())
@@ -286,11 +288,11 @@ class Bus:
                 task.cancel()
 
     async def _dial_name(self, address: BusAddress) -> BusConnection | None:
-        """Dial each IP address of the server's name until one works."""
+        """Resolve the server's hostname and dial each IP address until one succeeds."""
         try:
             async with asyncio.timeout(self._timeout):
                 found = await self._resolver.resolve(address.host)
-        except OSError as error:  # a TimeoutError is one
+        except OSError as error:  # includes TimeoutError
             self._dial_failed(address, error)
             return None
         for ip in found:
@@ -326,13 +328,13 @@ class Bus:
         return connection
 
     async def _serve(self, connection: BusConnection, address: BusAddress) -> None:
-        """Use a connection, and return when it ends."""
+        """Run a connection until it closes."""
         try:
             self._connected(connection, address)
             while connection.alive:
                 await asyncio.wait({connection.reading}, timeout=0.25)
             self._lost(connection, address)
-            # One name may stand for several servers.
+            # A hostname may resolve to several servers.
             self._resolver.reject(address.host, connection.peer_ip)
         finally:
             connection.discard()
@@ -341,10 +343,10 @@ class Bus:
                 self._tell_state(connected=False)
 
     def _timeout_after(self, fault: BaseException) -> float:
-        """Return the next connection timeout.
+        """Return the timeout for the next dial, backing off after a timeout.
 
-        A server is slow when a thousand clients connect at once, and short timeouts would make it
-        worse.
+        A server is slow when a thousand clients connect at once, and short timeouts would add to
+        its load.
         """
         if isinstance(fault, TimeoutError):
             return min(2 * self._dial_timeout, 4 * self._timeout)
@@ -358,14 +360,15 @@ class Bus:
         self.fault = ""
         self._told.pop(str(address), None)
         if self._pinned:
-            _log.debug("bus: monitoring %s", address)
+            _log.debug("nats: monitoring %s", address)
         elif self._lost_at is None:
-            _log.info("bus: connected to %s", address)
+            _log.info("nats: connected to %s", address)
         else:
-            # Always told: whoever read that it was lost looks for this line.
+            # Never rate-limited, because an operator who saw the disconnect will search for this
+            # line.
             self.back_at = time.monotonic()
             away, self._lost_at = self.back_at - self._lost_at, None
-            _log.info("bus: connected again after %.0f s, to %s", away, address)
+            _log.info("nats: reconnected after %.0f s to %s", away, address)
         self._up.set()
         self._tell_state(connected=True)
 
@@ -375,7 +378,9 @@ class Bus:
         fault = self._describe(connection.last_error)
         self._note_failure(address)
         if not self._pinned:
-            self._log(logging.WARNING, f"lost {address}", f"bus: lost {address}: {fault}")
+            self._log(
+                logging.WARNING, f"lost {address}", f"nats: lost connection to {address}: {fault}"
+            )
             self._discovered = connection.others(address)[:DISCOVERED]
 
     def _note_failure(self, address: BusAddress) -> None:
@@ -388,17 +393,17 @@ class Bus:
         fault = self._describe(error)
         self.fault = f"{address}: {fault}"
         self._note_failure(address)
-        if self._told.get(str(address)) != fault:  # once a change, not once a retry
+        if self._told.get(str(address)) != fault:  # log when the error changes, not on every retry
             self._told[str(address)] = fault
-            text = f"bus: cannot connect to {address}: {fault}; trying on"
+            text = f"nats: cannot connect to {address}: {fault}; retrying"
             if not self._pinned:
                 self._log(logging.WARNING, f"dial {address} {fault}", text)
 
     def _refused(self, error: Exception) -> None:
-        if self._connection is not None:  # while dialing, the dial's own line says it
+        if self._connection is not None:  # errors during a dial are logged by `_dial_failed`
             self.counters["errors"] += 1
             self.fault = self._describe(error)
-            self._log(logging.WARNING, "refused", f"bus: {self.fault}")
+            self._log(logging.WARNING, "refused", f"nats: {self.fault}")
 
     def _describe(self, error: BaseException | None) -> str:
         text = " ".join(str(error).split()) if error is not None else "the connection ended"
@@ -416,12 +421,14 @@ class Bus:
             try:
                 self._on_state(connected)
             except Exception as error:
-                self._log(logging.ERROR, "on_state", "bus: on_state failed", error=error)
+                self._log(
+                    logging.ERROR, "on_state", "nats: the on_state callback failed", error=error
+                )
 
     def _deliver(
         self, pattern: str, subject: bytes, payload: bytes, reply: bytes, headers: bytes
     ) -> None:
         self.counters["messages"] += 1
-        # What is not UTF-8 becomes U+FFFD, which no id of ours may hold.
+        # Invalid UTF-8 becomes U+FFFD, which no valid id contains.
         said = subject.decode(errors="replace"), reply.decode(errors="replace")
         self.queue.add(pattern, Delivery(said[0], payload, said[1], headers or b""))

@@ -1,7 +1,7 @@
-"""One connection to one NATS server.
+"""A single connection to a NATS server.
 
-It corrects the NATS library: it keeps reading after an error, requires TLS if configured, and can
-drop a frozen server.
+Unlike the NATS library's client, this connection keeps reading after an error, requires TLS when
+TLS is configured, and can drop a frozen server.
 """
 
 import asyncio
@@ -19,9 +19,9 @@ from nats.protocol.parser import Parser
 from smartgw_hosts.protocol.addresses import authority_of
 
 UNSENT_BYTES = 1 << 20
-"""Written and not yet taken by the kernel: more waits only for a peer that does not read."""
+"""Maximum size of the write buffer. Only a peer that has stopped reading exceeds it."""
 PARSED_AT_ONCE = 2_048
-"""Bytes, a few messages: all that one read may bring would hold the loop for milliseconds."""
+"""Bytes parsed before yielding, because a full read could block the event loop for milliseconds."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -43,10 +43,10 @@ class BusAddress:
         return f"{self.scheme}://{self}"
 
     @classmethod
-    def parse(cls, text: str, what: str = "bus server") -> Self:
+    def parse(cls, text: str, what: str = "NATS server") -> Self:
         """Parse `nats://[user:password@|token@]host[:port]` or `tls://...`, with percent-encoding.
 
-        Raises ValueError, which shows nothing of `text`.
+        Raises ValueError with a message that never includes `text`.
         """
         try:
             parts = urlsplit(text if "://" in text else f"nats://{text}")
@@ -60,15 +60,15 @@ class BusAddress:
         return cls(parts.scheme, parts.hostname, port, user, password)
 
     def at(self, ip: str) -> Self:
-        """Return the same server with one of its IP addresses."""
+        """Return a copy of this address with the hostname replaced by one of its IP addresses."""
         if ip == self.host:
             return self
         return replace(self, host=ip, tls_name=self.tls_name or self.host)
 
     def credentials(self) -> dict[str, str]:
-        """Return the credentials as options of the library.
+        """Return the credentials as keyword arguments for the NATS library.
 
-        A name alone is a token, as in NATS URLs.
+        A user name without a password is a token, as in NATS URLs.
         """
         if self.user is None:
             return {}
@@ -78,7 +78,7 @@ class BusAddress:
 
 
 class _PatientParser(Parser):
-    """The library's parser, which pauses for other work when many messages arrive at once."""
+    """A parser that yields to the event loop when many messages arrive at once."""
 
     def __init__(self, client: Client, before: Callable[[], None] | None) -> None:
         super().__init__(client)
@@ -94,10 +94,10 @@ class _PatientParser(Parser):
 
 
 class BusConnection(Client):
-    """One connection to one server, which is not reused after a failure.
+    """A connection to one NATS server. It is never reused after a failure.
 
-    It overrides three steps of the library's read loop, which would silently end after an
-    exception.
+    This class overrides three steps of the library's read loop, which would otherwise exit silently
+    after an exception.
     """
 
     def __init__(
@@ -126,9 +126,10 @@ class BusConnection(Client):
         timeout: float,
         ping_interval: float,
     ) -> None:
-        """Connect and subscribe. The connection ends after 3 `ping_interval` without an answer.
+        """Connect and subscribe. The connection closes after three unanswered ping intervals.
 
-        Raises the library's exceptions. `first_fault` and `last_error` may have a better reason.
+        Raises the library's exceptions. `first_error` and `last_error` may give a more specific
+        cause.
         """
         self._wants_tls = address.scheme == "tls" or tls is not None
         self.peer_ip = address.host
@@ -143,9 +144,9 @@ class BusConnection(Client):
             nkeys_seed_str=nkey_seed,
             error_cb=self._on_error,
             allow_reconnect=False,
-            max_reconnect_attempts=1,  # 0 would mean: for ever
+            max_reconnect_attempts=1,  # 0 would mean unlimited
             reconnect_time_wait=0,
-            connect_timeout=timeout,  # type: ignore[arg-type]  # any fraction will do
+            connect_timeout=timeout,  # type: ignore[arg-type]  # floats work too
             ping_interval=ping_interval,  # type: ignore[arg-type]
             max_outstanding_pings=2,
             pending_size=0,
@@ -153,10 +154,10 @@ class BusConnection(Client):
         )
         for subject in subjects:
             await self.subscribe(subject)
-        # Its answer comes after what the server has to say about the subscriptions.
+        # The PONG arrives after any errors about the subscriptions.
         await self.exchange(timeout)
         if not self.alive:
-            raise errors.Error("nats: the connection closed at once")
+            raise errors.Error("nats: the server closed the connection immediately")
 
     @property
     def server_name(self) -> str:
@@ -164,7 +165,7 @@ class BusConnection(Client):
         return str(self._server_info.get("server_name", ""))[:100]
 
     def others(self, address: BusAddress) -> tuple[BusAddress, ...]:
-        """Return the other servers of the NATS cluster that this one has reported."""
+        """Return the other servers in the NATS cluster, as advertised by this server."""
         return tuple(
             replace(
                 address,
@@ -180,7 +181,7 @@ class BusConnection(Client):
         if self.first_fault is None:
             self.first_fault = error
         text = str(error)
-        # The connection would go on without it: a bus that answers PINGs and brings no heartbeat.
+        # Otherwise the connection would appear healthy but never deliver a heartbeat.
         if "permissions violation for subscription" in text:
             self.subscription_refused = True
         elif "permissions violation" in text:
@@ -196,11 +197,11 @@ class BusConnection(Client):
     def alive(self) -> bool:
         if not self.is_connected or self.reading.done() or self.subscription_refused:
             return False
-        # The socket closes before the read loop ends, and uvloop raises at a write then.
+        # The socket closes before the read loop exits, and uvloop raises on a write in between.
         return not self._writer().is_closing()
 
     async def _process_pong(self) -> None:
-        # A PONG may come after whoever waited for it gave up.
+        # A PONG may arrive after its waiter has timed out.
         if self._pongs:
             waiting = self._pongs.pop(0)
             if not waiting.done():
@@ -211,22 +212,22 @@ class BusConnection(Client):
     async def _process_msg(
         self, sid: int, subject: bytes, reply: bytes, data: bytes, headers: bytes
     ) -> None:
-        # The library decodes subject and headers here, and any publisher can send what breaks that.
+        # The library decodes the subject and headers here, which any publisher could make fail.
         subscription = self._subs.get(sid)
         if subscription is not None:
             self._deliver(subscription.subject, subject, data, reply, headers)
 
     def _connect_command(self) -> bytes:
-        # The library goes on in the clear when whoever answers does not ask for TLS.
+        # The library falls back to plaintext when the server does not request TLS.
         if self._wants_tls and self._writer().get_extra_info("ssl_object") is None:
-            raise errors.Error("nats: TLS is configured and the server offers none")
+            raise errors.Error("nats: TLS is configured but the server does not offer it")
         return super()._connect_command()
 
     def _writer(self) -> Any:
         return self._transport._io_writer  # type: ignore[union-attr]
 
     def send(self, command: bytes) -> bool:
-        """Write a command to the socket. Return False if too much data is waiting."""
+        """Write a command to the socket. Return False if the write buffer is full."""
         writer = self._writer()
         if writer.transport.get_write_buffer_size() + len(command) > UNSENT_BYTES:
             return False
@@ -234,7 +235,7 @@ class BusConnection(Client):
         return True
 
     async def exchange(self, timeout: float) -> float:
-        """Send PING and wait for PONG. Return the seconds. Raises TimeoutError."""
+        """Send a PING and return the round-trip time in seconds. Raises TimeoutError."""
         if self._pending:
             self._writer().writelines(self._pending)
             self._pending = []
@@ -248,9 +249,9 @@ class BusConnection(Client):
         return time.monotonic() - began
 
     def discard(self) -> None:
-        """Drop the connection at once.
+        """Abort the connection immediately.
 
-        The library's `close()` could wait for ever for a frozen server.
+        The library's `close()` can block forever on a frozen server.
         """
         self._status = Client.CLOSED
         for task in (self._reading_task, self._ping_interval_task, self._flusher_task):

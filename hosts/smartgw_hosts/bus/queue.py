@@ -1,7 +1,7 @@
-"""Queues messages of the bus until discovery handles them.
+"""Queues NATS messages until discovery handles them.
 
-Messages are handled in small batches, so that requests do not wait (contract 1.8). A thread does
-long work, such as verifying signatures.
+Messages are handled in small batches so that they do not delay requests (contract 1.8). Slow work,
+such as verifying signatures, runs in a thread.
 """
 
 import asyncio
@@ -20,25 +20,27 @@ P = ParamSpec("P")
 T = TypeVar("T")
 
 QUEUED_BYTES = 32 << 20
-"""Received and not yet handled, of all subscriptions together."""
+"""Maximum size of unhandled messages across all subscriptions."""
 TURN_SECONDS, BATCH_SECONDS = 0.000_04, 0.000_1
-"""So long, and for the message under way then, handlers hold the loop before other work has its
-turn; and so much turns that follow each other take together before a pause."""
+"""Time budgets for handlers: per event loop iteration, and across consecutive iterations before a
+pause.
+"""
 PRESSING_TURN_SECONDS, PRESSING_BATCH_SECONDS = 0.000_1, 0.001
-"""The same where more than half of what may wait does, else some would be dropped; or where one
-has waited for long."""
+"""The budgets that apply when a queue is more than half full or a message has waited too long."""
 LONG_SECONDS = 5.0
-"""By default a third of the time after which a host counts as silent (contract 1.5)."""
+"""Queueing delay that counts as a backlog: a third of the default host lease (contract 1.5)."""
 HURRIED_TURN_SECONDS = 0.001
-"""The same while no requests are served. Then there is no pause."""
+"""The budget per iteration while no requests are being served. There are no pauses in that mode."""
 PAUSE_SECONDS = 0.001
-"""Between two batches. A request passes the loop several times, so a turn is not enough for it."""
+"""Pause between batches. A request needs several loop iterations, so yielding once is
+not enough.
+"""
 JOBS = 64
-"""Begun at most before the first of them is finished."""
+"""Maximum number of jobs in progress."""
 STACK_BYTES = 512 << 10
-"""Of the thread; by default it has 8 MiB, which count where the address space is limited."""
+"""Stack size of the worker thread. The default of 8 MiB matters when address space is limited."""
 PATIENCE_SECONDS = 0.005
-"""A job that the thread has not worked for so long is worked on the loop."""
+"""If the worker thread has not completed a job within this time, the event loop runs it."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -57,13 +59,13 @@ class Delivery:
 
 
 class Job(Protocol):
-    """The rest of the handling of a message that takes long."""
+    """The slow part of handling a message."""
 
     def work(self) -> None:
-        """Do the long work, usually in a thread.
+        """Do the slow work, usually in a thread.
 
-        This may change only the job itself. It may run twice, even at the same time. It should
-        release the GIL soon.
+        This method may modify only the job itself. It may run twice, even concurrently, and should
+        release the GIL quickly.
         """
 
     def finish(self) -> None:
@@ -71,12 +73,12 @@ class Job(Protocol):
 
 
 Handler = Callable[[Delivery], Job | None]
-"""Returns what is left to do of a message, which comes behind what is left of those before."""
+"""Handles a message and returns any remaining work as a job. Jobs finish in message order."""
 
 
 @dataclass(slots=True)
 class Feed:
-    """The handler of a subscription, and the limit of its queue."""
+    """A subscription's handler and queue limit."""
 
     handler: Handler
     limit: int
@@ -84,10 +86,11 @@ class Feed:
 
 
 class BusQueue:
-    """The queued messages of all `feeds`, which are by subject.
+    """The message queue shared by all `subscriptions`, which are keyed by subject.
 
-    `before` is called before each batch. `counters` has `drops` and `handler_errors`. With `hurry`,
-    messages are handled without pauses, while no requests are served.
+    `before_batch` is called before each batch. `counters` must contain `drops` and
+    `handler_errors`. Set `hurry` while no requests are being served to handle messages without
+    pauses.
     """
 
     def __init__(
@@ -100,18 +103,22 @@ class BusQueue:
         self._waiting: deque[tuple[Feed, Delivery, float] | asyncio.Future[None]] = deque()
         self._bytes = 0
         self._jobs: deque[_Begun] = deque()
-        self._begun_now: list[_Begun] = []  # those of which the thread does not know yet
+        self._begun_now: list[_Begun] = []  # not yet submitted to the worker thread
         self._scheduled = False
         self._spent = 0.0
         self._helper: _Thread | None = None
         self.hurry = False
 
     def add(self, name: str, delivery: Delivery) -> None:
-        """Queue a message for a feed, or drop it if the queue is full."""
+        """Queue a message for a subscription, or drop it if the queue is full."""
         feed, size = self.feeds[name], delivery.size
         if feed.queued >= feed.limit or self._bytes + size > QUEUED_BYTES:
             self._counters["drops"] += 1
-            self._log(logging.WARNING, f"drop {name}", f"bus: dropped a message of {name}")
+            self._log(
+                logging.WARNING,
+                f"drop {name}",
+                f"nats: queue is full, dropped a message for {name}",
+            )
             return
         feed.queued += 1
         self._bytes += size
@@ -119,7 +126,7 @@ class BusQueue:
         self._schedule()
 
     async def handled(self) -> None:
-        """Wait until all present messages are handled."""
+        """Wait until all currently queued messages have been handled."""
         if self._waiting or self._jobs:
             done = asyncio.get_running_loop().create_future()
             self._waiting.append(done)
@@ -127,7 +134,7 @@ class BusQueue:
             await done
 
     def close(self) -> None:
-        """Drop all messages, and end the thread."""
+        """Drop all messages and stop the worker thread."""
         for waiting in self._waiting:
             if isinstance(waiting, asyncio.Future) and not waiting.done():
                 waiting.set_result(None)
@@ -138,7 +145,7 @@ class BusQueue:
             self._helper = None
 
     def pressing(self, now: float) -> bool:
-        """Return whether the queue is so long that the next batch may take more time."""
+        """Return whether the backlog is large enough to give the next batch more time."""
         if 2 * self._bytes > QUEUED_BYTES:
             return True
         first = self._waiting[0] if self._waiting else None
@@ -146,7 +153,7 @@ class BusQueue:
             return True
         return any(2 * feed.queued > feed.limit for feed in self.feeds.values())
 
-    # --- the turns
+    # --- batch processing
 
     def _schedule(self) -> None:
         if not self._scheduled:
@@ -183,11 +190,15 @@ class BusQueue:
             if self._helper is None:
                 self._helper = _Thread()
             self._helper.help_with(jobs)
-        except RuntimeError as error:  # no thread may be started: the loop does without
-            self._log(logging.WARNING, "thread", f"bus: no thread for signatures: {error}")
+        except RuntimeError as error:  # cannot start a thread, so the event loop runs the jobs
+            self._log(
+                logging.WARNING,
+                "thread",
+                f"nats: cannot start the signature verification thread: {error}",
+            )
 
     def _may_begin(self) -> bool:
-        """Return whether another message may start before the present jobs are finished."""
+        """Return whether another message may start before the current jobs have finished."""
         if not self._waiting or len(self._jobs) >= JOBS:
             return False
         return not (self._jobs and isinstance(self._waiting[0], asyncio.Future))
@@ -207,14 +218,12 @@ class BusQueue:
         else:
             begun = _Begun(feed, delivery.size, job, now)
             self._jobs.append(begun)
-            if not self.hurry:  # else the loop will not wait for the thread
+            if not self.hurry:  # in hurry mode the event loop does not wait for the thread
                 self._begun_now.append(begun)
         return True
 
     def _may_finish(self, long_ago: float) -> bool:
-        """Return whether the first job may be finished: the thread has done it, or had
-        enough time.
-        """
+        """Return whether the worker thread has completed the first job or has run out of time."""
         return bool(self._jobs) and (self._jobs[0].worked or self._jobs[0].at <= long_ago)
 
     def _finish_one(self, long_ago: float) -> bool:
@@ -232,10 +241,11 @@ class BusQueue:
     def _run(self, part: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T | None:
         try:
             return part(*args, **kwargs)
-        # Also a future that was cancelled and is looked at: nothing of a handler's ends the turns.
+        # A handler can also raise CancelledError by reading a canceled future. Neither may stop the
+        # queue.
         except (Exception, asyncio.CancelledError) as error:
             self._counters["handler_errors"] += 1
-            self._log(logging.ERROR, "handler", "bus: a handler failed", error=error)
+            self._log(logging.ERROR, "handler", "nats: a message handler failed", error=error)
             return None
 
 
@@ -264,10 +274,10 @@ class _Begun:
 
 
 class _Thread:
-    """A thread that works on jobs.
+    """A worker thread that runs jobs.
 
-    A busy event loop rarely releases the GIL. So the loop may do a job itself after a while, and
-    both may do the same job.
+    A busy event loop rarely releases the GIL, so the loop runs a job itself after a timeout. Both
+    may end up running the same job.
     """
 
     def __init__(self) -> None:
@@ -280,11 +290,11 @@ class _Thread:
             threading.stack_size(before)
 
     def help_with(self, jobs: Sequence[_Begun]) -> None:
-        if self._batches.qsize() < JOBS:  # else it has no time
+        if self._batches.qsize() < JOBS:  # otherwise the thread is too far behind
             self._batches.put(jobs)
 
     def end(self) -> None:
-        """Wait until the thread has ended, for a second at most."""
+        """Stop the thread and wait up to one second for it to exit."""
         self._batches.put(())
         self._runner.join(1.0)
 

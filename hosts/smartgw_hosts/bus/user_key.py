@@ -1,4 +1,4 @@
-"""The NKey of a NATS user: a seed in a file, and its public key."""
+"""Loads or creates the NKey seed file of a NATS user."""
 
 import os
 from pathlib import Path

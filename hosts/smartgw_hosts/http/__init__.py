@@ -1,1 +1,1 @@
-"""Strict parsers of HTTP/1 for the gateway and the sidecar."""
+"""Strict HTTP/1 parsers shared by the gateway and the sidecar."""

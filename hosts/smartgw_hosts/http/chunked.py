@@ -9,12 +9,12 @@ from smartgw_hosts.http.syntax import LINE_BYTES, Bounds, MessageRefused, is_tok
 _HEX_BYTES = b"0123456789abcdefABCDEF"
 _MAX_CHUNK_LINE = 1024
 _MAX_DIGITS = 15
-_MAX_SMALL_LINE = 32  # and CRLF, where the next chunk may be as small as the last
+_MAX_SMALL_LINE = 32  # includes the CRLF; limit for the small-chunk fast path
 _MAX_EXTENSION_BYTES = 16_384
 _MANY_CHUNKS = 512
-# What comes next.
+# Parser states.
 _SIZE, _DATA, _DATA_END, _TRAILER = range(4)
-# A body may come in millions of tiny chunks: their sizes are looked up, not parsed.
+# A body may arrive as millions of tiny chunks, so small sizes are looked up instead of parsed.
 _SMALL_SIZES = {
     form % size: size
     for form in (b"%x", b"%X", b"%02x", b"%02X", b"%04x", b"%04X")
@@ -57,11 +57,11 @@ class ChunkedBody:
     def feed(self, data: bytes, start: int = 0, most: int = sys.maxsize) -> tuple[bytes, int]:
         """Decode `data` from `start`. Return the payload and the index after the decoded part.
 
-        Data after the end of the body belongs to the next message. With `most`, stop after this
-        number of chunks.
+        Data after the end of the body belongs to the next message. Decoding stops after
+        `max_chunks` chunks.
 
         Raises:
-            MessageRefused: 400. The connection cannot be used any more.
+            MessageRefused: if the body is malformed. The connection must then be closed.
         """
         if self._held:
             more = data[start:]
@@ -125,14 +125,11 @@ class ChunkedBody:
         return b"".join(payload), base + i
 
     def feed_some(self, data: bytes, start: int = 0) -> tuple[bytes, int]:
-        """Decode as `feed` does, but at most as many chunks as take about half a millisecond."""
+        """Like `feed`, but stop after about half a millisecond's worth of chunks."""
         return self.feed(data, start, _MANY_CHUNKS)
 
     def _small_chunks(self, data: bytes, i: int, payload: list[bytes], most: int) -> int:
-        """Decode complete small chunks from index `i`.
-
-        Return the index of the first other chunk.
-        """
+        """Decode complete small chunks from index `i`, and return the index where they end."""
         before = len(payload)
         last = before + most - self.chunks
         find, size_of, append = data.find, _SMALL_SIZES.get, payload.append
@@ -181,14 +178,11 @@ class ChunkedBody:
         raise MessageRefused(431, f"the trailers are longer than {self._max_trailer} bytes")
 
     def _trailer_section(self, data: bytes, start: int) -> int:
-        """Return the index after the trailer section, or -1 if it is incomplete.
-
-        Then keep the data.
-        """
+        """Return the index after the trailer section, or buffer it and return -1 if incomplete."""
         end = start if data[start : start + 2] == b"\r\n" else data.find(b"\r\n\r\n", start)
         if end < 0:
             part = data[start:]
-            # The end may have come but for its last byte.
+            # Allow for a terminator that is missing only its last byte.
             if len(part) > self._max_trailer + 3:
                 self._refuse_long_trailers()
             if not lines_so_far(part):
@@ -219,8 +213,7 @@ class ChunkedBody:
 
 
 def _odd_size(line: bytes) -> tuple[int, int]:
-    """Return the size in a chunk header with zeros or an extension, and the length of the
-    extension.
+    """Return the size and extension length of a chunk header with padding or an extension.
 
     The size is 0 if the header is invalid or the chunk is not small.
     """
@@ -232,7 +225,7 @@ def _odd_size(line: bytes) -> tuple[int, int]:
 
 
 def chunk(payload: bytes) -> bytes:
-    """Return a non-empty payload as one chunk."""
+    """Encode a non-empty payload as one chunk."""
     return b"%x\r\n%b\r\n" % (len(payload), payload)
 
 

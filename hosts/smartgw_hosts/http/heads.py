@@ -1,7 +1,7 @@
-"""A strict parser of HTTP/1 heads, for gateway and sidecar (RFC 9112).
+"""A strict parser for HTTP/1 message heads, shared by the gateway and the sidecar (RFC 9112).
 
-A message with ambiguous framing is refused, never repaired. The caller's `FieldNames` decide which
-fields pass.
+A message with ambiguous framing is rejected, never repaired. The caller's `HeaderClassifier`
+decides which headers are forwarded.
 """
 
 import re
@@ -25,8 +25,9 @@ from smartgw_hosts.http.syntax import Bounds as Bounds
 from smartgw_hosts.http.syntax import MessageRefused as MessageRefused
 from smartgw_hosts.http.syntax import is_token as is_token
 
-# Kinds of field. From NOTED up those that a caller wants to read; from KEPT up they pass as well;
-# from ALIKE up also in an unusual spelling, which apps could take for the same name.
+# Header kinds. Kinds from CAPTURED up are captured for the caller. Kinds from
+# CAPTURED_AND_FORWARDED up are also forwarded. Kinds from ANY_SPELLING up also match unusual
+# spellings that apps could treat as the same name.
 PASS: Final = 0
 DROP: Final = 1
 MARK: Final = 2
@@ -41,11 +42,11 @@ KEPT: Final = 32
 ALIKE: Final = 48
 
 CHUNKED: Final = -1
-"""Body length of a message framed by chunks."""
+"""Sentinel body length for a chunked message."""
 UNTIL_CLOSE: Final = -2
-"""Body length of a response that ends with its connection."""
+"""Sentinel body length for a response that ends when the connection closes."""
 
-# Versions, as `http.client` counts them.
+# HTTP versions, numbered as in `http.client`.
 HTTP_10: Final = 10
 HTTP_11: Final = 11
 HTTP_2: Final = 20
@@ -54,39 +55,39 @@ _LINE: Final = only(LINE_BYTES)
 _PLAIN_TARGET: Final = only(LINE_BYTES.translate(None, b"\t #"))
 _PLAIN_HOST: Final = only(b"0123456789abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ.-_:[]")
 _OWS: Final = b" \t"
-# Found by their numbers: for `bytes in bytes`, CPython first raises an exception and drops it.
+# Search by integer, because `bytes in bytes` makes CPython raise and discard an exception.
 _TAB: Final = 0x09
 _SPACE: Final = 0x20
 _COMMA: Final = 0x2C
 _P: Final = 0x50
 """The first byte of POST, PUT and PATCH."""
 _AROUND: Final = len(b"  HTTP/1.1\r\nHost: \r\n")
-"""Bytes of a head beside its method, target, host and other lines."""
+"""Size of a head excluding its method, target, host and other header lines."""
 _FRAMING = {b"host": HOST, b"content-length": LENGTH, b"transfer-encoding": CODING}
 _CONTROL = {b"connection": CONNECTION, b"upgrade": UPGRADE, b"expect": EXPECT}
-# What Connection cannot have taken out: where the message ends, where it goes, where it has been.
+# Headers that Connection cannot remove, because they control framing, routing or loop detection.
 _NEVER_NOMINATED = frozenset(
     (b"host", b"content-length", b"transfer-encoding", b"connection", b"via")
 )
 _HOST_AND_PORT = re.compile(rb"(?:\[[0-9A-Fa-f:.]+\]|[0-9A-Za-z_.-]+)(?::[0-9]*)?\Z")
-# Options of Connection, which names fields of a head with at most 100, and protocols of Upgrade.
+# Limits on the number of Connection options and Upgrade protocols.
 _MAX_OPTIONS, _MAX_PROTOCOLS = 128, 16
 _MAX_REMEMBERED_NAME = 64
 _MAX_REMEMBERED_LINE: Final = 160
-# Sections of field lines that are remembered: in all some megabytes.
+# Limits for the cache of header sections, which add up to a few megabytes.
 _MAX_SECTION: Final = 1_024
 _MAX_SECTIONS: Final = 512
 
 
 class FieldNames:
-    """Maps field names to their kind, and remembers heads that were parsed with these kinds.
+    """Maps header names to their kind, and caches the heads parsed with that mapping.
 
-    `classify` returns the kind of a name in the form of `name_as_read`. An unusual spelling of a
-    name that is neither PASS nor ALIKE is dropped, because it could only confuse apps.
+    `classify` returns the kind of a name normalized by `name_as_read`. A header with an unusual
+    spelling is dropped unless its kind is PASS or ANY_SPELLING, because it could confuse apps.
 
     Attributes:
-        kinds: the kind of each known spelling, in bounded memory.
-        lines: the same for whole field lines.
+        kinds: a bounded cache of the kind of each spelling.
+        lines: a bounded cache of the kind of each complete header line.
     """
 
     __slots__ = ("_answers", "_bound", "_bounds", "_classify", "_sections", "kinds", "lines")
@@ -105,9 +106,9 @@ class FieldNames:
         return self._find(name) if kind is None else kind
 
     def _find(self, name: bytes) -> int:
-        """Return the kind of a spelling that is not known yet."""
+        """Classify and cache a spelling that has not been seen before."""
         if not is_token(name):
-            raise MessageRefused(400, "a field name is not a token")
+            raise MessageRefused(400, "a header name is not a valid token")
         lower = name.lower()
         kind = _FRAMING.get(lower) or _CONTROL.get(lower)
         if kind is None:
@@ -122,9 +123,9 @@ class FieldNames:
         return kind
 
     def of_line(self, line: bytes) -> int:
-        """Return the kind of a field line. Raises MessageRefused if the line is malformed.
+        """Return the kind of a header line. Raises MessageRefused if the line is malformed.
 
-        Where a head is new, most of its lines are not.
+        Results are cached, because even a new head consists mostly of previously seen lines.
         """
         kind = self.lines.get(line)
         if kind is not None:
@@ -133,7 +134,7 @@ class FieldNames:
         name, colon, _ = line.partition(b":")
         kind = self[name]
         if not colon:
-            raise MessageRefused(400, "a field line has no colon")
+            raise MessageRefused(400, "a header line has no colon")
         if len(line) <= _MAX_REMEMBERED_LINE:
             if len(self.lines) >= self._bound:
                 self.lines.clear()
@@ -141,18 +142,18 @@ class FieldNames:
         return kind
 
     def section(self, fields: bytes, most: int) -> "RequestHead | None":
-        """Return the cached result for these field lines, or None.
+        """Return the cached result for these header lines, or None.
 
-        Clients repeat their lines in each request. If Host is not among them, the result has an
-        empty `authority`. `most`: the number of fields that a head may have, including Host.
+        Clients repeat their headers in each request. If the lines do not include Host, the result
+        has an empty `authority`. `max_headers` includes Host.
         """
         known = self._sections.get(fields)
         return known[0] if known is not None and known[1] < most else None
 
     def remember(self, fields: bytes, head: "RequestHead", *, with_host: bool) -> None:
-        """Cache the result for these field lines, if they are likely to be repeated.
+        """Cache the result for these header lines if they are likely to be repeated.
 
-        `with_host`: Host is among them. Otherwise it is the first line of `head`.
+        `with_host` says whether the lines include Host. If not, Host is the first line of `head`.
         """
         if len(fields) <= _MAX_SECTION and not head.length and not head.expect:
             if len(self._sections) >= _MAX_SECTIONS:
@@ -165,16 +166,17 @@ class FieldNames:
     def answer(self, head: bytes, bounds: Bounds) -> "ResponseHead | None":
         """Return the cached result for this response head, or None.
 
-        Hosts repeat whole heads, because most have nothing new in them but the second in Date.
+        Hosts often repeat entire heads, because usually only the Date header changes, once per
+        second.
         """
         if bounds is not self._bounds:
-            # What others let pass may be too large here.
+            # A head accepted under other limits may be too large under these.
             self._bounds = bounds
             self._answers.clear()
         return self._answers.get(head)
 
     def remember_answer(self, head: bytes, response: "ResponseHead") -> None:
-        """Cache the result for a response head that comes for the second time."""
+        """Cache the result for a response head the second time it is seen."""
         if len(head) > _MAX_SECTION or response.noted:
             return
         known = head in self._answers
@@ -233,7 +235,7 @@ class RequestHead:
     def again(
         self, method: bytes, target: bytes, authority: bytes, lines: list[bytes]
     ) -> "RequestHead":
-        """Return a head with these values and the same other fields."""
+        """Return a copy of this head with the given values replaced."""
         head = RequestHead()
         head.method = method
         head.target = target
@@ -304,35 +306,37 @@ _NONE_NOMINATED: Final[frozenset[bytes]] = frozenset()
 
 
 def lines_so_far(data: bytes) -> bool:
-    """Return whether data can be the start of lines that end with CRLF."""
+    """Return whether `data` is a valid prefix of a sequence of CRLF-terminated lines."""
     if data[-1:] == b"\r":
         data = data[:-1]
     return data.translate(None, LINE_BYTES) == b"\r\n" * data.count(b"\r\n")
 
 
 def only_lengthens(held: bytes, data: bytes) -> bool:
-    """Return whether data only extends the last line of `held`, so that another check is
-    unnecessary.
+    """Return whether `data` only extends the last buffered line and needs no further check.
 
-    This keeps the cost linear if a client sends single bytes.
+    This keeps the cost linear when a client sends one byte at a time.
     """
     return held[-1:] not in (b"", b"\r") and not data.translate(None, LINE_BYTES)
 
 
 def check_partial(data: bytes, bounds: Bounds) -> None:
-    """Refuse an incomplete request head that can no longer become valid.
+    """Reject an incomplete request head that can no longer become valid.
 
-    So a client with bare LF or another protocol gets a response at once, and not after the timeout.
+    A client that sends bare LFs or another protocol then gets an immediate response instead of a
+    timeout.
     """
-    if len(data) > bounds.head + 3:  # the end of a head may have come but for its last byte
+    if len(data) > bounds.head + 3:  # the terminator may be missing only its last byte
         first = data.find(b"\r\n")
         if first < 0 or first > bounds.target + MAX_METHOD + 16:
             raise MessageRefused(414, f"the target is longer than {bounds.target} bytes")
         raise MessageRefused(431, f"the head is longer than {bounds.head} bytes")
     if not lines_so_far(data):
-        raise MessageRefused(400, "a line holds a control character or does not end with CRLF")
-    if data.count(b"\r\n") > bounds.fields + 2:  # an empty line is forgiven, and the first is none
-        raise MessageRefused(431, f"more than {bounds.fields} fields")
+        raise MessageRefused(400, "a line contains a control character or does not end with CRLF")
+    if (
+        data.count(b"\r\n") > bounds.fields + 2
+    ):  # allow for a leading empty line and the request line
+        raise MessageRefused(431, f"more than {bounds.fields} headers")
     line, end, _ = data.partition(b"\r\n")
     if end and line:
         method, target, _minor = request_line(line, bounds)
@@ -353,14 +357,14 @@ def parse_request(head: bytes, names: FieldNames, bounds: Bounds) -> RequestHead
 
 
 def parse_parts(first: bytes, fields: bytes, names: FieldNames, bounds: Bounds) -> RequestHead:
-    """Parse a request line and the field lines behind it, as `parse_request` does."""
+    """Like `parse_request`, but with the request line and header lines passed separately."""
     section, named = None, None
-    # A length changes with each body, as POST, PUT and PATCH have one, so only fields of other
-    # requests come again.
+    # Do not cache POST, PUT and PATCH headers, because Content-Length changes with each body.
     if first.endswith(b" HTTP/1.1") and first[0] != _P:
         section = fields
         if fields.startswith(b"Host: "):
-            # Most clients begin with it. Then the rest is the same, whichever host is asked.
+            # Most clients send Host first. The remaining headers are then the same for every
+            # hostname.
             named, _, section = fields.partition(b"\r\n")
             named = named[6:]
         method, _, target = first[: len(first) - 9].partition(b" ")
@@ -392,7 +396,7 @@ def parse_parts(first: bytes, fields: bytes, names: FieldNames, bounds: Bounds) 
         value = line.partition(b":")[2]
         if kind == HOST:
             if host is not None:
-                raise MessageRefused(400, "more than one Host field")
+                raise MessageRefused(400, "more than one Host header")
             host = value.strip(_OWS)
             host_place = len(kept)
             kept.append(line)
@@ -408,12 +412,12 @@ def parse_parts(first: bytes, fields: bytes, names: FieldNames, bounds: Bounds) 
                 kept.append(line)
         elif kind == LENGTH:
             if length is not None:
-                raise MessageRefused(400, "more than one Content-Length field")
+                raise MessageRefused(400, "more than one Content-Length header")
             length = _content_length(value.strip(_OWS))
             kept.append(line)
         elif kind == CODING:
             if coding is not None:
-                raise MessageRefused(400, "more than one Transfer-Encoding field")
+                raise MessageRefused(400, "more than one Transfer-Encoding header")
             coding = _transfer_coding(value)
         elif kind == MARK:
             marked = [*marked, len(kept)]
@@ -427,13 +431,14 @@ def parse_parts(first: bytes, fields: bytes, names: FieldNames, bounds: Bounds) 
                 expect = value
     if host is None:
         if minor or authority is None:
-            raise MessageRefused(400, "no Host field")
+            raise MessageRefused(400, "missing Host header")
     elif _COMMA in host or _SPACE in host or _TAB in host or not host:
-        raise MessageRefused(400, "the Host field does not hold one host")
+        raise MessageRefused(400, "the Host header must contain exactly one host")
     if authority is None:
         request.authority = host or b""
     else:
-        # RFC 9112 3.2.2: the target's authority replaces what Host said, which must be valid still.
+        # RFC 9112 3.2.2: the target's authority overrides the Host header, which must still be
+        # valid.
         request.authority = authority
         if host is None:
             kept.insert(0, b"Host: " + authority)
@@ -441,7 +446,7 @@ def parse_parts(first: bytes, fields: bytes, names: FieldNames, bounds: Bounds) 
         elif _HOST_AND_PORT.match(host):
             kept[host_place] = b"Host: " + authority
         else:
-            raise MessageRefused(400, "the Host field does not hold one host")
+            raise MessageRefused(400, "the Host header must contain exactly one host")
     if coding is not None:
         if length is not None:
             raise MessageRefused(400, "both Content-Length and Transfer-Encoding")
@@ -462,11 +467,11 @@ def parse_parts(first: bytes, fields: bytes, names: FieldNames, bounds: Bounds) 
             request.upgrade = tuple(members(upgrade, _MAX_PROTOCOLS))
     elif connection is not None:
         request.keep_alive = True
-    # RFC 9110 10.1.1: an expectation in an HTTP/1.0 request is ignored. One that we do not know
-    # is told last, so that what is malformed (folded, say) is 400 first.
+    # RFC 9110 10.1.1: Expect is ignored in HTTP/1.0 requests. An unknown expectation is checked
+    # last, so that a malformed request gets a 400 instead.
     request.expect = bool(minor) and expect is not None
     if request.expect and expect != b"100-continue":
-        raise MessageRefused(417, "Expect names something other than 100-continue")
+        raise MessageRefused(417, "the only supported Expect value is 100-continue")
     request.nominated = nominated
     request.lines = kept
     request.marked = marked
@@ -484,13 +489,13 @@ def parse_repeated(
     names: FieldNames,
     bounds: Bounds,
 ) -> RequestHead | None:
-    """Return the head of an HTTP/1.1 request whose fields have been parsed before.
+    """Return the head of an HTTP/1.1 request whose headers have been parsed before.
 
-    Return None for a head that needs `parse_request`, such as a malformed one.
+    Return None if the head needs `parse_request`, for example because it is malformed.
 
     Args:
-        host: the value of Host, if that stands before `fields`. None if it is among them.
-        fields: the field lines, with CRLF between them.
+        host: the value of Host if it precedes `fields`, or None if `fields` includes it.
+        fields: the header lines, separated by CRLF.
     """
     known = names.section(fields, bounds.fields)
     if (
@@ -518,7 +523,7 @@ def parse_response(
     Raises:
         MessageRefused: the response is invalid, so the client gets a 502.
     """
-    # A HEAD has other framing.
+    # Responses to HEAD are framed differently.
     repeats = request_method != b"HEAD"
     known = names.answer(head, bounds) if repeats else None
     if known is not None:
@@ -530,7 +535,7 @@ def parse_response(
         return response
     except MessageRefused as refused:
         if len(head) > bounds.head or head.count(b"\r\n") > bounds.fields:
-            raise  # too large to be looked at again
+            raise  # too large to try to repair
         better = repair_headers(head)
         if better is not None:
             return _parse_response(better, names, bounds, request_method)
@@ -561,7 +566,7 @@ def _parse_response(
         value = line.partition(b":")[2]
         if kind == LENGTH:
             if length is not None:
-                raise MessageRefused(502, "more than one Content-Length field")
+                raise MessageRefused(502, "more than one Content-Length header")
             length = _content_length(value.strip(_OWS))
             length_place = len(kept)
             kept.append(line)
@@ -580,7 +585,7 @@ def _parse_response(
             noted[kind] = noted[kind] + b", " + value if kind in noted else value
         elif kind == CODING:
             if coding is not None:
-                raise MessageRefused(502, "more than one Transfer-Encoding field")
+                raise MessageRefused(502, "more than one Transfer-Encoding header")
             coding = _transfer_coding(value)
         elif kind == UPGRADE:
             value = value.strip(_OWS).lower()
@@ -593,7 +598,7 @@ def _parse_response(
         if not modern:
             raise MessageRefused(502, "Transfer-Encoding in an HTTP/1.0 response")
     if length is not None and (status < 200 or status == 204):
-        # RFC 9110 8.6: these never carry a length.
+        # RFC 9110 8.6: these responses never have a Content-Length.
         del kept[length_place]
         marked = [place - (place > length_place) for place in marked]
     response.upgrade = ()
@@ -611,13 +616,13 @@ def _parse_response(
     if status < 200 or status == 204:
         response.length = 0
         if length or coding is not None:
-            # No body follows (RFC 9112 6.3), but this sender may think that one does, and llhttp
-            # would read one behind some interim answers.
+            # No body follows (RFC 9112 6.3), but the sender may think otherwise, and llhttp would
+            # read a body after some 1xx responses.
             if status < 200:
-                raise MessageRefused(502, "an interim answer announces a body")
+                raise MessageRefused(502, "a 1xx response declares a body")
             keep_alive = False
     elif request_method == b"HEAD" or status == 304:
-        # Content-Length tells what a GET would have had (RFC 9110 8.6); no body follows.
+        # Content-Length describes the response to a GET (RFC 9110 8.6); no body follows.
         response.length = 0
     elif coding is not None:
         response.length = CHUNKED
@@ -637,47 +642,47 @@ def _parse_response(
 
 
 def is_line(line: bytes) -> bool:
-    """Return whether a line of a head has only such bytes as it may have."""
+    """Return whether a line contains only bytes that are allowed in a message head."""
     return line.translate(_LINE) == line
 
 
 def _check_line(line: bytes) -> None:
     if not is_line(line):
-        raise MessageRefused(400, "a line holds a control character or does not end with CRLF")
+        raise MessageRefused(400, "a line contains a control character or does not end with CRLF")
 
 
 def _check_size(size: int, lines: list[bytes], bounds: Bounds) -> None:
     if len(lines) > bounds.fields:
-        raise MessageRefused(431, f"more than {bounds.fields} fields")
+        raise MessageRefused(431, f"more than {bounds.fields} headers")
     if size > bounds.field_line:
         if size > bounds.head:
             raise MessageRefused(431, f"the head is longer than {bounds.head} bytes")
         if max(map(len, lines), default=0) > bounds.field_line:
-            raise MessageRefused(431, f"a field line is longer than {bounds.field_line} bytes")
+            raise MessageRefused(431, f"a header line is longer than {bounds.field_line} bytes")
 
 
 def _content_length(value: bytes) -> int:
-    # bytes.isdigit takes ASCII digits only; 18 of them fit a signed 64-bit number everywhere.
+    # bytes.isdigit accepts only ASCII digits, and 18 digits always fit in a signed 64-bit integer.
     if not value.isdigit() or len(value) > 18:
         raise MessageRefused(400, "Content-Length is not a number of at most 18 digits")
     return int(value)
 
 
 def _transfer_coding(value: bytes) -> bytes:
-    # A tab may stand there too (RFC 9112 5), but llhttp takes it for a part of the coding's name.
+    # RFC 9112 5 also allows tabs here, but llhttp treats a tab as part of the coding name.
     value = value.strip(b" ")
     if value.lower() != b"chunked":
-        raise MessageRefused(400, "Transfer-Encoding is not exactly: chunked")
+        raise MessageRefused(400, "the only supported Transfer-Encoding is chunked")
     return value
 
 
 def _connection_options(
     value: bytes, lines: list[bytes], marked: list[int]
 ) -> tuple[frozenset[bytes], frozenset[bytes], list[bytes], list[int]]:
-    """Process the Connection field (RFC 9110 7.6.1).
+    """Process the Connection header (RFC 9110 7.6.1).
 
-    Return its options, the fields that it names, and the remaining lines with their marks. Too many
-    options are refused, because an ignored one could name a field.
+    Return its options, the headers it names, the remaining lines and their marked indexes. Too many
+    options are rejected, because an ignored option could name a header.
     """
     if value.count(b",") >= _MAX_OPTIONS:
         raise MessageRefused(431, f"Connection has more than {_MAX_OPTIONS} options")

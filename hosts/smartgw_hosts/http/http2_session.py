@@ -31,32 +31,35 @@ from smartgw_hosts.http.heads import Bounds
 from smartgw_hosts.http.writer import BufferedWriter, FlushQueue
 from smartgw_hosts.registry.token_bucket import TokenBucket
 
-# Buffered bytes of a body at which its sender is paused and resumed.
+# Buffered body bytes at which the sender is paused and resumed.
 _HIGH: Final = 262_144
 _LOW: Final = 65_536
 _HIGH_IN_ALL: Final = 1_048_576
-"""Buffered bytes of all bodies above which a stuck stream is paused at `_LOW`."""
+"""Total buffered bytes above which a stalled stream is paused at `_LOW_WATER_BYTES`."""
 _AT_ONCE: Final = 131_072
-"""Bytes of frames between two checks whether the other side reads."""
+"""Bytes written between checks for back-pressure."""
 _PART: Final = 16_384
-"""Received bytes between two checks for a flood."""
+"""Bytes received between checks for a flood."""
 _CONTROL_RATE, _CONTROL_BURST = 33, 1_000
-"""Limits for PING, SETTINGS and similar frames. A few a minute are normal."""
+"""Rate limit for PING, SETTINGS and similar frames. A few per minute is normal."""
 _ENDLESS: Final = 1 << 62
-# Allowed WINDOW_UPDATE frames for each part of a message and each KiB, and how many are saved up.
+# WINDOW_UPDATE frames allowed per message part and per KiB sent, and the maximum accumulated
+# credit.
 _WINDOWS: Final = 4
 _MAX_WINDOWS: Final = 16_384
 PING_COST: Final = 2
-"""What a PING counts among them: gRPC sends one for each message, to measure how far it is."""
+"""Credit that a PING consumes. gRPC sends a PING per message to estimate the bandwidth-delay
+product.
+"""
 NO_ERROR, INTERNAL_ERROR, REFUSED_STREAM, CANCEL, CALM = 0, 2, 7, 8, 11
 
 
 class SessionStream(Protocol):
-    """A stream, as its connection sees it.
+    """The interface that a session needs from its streams.
 
     Attributes:
-        held: bytes received while paused, which are not acknowledged yet.
-        paused: the receiver of this stream accepts no more data now.
+        held: bytes received while paused and not yet acknowledged.
+        paused: whether the stream's receiver has stopped accepting data.
     """
 
     number: int
@@ -64,7 +67,7 @@ class SessionStream(Protocol):
     paused: bool
 
     def block(self, blocked: bool) -> None:
-        """Pause or resume the sender, because the other side's window is full or open again."""
+        """Pause or resume the sender when the peer's window fills up or reopens."""
 
     def pause_reading(self) -> None:
         """Stop accepting data."""
@@ -73,11 +76,11 @@ class SessionStream(Protocol):
         """Accept data again."""
 
     def reset(self) -> None:
-        """Abort the stream, so that the other side does not take it as complete."""
+        """Abort the stream so that the peer does not treat it as complete."""
 
 
 class Http2Session(asyncio.Protocol):
-    """An HTTP/2 connection. Subclasses handle the events of the client's or server's side."""
+    """An HTTP/2 connection. Subclasses handle client-side or server-side events."""
 
     __slots__ = (
         "_blocked",
@@ -108,13 +111,16 @@ class Http2Session(asyncio.Protocol):
         *,
         any_resets: bool = False,
     ) -> None:
-        """Args:
-        window: flow control window of the whole connection, in bytes.
-        any_resets: no number of aborted requests is an attack, nor of frames that cross them.
+        """Create the session.
+
+        Args:
+            window: the connection's flow control window, in bytes.
+            any_resets: disables the rate limits on stream resets and on frames for reset streams.
         """
         self.flush_queue = flush_queue
         self.loop = loop
-        # What is above ours gets an answer; above the library's the connection just ends.
+        # Exceeding our limits gets an error response; exceeding the library's closes the
+        # connection.
         most = ngh2.Configuration(
             auto_window_update=False,
             max_inbound_header_list_size=2 * bounds.head + 64 * bounds.fields,
@@ -133,7 +139,7 @@ class Http2Session(asyncio.Protocol):
         self._flushing = self._choked = self._closing = self._leaving = False
         self._explained = False
 
-    # ---- where they differ ----
+    # ---- implemented by subclasses ----
 
     @abstractmethod
     def has(self, stream: SessionStream) -> bool:
@@ -141,7 +147,7 @@ class Http2Session(asyncio.Protocol):
 
     @abstractmethod
     def count_flood(self) -> None:
-        """Count a connection that ends because of a flood."""
+        """Count a connection that was closed because of a flood."""
 
     @abstractmethod
     def _take_events(self) -> None:
@@ -154,14 +160,14 @@ class Http2Session(asyncio.Protocol):
     # ---- asyncio.Protocol ----
 
     def data_received(self, data: bytes) -> None:
-        # In parts, so that a flood ends the connection before all of it is processed.
+        # Process in slices, so that a flood closes the connection early.
         for start in range(0, len(data), _PART):
             if self._closing:
                 return
             try:
                 self._h2.receive_data(data[start : start + _PART])
             except ngh2.NGH2Error as error:
-                # The library has ended the connection, and can say nothing more on it.
+                # The library has terminated the connection and cannot send anything more.
                 if isinstance(error, ngh2.DenialOfServiceError):
                     self.count_flood()
                 self._end()
@@ -180,7 +186,7 @@ class Http2Session(asyncio.Protocol):
         self._choked = False
         self.flush_soon()
 
-    # ---- what comes ----
+    # ---- receiving ----
 
     def _count_window(self, cost: int = 1) -> None:
         self._windows -= cost
@@ -201,9 +207,10 @@ class Http2Session(asyncio.Protocol):
         self._end()
 
     def took(self, stream: SessionStream, size: int) -> None:
-        """Count bytes that were passed on.
+        """Account for bytes that were forwarded.
 
-        While the stream is paused they are not acknowledged, so its flow control window closes.
+        While the stream is paused the bytes are not acknowledged, so its flow control window
+        closes.
         """
         if stream.paused:
             stream.held += size
@@ -211,9 +218,7 @@ class Http2Session(asyncio.Protocol):
             self.acknowledge(size, stream.number)
 
     def resume(self, stream: SessionStream) -> None:
-        """Acknowledge the held bytes of a stream, because its receiver accepts data again or has
-        ended.
-        """
+        """Acknowledge a stream's held bytes after its receiver has resumed or closed."""
         stream.paused = False
         held, stream.held = stream.held, 0
         self.acknowledge(held, stream.number)
@@ -227,10 +232,10 @@ class Http2Session(asyncio.Protocol):
             try:
                 self._h2.acknowledge_received_data(size, number)
             except (ValueError, ngh2.NGH2Error):
-                return  # the library had done it when the stream ended
+                return  # the library already did this when the stream closed
             self.flush_soon()
 
-    # ---- what leaves ----
+    # ---- sending ----
 
     def flush_soon(self) -> None:
         """Write all pending frames at the end of this event loop iteration."""
@@ -252,7 +257,7 @@ class Http2Session(asyncio.Protocol):
             self.transport.write(data)
         if self._closing:
             return
-        # Streams end with their last frame, and others may have room again.
+        # Sending may have closed some streams and unblocked others.
         self._take_events()
         if not self._blocked and not self._loose:
             return
@@ -262,12 +267,12 @@ class Http2Session(asyncio.Protocol):
                 stream.block(False)
         for number in list(self._loose):
             if not h2.queued_body_size(number):
-                # What was said is out, so that this cannot overtake it.
+                # The queued data has been sent, so the reset cannot overtake it.
                 self._loose.discard(number)
                 self._let_go(number)
 
     def _let_go(self, number: int) -> None:
-        """Reset a stream on which this side has said all."""
+        """Reset a stream after this endpoint has finished sending."""
         self._reset(number, NO_ERROR)
 
     def _reset(self, number: int, error: int) -> None:
@@ -278,7 +283,7 @@ class Http2Session(asyncio.Protocol):
         self._windows = min(self._windows + _WINDOWS * parts, _MAX_WINDOWS)
 
     def hold_back(self, stream: SessionStream) -> None:
-        """Pause the sender of a stream if the other side does not read."""
+        """Pause a stream's sender if the peer is not reading."""
         self._allow_windows(1)
         if stream not in self._blocked:
             queued = self._h2.queued_body_size(stream.number)
@@ -287,10 +292,11 @@ class Http2Session(asyncio.Protocol):
                 stream.block(True)
 
     def _is_stuck(self, number: int, queued: int) -> bool:
-        """Return whether too much is queued on all streams, and the next flush leaves some of this
-        one.
+        """Return whether the connection's queue is too large and this stream cannot be fully
+        flushed.
 
-        Beside streams that nobody reads, one that moves would else be paused at each part.
+        Without the second condition, stalled streams would cause an active stream to pause on every
+        write.
         """
         h2 = self._h2
         if h2.queued_body_size() <= _HIGH_IN_ALL:
@@ -298,11 +304,11 @@ class Http2Session(asyncio.Protocol):
         try:
             window = min(h2.remote_window_size, h2.stream_remote_window_size(number))
         except ngh2.StreamUnavailableError:
-            window = 0  # the head of its request has not left yet
+            window = 0  # the request headers have not been sent yet
         return self._choked or queued > window
 
     def want_no_more(self, stream: SessionStream) -> None:
-        """Send RST_STREAM with NO_ERROR after the response: the rest of the body is not needed (RFC
+        """Send RST_STREAM with NO_ERROR after the response to stop the request body (RFC
         9113 8.1).
         """
         if self.has(stream):
@@ -311,7 +317,7 @@ class Http2Session(asyncio.Protocol):
 
 
 class StreamTransport:
-    """An asyncio.Transport for a relay on one stream."""
+    """An asyncio.Transport that relays over a single HTTP/2 stream."""
 
     def __init__(self, session: Http2Session, h2: ngh2.Connection, stream: SessionStream) -> None:
         self._session = session
@@ -354,17 +360,19 @@ class StreamTransport:
 
 
 Pairs = tuple[tuple[bytes, bytes], ...]
-"""Names and values."""
+"""Headers as name-value pairs."""
 _FLOODED: Final = (CALM, INTERNAL_ERROR)
-"""With these the library ends a connection by itself, for empty frames and for resets."""
+"""Error codes with which the library closes a connection flooded by empty frames or resets."""
 _NOTICE_SECONDS: Final = 0.5
-"""Time between the two GOAWAY frames, for requests that are on their way."""
+"""Delay between the two GOAWAY frames, to allow for requests in flight."""
 _RESET_RATE, _RESET_BURST = 30, 900
-"""Limits for aborted requests. Servers treat more as an attack, and close the connection."""
+"""Rate limit for stream resets. Servers treat a higher rate as an attack and close
+the connection.
+"""
 
 
 class ReceivingStream(SessionStream, Protocol):
-    """A stream whose body and trailers come from the other side."""
+    """A stream that receives a body and trailers from the peer."""
 
     def take_body(self, payload: bytes, done: bool) -> None:
         """Process a part of the body."""
@@ -374,17 +382,17 @@ class ReceivingStream(SessionStream, Protocol):
 
 
 class RequestStream(ReceivingStream, Protocol):
-    """A stream that the other side has opened."""
+    """A stream opened by the peer."""
 
     def lost(self) -> None:
         """Handle the end of the stream."""
 
 
 class ResponseStream(ReceivingStream, Protocol):
-    """A stream that this side has opened."""
+    """A stream opened by this endpoint."""
 
     def take_head(self, fields: Pairs, done: bool) -> None:
-        """Process the head of a response, or of a 1xx response. `done`: there is no body."""
+        """Process a final or 1xx response head. `done` is true if there is no body."""
 
     def closed(self, error: int) -> None:
         """Handle the end of the stream."""
@@ -395,7 +403,7 @@ ResponseT = TypeVar("ResponseT", bound=ResponseStream)
 
 
 class Http2ServerSession(Http2Session, Generic[RequestT]):
-    """The side that gets requests."""
+    """The server side of an HTTP/2 connection."""
 
     __slots__ = ("_streams",)
 
@@ -409,9 +417,11 @@ class Http2ServerSession(Http2Session, Generic[RequestT]):
         *,
         any_resets: bool = False,
     ) -> None:
-        """Args:
-        streams: maximum number of streams at a time.
-        windows: flow control windows of a stream and of the connection, in bytes.
+        """Create the session.
+
+        Args:
+            streams: maximum number of concurrent streams.
+            windows: the stream and connection flow control windows, in bytes.
         """
         settings = {
             ngh2.Setting.MAX_CONCURRENT_STREAMS: streams,
@@ -433,18 +443,19 @@ class Http2ServerSession(Http2Session, Generic[RequestT]):
 
     @abstractmethod
     def _begin(self, number: int, fields: Pairs, done: bool) -> None:
-        """Process the head of a request. `done`: there is no body."""
+        """Process a request head. `done` is true if there is no body."""
 
     def _await_more(self) -> None:
-        """Wait for the next request, because the last open stream has ended."""
+        """Wait for the next request after the last open stream has closed."""
 
     def has(self, stream: SessionStream) -> bool:
         return not self._closing and stream.number in self._streams
 
     def _lose_streams(self) -> None:
-        """End all streams, because the connection ends."""
+        """Notify all streams that the connection is closing."""
         streams, self._streams = self._streams, {}
-        # They refer to this connection. In that cycle its unsent data would wait for the collector.
+        # Break the reference cycle, so that unsent data is freed without waiting for garbage
+        # collection.
         self._blocked.clear()
         for stream in streams.values():
             stream.lost()
@@ -454,8 +465,8 @@ class Http2ServerSession(Http2Session, Generic[RequestT]):
         streams = self._streams
         ended = {event.stream_id for event in events if type(event) is StreamClosed}
         for number in ended:
-            # First of all: nothing can be said on these, and a request that was reset in the same
-            # read costs nothing.
+            # Handle closed streams first: nothing can be sent on them, and a request that was reset
+            # in the same read is then skipped.
             self._loose.discard(number)
             if (stream := streams.pop(number, None)) is not None:
                 self._blocked.discard(stream)
@@ -463,7 +474,7 @@ class Http2ServerSession(Http2Session, Generic[RequestT]):
                 if not streams:
                     self._await_more()
         if len(ended) == len(events):
-            return  # as after most responses
+            return  # the common case after a response
         for event in events:
             if self._closing:
                 return
@@ -510,10 +521,10 @@ class Http2ServerSession(Http2Session, Generic[RequestT]):
 
 
 class Http2ClientSession(Http2Session, Generic[ResponseT]):
-    """The side that sends requests.
+    """The client side of an HTTP/2 connection.
 
     Attributes:
-        streams: the open streams by number.
+        streams: the open streams by stream id.
     """
 
     __slots__ = ("_resets", "streams")
@@ -528,16 +539,19 @@ class Http2ClientSession(Http2Session, Generic[ResponseT]):
         *,
         any_resets: bool = False,
     ) -> None:
-        """Args:
-        streams: maximum number of streams at a time.
-        window: flow control window of each response, in bytes.
+        """Create the session.
+
+        Args:
+            streams: maximum number of concurrent streams.
+            window: the flow control window of each response, in bytes.
         """
         settings = {
             ngh2.Setting.ENABLE_PUSH: 0,
             ngh2.Setting.INITIAL_WINDOW_SIZE: window,
             ngh2.Setting.MAX_HEADER_LIST_SIZE: bounds.head,
         }
-        # With room for all of them, a slow receiver delays only its own response.
+        # Size the connection window for all streams, so that a slow receiver delays only its own
+        # response.
         room = streams * window
         super().__init__(
             ngh2.Role.CLIENT, flush_queue, loop, bounds, settings, room, any_resets=any_resets
@@ -547,30 +561,30 @@ class Http2ClientSession(Http2Session, Generic[ResponseT]):
 
     @abstractmethod
     def _settle(self) -> None:
-        """Apply the other side's SETTINGS."""
+        """Apply the peer's SETTINGS."""
 
     @abstractmethod
     def _rest(self) -> None:
-        """Handle the end of some streams."""
+        """Called after one or more streams have closed."""
 
     def ponged(self) -> None:
-        """Handle the answer to a PING."""
+        """Handle a PING acknowledgment."""
 
     def has(self, stream: SessionStream) -> bool:
         return not self._closing and stream.number in self.streams
 
     def _remove_streams(self) -> list[ResponseT]:
-        """Forget all streams and return them, because the connection ends."""
+        """Remove and return all streams when the connection closes."""
         streams, self.streams = self.streams, {}
-        self._blocked.clear()  # a cycle, as at a server
+        self._blocked.clear()  # break the reference cycle
         return list(streams.values())
 
     def cancel(self, stream: SessionStream, error: int = CANCEL) -> None:
-        """Abort a stream, so that the other side stops its work."""
+        """Abort a stream so that the peer stops working on it."""
         if self.has(stream):
             self._reset(stream.number, error)
             if self._resets.take(self.loop.time()):
-                # What clients give up from now on, another connection carries.
+                # Too many resets: send new requests over another connection.
                 self._leaving = True
 
     def _let_go(self, number: int) -> None:
@@ -583,7 +597,7 @@ class Http2ClientSession(Http2Session, Generic[ResponseT]):
         ended: dict[int, ResponseT] = {}
         for event in events:
             if type(event) is StreamClosed and event.stream_id in streams:
-                # Nothing more can be said on these, whatever else came for them.
+                # Nothing more can be sent on these streams, regardless of their other events.
                 ended[event.stream_id] = streams.pop(event.stream_id)
                 self._blocked.discard(ended[event.stream_id])
                 self._loose.discard(event.stream_id)
@@ -626,5 +640,5 @@ class Http2ClientSession(Http2Session, Generic[ResponseT]):
 
 
 def _lines(fields: Pairs) -> list[bytes]:
-    """Return trailers as field lines."""
+    """Convert trailers to header lines."""
     return [b"%b: %b" % field for field in fields]

@@ -31,7 +31,7 @@ class PipeEnd(asyncio.Protocol):
 
     def eof_received(self) -> bool:
         self.ended = True
-        # TLS, as to a provider, cannot close one direction alone.
+        # A TLS transport, such as one to a provider, does not support half-close.
         if self.peer.ended or not self.peer.transport.can_write_eof():
             self.transport.close()
             self.peer.transport.close()
@@ -52,8 +52,8 @@ class PipeEnd(asyncio.Protocol):
 
 
 def reset(transport: asyncio.Transport) -> None:
-    """Close a connection with a TCP reset, so that the other side notices the failure."""
-    # A stream of HTTP/2 has no socket of its own.
+    """Close a connection with a TCP reset, so that the peer notices the failure."""
+    # An HTTP/2 stream has no socket of its own.
     connected = None if transport.is_closing() else transport.get_extra_info("socket")
     if connected is not None:
         linger_not = struct.pack("ii", 1, 0)

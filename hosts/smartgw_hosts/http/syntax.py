@@ -8,14 +8,14 @@ from typing import Final
 
 
 def only(allowed: bytes) -> bytes:
-    """Return a table for `translate` that changes a text unless it has these bytes only.
+    """Return a `translate` table that leaves input unchanged only if all its bytes are allowed.
 
-    That test takes a third of the time of removing them.
+    Checking this way is three times faster than deleting the allowed bytes.
     """
     return bytes(octet if octet in allowed else allowed[0] for octet in range(256))
 
 
-# RFC 9110 5.5: HTAB, SP, VCHAR and obs-text may stand in a line; CR and LF only between lines.
+# RFC 9110 5.5: a line may contain HTAB, SP, VCHAR and obs-text. CR and LF only separate lines.
 LINE_BYTES: Final = bytes([9, *range(32, 127), *range(128, 256)])
 _TOKEN: Final = only(
     b"!#$%&'*+-.^_`|~0123456789abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ"
@@ -26,20 +26,20 @@ _AS_READ = bytes(byte if byte in _LETTERS_AND_DIGITS else 45 for byte in bytes(r
 
 
 def name_as_read(name: bytes) -> bytes:
-    """Return a field name in lower case, with `-` for each symbol.
+    """Normalize a header name to lowercase, with every symbol replaced by `-`.
 
-    Apps that get fields as variables cannot distinguish these names. CGI and WSGI write `_` for
-    `-`, PHP for `.`, lighttpd for all symbols.
+    Apps that receive headers as variables cannot distinguish such names: CGI and WSGI replace `-`
+    with `_`, PHP also replaces `.`, and lighttpd replaces all symbols.
     """
     return name.translate(_AS_READ)
 
 
 class MessageRefused(Exception):
-    """A malformed or too large message.
+    """The message is malformed or too large.
 
     Attributes:
-        status: status of the response to a request. An invalid response becomes a 502.
-        reason: the error for people, without any part of the message.
+        status: the response status for a rejected request. An invalid response becomes a 502.
+        reason: a human-readable error that includes no part of the message.
     """
 
     def __init__(self, status: int, reason: str) -> None:
@@ -49,9 +49,7 @@ class MessageRefused(Exception):
 
 
 class Bounds:
-    """The size limits of a head: total bytes, number of fields, bytes of a field line and of the
-    target.
-    """
+    """Limits on a message head: total size, header count, header line size and target size."""
 
     __slots__ = ("field_line", "fields", "head", "target")
 
@@ -70,8 +68,7 @@ def is_token(text: bytes) -> bool:
 
 
 def members(value: bytes, most: int, between: bytes = b",") -> list[bytes]:
-    """Return the first `most` members of a list in a field value (RFC 9110 5.6.1), without white
-    space.
+    """Return the first `limit` items of a list-valued header, stripped (RFC 9110 5.6.1).
 
     Longer lists are never legitimate, and parsing 16 KiB would take milliseconds.
     """
@@ -109,20 +106,20 @@ def repair_headers(head: bytes) -> bytes | None:
 
 
 def describe_bad_header(head: bytes) -> str | None:
-    """Describe the first malformed field line, or return None if all are valid."""
+    """Describe the first malformed header line, or return None if all are valid."""
     for number, line in enumerate(head.split(b"\r\n")[1:], 1):
         name, colon, _ = line.partition(b":")
         if line.translate(None, LINE_BYTES):
-            return f"field line {number} holds a control character"
+            return f"header line {number} contains a control character"
         if not colon:
-            return f"field line {number} has no colon"
+            return f"header line {number} has no colon"
         if not is_token(name):
-            return f"the field name {_shown(name)} is not a token"
+            return f"the header name {_shown(name)} is not a valid token"
     return None
 
 
 def _shown(name: bytes) -> str:
-    """Return a field name in a safe form for logs and pages."""
+    """Sanitize a header name for logs and error pages."""
     text = bytes(byte if byte in _PLAIN else 63 for byte in name[:_MOST_SHOWN]).decode()
     return f"'{text}'" if len(name) <= _MOST_SHOWN else f"'{text}...'"
 
@@ -131,7 +128,7 @@ _VERSION = re.compile(rb"HTTP/[0-9]\.[0-9]\Z")
 METHODS: Final = frozenset((b"GET", b"HEAD", b"POST", b"PUT", b"PATCH", b"DELETE", b"OPTIONS"))
 MAX_METHOD: Final = 64
 _MAX_REMEMBERED = 64
-# Found by its number: for `bytes in bytes`, CPython first raises an exception and drops it.
+# Search by integer, because `bytes in bytes` makes CPython raise and discard an exception.
 _TAB: Final = 0x09
 _HASH: Final = 0x23
 
@@ -143,7 +140,10 @@ def request_line(line: bytes, bounds: Bounds) -> tuple[bytes, bytes, int]:
     except ValueError:
         method = target = version = b"\t"
     if _TAB in line or version == b"\t":
-        raise MessageRefused(400, "the request line is not: method, space, target, space, version")
+        raise MessageRefused(
+            400,
+            "the request line must be a method, a target and a version separated by single spaces",
+        )
     if version == b"HTTP/1.1":
         minor = 1
     elif version == b"HTTP/1.0":
@@ -157,7 +157,7 @@ def request_line(line: bytes, bounds: Bounds) -> tuple[bytes, bytes, int]:
     if len(target) > bounds.target:
         raise MessageRefused(414, f"the target is longer than {bounds.target} bytes")
     if _HASH in target:
-        raise MessageRefused(400, "the target carries a fragment")
+        raise MessageRefused(400, "the target contains a fragment")
     return method, target, minor
 
 
@@ -175,7 +175,7 @@ def split_target(method: bytes, target: bytes) -> tuple[bytes, bytes | None]:
     end = min(i for i in (rest.find(b"/"), rest.find(b"?"), len(rest)) if i >= 0)
     authority, path = rest[:end], rest[end:]
     if not authority:
-        raise MessageRefused(400, "the target names no host")
+        raise MessageRefused(400, "the target has no host")
     if not path:
         return b"*" if method == b"OPTIONS" else b"/", authority
     return path if path[:1] == b"/" else b"/" + path, authority

@@ -1,7 +1,7 @@
 """Collects writes and flushes them together at the end of an event loop iteration.
 
-The first write to a sleeping process on this machine wakes it up, which costs time. Further writes
-are cheap if they follow at once.
+The first write to a sleeping local process is expensive because it wakes the process up. Writes
+that follow immediately are cheap.
 """
 
 import asyncio
@@ -9,7 +9,7 @@ from collections.abc import Callable
 from typing import Any, Final
 
 JOIN_LIMIT: Final = 16_384
-"""Bytes that are copied to leave in one write with those before them. More are not worth it."""
+"""Largest write that is worth copying to combine it with previously posted data."""
 
 
 class FlushQueue:
@@ -40,7 +40,7 @@ class FlushQueue:
         self._loop.call_soon(self._end_turn)
 
     def _end_turn(self) -> None:
-        # What is made now is written now, and needs no turn of its own.
+        # Data produced by the callbacks is written in this iteration, without scheduling another.
         self.end()
         self._scheduled = False
         if self._waiting or self._making:
@@ -49,35 +49,35 @@ class FlushQueue:
     def end(self) -> None:
         """Flush all writers now.
 
-        A callback with long work calls this first, or pending responses would wait for it.
+        Slow callbacks call this first, so that they do not delay pending responses.
         """
         if self._making:
             making, self._making = self._making, []
             for work in making:
                 try:
                     work()
-                except Exception as error:  # of this connection alone
+                except Exception as error:  # affects only this connection
                     self._loop.call_exception_handler(
-                        {"message": "nothing can be made for a connection", "exception": error}
+                        {"message": "a connection's pre-flush callback failed", "exception": error}
                     )
-        # A flush above TLS posts records, so these are written after all others are encrypted.
+        # Flushing a TLS writer posts records, which are written after all other data is encrypted.
         while self._waiting:
             waiting, self._waiting = self._waiting, []
             for writer in waiting:
                 try:
                     writer.flush()
-                except Exception as error:  # of this connection alone
+                except Exception as error:  # affects only this connection
                     self._loop.call_exception_handler(
-                        {"message": "a connection cannot be written to", "exception": error}
+                        {"message": "failed to write to a connection", "exception": error}
                     )
                     writer.abort()
 
 
 class BufferedWriter:
-    """An asyncio.Transport with one more method, `post`, for writes that may wait for the flush.
+    """An asyncio.Transport wrapper that adds `post`, for writes that can wait for the next flush.
 
-    All methods keep the order of the written data. `buffered`: the transport itself has a
-    BufferedWriter, as above TLS, so nothing waits here.
+    All methods preserve write order. Set `buffered` if the transport already has its own
+    BufferedWriter, as TLS transports do, to write through immediately.
     """
 
     __slots__ = ("_buffered", "_posted", "_transport", "_turn")
@@ -91,7 +91,7 @@ class BufferedWriter:
         self._posted = b""
 
     def post(self, data: bytes) -> None:
-        """Write a few KiB, at the latest at the end of this event loop iteration."""
+        """Queue a small write, to be sent by the end of this event loop iteration."""
         if self._buffered:
             self._transport.write(data)
         elif self._posted:
@@ -110,11 +110,11 @@ class BufferedWriter:
 
     @property
     def has_posted(self) -> bool:
-        """Whether data waits for the flush."""
+        """Whether there is data waiting to be flushed."""
         return bool(self._posted)
 
     def withdraw(self) -> bool:
-        """Drop the posted data. Return whether there was any, which nobody has received then."""
+        """Discard the posted data before it is sent, and return whether there was any."""
         posted, self._posted = self._posted, b""
         return bool(posted)
 

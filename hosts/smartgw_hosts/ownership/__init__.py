@@ -1,1 +1,1 @@
-"""The list of clusters, and the formula for the owner of an app."""
+"""The cluster list and the formula that assigns each app to an owner cluster."""

@@ -30,7 +30,7 @@ def owner(app_id: str, ids: Iterable[str]) -> str:
     """
     ordered = sorted_ids(ids)
     if not ordered:
-        raise ValueError("without clusters no app has an owner")
+        raise ValueError("cannot determine an app's owner without any clusters")
     return ordered[place(app_id, len(ordered))]
 
 
@@ -44,7 +44,7 @@ def place(app_id: str, count: int) -> int:
 
 def sorted_ids(ids: Iterable[str]) -> tuple[str, ...]:
     """Return the ids without duplicates, sorted by their UTF-8 bytes."""
-    # Code points sort as their UTF-8 does, but a lone surrogate would slip through.
+    # Code points sort in the same order as UTF-8, but encoding also rejects lone surrogates.
     return tuple(sorted(set(ids), key=str.encode))
 
 
@@ -57,12 +57,12 @@ def epoch(ids: Iterable[str]) -> str:
 
 
 PATH: Final = "/api/v3/discovery/clusters"
-"""Where gateways and validators tell their list."""
+"""The path at which gateways and validators serve their cluster list."""
 MAX_BYTES = 256 << 10
 MAX_CLUSTERS = 256
 MAX_GATEWAYS = 64
 MAX_KEYS = 2
-"""The key in use and, during a rotation, the next or the one before."""
+"""The current key plus, during a rotation, the next or previous key."""
 _OWNERS_KEPT = 65_536
 
 _ID = re.compile(ID_PATTERN)
@@ -82,7 +82,7 @@ class ClusterState(StrEnum):
 
 
 class ClusterListFault(StrEnum):
-    """Why a list of clusters is refused."""
+    """The reason why a cluster list was rejected."""
 
     TOO_LARGE = "too_large"
     NOT_ASCII = "not_ascii"
@@ -93,7 +93,7 @@ class ClusterListFault(StrEnum):
 
 
 class ListRefused(ValueError):
-    """An invalid list. `fault` is the reason. The message has its place and the remedy."""
+    """The cluster list is invalid. The message gives the location of the error and the fix."""
 
     def __init__(self, fault: ClusterListFault, text: str) -> None:
         super().__init__(text)
@@ -119,10 +119,7 @@ class Gateway:
 
 @dataclass(frozen=True, slots=True)
 class Cluster:
-    """One cluster with its gateways and keys.
-
-    `plain`: its gateways use http, otherwise https.
-    """
+    """A cluster with its gateways and keys. `plain` is true if its gateways use http, not https."""
 
     id: str
     gateways: tuple[Gateway, ...]
@@ -132,7 +129,7 @@ class Cluster:
 
     @property
     def counts(self) -> bool:
-        """Whether it can own apps, because it is active or draining."""
+        """Whether the cluster can own apps, which requires it to be active or draining."""
         return self.state is not ClusterState.GONE
 
 
@@ -196,9 +193,9 @@ class ClusterList:
 
 
 def age_of(field: str | None) -> float:
-    """Return the age of a list from the Age field of its response (RFC 9111 5.1).
+    """Return a list's age from the Age header of its response (RFC 9111 5.1).
 
-    It is 0 without the field, and infinite if the field is invalid.
+    The age is 0 if the header is missing, and infinite if it is invalid.
     """
     if field is None:
         return 0.0
@@ -206,20 +203,22 @@ def age_of(field: str | None) -> float:
 
 
 def parse(text: bytes, *, by_hand: bool = False) -> ClusterList:
-    """Parse a list. One error refuses all of it. `by_hand`: unknown members are errors.
+    """Parse a cluster list. Any error rejects the entire list.
 
-    In a file they are probably misspelt. A server may be newer and know more. `affinity` and
-    `failover` default to true. `epoch` is checked if it is present.
+    `affinity` and `failover` default to true. `epoch` is checked if present. With `strict`, unknown
+    fields are errors: in a file they are probably typos, whereas a server may simply be newer.
 
-    Raises ListRefused.
+    Raises:
+        ListRefused: if the list is invalid.
     """
     if len(text) > MAX_BYTES:
         raise ListRefused(
-            ClusterListFault.TOO_LARGE, f"{len(text)} bytes; a list has at most {MAX_BYTES}"
+            ClusterListFault.TOO_LARGE, f"the list is {len(text)} bytes; the maximum is {MAX_BYTES}"
         )
     if not text.isascii():
         raise ListRefused(
-            ClusterListFault.NOT_ASCII, "not ASCII; ids, URLs and keys need no other character"
+            ClusterListFault.NOT_ASCII,
+            "the list contains non-ASCII characters; ids, URLs and keys must be ASCII",
         )
     try:
         document = parse_object(text)
@@ -229,10 +228,11 @@ def parse(text: bytes, *, by_hand: bool = False) -> ClusterList:
         _only_known("", document, _LIST_MEMBERS)
     entries = document.get("clusters")
     if not isinstance(entries, list):
-        raise _malformed("clusters: must be a list of objects, an empty one if there are none")
+        raise _malformed("clusters: must be a list of objects, which may be empty")
     if len(entries) > MAX_CLUSTERS:
         raise ListRefused(
-            ClusterListFault.TOO_LARGE, f"{len(entries)} clusters; at most {MAX_CLUSTERS}"
+            ClusterListFault.TOO_LARGE,
+            f"the list has {len(entries)} clusters; the maximum is {MAX_CLUSTERS}",
         )
     clusters = [_cluster(f"clusters[{n}]", entry, by_hand) for n, entry in enumerate(entries)]
     _refuse_duplicates(clusters)
@@ -247,10 +247,10 @@ def parse(text: bytes, *, by_hand: bool = False) -> ClusterList:
             f"epoch: must be {found.epoch} for these clusters, or be left out",
         )
     if (size := len(found.text())) > MAX_BYTES:
-        # Ports and ids are written out when the list is told on, and whoever reads it must take it.
+        # Serializing adds default values, and the result must still be accepted by other readers.
         raise ListRefused(
             ClusterListFault.TOO_LARGE,
-            f"{size} bytes when written out; a list has at most {MAX_BYTES}",
+            f"the list is {size} bytes when serialized; the maximum is {MAX_BYTES}",
         )
     return found
 
@@ -268,7 +268,7 @@ def _cluster(where: str, entry: object, by_hand: bool) -> Cluster:
         state = ClusterState(str(entry.get("state")))
     except ValueError:
         raise _malformed(f"{where}.state: must be {', '.join(ClusterState)}") from None
-    # One that is gone is there to be seen only.
+    # A cluster in the `gone` state is listed for information only.
     least = 0 if state is ClusterState.GONE else 1
     gateways = tuple(
         _gateway(f"{where}.gateways", url)
@@ -276,7 +276,7 @@ def _cluster(where: str, entry: object, by_hand: bool) -> Cluster:
     )
     plain = [gateway.url.startswith("http:") for gateway in gateways]
     if len(set(plain)) > 1:
-        raise _malformed(f"{where}.gateways: http or https, not both in one cluster")
+        raise _malformed(f"{where}.gateways: cannot mix http and https in one cluster")
     keys = tuple(
         _key(f"{where}.keys", text)
         for text in _texts(f"{where}.keys", entry.get("keys"), least, MAX_KEYS)
@@ -294,14 +294,15 @@ def _gateway(where: str, url: str) -> Gateway:
         if host.startswith("["):
             host = str(IPv6Address(host[1:-1]))
         elif _is_number(_labels(host)[-1]):
-            # No name ends in a number (RFC 1123 2.1): an IPv4 address, in its one spelling.
+            # A hostname never ends in a number (RFC 1123 2.1), so this must be a canonical IPv4
+            # address.
             host = str(ip_address(host))
         elif not all(0 < len(label) < 64 and label.strip("-") == label for label in _labels(host)):
             raise ValueError
     except ValueError:
-        raise _malformed(f"{where}: {shown(url)} names no host") from None
+        raise _malformed(f"{where}: {shown(url)} has an invalid host") from None
     if not 0 < port < 65_536:
-        raise _malformed(f"{where}: {shown(url)} names no port; write 1 to 65535")
+        raise _malformed(f"{where}: {shown(url)} has an invalid port; use 1 to 65535")
     return Gateway(f"{scheme}://{authority_of(host, port)}", host, port)
 
 
@@ -327,7 +328,7 @@ def _texts(where: str, value: object, least: int, most: int) -> list[str]:
         texts = [text for text in value if isinstance(text, str)]
         if len(texts) == len(value):
             return texts
-    raise _malformed(f"{where}: must be a list of {least} to {most} texts")
+    raise _malformed(f"{where}: must be a list of {least} to {most} strings")
 
 
 def _switch(document: Mapping[str, object], name: str) -> bool:
@@ -347,7 +348,7 @@ def _refuse_duplicates(clusters: Iterable[Cluster]) -> None:
             *(("the key", key.text) for key in cluster.keys),
         ):
             if what in seen:
-                text = f"{what[0]} {what[1]} stands there twice: at {seen[what]} and {cluster.id}"
+                text = f"{what[0]} {what[1]} appears twice: in {seen[what]} and {cluster.id}"
                 raise ListRefused(ClusterListFault.DUPLICATE, text)
             seen[what] = cluster.id
 
@@ -355,4 +356,6 @@ def _refuse_duplicates(clusters: Iterable[Cluster]) -> None:
 def _only_known(where: str, entry: Mapping[str, object], known: tuple[str, ...]) -> None:
     for name in entry:
         if name not in known:
-            raise _malformed(f"{where}{shown(name)}: unknown; write {', '.join(known)}")
+            raise _malformed(
+                f"{where}{shown(name)}: unknown field; valid fields are {', '.join(known)}"
+            )
