@@ -7,7 +7,7 @@
 #   sudo chown 10001 secrets/gw-1.nkey      # the gateway's user in the image
 #   docker compose build
 #   docker compose run --rm --no-deps shop \
-#     keygen /secrets/shop-1.seed --host shop-1 --app shop --cluster eu-1
+#     keypairs create /secrets/shop-1.seed --host shop-1 --app shop --cluster eu-1
 #   (paste the [[host]] entry that it prints into secrets/enrollment.toml)
 #   docker compose up -d
 #   curl -H 'Host: shop.smart-app.example' http://127.0.0.1:8080/

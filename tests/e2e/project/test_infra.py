@@ -107,7 +107,7 @@ def test_the_composed_commands_are_accepted() -> None:
     assert 'command: ["serve", "--json"]' in COMPOSE
     _, _, shop = COMPOSE.partition("      - host\n")
     accepts(["host", *re.findall(r"^      - (--\S+)$", shop.partition("    healthcheck")[0], re.M)])
-    found = re.search(r"^#     (keygen .+)$", COMPOSE, re.MULTILINE)
+    found = re.search(r"^#     (keypairs create .+)$", COMPOSE, re.MULTILINE)
     assert found is not None
     accepts(shlex.split(found[1]))
     dockerfile = (INFRA / "docker/Dockerfile").read_text()
