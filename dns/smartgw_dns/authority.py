@@ -1,7 +1,7 @@
-"""Asks all name servers of a zone, and a validating resolver only on request.
+"""Queries a zone's authoritative name servers directly.
 
-A resolver caches a negative answer for hours, so it must not be asked too early for a new record.
-Names in the gateway's own zones are answered locally.
+Resolvers cache negative answers for hours, so a validating resolver is queried only on request,
+once a new record is known to exist. Names in the gateway's own zones are answered locally.
 """
 
 import asyncio
@@ -23,13 +23,13 @@ from smartgw_dns.zones.catalog import Catalog
 from smartgw_dns.zones.zone import wire_of
 
 SECONDS: Final = 3.0
-"""For one answer of one server."""
+"""Seconds to wait for a response from one server."""
 RATE: Final = 10
-"""Questions a second to one server."""
+"""Maximum queries per second to one server."""
 SERVERS: Final = 13
-"""Of one zone that are asked."""
+"""Maximum number of name servers queried per zone."""
 CUTS: Final = 8
-"""Delegations that are followed below the name that the resolver is asked for."""
+"""Maximum number of delegations followed below the registered domain."""
 PACED: Final = 10_000
 OURS: Final = "this gateway"
 _PAYLOAD = 1_232
@@ -46,12 +46,12 @@ class Told:
 
 
 class Authority:
-    """Asks name servers. Create it in its loop.
+    """A client for authoritative name servers. Create it on the event loop that uses it.
 
     Args:
         catalog: returns the gateway's own zones.
-        resolvers: IP addresses and ports, none for the system's resolver.
-        permitted: returns None if an address may be asked, or the reason why not.
+        resolvers: IP addresses and ports; empty to use the system resolver.
+        permitted: returns None if an address may be queried, or the reason it is blocked.
         port: port of the name servers.
     """
 
@@ -70,10 +70,10 @@ class Authority:
         self._turns: dict[str, float] = {}
 
     async def ask(self, name: str, rdtype: str, registered: str) -> Told:
-        """Ask each name server of the zone that contains `name`.
+        """Query every name server of the zone that contains `name`.
 
-        `registered` is the registered domain of the name. Only this is looked up at the resolver,
-        because it exists before any record of the tenant.
+        Only `registered`, the name's registered domain, is sent to the resolver, because it exists
+        before the tenant creates any record.
         """
         question, kind = dns.name.from_text(name), dns.rdatatype.from_text(rdtype)
         if (own := self._own(question, kind)) is not None:
@@ -93,7 +93,7 @@ class Authority:
         )
 
     async def ask_parent(self, zone: str) -> dict[str, DnsAnswer]:
-        """Ask each name server of a zone's parent for the DS; none if they cannot be found."""
+        """Query the parent zone's name servers for the DS; empty if none can be found."""
         name = above = dns.name.from_text(zone)
         if name != dns.name.root:
             above = name.parent()
@@ -102,7 +102,7 @@ class Authority:
     async def ask_named(
         self, servers: Sequence[str], name: str, rdtype: str
     ) -> dict[str, DnsAnswer]:
-        """Ask name servers by their names. One without an allowed address has `no address`."""
+        """Query name servers by hostname; a server with no allowed IP reports `no address`."""
         question, kind = dns.name.from_text(name), dns.rdatatype.from_text(rdtype)
         names = sorted(map(dns.name.from_text, servers))[:SERVERS]
         found = await self._ask_each(await self._addresses_of(names), question, kind)
@@ -114,7 +114,7 @@ class Authority:
     async def resolve(
         self, name: str, rdtype: str, *, flags: dns.flags.Flag = _NO_FLAGS
     ) -> DnsAnswer:
-        """Ask the resolver. A validating one returns SERVFAIL for invalid signatures."""
+        """Query the resolver. A validating resolver returns SERVFAIL for invalid signatures."""
         question, kind = dns.name.from_text(name), dns.rdatatype.from_text(rdtype)
         if (own := self._own(question, kind)) is not None:
             return _said(own[1], question)
@@ -131,7 +131,7 @@ class Authority:
         found = await asyncio.gather(*asked)
         return tuple(dict.fromkeys(ip for said in found for ip in said.addresses))
 
-    # ---- our own zones ----
+    # ---- Local zones ----
 
     def _own(
         self, name: dns.name.Name, rdtype: dns.rdatatype.RdataType
@@ -150,19 +150,19 @@ class Authority:
         message.answer = [rrset for owned in found.answer for rrset in owned.to_dnspython()]
         return _text(dns.name.from_wire(zone.origin, 0)[0]), message
 
-    # ---- the wire ----
+    # ---- Network queries ----
 
     async def _zone_of(self, name: dns.name.Name) -> tuple[dns.name.Name, list[dns.name.Name]]:
-        """Return the zone of a registered domain, and its name servers.
+        """Return the zone of a registered domain and its name servers.
 
-        The resolver does not check signatures here: their fault is found by `resolve`.
+        DNSSEC validation is disabled here, because `resolve` reports signature errors.
         """
         message = await self._recurse(name, dns.rdatatype.NS, dns.flags.CD)
         if message is None:
             return name, []
         names = _targets(message.answer, name)
         if not names:
-            # Below a suffix of somebody's own, as example.github.io is, the zone is the suffix's.
+            # Under a private suffix (example.github.io), the name belongs to the suffix's zone.
             owners = [r.name for r in message.authority if r.rdtype == dns.rdatatype.SOA]
             if not owners or not name.is_subdomain(owners[0]) or owners[0] == name:
                 return name, []
@@ -196,7 +196,7 @@ class Authority:
         return {server: found[ip] for server, ip in servers.items()}
 
     async def _turn(self, ip: str) -> None:
-        """Wait until a server may be asked again."""
+        """Wait until the rate limit allows another query to this server."""
         now = asyncio.get_running_loop().time()
         at = max(now, self._turns.get(ip, 0.0))
         if len(self._turns) >= PACED:
@@ -215,7 +215,7 @@ class Authority:
             try:
                 system = dns.asyncresolver.Resolver()
             except dns.exception.DNSException:
-                return None  # the system names no resolver
+                return None  # no system resolver is configured
             self._resolvers = [(str(ip), system.port) for ip in system.nameservers]
         question = dns.message.make_query(
             name, rdtype, flags=dns.flags.RD | flags, payload=_PAYLOAD, use_edns=0
@@ -228,7 +228,7 @@ class Authority:
 
 
 async def ask_at(address: tuple[str, int], name: str, rdtype: str) -> DnsAnswer:
-    """Ask the name server at an IP address and port."""
+    """Query the name server at an IP address and port."""
     question = dns.message.make_query(name, rdtype, flags=0, payload=_PAYLOAD, use_edns=0)
     return _said(await _exchange(question, *address), question.question[0].name)
 
@@ -242,7 +242,7 @@ def serial_in(message: dns.message.Message) -> int | None:
 async def _exchange(
     question: dns.message.Message, host: str, port: int
 ) -> dns.message.Message | None:
-    """Ask over UDP, and over TCP if the answer is truncated. Return None without an answer."""
+    """Query over UDP, retrying over TCP on truncation. Return None if there is no answer."""
     try:
         async with asyncio.timeout(SECONDS):
             message, _ = await dns.asyncquery.udp_with_fallback(

@@ -11,7 +11,8 @@ CLIENT_BYTES = 8
 SERVER_BYTES = 16
 _VERSION = b"\x01\0\0\0"
 _HASH_BYTES = 8
-# RFC 9018 4.3: taken for an hour, and five minutes ahead of us. Every answer brings a new one.
+# RFC 9018 4.3: accept cookies up to an hour old or five minutes in the future. Every response
+# carries a fresh cookie.
 _MOST_AGE, _MOST_AHEAD = 3_600, 300
 
 
@@ -29,9 +30,7 @@ def server_cookie(secret: bytes, client: bytes, address: bytes, now: int) -> byt
 
 
 def is_ours(secret: bytes, cookie: bytes, address: bytes, now: int) -> bool:
-    """Return whether this address recently got a cookie, which has the client's and the server's
-    part.
-    """
+    """Return whether a full (client and server) cookie was recently issued to this address."""
     if len(cookie) != CLIENT_BYTES + SERVER_BYTES:
         return False
     client, head, told = cookie[:8], cookie[8:16], cookie[16:]

@@ -1,4 +1,4 @@
-"""The answer of one server, reduced to what a search for a record needs."""
+"""A server's DNS response, reduced to the fields that record checks need."""
 
 from dataclasses import dataclass
 
@@ -32,5 +32,5 @@ class DnsAnswer:
 
     @property
     def answers(self) -> bool:
-        """Whether the answer is certain, positive or negative."""
+        """Whether the response is a definitive positive or negative answer."""
         return self.rcode in ("NOERROR", "NXDOMAIN") and self.authoritative

@@ -21,14 +21,14 @@ from smartgw_dns.zones.zone import SOA, text_of, type_text
 
 LONGEST_KEPT = 86_400
 MOST_SHOWN = 100
-"""Records of a section, at 50 us each; whoever wants more asks by a message in wire form."""
+"""Maximum records per section (about 50 us each). Larger answers need the wire format."""
 MOST_OCTETS = 320_000
-"""Octets of rdata that are shown of what a write changes: 5,000 short records, each of which counts
-as 64. Each answer may have as many.
+"""Maximum rdata bytes in the report of a write's effects, and in each answer. A short record counts
+as 64 bytes, so this allows 5,000 of them.
 """
 _LEAST_OCTETS = 64
 _RECORD = struct.Struct("!HHIH")
-_SHORT = 300  # octets of rdata whose text is kept
+_SHORT = 300  # the text of rdata up to this size is cached
 
 
 def answer_json(qname: bytes, rdtype: int, answer: Answer, *, recursion: bool) -> dict[str, Any]:
@@ -45,7 +45,7 @@ def answer_json(qname: bytes, rdtype: int, answer: Answer, *, recursion: bool) -
 
 
 def message_json(qname: bytes, rdtype: int, message: dns.message.Message) -> dict[str, Any]:
-    """Return an answer of a resolver."""
+    """Convert a resolver's response to JSON."""
     flags = message.flags
     shown = _head(
         qname,
@@ -62,7 +62,7 @@ def message_json(qname: bytes, rdtype: int, message: dns.message.Message) -> dic
 
 
 def _show(shown: dict[str, Any], name: str, records: Iterator[dict[str, Any]]) -> None:
-    """Add a section that has records, as far as may be shown of it."""
+    """Add a non-empty section, truncated to the record limit."""
     if some := [*islice(records, MOST_SHOWN)]:
         shown[name] = some
         shown["TC"] = shown["TC"] or next(records, None) is not None
@@ -76,13 +76,13 @@ def kept_seconds(shown: dict[str, Any]) -> int | None:
     if shown["Status"] not in (0, 3):
         return None
     ttls = [record["TTL"] for record in shown.get("Answer", ())]
-    # Also behind an alias, whose own TTL may be far longer than nothing is known of its target.
+    # This also applies after an alias, whose TTL may far exceed its target's negative TTL.
     ttls += [record["TTL"] for record in shown.get("Authority", ()) if record["type"] == SOA]
     return min((*ttls, LONGEST_KEPT)) if ttls else None
 
 
 def wire_kept_seconds(message: bytes) -> int | None:
-    """Return the same for a message in wire format."""
+    """Return how long a wire-format response may be cached, or None if it must not be."""
     questions, answers, authority = (
         int.from_bytes(message[at : at + 2], "big") for at in (4, 6, 8)
     )
@@ -136,7 +136,7 @@ def _text(rdtype: int, rdata: bytes) -> str:
     return dns.rdata.from_wire(dns.rdataclass.IN, code, rdata, 0, len(rdata)).to_text()
 
 
-# The same NS and SOA records stand in most answers, and dnspython takes 50 us for one.
+# Most answers repeat the same NS and SOA records, and dnspython takes 50 us for each.
 _kept_text = lru_cache(4_096)(_text)
 
 
@@ -152,7 +152,7 @@ def _records(section: Iterable[dns.rrset.RRset]) -> Iterator[dict[str, Any]]:
 
 
 def differences_json(differences: Iterable[Difference]) -> list[dict[str, Any]]:
-    """Return the effects of a change, up to `MOST_OCTETS`, but at least one."""
+    """Return the effects of a change, up to `MAX_REPORT_BYTES` but always at least one."""
     told: list[dict[str, Any]] = []
     octets = 0
     for difference in differences:
@@ -195,7 +195,7 @@ def _brief(answer: Answer) -> dict[str, Any]:
 
 
 def _telling(answer: Answer) -> tuple[Owned, ...]:
-    # Of a referral what it says stands in the authority section.
+    # A referral's records are in the authority section.
     return answer.answer or (() if answer.authoritative else answer.authority)
 
 

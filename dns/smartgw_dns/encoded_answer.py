@@ -28,8 +28,8 @@ from smartgw_dns.zones.zone import (
 )
 
 MOST_BYTES = 65_535
-# Beyond these dnspython takes longer than for 45 requests: it looks for each end of a name in a
-# dictionary, and makes an object for each record. The same holds for answers with signatures.
+# Above these limits dnspython takes as long as 45 requests, because it looks up every name suffix
+# in a dictionary and creates an object per record. Signed answers are just as slow.
 _MOST_LABELS, _MOST_RECORDS = 12, 50
 _LAST_TARGET = 0x3FFF
 _AA, _TC = int(dns.flags.AA), int(dns.flags.TC)
@@ -38,9 +38,9 @@ _NOTHING = (0, 0, 0), b""
 
 @dataclass(frozen=True, slots=True)
 class OpenGap:
-    """An answer still lacks the proof that `zone` does not have the name of the question.
+    """Marks an answer that still needs the proof that the queried name is not in `zone`.
 
-    The proof goes at its end, unless it begins with one of the NSEC records that are `present`.
+    The proof is appended unless it starts with one of the NSEC records in `present`.
     """
 
     zone: SignedZone
@@ -133,9 +133,10 @@ def account_of(place: Match, qtype: int) -> object:
 
 
 def _alike(qname: bytes, place: Match) -> bytes | None:
-    """Return a name of the same length with the same entry, or None.
+    """Return a placeholder name of the same length that matches the same entry, or None.
 
-    Its answer is valid for all such names if it does not contain the name itself (see `_shows`).
+    Its answer is valid for all such names unless the records contain the placeholder (see
+    `_contains_placeholder`).
     """
     if place.fit in (Fit.EXACT, Fit.DNAME) or (place.fit is Fit.CUT and place.key == qname.lower()):
         return None
@@ -151,14 +152,14 @@ def _alike(qname: bytes, place: Match) -> bytes | None:
 
 
 def _end(place: Match) -> bytes:
-    """Return the common end of all names with the same answer."""
+    """Return the suffix shared by all names with the same answer."""
     return place.key[len(ASTERISK) :] if place.fit is Fit.WILDCARD else place.key
 
 
 def _serves_all(answer: Answer, place: Match) -> bool:
-    """Return whether an answer is valid for all names with the same entry.
+    """Return whether an answer is valid for all names that match the same entry.
 
-    An alias chain that returns to the entry ends at the original name, so it is not.
+    An alias chain that loops back to the entry is not, because it ends at the original name.
     """
     first, *others = (step.place for step in answer.steps)
     return (first.key, first.fit) == (place.key, place.fit) and all(
@@ -225,7 +226,7 @@ def _usual(qname: bytes, sections: tuple[tuple[Owned, ...], ...]) -> bytes | Non
     message.question.append(dns.rrset.RRset(name, dns.rdataclass.IN, rdtype))
     for rrsets, section in zip(message.sections[1:], sections, strict=True):
         rrsets.extend(rrset for owned in section for rrset in owned.to_dnspython())
-    # In the order of the zone: what is kept would else be one order by chance, for long.
+    # Preserve zone order, or the cache would pin one random order for a long time.
     try:
         wire = message.to_wire(max_size=MOST_BYTES, want_shuffle=False)
     except dns.exception.TooBig:
@@ -234,8 +235,9 @@ def _usual(qname: bytes, sections: tuple[tuple[Owned, ...], ...]) -> bytes | Non
 
 
 def _long(qname: bytes, shown: Iterable[Owned]) -> bytes:
-    """Return records of which only the owner is compressed (RFC 1035 4.1.4), and only as a whole:
-    what a zone may hold fits so.
+    """Encode records, compressing only complete owner names (RFC 1035 4.1.4).
+
+    This is enough for any RRset that a zone may contain.
     """
     begin, body = HEADER + len(qname) + TYPE_AND_CLASS, bytearray()
     places = {qname: HEADER}

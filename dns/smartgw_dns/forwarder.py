@@ -1,6 +1,6 @@
 """Forwards queries for other zones to the configured resolvers (contract 8.2).
 
-It limits their number and duration, and does not cache answers.
+Concurrency and duration are limited, and answers are not cached.
 """
 
 import asyncio
@@ -21,17 +21,17 @@ from smartgw_dns.zones.catalog import Catalog
 from smartgw_dns.zones.zone import name_of
 
 SECONDS: Final = 4.0
-"""For one question at all resolvers together."""
+"""Total seconds allowed for one query across all resolvers."""
 _ONE_SECONDS = 1.5
 _PAYLOAD = 1_232
 AT_ONCE: Final = 100
 
 
 class Forwarder:
-    """Asks `resolvers` (IP addresses and ports) in order. Create it in its loop.
+    """Queries `resolvers` (IP addresses and ports) in order. Create it on its event loop.
 
     Attributes:
-        counts: the questions by result: answered, failed, or refused because of too many.
+        counts: queries by result: answered, failed, or refused at the concurrency limit.
     """
 
     def __init__(self, resolvers: Sequence[tuple[str, int]], *, at_once: int = AT_ONCE) -> None:
@@ -46,9 +46,9 @@ class Forwarder:
         self._resolver.use_edns(0, 0, _PAYLOAD)
 
     async def resolve(self, catalog: Catalog, qname: bytes, rdtype: int) -> dns.message.Message:
-        """Answer a question about a name outside `catalog`. See `ask` for the arguments.
+        """Resolve a name outside `catalog`. See `query` for the arguments.
 
-        If an alias leads into the gateway's zones, they answer the rest.
+        If an alias points into the gateway's zones, the rest of the chain is resolved locally.
         """
         resolution = Resolution(catalog, qname, rdtype)
         while resolution.name is not None:
@@ -107,7 +107,7 @@ def reply(query: bytes, answer: dns.message.Message) -> bytes | None:
     try:
         return made.to_wire(max_size=65_535)
     except dns.exception.TooBig:
-        # It had just room without the OPT of whoever asked.
+        # The answer only fit without the OPT record for the client.
         made.answer = []
         made.authority = []
         made.flags |= dns.flags.TC

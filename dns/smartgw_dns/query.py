@@ -1,8 +1,7 @@
-"""Parses DNS queries, with a fast path for the usual form (RFC 1035 4.1, RFC 6891, RFC 7873, RFC
-8945).
+"""Parses DNS queries (RFC 1035 4.1, RFC 6891, RFC 7873, RFC 8945).
 
-The usual form is one question, and at most an OPT record with a cookie. Packets are not parsed with
-dnspython, which needs tens of milliseconds for some of 400 bytes.
+A fast path handles the common case: one question and an optional OPT record with a cookie.
+dnspython is not used, because it takes tens of milliseconds on some 400-byte packets.
 """
 
 import struct
@@ -24,10 +23,10 @@ HEADER = 12  # octets, RFC 1035 4.1.1
 _ONE_QUESTION = bytes((0, 1, 0, 0, 0, 0))
 _OPT_BEGINS = bytes((0, 0, int(dns.rdatatype.OPT)))
 OPT_BYTES = 11  # of an OPT record without options, RFC 6891 6.1.2
-TYPE_AND_CLASS = 4  # octets of a question behind its name
+TYPE_AND_CLASS = 4  # bytes of a question after its name
 AXFR, IXFR = int(dns.rdatatype.AXFR), int(dns.rdatatype.IXFR)
 _SOA_NUMBERS = 20  # octets at the end of an SOA, which begin with the serial
-# A query is no longer, with padding, a cookie and a signature, and has no more records.
+# Upper bounds for a legitimate query, including padding, a cookie and a signature.
 _MOST_OCTETS, _MOST_RECORDS = 1_232, 8
 _COUNTS = struct.Struct("!4H")
 _TYPE_AND_CLASS = struct.Struct("!HH")  # of a question; code and length of an option
@@ -35,13 +34,13 @@ _ANSWER, _AUTHORITY = 1, 2  # sections of a message
 _NO_QUESTION = b"", 0, 0
 _OPT, _TSIG = int(dns.rdatatype.OPT), int(dns.rdatatype.TSIG)
 _ANY_CLASS = int(dns.rdataclass.ANY)
-_SIGNED_BYTES = 8  # of a TSIG: the time and how far it may be off, RFC 8945 4.2
+_SIGNED_BYTES = 8  # TSIG time signed and fudge, RFC 8945 4.2
 _BADKEY = int(dns.rcode.BADKEY).to_bytes(2, "big")
 _COOKIE_CODE = int(dns.edns.OptionType.COOKIE)
 _SUBNET_CODE = int(dns.edns.OptionType.ECS)
 _SUBNETS = {b"\0\1": 32, b"\0\2": 128}  # family -> bits of an address
 _COOKIE = _COOKIE_CODE.to_bytes(2, "big")
-# Of the query's flags, those that come back; CD does not (RFC 4035 3.1.6).
+# Query flags that are copied to the response; CD is not (RFC 4035 3.1.6).
 _OPCODE, _RD = 0x7800, int(dns.flags.RD)
 
 
@@ -63,7 +62,7 @@ class Edns:
 
 @dataclass(frozen=True, slots=True)
 class QuerySignature:
-    """The TSIG record of a query: its key in lower case, its offset, and that of its rdata."""
+    """A query's TSIG record: the lowercase key name and the record and rdata offsets."""
 
     key_name: bytes
     at: int
@@ -101,13 +100,13 @@ class Query:
 def read(packet: bytes) -> Query | None:
     """Parse a packet.
 
-    Return None if it gets no response, because it is one itself or has no complete header.
+    Return None if the packet must be ignored because it is a response or has an incomplete header.
     """
     return plain(packet) or other(packet)
 
 
 def plain(packet: bytes) -> Query | None:
-    """Parse a query of the usual form. Return None for any other packet."""
+    """Parse a common query on the fast path. Return None for any other packet."""
     size = len(packet)
     if size < HEADER + 5 or packet[2] & 0xFE or packet[4:10] != _ONE_QUESTION:
         return None
@@ -164,9 +163,9 @@ def _fits(cookie: bytes) -> bool:
 
 
 def other(packet: bytes) -> Query | None:
-    """Parse any other packet. Return None if it gets no response.
+    """Parse a packet that the fast path cannot handle. Return None if it must be ignored.
 
-    Records without a meaning in a query are skipped.
+    Records that have no meaning in a query are skipped.
     """
     if len(packet) < HEADER or packet[2] & 0x80:
         return None
@@ -202,7 +201,7 @@ def other(packet: bytes) -> Query | None:
         faulty
         or counts[_ANSWER]
         or (counts[_AUTHORITY] and qtype != IXFR)
-        # Whoever has no question may ask for a cookie (RFC 7873 5.4), and for nothing else.
+        # A query without a question can only request a cookie (RFC 7873 5.4).
         or (not qname and (counts[0] or edns is None or not edns.cookie))
     ):
         error, tsig = FORMERR, b""
@@ -347,9 +346,7 @@ def _opt_head(packet: bytes, at: int) -> Edns | None:
 
 
 def _unknown_key(owner: bytes, packet: bytes, begin: int, end: int) -> bytes:
-    """Return the TSIG record for a response to an unknown key: error BADKEY without a MAC (RFC 8945
-    5.2.1).
-    """
+    """Build the TSIG record that reports an unknown key: BADKEY, no MAC (RFC 8945 5.2.1)."""
     algorithm, at = _name(packet, begin + RECORD_HEAD.size)
     signed, at = packet[at : at + _SIGNED_BYTES], at + _SIGNED_BYTES
     at += 2 + int.from_bytes(packet[at : at + 2], "big")

@@ -11,7 +11,7 @@ from socket import AF_INET, AF_INET6, inet_pton
 
 
 class RateVerdict(Enum):
-    """What to send."""
+    """The action that rate limiting selects for a response."""
 
     ANSWER = auto()
     TRUNCATED = auto()
@@ -20,14 +20,14 @@ class RateVerdict(Enum):
 
 _ANSWER, _TRUNCATED, _NOTHING = RateVerdict.ANSWER, RateVerdict.TRUNCATED, RateVerdict.NOTHING
 _IPV4_MAPPED = inet_pton(AF_INET6, "::ffff:0:0")[:12]
-# Networks and answers of one second that are told apart; beyond it all are taken for new.
+# Maximum (network, answer group) pairs tracked per second; the counters reset at this limit.
 _MOST_KEPT = 200_000
 
 
 class Rates:
-    """Counts answers.
+    """Limits DNS responses per client network and answer group.
 
-    `rate` is the limit a second for each network and group of answers, 0 for none.
+    `rate` is the limit per second, or 0 for no limit.
     """
 
     def __init__(self, rate: int) -> None:
@@ -61,9 +61,9 @@ class Rates:
 
 
 def network(address: str) -> bytes:
-    """Return the first octets of an address that its network has: an IPv4 /24 or an IPv6 /56."""
+    """Return the network prefix of an address: /24 for IPv4 or /56 for IPv6."""
     if ":" not in address:
         return inet_pton(AF_INET, address)[:3]
     octets = inet_pton(AF_INET6, address)
-    # The socket may be an IPv6 one, and the address in it an IPv4 one.
+    # An IPv6 socket can report an IPv4-mapped address.
     return octets[12:15] if octets.startswith(_IPV4_MAPPED) else octets[:7]

@@ -1,7 +1,7 @@
 """Adds signatures and NSEC proofs to answers, and caches the proofs (RFC 4035 3.1).
 
-The answers for made-up names differ only in the NSEC proof. So the rest is encoded once, and each
-proof once for all types and lengths of names.
+Answers for nonexistent names differ only in the NSEC proof, so the rest of the answer is encoded
+once. Each proof is shared by all query types and name lengths.
 """
 
 from collections.abc import Iterator
@@ -13,7 +13,9 @@ from smartgw_dns.zones.catalog import DS, Answer, Catalog, Owned, Served
 from smartgw_dns.zones.zone import ASTERISK, DNAME, NS, Fit, Zone, rank
 
 _MOST_OPTIONAL = 8
-"""Rrsets with addresses in an answer. Each costs a signature, and more fit into no datagram."""
+"""Maximum optional address RRsets per answer. Each needs a signature, and more would not fit in a
+datagram.
+"""
 
 
 def prove(answer: Answer, *, first_gap: bool = True) -> Answer:
@@ -84,12 +86,12 @@ class GapProofs:
         self._bytes = 0
 
     def kept(self, zone: SignedZone, ranked: bytes) -> bytes | None:
-        """Return the proof for the name with this rank, or None if it has to be made."""
+        """Return the cached proof for the name with this rank, or None on a cache miss."""
         proofs = self._kept.get(zone)
         return None if proofs is None else proofs.get(zone.order.floor(ranked))
 
     def make(self, zone: SignedZone, key: bytes) -> bytes:
-        """Return the proof for a name that does not exist, and keep it."""
+        """Build and cache the proof that a name does not exist."""
         owner = zone.covering(key)
         nsec = zone.nsec(owner)
         proof = b"".join(nsec.records(owner) + zone.signatures(owner, nsec).records(owner))
@@ -101,7 +103,7 @@ class GapProofs:
         return proof
 
     def follow(self, before: Catalog, after: Catalog) -> None:
-        """Forget the proofs of the zones that have changed."""
+        """Evict the proofs of zones that have changed."""
         for origin in after.zones.differing(before.zones) if self._kept else ():
             if isinstance(zone := before.zones.get(origin), SignedZone):
                 self._bytes -= sum(map(len, self._kept.pop(zone, {}).values()))

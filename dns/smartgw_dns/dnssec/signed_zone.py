@@ -1,11 +1,11 @@
 """A signed zone: keys, NSEC chain, signatures and delegations (RFC 4035 2; contract 8.9-8.11).
 
 Keys, NSEC records and signatures are derived from the zone and its `Signing`, and never stored.
-Names are kept in canonical order (RFC 4034 6.1) in short runs, so that a change copies only the
+Names are held in canonical order (RFC 4034 6.1) in short runs, so that a change copies only the
 affected runs.
 
-A signed zone denies every zone below it that it does not delegate. So resolvers would take the
-answers of such a zone for forged.
+A signed zone denies the existence of any child zone that it does not delegate, so resolvers would
+treat that child's answers as forged.
 """
 
 import heapq
@@ -56,13 +56,13 @@ class NameOrder:
     @classmethod
     def of(cls, keys: Iterable[bytes]) -> "NameOrder":
         """Return the order of these names."""
-        # A sort in one piece would keep other threads waiting.
+        # Sort in chunks, because one large sort would block other threads.
         merged = heapq.merge(*map(sorted, _cut(map(rank, keys), 16 * _RUN)))
         runs = list(_cut(merged, _RUN))
         return cls(runs, [run[0] for run in runs])
 
     def changed(self, present: Mapping[bytes, bool]) -> "NameOrder":
-        """Return the order with new names (True) and without present ones (False)."""
+        """Return a copy with the names mapped to True added and those mapped to False removed."""
         if not present:
             return self
         runs, firsts = self._runs.copy(), self._firsts.copy()
@@ -81,7 +81,7 @@ class NameOrder:
         return NameOrder(runs, firsts)
 
     def floor(self, ranked: bytes) -> bytes:
-        """Return the highest rank up to this one, which must lie in the zone."""
+        """Return the highest rank that is at most `ranked`, which must be inside the zone."""
         run = self._runs[bisect_right(self._firsts, ranked) - 1]
         return run[bisect_right(run, ranked) - 1]
 
@@ -102,7 +102,7 @@ def _cut(ranks: Iterator[bytes], size: int) -> Iterator[list[bytes]]:
 CDS: Final = 59
 CDNSKEY: Final = 60
 KEY_TTL: Final = 3_600
-"""Of DNSKEY, CDS and DS records, unless the SOA has a lower one."""
+"""TTL of DNSKEY, CDS and DS records, unless the SOA's TTL is lower."""
 _LONGEST_TTL: Final = 30 * DAY
 _LONGEST_EXPIRE: Final = 366 * DAY
 _MADE: Final = frozenset({RRSIG, NSEC, 50, 51})  # with NSEC3 and NSEC3PARAM
@@ -114,9 +114,9 @@ _DELETE: Final = {CDS: bytes(5), CDNSKEY: b"\0\0\3\0\0"}  # RFC 8078 4
 
 @dataclass(frozen=True, slots=True, eq=False)
 class SignedZone(Zone):
-    """A zone from `sign`. `entries` include the keys, but no NSEC records or signatures.
+    """A zone returned by `sign`. `entries` includes keys, but no NSEC or RRSIG records.
 
-    `order` has all names with records, also those that a delegation or DNAME hides.
+    `order` contains every name with records, including names hidden by a delegation or DNAME.
     """
 
     signing: Signing
@@ -153,7 +153,7 @@ class SignedZone(Zone):
         return RRset(RRSIG, rrset.ttl, self.signer.sign(key, signed))
 
     def covering(self, key: bytes) -> bytes:
-        """Return the owner of the NSEC record that is at a name, or else covers it."""
+        """Return the owner of the NSEC record that matches or covers a name."""
         return self.place(key_of_rank(self.order.floor(rank(key)))).key
 
     def nsec(self, key: bytes) -> RRset:
@@ -197,7 +197,7 @@ def sign(
     else:
         order = NameOrder.of(key for key, entry in zone.entries.items() if entry.rrsets)
     if check_signable(zone, changed) > signing.ttl:
-        raise ValueError("it has a higher TTL than its signatures allow for")
+        raise ValueError("the zone has a higher TTL than its signatures allow")
     if signer is None or (signer.dnskeys, signer.validity) != (dnskeys, validity):
         private = {key.dnskey: unseal(key.sealed) for key in signing.keys}
         signer = ZoneSigner(zone.origin, private, validity)
@@ -217,7 +217,7 @@ def sign(
 
 
 def check_signable(zone: Zone, keys: Iterable[bytes] | None = None) -> int:
-    """Check the rules of signed zones at these names, or at all. Return their highest TTL.
+    """Validate `keys` (default: all names) for signing, and return their highest TTL.
 
     Raises EditRefused.
     """
@@ -275,7 +275,7 @@ def _bitmap(types: tuple[int, ...]) -> bytes:
 
 
 def own_parent(catalog: Catalog, origin: bytes) -> Zone | None:
-    """Return our zone in which the DS of a zone belongs, or None if others serve the parent."""
+    """Return the local zone that holds a zone's DS, or None if the parent is hosted elsewhere."""
     above = None if origin == ROOT else catalog.find(parent(origin), 0)
     if above is None:
         return None
@@ -284,12 +284,12 @@ def own_parent(catalog: Catalog, origin: bytes) -> Zone | None:
 
 
 def matches(origin: bytes, dnskey: bytes, ds: bytes) -> bool:
-    """Return whether DS rdata names a key."""
+    """Return whether DS rdata matches a key."""
     return ds == ds_of(origin, dnskey, ds[3])
 
 
 def check_delegation(above: Zone, child: Zone) -> None:
-    """Check that resolvers get from a signed zone to a zone below it. Raises UnsafeStep."""
+    """Check that a signed zone correctly delegates a child zone. Raises UnsafeStep."""
     place = above.place(child.origin)
     upper, lower = text_of(above.origin), text_of(child.origin)
     if place.fit is not Fit.CUT:
@@ -312,13 +312,13 @@ def check_delegation(above: Zone, child: Zone) -> None:
 
 
 def check_children(catalog: Catalog, zone: Zone) -> None:
-    """Check that a version of a signed zone delegates our zones below it. Raises UnsafeStep."""
+    """Check that a signed zone delegates all of its local child zones. Raises UnsafeStep."""
     for child in _children(catalog, zone):
         check_delegation(zone, child)
 
 
 def keep_ds(catalog: Catalog, before: Zone, imported: Zone) -> Zone:
-    """Return an imported zone with the present DS records of our signed zones below it."""
+    """Return an imported zone with the current DS records of its signed local child zones."""
     changes = []
     for key, entry in imported.leading.items():
         old = before.entries.get(key) if entry.get(NS) and key != imported.origin else None
@@ -328,7 +328,7 @@ def keep_ds(catalog: Catalog, before: Zone, imported: Zone) -> Zone:
 
 
 def keep_delegations(before: Zone, restored: Zone, is_ours: Callable[[bytes], bool]) -> Zone:
-    """Return the zone of a backup with the present NS and DS records of our zones below it."""
+    """Return a restored zone with the current NS and DS records of its local child zones."""
     changes = [
         Change(entry.owner, rdtype, entry.get(rdtype))
         for key, entry in before.leading.items()

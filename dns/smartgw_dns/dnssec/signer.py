@@ -1,7 +1,7 @@
-"""Makes keys, DS records and signatures, with ECDSA P-256 (RFC 6605).
+"""Generates keys, DS records and signatures with ECDSA P-256 (RFC 6605).
 
-Signatures are deterministic (RFC 6979), so all gateways make the same ones. `dns.dnssec` is
-imported late, because most gateways sign nothing.
+Signatures are deterministic (RFC 6979), so all gateways produce identical signatures. `dns.dnssec`
+is imported lazily, because most gateways sign nothing.
 """
 
 import struct
@@ -40,7 +40,7 @@ def key_tag(dnskey: bytes) -> int:
 
 @lru_cache(4_096)
 def ds_of(origin: bytes, dnskey: bytes, digest_type: int = SHA256) -> bytes:
-    """Return the DS rdata of a key, or nothing for an unknown type of digest."""
+    """Return the DS rdata of a key, or empty bytes for an unknown digest type."""
     from dns.dnssec import make_ds
     from dns.dnssectypes import DSDigest
 
@@ -80,7 +80,7 @@ class ZoneSigner:
         self._keys = [PrivateECDSAP256SHA256.from_pem(pem) for pem in keys.values()]
         for dnskey, key in zip(keys, self._keys, strict=True):
             if key.public_key().to_dnskey(_FLAGS).to_digestable() != dnskey:
-                raise ValueError("its private key does not belong to its DNSKEY")
+                raise ValueError("the zone's private key does not match its DNSKEY")
         self._tags = [key_tag(dnskey) for dnskey in keys]
         self._kept: dict[bytes, bytes] = {}
 
@@ -94,7 +94,7 @@ class ZoneSigner:
         digest = blake2b(b"".join((heads[0], key, sizes, *rrset.rdatas)), digest_size=15).digest()
         made = self._kept.get(digest)
         if made is None:
-            # RFC 4034 3.1.8.1. `dns.dnssec.sign` gives the same bytes in four times the time.
+            # RFC 4034 3.1.8.1. `dns.dnssec.sign` produces the same bytes but is four times slower.
             data = b"".join(_canonical(rrset).records(key))
             made = self._kept[digest] = b"".join(
                 private.sign(head + data) for head, private in zip(heads, self._keys, strict=True)
@@ -105,7 +105,7 @@ class ZoneSigner:
         )
 
     def limit(self, most: int) -> None:
-        """Forget all signatures if there are more than `most`: many are of former records."""
+        """Clear the cache if it exceeds `max_entries`, since many entries are then stale."""
         if len(self._kept) > most:
             self._kept = {}
 

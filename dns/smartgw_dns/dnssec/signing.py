@@ -1,7 +1,8 @@
-"""The keys of a signed zone, and when each may go (contract 8.9, 8.10).
+"""The key lifecycle of a signed zone (contract 8.9, 8.10).
 
-Two rules keep all answers valid. A DS is offered only after all caches can know its key. A key goes
-only after its DS has left the parent and all caches. Times are Unix seconds.
+Two rules keep all answers valid. A DS is offered only after its key has reached all caches. A key
+is removed only after its DS has left the parent zone and expired from all caches. Times are Unix
+seconds.
 """
 
 from collections.abc import Mapping
@@ -13,15 +14,15 @@ from typing import Final
 DAY: Final = 86_400
 WEEK: Final = 7 * DAY
 GRACE: Final = 2 * WEEK
-"""A renewal may be so late before secondaries could outlive their signatures."""
+"""How late a renewal can be before secondaries could serve expired signatures."""
 BACKDATED: Final = 2 * DAY
-"""Signatures begin so long before their renewal, for resolvers with a slow clock."""
+"""How far signature inception is backdated, for resolvers with a slow clock."""
 PARENT_DELAY: Final = 8 * DAY
-"""A parent may take so long to publish a DS that it was given."""
+"""The longest time that a parent zone is expected to take to publish a submitted DS."""
 CLOCK_TOLERANCE: Final = 120.0
-"""Seconds that a gateway's clock may differ from the bus's. TSIG fails at 300."""
+"""Allowed clock skew between a gateway and NATS, in seconds. TSIG fails at 300."""
 SPREAD: Final = 2
-"""Seconds within which all gateways have a change (contract 8.6)."""
+"""Seconds for a change to reach all gateways (contract 8.6)."""
 
 
 class SigningState(StrEnum):
@@ -43,7 +44,7 @@ class AtParent(StrEnum):
 
 
 class UnsafeStep(Exception):
-    """A step could make answers bogus. `reason` is a word for programs."""
+    """An operation could break DNSSEC validation. `reason` is a machine-readable code."""
 
     def __init__(self, reason: str, message: str) -> None:
         super().__init__(message)
@@ -52,16 +53,16 @@ class UnsafeStep(Exception):
 
 @dataclass(frozen=True, slots=True)
 class ZoneKey:
-    """A key that signs all of a zone.
+    """A key that signs every RRset of a zone.
 
     Attributes:
-        dnskey: rdata of its DNSKEY record.
+        dnskey: rdata of the DNSKEY record.
         sealed: the encrypted private key.
-        serial: the first version of the zone that has it.
-        known_at: from then on all caches know it; None until all name servers have it.
-        offered: its DS may be set.
-        awaited: its DS is offered, and the parent has never shown it.
-        ds_until: resolvers may have its DS until then, even if the parent does not show it.
+        serial: the first zone version that contains the key.
+        known_at: when the key will have reached all caches; None until all name servers have it.
+        offered: whether the DS may be published.
+        awaited: whether the DS was offered but has never appeared in the parent zone.
+        ds_until: the time until which resolvers may have the DS, even if the parent lacks it.
     """
 
     dnskey: bytes
@@ -80,14 +81,14 @@ class ZoneKey:
 
 @dataclass(frozen=True, slots=True)
 class Signing:
-    """All that determines the signatures of a zone, besides its records.
+    """Everything besides the records that determines a zone's signatures.
 
     Attributes:
-        keys: one key, or the old and the new one of a rollover.
-        renewed: the start of the week of its signatures.
-        ttl: the highest TTL that the zone has had since it is signed.
-        ds_ttl: the highest TTL that the parent has given a DS.
-        ending: signing ends as soon as that is safe.
+        keys: one key, or the old and new keys during a rollover.
+        renewed: the start of the current weekly signature period.
+        ttl: the highest TTL in the zone since it was first signed.
+        ds_ttl: the highest DS TTL seen in the parent zone.
+        ending: whether signing will be disabled as soon as that is safe.
     """
 
     keys: tuple[ZoneKey, ...]
@@ -120,11 +121,11 @@ class Signing:
 
     @property
     def fresh_until(self) -> int:
-        """A secondary that refreshes the zone until then falls silent before signatures end."""
+        """The last time at which a secondary can refresh and still expire before the signatures."""
         return self.renewed + WEEK + GRACE
 
     def validity(self, expire: int) -> tuple[int, int]:
-        """Return inception and expiration of all signatures. `expire` is that of the SOA."""
+        """Return the inception and expiration of all signatures, given the SOA's `expire`."""
         # At least a day, so that a usual new TTL does not change all signatures.
         return self.renewed - BACKDATED, self.fresh_until + expire + max(self.ttl, DAY)
 
@@ -133,20 +134,20 @@ class Signing:
         return now > self.renewed + WEEK + 3_600
 
     def due(self, now: float) -> float:
-        """Return the next moment at which time alone changes something."""
+        """Return the time of the next scheduled state change."""
         times = (at for key in self.keys for at in (key.known_at or 0, key.ds_until) if at > now)
         return min([self.renewed + WEEK, *times])
 
 
 @dataclass(frozen=True, slots=True)
 class ParentView:
-    """What the parent's servers show.
+    """The DS records that the parent zone's name servers report.
 
     Attributes:
-        servers: the DNSKEY rdata of the keys that each has a DS for; None without an answer.
+        servers: per server, the DNSKEY rdata of keys that have a DS; None without a response.
         ttl: the highest TTL of these DS records.
-        ours: the gateways serve the parent, and set the DS themselves.
-        foreign: a server has DS records, and none of them matches a key.
+        ours: whether the gateways host the parent zone and set the DS themselves.
+        foreign: whether a server has DS records that all match no key.
     """
 
     servers: Mapping[str, frozenset[bytes] | None]
@@ -161,9 +162,9 @@ class ParentView:
 
 
 def advance(signing: Signing, parent: ParentView, now: int, *, spread: bool) -> Signing | None:
-    """Return the state after a look at the parent, or None if signing ends now.
+    """Return the state after checking the parent zone, or None if signing ends now.
 
-    `spread`: all name servers of the zone have its newest key.
+    `propagated` is true when all of the zone's name servers have its newest key.
     """
     signing = observe(signing, parent, now)
     *old, new = signing.keys
@@ -191,7 +192,7 @@ def observe(signing: Signing, parent: ParentView, now: int) -> Signing:
 def _seen(key: ZoneKey, parent: ParentView, cached_until: int) -> ZoneKey:
     shown = [key.dnskey in keys for keys in parent.servers.values() if keys is not None]
     if any(shown):
-        # A silent server is taken to show what it showed before.
+        # Assume that the records of an unresponsive server have not changed.
         everywhere = all(shown) and (parent.complete or key.at_parent is AtParent.ALL)
         return replace(key, awaited=False, at_parent=AtParent.ALL if everywhere else AtParent.SOME)
     if parent.complete and key.at_parent is not AtParent.NONE:
@@ -200,7 +201,7 @@ def _seen(key: ZoneKey, parent: ParentView, cached_until: int) -> ZoneKey:
 
 
 def roll(signing: Signing, new: ZoneKey) -> Signing:
-    """Return the state with a new key beside the old one. Raises UnsafeStep."""
+    """Start a rollover by adding a new key. Raises UnsafeStep."""
     if signing.ending:
         raise UnsafeStep("unsigning", "signing is about to end; sign the zone again first")
     if len(signing.keys) > 1:
@@ -209,7 +210,7 @@ def roll(signing: Signing, new: ZoneKey) -> Signing:
 
 
 def hurry(signing: Signing, now: int) -> Signing:
-    """Return the state in which the DS of the newest key does not wait for caches."""
+    """Return a state that offers the newest key's DS without waiting for caches to expire."""
     *old, new = signing.keys
     return signing if new.offered else replace(signing, keys=(*old, replace(new, known_at=now)))
 
@@ -233,7 +234,7 @@ def _on_its_way(key: ZoneKey, now: int) -> ZoneKey:
 
 
 def check_end(signing: Signing, parent: ParentView, now: int) -> None:
-    """Check that no resolver expects signatures. `signing` includes this look at the parent.
+    """Check that no resolver expects signatures. `signing` must already reflect `parent`.
 
     Raises UnsafeStep.
     """
@@ -269,12 +270,12 @@ def next_step(signing: Signing, now: float, *, own_parent: bool) -> str:
         return f"Remove the {'DS' if signing.ending else 'old DS'} at the registrar now."
     if not leaving:
         return "Nothing to do."
-    what = "Signing ends" if signing.ending else "The old key goes"
+    what = "Signing ends" if signing.ending else "The old key will be removed"
     if (until := max(key.ds_until for key in leaving)) > now:
         return f"{what} at {utc_text(until)}, when no resolver can have its DS."
     return f"{what} when all servers of the parent have answered."
 
 
 def utc_text(moment: float) -> str:
-    """Return a moment for a sentence."""
+    """Format a Unix timestamp for use in a message."""
     return f"{datetime.fromtimestamp(moment, UTC):%Y-%m-%d %H:%M:%S} UTC"
