@@ -1,8 +1,8 @@
-"""The filters that each request passes before it is routed.
+"""The filter chain that each request passes through before it is routed.
 
-A filter returns None to continue, a `Reason` to refuse, or a `FilterAction`. A filter that asks a
-store returns `FilterAction.WAIT`. When the answer arrives, it calls `ExchangeHandler.resume`,
-unless the exchange is `stopped`. `Limits.charge` is an example.
+A filter returns None to continue, a `Reason` to reject the request, or a `FilterAction`. A filter
+that needs I/O returns `FilterAction.WAIT` and later calls `ExchangeHandler.resume`, unless the
+exchange is `stopped`. `Limits.charge` is an example.
 
 Features add their filters with `Filters.add` before the first request.
 """
@@ -49,25 +49,25 @@ if TYPE_CHECKING:
 
 _MAX_HOSTNAMES = 4_096
 _MIN_CONNECTION_SHARE: Final = 16
-"""A tenant may always have requests for this fraction of the connections."""
+"""Each tenant is guaranteed at least 1/16 of the connections."""
 _REFUSED_METHODS: Final = frozenset((b"CONNECT", b"TRACE"))
-# A name of a module is found three times faster than a member of an enumeration.
+# Looking up a module constant is three times faster than looking up an enum member.
 _ACTIVE: Final[AppState] = AppState.ACTIVE
 _NONE: Final[tuple[PluginEntry, ...]] = ()
 
 
 class Filters:
-    """The filters, and the state that they share.
+    """The built-in filters and their shared state.
 
     Attributes:
-        limits: the rate limits.
-        entries: the filter table, in the order in which a request passes it.
-        table: the functions of `entries`, for the request path.
+        limits: the rate limiter.
+        entries: the filter table, in execution order.
+        table: just the functions of `entries`, for the hot path.
         receive_deployment: applies the `x-smartgw-deployment` header of a forwarded call.
         plugins: runs the plugins.
-        callers: finds out who calls.
-        platform: the plugins for all apps. None: they cannot be read, so no request may pass.
-        side_of: chooses the old or the new rules for a request, None without a rollout.
+        callers: authenticates callers.
+        platform: the platform-wide plugins. If None, they failed to load and requests are rejected.
+        select_variant: chooses the old or new rules for a request. None if no rollout is active.
     """
 
     def __init__(
@@ -154,7 +154,7 @@ class Filters:
             exchange.client = client
             exchange.forwarding = forwarding
             if sent is not None and address.cluster and not is_reserved(request.target):
-                return Reason.FORWARD_REFUSED  # whose it is we do not know: not the gateway's own
+                return Reason.FORWARD_REFUSED  # the app is unknown, but it is not the gateway API
         else:
             exchange.mark = mark
             exchange.client = mark.client
@@ -171,7 +171,7 @@ class Filters:
         return Reason.LOOP_DETECTED if via is not None and self._is_loop(via) else None
 
     def _is_loop(self, via: bytes) -> bool:
-        """Return whether a request has passed this cluster, or was sent to a tenant's URL."""
+        """Return whether a request already passed through this cluster or a tenant's URL."""
         if headers.has_been_at(via, self._pseudonym):
             return True
         router = self._router
@@ -184,7 +184,7 @@ class Filters:
         exchange.trace = self.tracer.sample(sent, forwarded=exchange.mark is not None)
 
     def name(self, exchange: Exchange) -> None:
-        """Set the request id: the client's if it is valid, else a new one."""
+        """Use the client's request ID if it is valid, or generate one."""
         sent = exchange.request.noted.get(headers.REQUEST_ID)
         if sent is not None and headers.is_request_id(sent):
             exchange.request_id = sent
@@ -207,23 +207,23 @@ class Filters:
         return True
 
     def match(self, exchange: Exchange) -> Reason | FilterAction | None:
-        """Find the virtual host in the current Snapshot, which the exchange keeps (3.8)."""
+        """Find the virtual host in the current snapshot and store it on the exchange (3.8)."""
         snapshot, own, mark = self._router.snapshot, self._router.own_vhost, exchange.mark
         if self.side_of is not None:
             exchange.side = self.side_of(exchange)
             snapshot = self._router.table_of(exchange)
         if exchange.downstream.client_address.edge is not None:
             return self._match_scope(exchange, snapshot)
-        # A filter for TLS has normalized it already.
+        # A TLS filter may have normalized the hostname already.
         hostname = exchange.hostname or exchange.request.authority
         vhost = snapshot.lookup(hostname) if mark is None else None
         if vhost is not None:
-            # The table knows hostnames in one form only, so it was asked in this one.
+            # The table only contains normalized hostnames, so this one is normalized.
             exchange.hostname = hostname
         elif not self.understand(exchange):
             return _of_no_app(exchange, Reason.BAD_HOSTNAME)
         if mark is not None:
-            # Its sender has chosen the app. What the hostname means here does not count (15.2).
+            # The forwarding gateway chose the app, so the hostname is ignored here (15.2).
             vhost = snapshot.public_app(mark.app_id)
             if vhost is None and (mark.inside or mark.by_route):
                 vhost = snapshot.app(mark.app_id)
@@ -235,7 +235,8 @@ class Filters:
                 return Reason.NO_UPSTREAM
         elif exchange.hostname in snapshot.own:
             exchange.vhost = own
-            # Whom the API charges (8.5), which other fields may not tell: proxies stand in them.
+            # Tell the API which client to charge (8.5). The forwarding headers also list proxies,
+            # so they are ambiguous.
             client = b"X-Smartgw-Client: " + exchange.client.encode()
             exchange.forwarding = [client, *exchange.forwarding]
             return _of_no_app(exchange, None if own is not None else Reason.UNKNOWN_HOST)
@@ -251,7 +252,7 @@ class Filters:
         return self._enter(exchange, vhost)
 
     def _match_scope(self, exchange: Exchange, snapshot: Snapshot) -> Reason | None:
-        """Find the virtual host that an edge of the operator's own names (15.16)."""
+        """Find the virtual host selected by the operator's edge proxy (15.16)."""
         named = snapshot.lookup(exchange.hostname) if self.understand(exchange) else None
         found = edge.scoped(exchange.request, named, snapshot)
         if found is None:
@@ -270,10 +271,7 @@ class Filters:
         return None
 
     def direct(self, exchange: Exchange) -> Reason | FilterAction | None:
-        """Refuse a hostname that the connection's certificate does not cover.
-
-        Answer ACME challenges.
-        """
+        """Reject hostnames that the TLS certificate does not cover; answer ACME challenges."""
         assert self.https is not None
         if not self.understand(exchange):
             return None
@@ -282,9 +280,7 @@ class Filters:
         return self.https.prove(exchange)
 
     def secure(self, exchange: Exchange) -> Reason | None:
-        """Redirect plain HTTP to HTTPS, except on the gateway's own hostnames, from an edge and
-        from inside the platform.
-        """
+        """Redirect HTTP to HTTPS, except for gateway hostnames, edge and private traffic."""
         assert self.https is not None
         client = exchange.downstream.client_address
         own = exchange.vhost is self._router.own_vhost
@@ -292,9 +288,9 @@ class Filters:
         return None if kept else self.https.redirects(exchange)
 
     def preflight(self, exchange: Exchange) -> None:
-        """Prepare the response to a CORS preflight, unless the app answers these itself (3.9).
+        """Prepare the response to a CORS preflight, unless the app handles CORS itself (3.9).
 
-        What a peer forwards it has let pass.
+        Forwarded requests are skipped because the peer has already made this decision.
         """
         request = exchange.request
         if request.method != b"OPTIONS" or exchange.mark is not None:
@@ -314,15 +310,14 @@ class Filters:
             return self.limits.charge(exchange, units=0)
         own = exchange.vhost is self._router.own_vhost
         if own and exchange.request.target.partition(b"?")[0] in METERED:
-            # Our API charges it itself, by what it asks for (8.5).
+            # The API charges these requests itself, by the number of queries (8.5).
             return self.limits.foresee(exchange)
         return self.limits.charge(exchange)
 
     def admit(self, exchange: Exchange) -> Reason | FilterAction | None:
-        """Refuse the request if the app is suspended or retired (3.4), or if the gateway is
-        overloaded.
+        """Reject the request if the app is inactive (3.4) or the gateway is overloaded.
 
-        Requests are shared by tenant, then by app (see `FairShare`). A preflight is answered here,
+        Capacity is shared by tenant, then by app (see `FairShare`). A preflight is answered here,
         even if no host is healthy.
         """
         if exchange.preflight is not None:
@@ -341,16 +336,16 @@ class Filters:
         return reason
 
     def bars(self, vhost: VirtualHost, tenant: str, others: int) -> Reason | None:
-        """Return why an app may not have one more request, or None.
+        """Return why an app cannot accept another request, or None if it can.
 
-        `tenant`: see `Exchange.tenant`. `others` counts requests in flight.
+        `tenant` is as in `Exchange.tenant`. `others` is the number of other requests in flight.
         """
         if vhost.policy.state is not _ACTIVE:
             return OFF[vhost.policy.state]
         return None if self._reached_limit(vhost, tenant, others) is None else Reason.OVERLOADED
 
     def _reached_limit(self, vhost: VirtualHost, tenant: str, others: int) -> CapacityLimit | None:
-        """Return the limit that keeps an app from having one more request, or None."""
+        """Return the capacity limit that blocks another request for the app, or None."""
         if self._handler.shedding:
             return CapacityLimit.MEMORY
         if not may_have_more(self._requests, others, self._in_flight.usage(tenant, vhost.app_id)):
@@ -370,7 +365,7 @@ class Filters:
         counters = self._counters
         upgraded = self._handler.upgraded.get(tenant, 0)
         held = self._in_flight.of_tenant(tenant) + upgraded
-        # `relays` leaves out connections that are closing, which `upgraded` still counts.
+        # `upgraded_connections` excludes closing connections, which `upgraded` still counts.
         active = others + max(counters.upgraded_connections, upgraded)
         upstreams = min(active, counters.upstream_connections + pools.dialing)
         # With HTTP/2, many requests share one client connection.
@@ -380,9 +375,9 @@ class Filters:
         return held < _connection_share(pools.most, upstreams)
 
     def choose(self, exchange: Exchange) -> Reason | None:
-        """Find the route of the request by the rules of its app (15.2).
+        """Match the request against its app's routes (15.2).
 
-        A forward has been treated by the gateway that the client speaks to.
+        Forwarded requests are skipped because the first gateway has already routed them.
         """
         vhost = exchange.vhost
         assert vhost is not None
@@ -415,7 +410,7 @@ class Filters:
         return None
 
     def common(self, exchange: Exchange) -> tuple[PluginEntry, ...]:
-        """Return the plugins that all requests of the app meet, whatever their route is."""
+        """Return the platform and app plugins, which apply to every route."""
         vhost = exchange.vhost
         platform = self.platform if exchange.side is None else exchange.side.platform
         if vhost is None or vhost is self._router.own_vhost or exchange.mark is not None:
@@ -426,9 +421,10 @@ class Filters:
         return platform + rules.rules.plugins
 
     def authenticate(self, exchange: Exchange) -> Reason | FilterAction | None:
-        """Find out who calls, where the app's record or a plugin asks for that (14.2).
+        """Authenticate the caller if the app's policy or a plugin requires it (14.2).
 
-        Who has forwarded a request has settled it, and no host may get an API key.
+        Forwarded requests were authenticated by the first gateway. API keys are always stripped so
+        that they never reach a host.
         """
         assert exchange.vhost is not None
         terms = exchange.vhost.policy.terms
@@ -464,7 +460,7 @@ def _connection_share(limit: int, busy: int) -> int:
 
 
 def _of_no_app(exchange: Exchange, otherwise: Reason | None) -> Reason | FilterAction | None:
-    """Return the action for a request that is for no app: a host may have dialed the gateway."""
+    """Return TUNNEL if a request that matches no app is a tunnel handshake, else `default`."""
     return FilterAction.TUNNEL if exchange.request.target == TUNNEL_PATH else otherwise
 
 

@@ -1,7 +1,7 @@
-"""Tells the cluster that serves a forwarded request what to charge for it (contract 14.12).
+"""Carries billing information to the cluster that serves a forwarded request (contract 14.12).
 
-A forward names the app whose hosts serve it and has the path that those hosts get. After a route
-or a rewrite, neither says what the client called, so the sender adds `x-smartgw-charge`. Like
+A forwarded request identifies the serving app and the upstream path. After routing or a rewrite,
+neither shows what the client originally called, so the sender adds `x-smartgw-charge`. Like
 `x-smartgw-deployment`, the header is read only on a request with a valid forward token.
 """
 
@@ -18,9 +18,9 @@ PAID: Final = 0
 
 
 def charge_line(exchange: Exchange) -> bytes | None:
-    """Return the header line for a forward, or None if the receiver does not need it.
+    """Return the charge header for a forwarded request, or None if it is not needed.
 
-    The value is the percent-encoded app id, followed by the format or the price of a metered call.
+    The value is the percent-encoded app ID, followed by the format or price of a metered call.
     """
     vhost = exchange.vhost
     asked = exchange.asked
@@ -52,11 +52,11 @@ def receive_charge(exchange: Exchange, value: bytes) -> None:
 
 
 def charged_app(routed: Routed, serving: VirtualHost, snapshot: Snapshot) -> VirtualHost | None:
-    """Return the app whose limits and budgets apply to a forward that `serving` is to serve.
+    """Return the app whose limits and budgets apply to a request forwarded to `serving`.
 
     Returns:
-        None if this gateway does not know that app yet. It must then refuse the request, which
-        would otherwise be free.
+        None if this gateway does not know that app yet. The request must then be rejected, because
+        it would otherwise be free.
     """
     app_id = routed.charged_app if routed.deployed is None else routed.deployed.catalog_id
     if not app_id or serving.policy.state is not AppState.ACTIVE:

@@ -1,4 +1,4 @@
-"""Expresses the gateway's errors in gRPC, whose clients show neither a body nor Proxy-Status."""
+"""Translates gateway errors to gRPC statuses, because gRPC clients ignore HTTP bodies."""
 
 from typing import Final
 from urllib.parse import quote

@@ -97,7 +97,7 @@ class CallHandler(ABC):
     def for_host(
         self, exchange: Exchange, request: RequestHead, pending: list[bytes] | None
     ) -> tuple[RequestHead, list[bytes] | None]:
-        """Return the request head and the buffered body as a local host gets them."""
+        """Return the request head and buffered body to send to a local host."""
 
     @abstractmethod
     def response(self, exchange: Exchange, head: ResponseHead, payload: bytes, done: bool) -> None:
@@ -131,7 +131,7 @@ class ModelRouting(ABC):
 
     @abstractmethod
     def route_pinned(self, exchange: Exchange, asked: VirtualHost) -> None:
-        """Route a call that has a `pinned_host`. `asked` is its present upstream."""
+        """Route a call that has a `pinned_host`. `target` is its current upstream."""
 
     @abstractmethod
     def candidates(self, exchange: Exchange) -> list[HostEntry] | None:
@@ -151,4 +151,4 @@ class ModelRouting(ABC):
 
     @abstractmethod
     def exhausted(self, exchange: Exchange, reason: Reason, detail: str) -> None:
-        """Continue or end a call for which its upstream has no host or cluster left."""
+        """Fall back or fail a call whose upstream has no hosts or clusters left."""

@@ -10,13 +10,13 @@ if TYPE_CHECKING:
     from smartgw_certs.pending import PendingOrder
 
 _ACME: Final = b"/.well-known/acme-challenge/"
-"""Authorities request this path over plain HTTP, possibly before the first certificate."""
+"""CAs request this path over plain HTTP, possibly before any certificate exists."""
 
 
 class HttpsRules:
-    """Applies these rules for a gateway with `listen.https`.
+    """Applies the HTTPS rules on a gateway with `listen.https`.
 
-    `has_certificate` returns whether a hostname has a certificate that clients accept now.
+    `has_certificate` returns whether a hostname currently has a valid certificate.
     """
 
     def __init__(self, has_certificate: Callable[[str], bool]) -> None:
@@ -42,9 +42,9 @@ class HttpsRules:
         self._ordering = frozenset(names)
 
     def prove(self, exchange: Exchange) -> Reason | FilterAction | None:
-        """Answer an ACME challenge of a pending order; the response body is in `detail`.
+        """Answer an ACME challenge for a pending order, putting the body in `detail`.
 
-        Challenges of orders that the app made itself go to the app (3.1).
+        Challenges for the app's own ACME orders are passed to the app (3.1).
         """
         target = exchange.request.target
         if not self._ordering or exchange.mark is not None or not target.startswith(_ACME):

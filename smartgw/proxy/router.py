@@ -59,7 +59,7 @@ from smartgw_hosts.http.heads import ResponseHead
 MAX_HOSTS_TRIED: Final = 4
 """Maximum number of local hosts that are tried for a request."""
 _POLLS: Final = 40
-"""How often a request checks for the new address of a moving host, or for an app's new owner."""
+"""How many times a request polls for a moving host's new address or an app's new owner."""
 _POLL_SECONDS: Final = 0.05
 _TIMER_SLACK: Final = 0.001
 """A timer of the event loop may fire this many seconds before its deadline."""
@@ -69,7 +69,7 @@ _PEER_SLACK: Final = 0.05
 _APP_FAILED = (Reason.UPSTREAM_REFUSED, Reason.UPSTREAM_RESET, Reason.UPSTREAM_MALFORMED)
 """Reasons by which a sidecar reports a failure of its app."""
 _HOSTLESS = (Reason.NO_UPSTREAM, Reason.NOT_READY)
-"""Reasons of a peer's gateway that need not apply to the other gateways of its cluster."""
+"""Peer errors that may not apply to the other gateways in the peer's cluster."""
 _SENT = {b"none": Sent.NONE, b"partial": Sent.PARTIAL, b"full": Sent.FULL}
 _KINDS: Final = {
     Place.LOCAL: None,
@@ -77,7 +77,7 @@ _KINDS: Final = {
     Place.PEER: TokenKind.FAILOVER,
 }
 """The kind of forward token for each destination."""
-# A module-level name is found three times faster than a member of an enumeration.
+# Looking up a module constant is three times faster than looking up an enum member.
 _NONE: Final[Sent] = Sent.NONE
 _PARTIAL: Final[Sent] = Sent.PARTIAL
 _FULL: Final[Sent] = Sent.FULL
@@ -87,19 +87,19 @@ _log = logging.getLogger(__name__)
 
 
 class Router:
-    """Routes requests.
+    """Routes requests to hosts and peer clusters.
 
-    In all methods, `peer_replied` means that a gateway of the peer reported the result of the
-    attempt, which shows that the peer is reachable.
+    In all methods, `peer_replied` means that a peer gateway reported the result of the attempt,
+    which shows that the peer is reachable.
 
     Attributes:
         snapshot: the routing table for new requests.
-        view: the clusters for new requests.
+        view: the cluster view for new requests.
         pools: the connections to hosts.
-        peers: the connections to gateways of other clusters, None without these.
-        own_vhost: the virtual host of the gateway's own API, None without one.
-        base_domains: the base domains in the order of the settings.
-        ask_for_clusters: called when a host knows a newer list of clusters (4.8).
+        peers: the connections to other clusters' gateways, or None if there are none.
+        own_vhost: the virtual host of the gateway's API, or None if it is disabled.
+        base_domains: the base domains, in configuration order.
+        refresh_clusters: called when a host reports a newer cluster list (4.8).
         calls, models: the hooks for exchanges with a `Call`, set by the feature that creates calls.
     """
 
@@ -199,7 +199,7 @@ class Router:
         self.forward(exchange, first)
 
     def _new_plan(self, exchange: Exchange, view: ClusterView) -> RetryPlan:
-        """Give an exchange a plan for attempts at several clusters, and return the plan."""
+        """Create a cross-cluster retry plan, attach it to the exchange and return it."""
         deployed = exchange.deployed
         plan = exchange.track_attempts().plan = RetryPlan(
             self.failover,
@@ -311,7 +311,7 @@ class Router:
         return [host for host, pool in pools if pool not in tried and not pool.is_out()]
 
     def table_of(self, exchange: Exchange) -> Snapshot:
-        """Return the present routing table for a request, which may be that of a rollout."""
+        """Return the current routing table for a request, honoring its rollout variant."""
         return self.snapshot if exchange.side is None else exchange.side.table()
 
     def _refresh_upstream(self, exchange: Exchange) -> VirtualHost | None:
@@ -392,7 +392,7 @@ class Router:
             exchange.sent = _NONE
 
     def resend(self, exchange: Exchange, pool: ConnectionPool) -> None:
-        """Cancel the present attempt, and send the request through `pool`."""
+        """Cancel the current attempt and resend the request through `pool`."""
         self.cancel_attempt(exchange)
         self._assign(exchange, pool)
 
@@ -531,9 +531,9 @@ class Router:
             self._handler.give_up(exchange, reason)
 
     def unanswered(self, exchange: Exchange, now: float) -> None:
-        """Check a second host while the first one is slow to respond (5.1).
+        """Probe a second host while the first is slow to respond (5.1).
 
-        If both are silent, the retry does not lose time on the second one.
+        If both are unresponsive, a retry can then skip the second host without waiting.
         """
         asked = self._refresh_upstream(exchange)
         hosts = () if asked is None else asked.hosts
@@ -571,14 +571,14 @@ class Router:
                 attempts.tried = tried
                 self.resend(exchange, other)
         elif (other is None or local) and (
-            # The sender of a forward knows which other clusters there are.
+            # For a forwarded request, the sender decides whether to try another cluster.
             exchange.mark is not None or self._has_next_cluster(exchange, now)
         ):
             pool.failed(exchange.app_id)
             self.failed(exchange, Reason.UPSTREAM_UNRESPONSIVE)
 
     def _poll_for_host(self, exchange: Exchange) -> None:
-        # Another cluster may have got the request in the meantime.
+        # The request may have moved to another cluster in the meantime.
         if not exchange.stopped and exchange.link is None and exchange.forward is None:
             self.dispatch(exchange, None)
 
@@ -588,10 +588,7 @@ class Router:
     # ---- responses ----
 
     def is_answer(self, exchange: Exchange, head: ResponseHead) -> bool:
-        """Return whether this response is for the client.
-
-        If not, the exchange is retried or has ended.
-        """
+        """Return whether to deliver this response. If not, the request was retried or failed."""
         plan = exchange.plan
         if exchange.forward is None:
             pool, asked = exchange.link, exchange.asked
@@ -616,7 +613,7 @@ class Router:
         return True
 
     def _app_failed(self, exchange: Exchange, pool: ConnectionPool, head: ResponseHead) -> bool:
-        """Return whether a sidecar reports that its app failed. Then retry the request."""
+        """Retry the request and return True if a sidecar reports that its app failed."""
         report = parse(head.noted.get(headers.ANSWER), 502)
         reason = report.failed
         if reason not in _APP_FAILED:
@@ -750,7 +747,7 @@ class Router:
             owned = plan is None or plan.intended == self._cluster
         assert asked is not None
         if exchange.link is None:
-            return  # a saved error response, whose host the call has left
+            return  # a buffered error response from a host that the call no longer uses
         request, host = exchange.request, cast("HostPool", exchange.link)
         answered = host.host_id, host.key
         sticky.tag_session(asked, request, answered, lines)
@@ -780,7 +777,7 @@ class Router:
         self.leave_upstream(exchange)
 
     def leave_upstream(self, exchange: Exchange) -> None:
-        """Cancel the present attempt, and start over with the route's next upstream."""
+        """Cancel the current attempt and start over with the route's next upstream."""
         self.end_attempt(exchange, None, peer_replied=exchange.forward is not None)
         self.cancel_attempt(exchange)
         attempts = exchange.track_attempts()
@@ -846,13 +843,13 @@ class Router:
         return plan
 
     def _has_next_cluster(self, exchange: Exchange, now: float) -> bool:
-        """Return whether another cluster would get a read now."""
+        """Return whether a read could fail over to another cluster now."""
         plan = self._failover_plan(exchange)
         again = self.may_retry(exchange, Failure.CLUSTER_FAILED)
         return plan is not None and plan.others(now, again=again, sent=exchange.sent is not _NONE)
 
     def _should_fail_over(self, exchange: Exchange) -> bool:
-        """Return whether a read has waited long enough for silent hosts to try another cluster."""
+        """Return whether a read has waited on unresponsive hosts long enough to fail over."""
         now = self._loop.time()
         if exchange.started > self.pools.lately(now):
             return False
@@ -894,7 +891,9 @@ class Router:
         if plan.end(outcome, self._loop.time(), spoke=peer_replied):
             assert plan.attempt is not None
             self._counters.peer_circuit_opens += 1
-            _log.warning("cluster %s keeps failing and is set aside", plan.attempt.cluster)
+            _log.warning(
+                "circuit opened for cluster %s after repeated failures", plan.attempt.cluster
+            )
 
 
 def _owner_has_no_host(exchange: Exchange, plan: RetryPlan, *, peer_replied: bool) -> str:
@@ -916,12 +915,12 @@ def _is_model_call(exchange: Exchange) -> bool:
 
 
 def _may_have_run(exchange: Exchange) -> bool:
-    """Return whether the present attempt has sent a model call."""
+    """Return whether the current attempt has sent a model call."""
     is_post = exchange.request.method == b"POST"
     return is_post and exchange.sent is not _NONE and _is_model_call(exchange)
 
 
 def _refund_attempt(exchange: Exchange) -> None:
-    """Record that the present host has not processed a call, so that the attempt is free."""
+    """Do not count an attempt that the host never processed."""
     if exchange.call is not None and exchange.forward is None:
         exchange.call.attempts -= 1

@@ -1,4 +1,4 @@
-"""Sticky sessions: finds the host of a caller, and sets the cookie (contract 3.7)."""
+"""Sticky sessions: maps callers to hosts and sets the affinity cookie (contract 3.7)."""
 
 import re
 from base64 import urlsafe_b64encode
@@ -14,17 +14,17 @@ from smartgw.routing.snapshot import HostEntry, VirtualHost
 from smartgw_hosts.http.heads import RequestHead
 from smartgw_hosts.protocol.identity import PublicKey
 
-# In all some ten megabytes.
+# These limits bound the cache to about 10 MB.
 _MAX_APPS, _MAX_CALLERS = 256, 512
 _CALLER_BYTES = 64
 _MOST_OF_A_NAME = 16
 """Maximum number of cookies with one name that are checked. Browsers send one for each path."""
 _MOST_TOKENS = 4
-"""Hosts that one cookie names: the upstreams of an app's routes may have different ones."""
-# An answer to a forward may be so much longer than what a host may send (headers.bounds_on_link).
+"""Maximum hosts per cookie. An app's upstreams may each have a different sticky host."""
+# These must fit in the extra header space that peer responses are allowed.
 _MOST_TWINS, _TWIN_BYTES = 2, 500
 _SESSION_TAG = re.compile(rb"[ \t]*sgw\.([A-Za-z0-9_-]{16})\.")
-"""The prefix that names the host in a session id that the host has created."""
+"""Matches the host token that the gateway prepends to a host-generated session ID."""
 
 
 class _Hosts:
@@ -42,7 +42,7 @@ class _Hosts:
 
 
 class Callers:
-    """Finds the hosts of callers. It keeps only a cache, so each process can have its own."""
+    """Maps callers to hosts. Its only state is a cache, so each process has its own."""
 
     def __init__(self) -> None:
         self._apps: dict[tuple[str, object], _Hosts] = {}
@@ -84,10 +84,9 @@ class Callers:
     def next(
         self, vhost: VirtualHost, request: RequestHead, client: str, hosts: Sequence[HostEntry]
     ) -> HostEntry | None:
-        """Return the replacement when the caller's host cannot be reached, or None if any host will
-        do.
+        """Return a replacement for the caller's unreachable host, or None if any will do.
 
-        In the latter case, the response sets a cookie for the new host.
+        With cookie affinity, the response sets a cookie for the new host.
         """
         sticky = vhost.policy.sticky
         if sticky is None or sticky.by is StickyBy.COOKIE:
@@ -115,13 +114,13 @@ class Callers:
         *,
         routed: bool = False,
     ) -> list[bytes]:
-        """Return the response fields that bring the caller back to the same host.
+        """Return the response headers that pin the caller to the same host.
 
         Args:
-            answered: id and key of the host that responded.
-            lines: the field lines of its response.
-            scheme: b"http" or b"https", as the client connected.
-            routed: other requests of the caller may go to other upstreams.
+            responder: the ID and key of the host that responded.
+            lines: the response's header lines.
+            scheme: b"http" or b"https", as used by the client.
+            routed: whether the caller's other requests may go to other upstreams.
         """
         sticky = vhost.policy.sticky
         if sticky is None or sticky.by is not StickyBy.COOKIE:
@@ -135,14 +134,14 @@ class Callers:
         if host is not None and (host.host_id, host.key) == answered:
             return []
         if status >= 500 or _is_for_all(lines):
-            # Nobody is to be kept where it fails, nor is one caller's cookie to be given to others.
+            # Do not pin a caller to a failing host, or let a shared cache store the cookie.
             return []
         if routed:
             ours = self._among_others(vhost, request, token_of(vhost.app_id, *answered))
         return [_cookie(ours, scheme)]
 
     def _among_others(self, vhost: VirtualHost, request: RequestHead, token: bytes) -> bytes:
-        """Return the cookie with one more host, or another one in the place of this upstream's."""
+        """Return the cookie with this upstream's host token added or replaced."""
         tokens = _tokens(next(cookies(request, STICKY_COOKIE), b""))
         known = self._hosts(vhost).by_token
         place = next((n for n, one in enumerate(tokens) if one in known), len(tokens))
@@ -151,7 +150,7 @@ class Callers:
 
 
 def _tokens(value: bytes) -> list[bytes]:
-    """Return the hosts that the gateway's cookie names, in order."""
+    """Return the host tokens in the gateway's cookie, in order."""
     return value.split(b".", _MOST_TOKENS)[:_MOST_TOKENS] if value else []
 
 
@@ -162,16 +161,16 @@ def token_of(app_id: str, host_id: str, key: PublicKey | None) -> bytes:
     and changes of the cluster's key. Callers do not know the host's key, so they cannot identify
     the host, or recognize it behind another app.
     """
-    # No id has a NUL in it.
+    # IDs never contain NUL, so it is a safe separator.
     secret = b"" if key is None else key.value
     named = b"smartgw sticky\0%b\0%b\0%b" % (app_id.encode(), host_id.encode(), secret)
     return urlsafe_b64encode(sha256(named).digest()[:12])
 
 
 def caller_cookie(caller: bytes, status: int, lines: Sequence[bytes], scheme: bytes) -> list[bytes]:
-    """Return the response field that names a new caller, unless the response is not for it alone.
+    """Return the Set-Cookie line for a new caller, unless the response is 5xx or public.
 
-    The arguments are as in `Callers.fields`.
+    The arguments are as in `StickySessions.response_headers`.
     """
     if status >= 500 or _is_for_all(lines):
         return []
@@ -249,7 +248,7 @@ def _header(sticky: Sticky, request: RequestHead) -> bytes:
 def cookies(request: RequestHead, name: bytes) -> Iterator[bytes]:
     """Yield the values of a request's cookies with this name, in order (RFC 6265 5.4).
 
-    The number is limited, because a field of 16 KiB may contain thousands.
+    The number is limited, because a 16 KiB header can contain thousands.
     """
     for field in _values(request.lines, b"cookie"):
         if name in field:
@@ -267,7 +266,7 @@ def without_ours(request: RequestHead) -> RequestHead:
             if count and not kept:
                 continue
             if value[:1] != b";":
-                # Where ours stood first, the semicolon behind it is left.
+                # Removing the first cookie leaves a leading semicolon.
                 kept = kept.removeprefix(b";")
             line = line[:7] + kept
         lines.append(line)
@@ -275,11 +274,11 @@ def without_ours(request: RequestHead) -> RequestHead:
 
 
 def reason_of(vhost: VirtualHost, request: RequestHead, client: str, host: HostEntry | None) -> str:
-    """Explain for people why a caller gets this host, or None."""
+    """Explain why a caller is assigned this host, or no particular host."""
     sticky = vhost.policy.sticky
     assert sticky is not None
     if sticky.by is StickyBy.ADDRESS:
-        return f"it is that of {caller_of(client)}"
+        return f"selected by the client address {caller_of(client)}"
     name = sticky.name.decode()
     if sticky.by is StickyBy.HEADER:
         if caller_by(sticky, request, client) is None:
@@ -288,19 +287,19 @@ def reason_of(vhost: VirtualHost, request: RequestHead, client: str, host: HostE
             vhost.app_id, host.host_id, host.key
         ):
             return f"this host created the session in {name}"
-        return f"it is that of this value of {name}"
+        return f"selected by the value of the {name} header"
     ours = STICKY_COOKIE.decode()
     if host is not None:
-        return f"the cookie {ours} names it{', which is being drained' if host.drained else ''}"
+        return f"selected by the cookie {ours}{' (the host is draining)' if host.drained else ''}"
     if sticky.name and not _has_session(request, sticky.name):
-        return f"the request has no cookie {name} of the app"
+        return f"the request lacks the app's {name} cookie"
     if any(True for _ in cookies(request, STICKY_COOKIE)):
-        return f"the cookie {ours} names none that is there; the answer names another"
-    return f"the request has no cookie {ours}; the answer sets it"
+        return f"the host in the cookie {ours} is unavailable; the response sets a new host"
+    return f"the request has no cookie {ours}; the response sets it"
 
 
 def _values(lines: Sequence[bytes], name: bytes) -> Iterator[bytes]:
-    """Yield the values of the fields with this lower-case name."""
+    """Yield the values of the headers with this lowercase name."""
     size = len(name)
     for line in lines:
         if line[size : size + 1] == b":" and line[:size].lower() == name:
@@ -316,7 +315,7 @@ def _has_session(request: RequestHead, name: bytes) -> bool:
 
 
 def _pairs(names: bytes) -> re.Pattern[bytes]:
-    """Return a pattern that finds each cookie whose name fits, with the semicolon before it."""
+    """Return a pattern that matches the named cookies and their leading semicolons."""
     return re.compile(rb"(?:\A|;)[ \t]*(?:%b)[ \t]*(?:=([^;]*))?(?=;|\Z)" % names)
 
 
@@ -329,9 +328,9 @@ _OURS = _pairs(b"|".join((STICKY_COOKIE, CALLER_COOKIE)))
 
 
 def _twins(lines: Sequence[bytes], name: bytes, ours: bytes) -> list[bytes]:
-    """Return one of the gateway's cookies for each time that the response sets the app's own.
+    """Return a gateway cookie to accompany each app session cookie that the response sets.
 
-    It has the same lifetime and scope, so a deleted app cookie also deletes the gateway's.
+    The gateway cookie has the same lifetime and scope, so both are deleted together.
     """
     found = []
     for value in _values(lines, b"set-cookie"):

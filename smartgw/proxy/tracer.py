@@ -1,4 +1,4 @@
-"""Chooses the requests that are traced, and sends their spans to a collector (contract 17.27)."""
+"""Samples requests for tracing and exports their spans to a collector (contract 17.27)."""
 
 import asyncio
 import json
@@ -18,17 +18,17 @@ if TYPE_CHECKING:
     from smartgw.base.settings.core import Settings
 
 MOST_WAITING: Final = 2_048
-"""Requests whose spans wait. Of more, the oldest are dropped."""
+"""Maximum requests queued for export. When the queue is full, the oldest are dropped."""
 AT_ONCE: Final = 256
 SECONDS: Final = 2.0
-"""Between two messages to the collector."""
+"""Seconds between exports to the collector."""
 TIMEOUT: Final = 10.0
 
 _log = logging.getLogger(__name__)
 
 
 class Tracer:
-    """Create it only if `traces.url` is set."""
+    """Exports spans over OTLP/HTTP. Created only if `traces.url` is set."""
 
     def __init__(self, settings: "Settings") -> None:
         self._url = settings.traces.url or ""
@@ -43,19 +43,19 @@ class Tracer:
         self._resolver = CachingResolver()
 
     def start(self) -> None:
-        """Start to send in the background."""
+        """Start exporting in the background."""
         self._task = asyncio.create_task(self._run(), name="traces")
 
     async def stop(self) -> None:
-        """Stop. Spans that wait are lost."""
+        """Stop exporting and discard any queued spans."""
         if self._task is not None:
             await end(self._task)
 
     def sample(self, sent: bytes | None, *, forwarded: bool) -> Trace | None:
-        """Return the trace of a request, or None if it is not sampled.
+        """Return the request's trace, or None if it is not sampled.
 
-        `sent` is its field `traceparent`. A forwarded request without one was not sampled by the
-        gateway that the client asked.
+        A forwarded request without a `traceparent` header was not sampled by the first gateway, so
+        it is not sampled here either.
         """
         parent = None if sent is None else read_parent(sent)
         if parent is not None:
@@ -66,11 +66,11 @@ class Tracer:
         return Trace(f"{random.getrandbits(128) | 1:032x}", "", random.getrandbits(64))
 
     def finish(self, trace: Trace, entry: Entry) -> None:
-        """Send the spans of a request that has ended soon."""
+        """Queue the spans of a finished request for export."""
         self._waiting.append((trace, entry))
 
     async def _run(self) -> None:
-        # Late, for a worker without traces needs no HTTP client.
+        # Imported lazily, because workers need no HTTP client unless tracing is enabled.
         import aiohttp
 
         timeout = aiohttp.ClientTimeout(total=TIMEOUT)
@@ -87,7 +87,11 @@ class Tracer:
                         response.raise_for_status()
                 except (aiohttp.ClientError, OSError, TimeoutError) as error:
                     if not failing:
-                        _log.warning("traces are lost: %s: %s", self._url, error or "no answer")
+                        _log.warning(
+                            "failed to export traces to %s, dropping spans: %s",
+                            self._url,
+                            error or "no answer",
+                        )
                     failing = True
                 else:
                     failing = False
@@ -107,7 +111,7 @@ class Tracer:
 
 
 def _facts(entry: Entry) -> dict[str, Any]:
-    """Return what is told of a request: nothing that the access log leaves out."""
+    """Return a request's span attributes, limited to data that the access log includes."""
     return {
         "http.request.method": entry[3].decode("latin-1"),
         "server.address": entry[4].decode("latin-1"),

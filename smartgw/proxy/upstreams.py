@@ -1,6 +1,4 @@
-"""Chooses the upstream of a request by its route, and changes the request for it (contract 15.9 to
-15.12).
-"""
+"""Selects a route's upstream and rewrites the request for it (contract 15.9 to 15.12)."""
 
 import secrets
 from collections.abc import Sequence
@@ -28,15 +26,16 @@ OFF: Final = {
     AppState.RETIRED: Reason.APP_RETIRED,
     AppState.UNREADABLE: Reason.NOT_READY,
 }
-"""Why an app that is not active serves nobody."""
+"""The error reason for each inactive app state."""
 _PREFIX: Final = b"x-forwarded-prefix"
 _MAX_PREFIX_BYTES: Final = 2_048
 
 
 def prepare(exchange: Exchange, routed: Routed) -> Reason | None:
-    """Strip the matched segments, and list the upstreams in the order in which to ask them.
+    """Strip the matched path prefix and list the upstreams in the order to try them.
 
-    Return why no upstream may get the request, or None.
+    Returns:
+        The reason why the request cannot be sent to any upstream, or None.
     """
     found, vhost = routed.found, exchange.vhost
     assert vhost is not None
@@ -53,9 +52,9 @@ def prepare(exchange: Exchange, routed: Routed) -> Reason | None:
             caller, routed.caller = known_as(exchange, vhost)
             routed.left = [*upstreams_of(route.to, vhost.app_id, route.name, caller)]
             if len(routed.left) > 1:
-                # Other clusters are asked only when none of them has a host where it should be.
+                # Fail over to other clusters only after trying every upstream in its own cluster.
                 routed.left.append(routed.left[0])
-    # A host must not get a reserved path from anyone (3.1), however it comes about.
+    # Reserved paths must never reach a host (3.1), even as the result of a rewrite.
     reserved = routed.target is not None and is_reserved(routed.target)
     return Reason.RESERVED_PATH if reserved else None
 
@@ -85,7 +84,7 @@ def _announce_prefix(exchange: Exchange, routed: Routed) -> bool:
 
 
 def target_of(exchange: Exchange, routed: Routed) -> bytes | None:
-    """Return the target after plugins and `strip_path`, or None if it is the request's own."""
+    """Return the target after plugins and `strip_path`, or None if it is unchanged."""
     found = routed.found
     target = exchange.request.target
     if routed.target is not None or found is None or not found.route.strip_path or target == b"*":
@@ -95,9 +94,9 @@ def target_of(exchange: Exchange, routed: Routed) -> bytes | None:
 
 
 def following(routed: Routed, vhost: VirtualHost, snapshot: Snapshot) -> VirtualHost | Reason:
-    """Return the next upstream that exists, or why there is none left.
+    """Return the next available upstream, or the reason why none is left.
 
-    `vhost` is that of the app whose rules name the upstreams.
+    `vhost` is the app whose rules define the upstreams.
     """
     failure: Reason | None = None
     while routed.left:
@@ -131,16 +130,16 @@ def _find(routed: Routed, vhost: VirtualHost, snapshot: Snapshot) -> VirtualHost
 
 
 def is_owned(exchange: Exchange) -> bool:
-    """Return whether a cluster may own the app that is asked.
+    """Return whether the target app can have an owner cluster.
 
-    Nobody owns addresses outside the clusters, and apps that serve models (13.17).
+    External URLs and model-serving apps have no owner (13.17).
     """
     outside = exchange.asked is not None and exchange.asked.outside
     return not outside and exchange.deployed is None
 
 
 def changed(exchange: Exchange, routed: Routed, bases: Sequence[bytes]) -> RequestHead:
-    """Return the request as its upstream gets it (15.11). `bases` are the base domains."""
+    """Return the request to send upstream (15.11). `bases` are the base domains."""
     request, found, asked = exchange.request, routed.found, exchange.asked
     assert asked is not None
     if (deployed := routed.deployed) is not None:
@@ -174,9 +173,9 @@ def changed(exchange: Exchange, routed: Routed, bases: Sequence[bytes]) -> Reque
 
 
 def fields(exchange: Exchange, status: int, lines: list[bytes]) -> list[bytes]:
-    """Return the response field that keeps a new caller at its upstream or side, if it needs one.
+    """Return the cookie header that pins a new caller to its upstream or variant, if any.
 
-    `status` and `lines` are those of the response.
+    `status` and `lines` come from the response.
     """
     cookie = _new_cookie(exchange)
     if cookie is None:
@@ -186,13 +185,13 @@ def fields(exchange: Exchange, status: int, lines: list[bytes]) -> list[bytes]:
 
 
 def known_as(exchange: Exchange, vhost: VirtualHost) -> tuple[str, bytes | None]:
-    """Return who counts as the caller for weights and rollouts (15.12), and its cookie if new."""
+    """Return the caller key for traffic splits and rollouts (15.12), and any new cookie."""
     known = vhost.policy.sticky
     if known is not None and exchange.consumer is None:
         named = sticky.identity_of(known, exchange.request)
         cookie: bytes | None = None
         if named is None and known.by is StickyBy.COOKIE and not known.name:
-            # It counts from this request on, which is the first that it is made for.
+            # The new cookie already applies to the request that creates it.
             named = cookie = _new_cookie(exchange) or secrets.token_urlsafe(12).encode()
         if named:
             return named.decode(errors="surrogateescape"), cookie

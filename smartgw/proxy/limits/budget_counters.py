@@ -1,8 +1,8 @@
-"""The Redis connection for the budgets of apps (contract 14.21).
+"""The Redis connection for app budgets (contract 14.21).
 
-Rate limits give up on Redis within milliseconds, because a process can count them by itself.
-Budgets have no such fallback, so they use a connection of their own and wait longer. A charge that
-Redis applies after its call has been rejected is refunded.
+Rate limits give up on Redis within milliseconds, because they can fall back to local counts.
+Budgets have no such fallback, so they use a dedicated connection with a longer timeout. A charge
+that Redis applies after its call has been rejected is refunded.
 """
 
 from collections import deque
@@ -29,14 +29,14 @@ if TYPE_CHECKING:
 TIMEOUT: Final = 1.0
 """Seconds that a call waits for Redis."""
 _MAX_RETIRED: Final = 8
-"""Connections that have timed out and stay open for their late answer."""
+"""Maximum timed-out connections that are kept open to receive a late reply."""
 _PURGE_AFTER: Final = 256
 """Expired charges that may stay in the queue until the next batch is sent."""
 
 
 @dataclass(slots=True)
 class _Charge:
-    """A charge that a call waits for. `then` is None once the call has its result."""
+    """A pending charge. `callback` is None once the call has its result."""
 
     checks: Sequence[Check]
     then: Then | None
@@ -46,7 +46,7 @@ class _Charge:
 
 
 class BudgetCounters(SharedCounters):
-    """Shared counters that wait for a slow Redis. They connect on first use."""
+    """Shared counters that tolerate a slow Redis and connect on first use."""
 
     _purpose = "budgets"
 
@@ -75,10 +75,10 @@ class BudgetCounters(SharedCounters):
         await super().stop()
 
     def ask(self, checks: Sequence[Check], then: Then, context: object, tenant: str = "") -> bool:
-        """Make these charges together, or none. `then` is called once, within the timeout.
+        """Apply all of these charges or none. `callback` runs once, within the timeout.
 
         Returns:
-            False if Redis is down rather than slow, or too many checks wait.
+            False if Redis is down rather than slow, or if the queue is full.
         """
         breaker = self._limits.breaker
         is_down = not breaker.closed and breaker.fault not in (None, StoreFault.TIMEOUT)
@@ -121,7 +121,7 @@ class BudgetCounters(SharedCounters):
         self._call(then, context, wait, results)
 
     def _expire_soon(self) -> None:
-        # If this process was stalled, an answer that has arrived in the meantime is read first.
+        # If this process was stalled, read any reply that arrived in the meantime first.
         self._expiry = self._loop.call_later(GRACE, self._expire, self._loop.time())
 
     def _expire(self, now: float) -> None:
@@ -155,7 +155,7 @@ class BudgetCounters(SharedCounters):
         super()._flush()
 
     def _deadline_of(self, batch: list[QueuedChecks]) -> float:
-        # Each charge has a deadline of its own. This one is for the connection.
+        # Each charge has its own deadline. This one applies to the connection.
         return self._loop.time() + self._budget
 
     def _fail(self, fault: StoreFault) -> None:
@@ -191,14 +191,14 @@ class BudgetCounters(SharedCounters):
             self._retired.popleft().close()
 
     async def _try_out(self, connection: StoreConnection) -> None:
-        # A call is waiting for the first connection, and a trial would take two round trips.
+        # Skip the probe on the first connection: a call is waiting, and it costs two round trips.
         if self.tried.is_set():
             await super()._try_out(connection)
 
     def _record(self, fault: StoreFault | None) -> None:
-        # Whether Redis is up is reported by the connection of the rate limits.
+        # Redis health is reported by the rate limiter's connection.
         if fault is not None and self._limits.breaker.closed:
             self._counters.redis_errors[fault] += 1
 
     def _look_at_clock(self, told: int) -> None:
-        """Do nothing, because a late answer would look like a clock that was set."""
+        """Skip the check, because a late reply would be mistaken for a clock jump."""

@@ -1,6 +1,6 @@
 """Charges windows, token buckets and daily quotas atomically (contract 8.5, 14.11).
 
-This module does it in memory, `window.lua` in the store.
+This is the in-memory implementation; `window.lua` is the Redis equivalent.
 """
 
 from collections import deque
@@ -15,17 +15,16 @@ from smartgw.proxy.limits.table import Table
 from smartgw.proxy.limits.window import DAY, NEVER, Quota, Window
 
 REFILL_MS: Final = 60_000
-"""The time in which a whole bucket refills. Fixed."""
+"""Milliseconds for an empty bucket to refill completely."""
 MOST_OWED: Final = 11
-"""Capacities that may be used: ten of them are debt."""
+"""Maximum usage as a multiple of capacity, which allows a debt of ten times capacity."""
 
 
 class UnitBucket:
-    """The used units of one key.
+    """A token bucket that tracks the units used by one key.
 
-    They are counted in parts of 1/60,000 unit. So many as the capacity has units come back in each
-    millisecond, and no fraction is lost. Times are whole microseconds, of which whole milliseconds
-    count.
+    Usage is counted in 1/60,000 of a unit, so each millisecond refills exactly `limit` of these
+    parts without rounding. Times are in microseconds, truncated to milliseconds.
     """
 
     __slots__ = ("_at", "_capacity", "_limit", "_most", "_parts")
@@ -38,9 +37,9 @@ class UnitBucket:
         self._most = 0
 
     def settle(self, now: int, limit: int) -> None:
-        """Refill up to now, by the present capacity. A clock that was set back refills nothing."""
+        """Refill the bucket up to `now`. Nothing is refilled if the clock went backward."""
         if limit != self._limit:
-            # Compiled code takes 800 instructions to multiply large numbers.
+            # Cached because multiplying large integers costs 800 instructions when compiled.
             self._limit = limit
             self._capacity = limit * REFILL_MS
             self._most = MOST_OWED * self._capacity
@@ -52,7 +51,7 @@ class UnitBucket:
         self._at = at
 
     def add(self, units: int) -> None:
-        """Take units, or give some back. The bucket must be settled."""
+        """Consume units, or refund them if negative. Call `settle` first."""
         self._parts = min(max(0, self._parts + units * REFILL_MS), self._most)
 
     @property
@@ -61,7 +60,7 @@ class UnitBucket:
         return -(-self._parts // REFILL_MS)
 
     def wait(self, units: int) -> int:
-        """Return the time until these units fit, 0 if they fit now, or NEVER."""
+        """Return microseconds until `units` are available: 0 if they are now, or NEVER."""
         over = self._parts + units * REFILL_MS - self._capacity
         if over <= 0 or units <= 0:
             return 0
@@ -76,35 +75,35 @@ class UnitBucket:
         return -(-over // self._limit) * 1_000
 
     def is_full(self, now: int) -> bool:
-        """Return whether nothing of it is used any more."""
+        """Return whether the bucket has refilled completely."""
         return self._parts <= max(0, now // 1_000 - self._at) * self._limit
 
 
 METERED: Final = frozenset((b"/api/v3/dns/resolve", b"/api/v3/dns/resolve/batch", b"/dns-query"))
-"""Exact paths on the gateway's own hostnames that the API charges itself, by the number of
-questions."""
+"""Gateway API paths that the API charges itself, by the number of DNS queries."""
 MOST_QUOTAS: Final = 200_000
-"""Maximum number of one tenant's daily quotas in memory, 300 bytes each, and of its buckets, 400
-bytes each. Further callers of that tenant are refused."""
+"""Maximum in-memory daily quotas (300 bytes each) and buckets (400 bytes each) per tenant.
+Additional callers are rejected.
+"""
 _SWEPT: Final = 4
-"""Entries that are checked for expiry when a new one is requested and room is getting scarce."""
+"""Entries checked for expiry on each insertion when the table is over half full."""
 DAY_SPAN: Final = 0
 BUCKET_SPAN: Final = -1
-"""What stands for the length of a window in the store."""
+"""Sentinel window lengths that denote a daily quota or a bucket in Redis."""
 
 
 @dataclass(frozen=True, slots=True)
 class Budget:
-    """One window, bucket or quota of a caller.
+    """One window, bucket or quota for a caller.
 
     Attributes:
-        key: unique in the cluster. Its words are visible in the store, so it has no identities (see
-            `identity_key`). Only the second word may contain a space.
+        key: unique in the cluster. It is visible in Redis, so it must not contain identities (see
+            `identity_key`). Only the second element may contain a space.
         limit: maximum number of units.
-        window: length of the window in seconds, None for a day (UTC).
-        units: cost of this charge. 0 only reads the budget.
-        refills: it is a bucket, which refills in 60 s. `window` does not count then.
-        tenant: the tenant whose quota of counters it uses (see `Exchange.tenant`).
+        window: window length in seconds, or None for a UTC day.
+        units: the cost of this charge. 0 only reads the budget.
+        refills: whether this is a bucket that refills in 60 seconds. If so, `window` is ignored.
+        tenant: the tenant whose counter quota is used (see `Exchange.tenant`).
     """
 
     key: tuple[str, ...]
@@ -115,12 +114,12 @@ class Budget:
     tenant: str = ""
 
     def costing(self, units: int) -> "Budget":
-        """Return the same budget for a charge of so many units."""
+        """Return a copy of this budget with a different cost."""
         return Budget(self.key, self.limit, self.window, units, self.refills, self.tenant)
 
     @property
     def span(self) -> int:
-        """What the store takes for the length of the window, in microseconds."""
+        """The window length sent to Redis, in microseconds, or a sentinel value."""
         if self.refills:
             return BUCKET_SPAN
         return DAY_SPAN if self.window is None else Span.of(self.window).length
@@ -128,7 +127,7 @@ class Budget:
 
 @dataclass(frozen=True, slots=True)
 class Left:
-    """The rest of a budget, and the seconds until it rises, rounded up (contract 6.2)."""
+    """A budget's remaining units, and the seconds until they increase (contract 6.2)."""
 
     limit: int
     remaining: int
@@ -137,19 +136,19 @@ class Left:
 
 @dataclass(frozen=True, slots=True)
 class Charged:
-    """All budgets were charged. `left` has the same order."""
+    """All budgets were charged. `left` lists their balances in the same order."""
 
     left: tuple[Left, ...]
 
 
 @dataclass(frozen=True, slots=True)
 class Refused:
-    """No budget was charged.
+    """The charge was rejected, and no budget was charged.
 
     Attributes:
-        left: the rest of each budget, in order.
-        which: indexes of the budgets that are exceeded.
-        wait: seconds until the charge is possible, rounded up; None: it never is.
+        left: each budget's balance, in order.
+        which: indexes of the exceeded budgets.
+        wait: seconds until the charge would succeed, rounded up, or None if it never will.
     """
 
     left: tuple[Left, ...]
@@ -159,7 +158,7 @@ class Refused:
 
 @dataclass(frozen=True, slots=True)
 class Unavailable:
-    """The store did not answer in time, and may have charged the budgets.
+    """Redis did not reply in time, and may or may not have charged the budgets.
 
     The response is 503 (contract 6.6).
     """
@@ -216,7 +215,7 @@ class MemoryBudgets:
     def ask(
         self, budgets: Sequence[Budget], now: int, wall: int
     ) -> tuple[int, Sequence[int]] | None:
-        """Charge as `charge` does. Return what the store would, or None if there is no room."""
+        """Like `charge`, but return a Redis-style raw result, or None if the table is full."""
         wait = 0
         found: list[tuple[Window, Span] | Quota | UnitBucket] = []
         for budget in budgets:
@@ -252,10 +251,10 @@ class MemoryBudgets:
         return wait, results
 
     def settle(self, budgets: Sequence[Budget], taken: int, now: int, wall: int) -> None:
-        """Correct an earlier charge of buckets and quotas.
+        """Adjust an earlier charge to buckets and quotas.
 
-        `units` are what it costs more, or less if they are negative. What a day did not use goes
-        back on that day only. `taken` is the wall time of the charge.
+        `units` is the extra cost, or a refund if negative. Daily quotas are refunded only on the
+        same day. `charged_at` is the wall-clock time of the original charge.
         """
         for budget in budgets:
             each = self._find(budget, now, wall)
@@ -265,7 +264,7 @@ class MemoryBudgets:
                 each.used = max(0, each.used + budget.units)
 
     def _take(self, budget: Budget, bucket: UnitBucket) -> None:
-        """Charge a bucket. One that was never charged takes no room."""
+        """Charge a bucket, storing it on first use."""
         if not bucket.used:
             if budget.key not in self._buckets:
                 self._bucket_room.add(budget.tenant)
@@ -276,7 +275,7 @@ class MemoryBudgets:
     def _find(
         self, budget: Budget, now: int, wall: int
     ) -> tuple[Window, Span] | Quota | UnitBucket | None:
-        """Return the present state of a budget, or None if there is no room for another."""
+        """Return a budget's current state, or None if the table is full."""
         if budget.refills:
             return self._bucket(budget, now)
         return self._quota(budget, wall) if budget.window is None else self._window(budget, now)
@@ -303,7 +302,7 @@ class MemoryBudgets:
         return window, span
 
     def _quota(self, budget: Budget, wall: int) -> Quota | None:
-        """Return the current quota of a budget, or None if there is no room for another."""
+        """Return a budget's current quota, or None if the table is full."""
         quota = self._quotas.get(budget.key)
         if quota is None:
             if self._quota_room.available(budget.tenant) < MOST_QUOTAS // 2:

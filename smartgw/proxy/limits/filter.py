@@ -1,9 +1,8 @@
 """Applies rate limits and budgets to a request, in Redis or in memory (contract 6, 8.5).
 
-While Redis is unavailable, metered budgets cannot be charged, so their callers are rejected.
-
 A window belongs to an app, to unknown hostnames, or to the gateway's own hostnames (contract 6.1,
-6.2, 6.4). If the shared counters fail, this process counts alone (6.6).
+6.2, 6.4). While Redis is unavailable, rate limits fall back to local counts (6.6), and metered
+calls are rejected because their budgets cannot be charged.
 """
 
 import asyncio
@@ -30,15 +29,15 @@ _monotonic_ns: Final = time.monotonic_ns
 _time_ns: Final = time.time_ns
 
 Told = tuple[int, Sequence[int]]
-"""The numbers that `outcome` takes. The wait is `BROKEN` if nobody could be asked."""
+"""A raw `(wait, results)` pair for `outcome`. `wait` is `BROKEN` if the check failed."""
 
 
 class Meter:
     """Charges budgets.
 
     Attributes:
-        store: the shared counters, None if this process counts alone.
-        app_store: the shared counters for the budgets of apps, which wait for a slow Redis.
+        store: the Redis counters, or None if counting is local.
+        app_store: the Redis counters for app budgets, which use a longer timeout.
     """
 
     def __init__(self, table: Table, counters: Counters) -> None:
@@ -57,9 +56,10 @@ class Meter:
         return Unavailable() if wait == BROKEN else outcome(budgets, wait, results)
 
     def begin(self, budgets: Sequence[Budget], then: Then, context: Any) -> Told | None:
-        """Charge the budgets of an app, without a task and without objects for the outcome.
+        """Charge an app's budgets without creating a task or result objects.
 
-        Return its numbers, or None: then `then` gets the context and the numbers later.
+        Returns:
+            The raw result, or None if it will be passed to `callback` with `context` later.
         """
         return self._begin(self.app_store, budgets, then, context)
 
@@ -80,9 +80,9 @@ class Meter:
         return told
 
     def settle(self, budgets: Sequence[Budget], change: int, taken: int) -> None:
-        """Charge units more to buckets and quotas, or less if `change` is negative (14.16).
+        """Add `change` units to an earlier charge, or refund them if negative (14.16).
 
-        `taken` is the value of `now` after the charge.
+        `charged_at` is the value of `now` after the original charge.
         """
         changed = [budget.costing(change) for budget in budgets]
         if self.app_store is None:
@@ -92,16 +92,16 @@ class Meter:
             self.app_store.correct(checks, _tenant_of(budgets))
 
     def retract_refusal(self) -> None:
-        """Do not count the last refusal, because its call is charged again for fewer units."""
+        """Uncount the last rejection, because the call is being retried for fewer units."""
         self._counters.rate_limited_requests["metered"] -= 1
 
     @property
     def now(self) -> int:
-        """The time of the last charge, in Unix microseconds of the clock that counts."""
+        """The time of the last charge in Unix microseconds, by Redis's clock if it is used."""
         return self._wall if self.app_store is None else self.app_store.now
 
     async def charge_with_fallback(self, budgets: Sequence[Budget]) -> ChargeOutcome:
-        """Charge as `charge` does, but in this process only if the store is unavailable (6.6)."""
+        """Like `charge`, but fall back to local counts if Redis is unavailable (6.6)."""
         store = self.store
         if store is None:
             return await self.charge(budgets)
@@ -115,7 +115,7 @@ class Meter:
         return self._memory.charge(budgets, *_now())
 
     def _told(self, asked: tuple[Then, Any], wait: int, results: Sequence[int]) -> None:
-        """Handle the store's answer, or its absence."""
+        """Handle a Redis reply or failure."""
         then, context = asked
         self._count(wait)
         then(context, wait, results)
@@ -128,7 +128,7 @@ class Meter:
 
 
 def check_of(budget: Budget, prefix: str, taken: int = 0) -> Check:
-    """Return the charge of a budget for the store. `taken`: see `Check`."""
+    """Convert a budget to a Redis `Check`."""
     return prefix + " ".join(budget.key), budget.limit, budget.span, budget.units, taken
 
 
@@ -148,7 +148,7 @@ def _now() -> tuple[int, int]:
 if TYPE_CHECKING:
     from smartgw.base.settings.core import Settings
 
-# Only to be spared work, so each is emptied when it is full.
+# These caches are only optimizations, so they are simply cleared when full.
 _MOST_CALLERS: Final = 16_384
 _MOST_REFUSED: Final = 16_384
 _MOST_POLICIES: Final = 1_024
@@ -162,12 +162,13 @@ UNLIMITED = frozenset(
         *(reason for reason, answer in ANSWERS.items() if answer.close),
     )
 )
-"""Reasons that are reported even over the limit. A malformed request gets its error (6.2). A
-hostname that is not known yet must not look like an unknown one (11.2)."""
+"""Errors that take precedence over rate limiting. A malformed request gets its own error (6.2), and
+a hostname that has not loaded yet must not appear unknown (11.2).
+"""
 
 
 class Kind:
-    """A kind of window: its name in fields and metrics, and its description for people."""
+    """A type of window, with its name for headers and metrics, and a description."""
 
     __slots__ = ("name", "of_what")
 
@@ -177,16 +178,16 @@ class Kind:
 
 
 APP: Final = Kind("app", "this app")
-UNKNOWN: Final = Kind("unknown", "hostnames that no app has")
+UNKNOWN: Final = Kind("unknown", "unknown hostnames")
 OWN: Final = Kind("gateway", "the gateway's own hostnames")
-# The same window, for what the API charges itself (8.5).
+# The same window, used for requests that the API charges itself (8.5).
 LATER: Final = Kind(OWN.name, OWN.of_what)
-# Credentials whose address has used up its window are looked at all the same, so many.
+# Limits how many credentials are still verified for an address that is over its limit.
 SIGNED: Final = Kind("signed", "credentials of an address")
 
 
 class CallerWindow:
-    """The window that a request is charged to: one caller's, of one kind."""
+    """Identifies the window that a request is charged to, by caller and kind."""
 
     __slots__ = ("caller", "key", "kind", "limit", "tenant")
 
@@ -199,15 +200,15 @@ class CallerWindow:
 
 
 class Limits:
-    """Applies the rate limits. With shared counters, requests wait for the store.
+    """Applies rate limits. If Redis is configured, requests wait for its reply.
 
     Attributes:
-        store: the shared counters, or None if this process counts alone.
-        meter: charges several budgets together.
+        store: the Redis counters, or None if counting is local.
+        meter: charges several budgets atomically.
     """
 
     def __init__(self, settings: "Settings", handler: ExchangeHandler) -> None:
-        """`handler` resumes the requests that waited for the store."""
+        """`handler` resumes requests that waited for Redis."""
         rates = settings.rates
         self.store: SharedCounters | None = None
         self._handler = handler
@@ -225,7 +226,7 @@ class Limits:
         self._unknown = self._own = self._app = self._proofs = 0
 
     def configure(self, settings: "Settings") -> None:
-        """Apply other limits. Existing counts stay."""
+        """Apply new limits, keeping the existing counts."""
         rates = settings.rates
         self._app = rates.requests
         self._unknown = rates.unknown
@@ -233,7 +234,7 @@ class Limits:
         self._proofs = rates.services
 
     def start(self, store: SharedCounters | None) -> None:
-        """Start to use `store`, if there is one, and to remove the windows of inactive callers."""
+        """Connect to Redis, if configured, and start evicting idle callers' windows."""
         self.store = self.meter.store = store
         if store is not None:
             store.start()
@@ -241,12 +242,12 @@ class Limits:
         self._tidy()
 
     async def store_tried(self) -> None:
-        """Wait until the first attempt to connect to the store has ended, for at most a second."""
+        """Wait up to one second for the first Redis connection attempt to finish."""
         if self.store is not None:
             await self.store.tried.wait()
 
     async def stop(self) -> None:
-        """Disconnect from the store."""
+        """Disconnect from Redis."""
         if self._timer is not None:
             self._timer.cancel()
         if self.store is not None:
@@ -260,13 +261,16 @@ class Limits:
         self._counters.rate_limit_overflows = self._tables.squeezed
         self._timer = asyncio.get_running_loop().call_later(_TIDY_SECONDS, self._tidy)
 
-    # ---- what the filters call ----
+    # ---- filter interface ----
 
     def charge(self, exchange: Exchange, units: int = 1) -> Reason | FilterAction | None:
         """Charge a request to its window.
 
-        With 0 `units` the request is free, but its response still reports what remains. Returns
-        None to continue, RATE_LIMITED, or WAIT: then `ExchangeHandler.resume` follows later.
+        With `units=0` the request is free, but its response still reports the remaining quota.
+
+        Returns:
+            None to continue, RATE_LIMITED, or WAIT if `ExchangeHandler.resume` will be called
+            later.
         """
         place = self._place(exchange.vhost, exchange.client)
         now = _ns() // 1000
@@ -277,8 +281,8 @@ class Limits:
     def foresee(self, exchange: Exchange) -> Reason | FilterAction | None:
         """Check the limit without charging it, because the API charges these requests itself.
 
-        Refuse a request if nothing remains, so that a flood does not reach the API. Returns as
-        `charge` does.
+        The request is rejected if the quota is used up, so that a flood does not reach the API. The
+        return value is the same as for `charge`.
         """
         own = self._place(exchange.vhost, exchange.client)
         place = CallerWindow(LATER, "", own.caller, own.limit)
@@ -299,23 +303,19 @@ class Limits:
             self.store.ask((self._check(place, 1),), _nobody, None, exchange.tenant)
 
     def fields(self, exchange: Exchange) -> LimitFields:
-        """Return the rate limit fields of a request that was not charged, from the local counts
-        (6.2).
-        """
+        """Return rate limit headers for an uncharged request, from local counts (6.2)."""
         return self._known(self._place(exchange.vhost, exchange.client), _ns() // 1000)
 
     def of_stranger(self, client: str) -> LimitFields:
-        """Return the rate limit fields for a client that has not sent a request."""
+        """Return rate limit headers for a client that has not sent a valid request."""
         return self._known(self._place(None, client), _ns() // 1000)
 
     def api_answered(self, exchange: Exchange, caller: bytes | None) -> Reason | None:
-        """Check a response of the gateway's own API.
+        """Apply the rate limit after the gateway's API has responded.
 
-        `caller` is the kind of caller that the API reports.
-
-        A service has its own window at the API (6.2), so the unit charged to its address is
-        refunded. Other callers are refused if their window was full: credentials alone do not lift
-        the limit.
+        `caller` is the caller type reported by the API. A service has its own API window (6.2), so
+        the unit charged to its address is refunded. Other callers are rejected if their window was
+        full, because credentials alone do not lift the limit.
         """
         if caller == b"service":
             if exchange.charged:
@@ -324,7 +324,7 @@ class Limits:
             self._counters.rate_limited_requests[OWN.name] += 1
             return Reason.RATE_LIMITED
         if caller is not None:
-            # It tells the numbers of the windows that it has charged itself.
+            # The API sets its own rate limit headers for the windows that it charged.
             exchange.limits = None
         return None
 
@@ -339,10 +339,7 @@ class Limits:
             self.store.ask((self._check(place, -1, exchange.charged),), _nobody, None)
 
     def look(self, vhost: VirtualHost | None, client: str) -> tuple[int, int, float]:
-        """Return a caller's limit, its used units, and the seconds until these change.
-
-        Charge nothing.
-        """
+        """Return a caller's limit, usage and seconds until reset, without charging."""
         place = self._place(vhost, client)
         window = self._table_of(place).known(place.key)
         if window is None:
@@ -357,11 +354,11 @@ class Limits:
 
     def _told_of(self, place: CallerWindow, wait: int) -> str:
         return (
-            f"the limit of {place.kind.of_what} is {counted(place.limit, 'request')} in "
-            f"{self._seconds} s; the next one fits in {wait} s"
+            f"the rate limit for {place.kind.of_what} is {counted(place.limit, 'request')} in "
+            f"{self._seconds} s; retry in {wait} s"
         )
 
-    # ---- this process alone ----
+    # ---- local counting ----
 
     def _alone(
         self, exchange: Exchange, place: CallerWindow, units: int, now: int
@@ -390,12 +387,10 @@ class Limits:
     def _over(
         self, exchange: Exchange, place: CallerWindow, used: int, wait: int, reset: int
     ) -> Reason | None:
-        """Refuse a request that is allowed in `wait` microseconds.
+        """Reject a request that would be allowed in `wait` microseconds.
 
-        A negative `wait`: the limit is 0.
-
-        A request with credentials continues, because a service may have sent it: see
-        `api_answered`.
+        A negative `wait` means that the limit is 0. A request with credentials continues, because
+        it may come from a service (see `handle_api_response`).
         """
         if wait < 0:
             wait = self._span.length
@@ -405,16 +400,16 @@ class Limits:
         if place.kind is OWN and self._has_credentials(exchange):
             return None
         if place.kind is LATER and self._has_credentials(exchange):
-            # The API refuses it for all that is used up, not for the address alone.
+            # Let the API reject it, so that the response covers every exhausted budget.
             exchange.wait = 0
             return None
         self._counters.rate_limited_requests[place.kind.name] += 1
         return Reason.RATE_LIMITED
 
     def _has_credentials(self, exchange: Exchange) -> bool:
-        """Return whether a request has credentials that may be verified.
+        """Return whether a request has credentials and its address may have them verified.
 
-        Each check costs a signature.
+        Verification is rate limited because each one costs a signature check.
         """
         if first_value(exchange.request.lines, b"authorization") is None:
             return False
@@ -423,7 +418,7 @@ class Limits:
         window = self._table.find((SIGNED.name, "", caller), now)
         return window.charge(now, 1, self._proofs, self._span) == 0
 
-    # ---- the cluster's count ----
+    # ---- shared counting in Redis ----
 
     def _ask(
         self, store: SharedCounters, exchange: Exchange, place: CallerWindow, units: int, now: int
@@ -441,20 +436,20 @@ class Limits:
     def _known_full(
         self, store: SharedCounters, place: CallerWindow, units: int, now: int
     ) -> tuple[int, int, int] | None:
-        """Return used units, wait and reset of a window that is known to be full, else None.
+        """Return `(used, wait, reset)` if the window is known to be full, otherwise None.
 
-        So a flood of refused requests does not reach the store.
+        This keeps a flood of rejected requests from reaching Redis.
         """
         known = self._refused.get(place.key)
         if known is not None:
             used, until, limit = known
-            # Nothing leaves a full window before the time that was told, nothing enters it.
+            # A full window cannot change before the reset time that Redis reported.
             if now < until and limit == place.limit:
                 return used, until - now, until - now
             del self._refused[place.key]
         if now < store.breaker.doubted_until * SECOND:
-            # The store does not know what was admitted while it was away; this process does.
-            # An overflow window also counts other callers, so it proves nothing.
+            # Only this process knows about requests admitted during the Redis outage. Overflow
+            # windows are skipped because they also count other callers.
             window = self._table_of(place).exclusive(place.key)
             if window is None:
                 return None
@@ -467,7 +462,7 @@ class Limits:
     def _told(
         self, asked: tuple[Exchange, CallerWindow, int], wait: int, results: Sequence[int]
     ) -> None:
-        """Handle the store's answer, or its absence."""
+        """Handle a Redis reply or failure."""
         try:
             self._go_on(
                 exchange=asked[0], place=asked[1], units=asked[2], wait=wait, results=results
@@ -487,7 +482,7 @@ class Limits:
             reason = self._alone(exchange, place, units, now)
         elif wait:
             used, reset = results
-            # Units of our own hostnames' windows may be given back before the time that is told.
+            # Gateway API windows are not cached, because refunds can free them early.
             if wait > 0 and place.kind is not OWN:
                 if len(self._refused) >= _MOST_REFUSED:
                     self._refused.clear()
@@ -496,7 +491,7 @@ class Limits:
         else:
             used, reset = results
             if units:
-                # Counted here too, so that there is something to go by when the store is away.
+                # Also count locally, as a fallback for when Redis is unavailable.
                 self._table_of(place).find(place.key, now).charge(
                     now, units, place.limit, self._span
                 )
@@ -511,11 +506,11 @@ class Limits:
 
     def _check(self, place: CallerWindow, units: int, taken: int = 0) -> Check:
         assert self.store is not None
-        # A space is in no caller and no kind, so no app can be named into another's window.
+        # Callers and kinds contain no spaces, so an app ID cannot collide with another key.
         name = " ".join(place.key)
         return f"{self.store.prefix}{name}", place.limit, self._span.length, units, taken
 
-    # ---- names and numbers ----
+    # ---- helpers ----
 
     def _place(self, vhost: VirtualHost | None, client: str) -> CallerWindow:
         caller = client if ":" not in client else self._caller(client)
@@ -540,7 +535,7 @@ class Limits:
         return caller
 
     def _fields(self, place: CallerWindow, used: int, reset: int) -> LimitFields:
-        """Return the rate limit fields. `reset`: microseconds until Remaining rises."""
+        """Return the rate limit headers. `reset` is microseconds until the quota increases."""
         key = place.kind.name, place.limit
         policy = self._policies.get(key)
         if policy is None:
@@ -548,11 +543,11 @@ class Limits:
                 self._policies.clear()
             policy = self._policies[key] = LimitPolicy(*key, self._seconds)
         seconds = -(-reset // SECOND)
-        # The store's word is not taken for more than a window can be.
+        # Clamp the value from Redis to the window length.
         if not 0 <= seconds <= self._seconds:
             seconds = self._seconds
         return LimitFields(policy, used, seconds)
 
 
 def _nobody(asked: object, wait: int, results: Sequence[int]) -> None:
-    """Ignore the store's answer."""
+    """Ignore the Redis reply."""

@@ -1,7 +1,6 @@
 """A pipelined connection to Redis or Valkey, and its circuit breaker (contract 6.6).
 
-One failure opens the breaker. A trial charge with an answer in time closes it. Times are in
-seconds.
+A single failure opens the breaker, and a successful probe closes it. Times are in seconds.
 """
 
 import asyncio
@@ -15,7 +14,7 @@ from smartgw.base.telemetry.counters import StoreFault
 
 _FIRST: Final = 0.1
 _LAST: Final = 0.6
-"""Maximum delay of a trial. The breaker closes within 2 s after the store is back."""
+"""Maximum delay between probes, so the breaker closes within 2 s of Redis recovering."""
 
 
 ERRORS: Final = {
@@ -33,13 +32,13 @@ ERRORS: Final = {
     "WRONGPASS": StoreFault.AUTH,
     "NOPERM": StoreFault.AUTH,
 }
-"""The fault for the first word of an error response."""
+"""Maps Redis error prefixes to failure reasons."""
 
 
 def fault_of(error: str) -> StoreFault:
-    """Return the fault for an error response of the store.
+    """Classify a Redis error reply.
 
-    Older servers put the script's error at the end.
+    Every word is checked because older servers put a script's error at the end.
     """
     for word in error.split():
         fault = ERRORS.get(word.lstrip("-"))
@@ -49,21 +48,21 @@ def fault_of(error: str) -> StoreFault:
 
 
 class StoreBreaker:
-    """The circuit breaker. It is open until the first trial succeeds.
+    """The Redis circuit breaker. It starts open and closes after the first successful probe.
 
     Attributes:
-        closed: the store is in use.
-        since: time of the last change.
-        missed: a request was charged in memory only.
+        closed: whether Redis is in use.
+        since: when the state last changed.
+        missed: whether any request was charged only in memory.
         fault: the last error.
-        doubted_until: until then, the counts of this process apply as well. The store does not know
-            the requests from the time when it was away.
+        doubted_until: local counts also apply until this time, because Redis missed the requests
+            made during the outage.
     """
 
     __slots__ = ("_delay", "_term", "closed", "doubted_until", "fault", "missed", "since")
 
     def __init__(self, term: float) -> None:
-        """`term`: length of a window in seconds. After that, an outage has no effect."""
+        """`window` is the window length in seconds, after which an outage has no effect."""
         self._term = term
         self._delay = _FIRST
         self.closed = False
@@ -73,7 +72,7 @@ class StoreBreaker:
         self.doubted_until = 0.0
 
     def open(self, fault: StoreFault, now: float) -> None:
-        """Open the breaker after a failure of the store or of a trial."""
+        """Open the breaker after a failed command or probe."""
         if self.closed:
             self.since = now
             self.missed = True
@@ -81,12 +80,12 @@ class StoreBreaker:
         self.fault = fault
 
     def delay(self) -> float:
-        """Return the seconds until the next trial. They increase with each failure."""
+        """Return the seconds until the next probe, with exponential backoff."""
         delay, self._delay = self._delay, min(_LAST, 2 * self._delay)
         return delay
 
     def close(self, now: float) -> None:
-        """Close the breaker after a successful trial."""
+        """Close the breaker after a successful probe."""
         if self.missed:
             self.doubt(now)
         self.closed = True
@@ -95,21 +94,18 @@ class StoreBreaker:
         self.since = now
 
     def doubt(self, now: float) -> None:
-        """Apply the counts of this process too, because the store may have lost data."""
+        """Also enforce local counts for one window, because Redis may have lost data."""
         self.doubted_until = now + self._term
 
 
 _MOST_BYTES: Final = 1 << 20
-"""No answer that we ask for is a tenth of it."""
+"""Maximum buffered reply size, over ten times the largest expected reply."""
 
 Answered = Callable[[object], None]
 
 
 class StoreError(Exception):
-    """The store cannot be used.
-
-    `fault` is the reason. The message is for the log and has no secrets.
-    """
+    """Redis is unusable. The message is safe to log because it contains no secrets."""
 
     def __init__(self, fault: StoreFault, text: str) -> None:
         super().__init__(text)
@@ -117,17 +113,17 @@ class StoreError(Exception):
 
 
 def pack(words: Sequence[str | bytes | int]) -> bytes:
-    """Return a command in the wire protocol."""
-    # hiredis tells type checkers that a command has one word.
+    """Encode a command in the Redis protocol (RESP)."""
+    # The hiredis type stub wrongly declares a one-element tuple.
     command: bytes = hiredis.pack_command(tuple(words))  # type: ignore[arg-type]
     return command
 
 
 class StoreConnection(asyncio.Protocol):
-    """A connection from `store_places.connect`.
+    """A pipelined Redis connection.
 
-    `on_lost` is called once with the fault when the connection ends. No callback of `send` follows
-    it.
+    `on_lost` is called once with the reason when the connection closes. No `send` callback runs
+    after that.
     """
 
     def __init__(self) -> None:
@@ -161,24 +157,24 @@ class StoreConnection(asyncio.Protocol):
         self.close(StoreFault.CLOSED)
 
     def send(self, command: bytes, answered: Answered) -> None:
-        """Send a packed command. `answered` gets the answer, which may be a hiredis.ReplyError."""
+        """Send a packed command. `on_reply` gets the reply, possibly a hiredis.ReplyError."""
         assert self._transport is not None
         self._waiting.append(answered)
         self._transport.write(command)
 
     def redirect(self, answered: Answered) -> None:
-        """Pass the answers that are still outstanding to `answered` instead."""
+        """Pass all outstanding replies to `on_reply` instead of their original callbacks."""
         for index in range(len(self._waiting)):
             self._waiting[index] = answered
 
     async def call(self, *words: str | bytes | int) -> object:
-        """Send a command and return its answer. Only for the setup of a connection.
+        """Send a command and return its reply. Used only during connection setup.
 
         Raises:
-            StoreError: the answer is an error, or the connection has ended.
+            StoreError: the reply is an error, or the connection is closed.
         """
         if self.lost is not None:
-            raise StoreError(self.lost, "the connection has ended")
+            raise StoreError(self.lost, "the connection is closed")
         future: asyncio.Future[object] = asyncio.get_running_loop().create_future()
 
         def answered(answer: object) -> None:
@@ -189,7 +185,7 @@ class StoreConnection(asyncio.Protocol):
 
         def lost(fault: StoreFault) -> None:
             if not future.done():
-                future.set_exception(StoreError(fault, "the connection ended"))
+                future.set_exception(StoreError(fault, "the connection was closed"))
             if before is not None:
                 before(fault)
 
@@ -200,8 +196,10 @@ class StoreConnection(asyncio.Protocol):
         finally:
             self.on_lost = before
         if isinstance(answer, hiredis.ReplyError):
-            # The words of a server, which may repeat ours: only the first is told.
-            raise StoreError(fault_of(str(answer)), f"answers {str(answer).split(' ')[0][:40]}")
+            # The error text may echo our arguments, so report only its first word.
+            raise StoreError(
+                fault_of(str(answer)), f"replied with {str(answer).split(' ')[0][:40]}"
+            )
         return answer
 
     def close(self, fault: StoreFault = StoreFault.CLOSED) -> None:

@@ -26,15 +26,15 @@ from smartgw.routing.table import AppUpdate, DomainUpdate, PlatformUpdate, Routi
 Update = AppUpdate | DomainUpdate | PlatformUpdate
 
 SLICE_SECONDS: Final = 0.001
-"""After this much work on the event loop, requests get as much time."""
+"""After this much work, pause for an equal time so that requests can be served."""
 _MAX_PAUSE_SECONDS: Final = 0.05
 _OVERTAKE_SECONDS: Final = 0.1
 """A suspension waits this long for its batch. A quick change that suspends an app and moves its
 names to another app thus causes no error in between."""
 _LONG_RULES: Final = 8_192
-"""Bytes of rules that take more than some milliseconds to compile. 256 KiB take a second."""
+"""Rules over this many bytes are compiled in a thread. 256 KiB takes about a second."""
 _EVERYTHING: Final = "\0"
-"""The key of a batch that keeps its order with all others. No id or name has a NUL character."""
+"""The key of a batch that is ordered against all others. IDs never contain NUL."""
 
 
 class ChangeTarget(Protocol):
@@ -224,7 +224,7 @@ class ChangeQueue:
         try:
             for changed_id, update in batch.updates.items():
                 batch.updates[changed_id] = await self._compile_in_turn(changed_id, update)
-            # The table has one draft, so the turn lasts until the batch is published.
+            # The table has a single draft, so hold the lock until the batch is published.
             async with self._turn:
                 for changed_id, update in batch.updates.items():
                     await self._pause_if_due()
@@ -281,7 +281,7 @@ class ChangeQueue:
             self._target.force_suspended(late, forced=True)
 
     def _end_suspensions(self, batch: _Batch) -> None:
-        """Leave it to the registrations that a batch has published whether apps are suspended."""
+        """Clear forced suspensions once the batch that suspends those apps is published."""
         pending = self._suspensions.keys() & batch.updates.keys()
         published = {app_id for app_id in pending if self._suspensions[app_id] <= batch.newest}
         for app_id in published:

@@ -97,7 +97,7 @@ def _parts(value: Any) -> tuple[type, tuple[object, ...]]:
     return type(value), tuple(getattr(value, field.name) for field in fields(value) if field.init)
 
 
-# Objects of compiled classes can only be pickled with this.
+# Instances of mypyc-compiled classes need an explicit reducer to be pickled.
 _COMPILED = (
     AppPolicy,
     Sticky,
@@ -147,7 +147,7 @@ class Frames:
 
 
 HIGH_WATER = 256 << 10
-"""Bytes that wait for the other side before `room` does."""
+"""Unsent bytes above which `wait_writable` blocks."""
 MOST_WAITING = 8 << 20
 """Unsent bytes after which the other side counts as stuck and the channel is closed.
 
@@ -222,7 +222,7 @@ class Channel(asyncio.Protocol):
         await self._room.wait()
 
     def behind(self, so: bool) -> None:
-        """Pause or resume reading, so that `room` waits on the other side."""
+        """Pause or resume reading, to apply backpressure to the other side."""
         if self._transport is not None and not self._transport.is_closing():
             if so:
                 self._transport.pause_reading()
