@@ -1,7 +1,4 @@
-"""Keeps discovery's state on disk: the last known hosts and the recording (contract 1.9, 11.2).
-
-The saved hosts let a gateway start while NATS is unavailable.
-"""
+"""Persists the last known hosts and the discovery recording to disk (contract 1.9, 11.2)."""
 
 import asyncio
 import json
@@ -35,13 +32,15 @@ _log = logging.getLogger(__name__)
 
 
 FORM: Final = Form(b"smartgw-snapshot", b"smartgw/state/v1", 1, 128 << 20)
-"""Members that a reader does not know are ignored, so that more can be kept in the same format.
-50,000 hosts with ten apps each are 25 MB."""
+"""Readers ignore unknown fields, so fields can be added without a new format version.
+
+50,000 hosts with ten apps each take 25 MB.
+"""
 
 
 @dataclass(frozen=True, slots=True)
 class Contents(Stamp):
-    """The content of the file. `tunneled`: the number of hosts that had tunnels."""
+    """The contents of a snapshot. `tunneled` is the number of hosts that had tunnels."""
 
     hosts: tuple[KnownHost, ...]
     tunneled: int = 0
@@ -78,10 +77,10 @@ def encode(
 
 
 def decode(data: bytes, *, cluster: str, key: PublicKey, seen: int) -> Contents:
-    """Read a file. `seen` is the highest generation that was written here.
+    """Parse and verify a snapshot. `min_generation` is the highest generation written locally.
 
     Raises:
-        SnapshotRefused: the file is incomplete, outdated, or has another signature or version.
+        SnapshotRefused: the file is incomplete or outdated, or its signature or version is wrong.
     """
     body = FORM.body(data, key)
     try:
@@ -100,7 +99,7 @@ def decode(data: bytes, *, cluster: str, key: PublicKey, seen: int) -> Contents:
 
 
 def _host(entry: object) -> KnownHost:
-    """Parse one host. Another version may have written it with other rules."""
+    """Parse and validate one host, which a different version may have written."""
     if not isinstance(entry, dict):
         raise ValueError("hosts: must be objects")
     boot, resolved = entry.get("boot"), entry.get("resolved", [])
@@ -113,20 +112,20 @@ def _host(entry: object) -> KnownHost:
 
 
 INTERVAL: Final = 3.0
-"""Seconds between two writes, when something changed."""
+"""Minimum seconds between writes."""
 REFRESH: Final = 60.0
-"""Seconds after which a snapshot is written though nothing changed, so that its age is true."""
+"""Seconds after which an unchanged snapshot is rewritten, to keep its timestamp current."""
 SETTLE: Final = 10.0
-"""Seconds after which a start no longer waits for the verdict on every host that it kept."""
+"""Maximum seconds that startup waits for all restored hosts to be verified."""
 SLICE: Final = 64
-"""Hosts that are encoded before the event loop can have the interpreter again."""
+"""Number of hosts to encode before releasing the GIL to the event loop."""
 
 
 class HostsFolder(KeptFolder):
-    """Holds the snapshot of hosts, which is replaced as a whole, and counts its writes."""
+    """Stores the host snapshot, which is replaced atomically, and its generation number."""
 
     def __init__(self, path: Path, cluster: str, seed_file: Path | None = None) -> None:
-        lost = "hosts will be known when the bus tells of them"
+        lost = "hosts will be rediscovered through NATS"
         names = FileNames(name="snapshot", prefix="", most=FORM.most, lost=lost)
         super().__init__(path, names, seed_file)
         self._cluster = cluster
@@ -163,9 +162,9 @@ class HostsFolder(KeptFolder):
 
 
 class LastGood(SnapshotWriter[Contents]):
-    """Writes the healthy hosts of `records()`, and how many others are `tunneled`.
+    """Writes snapshots of the healthy hosts in `records()` and the `tunneled` host count.
 
-    `wall` returns Unix seconds, `clock` monotonic ones.
+    `wall` returns Unix seconds, and `clock` returns monotonic seconds.
     """
 
     def __init__(
@@ -190,9 +189,9 @@ class LastGood(SnapshotWriter[Contents]):
         self._encoded: dict[str, tuple[HostRecord, str]] = {}
 
     async def load(self, resolver: CachingResolver) -> tuple[KnownHost, ...]:
-        """Return the stored hosts, or none. Never raises.
+        """Return the saved hosts, if any. Never raises.
 
-        `resolver` gets their last IP addresses, because no name server may be available.
+        `resolver` is seeded with their last IP addresses, because DNS may be unavailable.
         """
         self._resolver = resolver
         restored = await self.restore()
@@ -203,17 +202,19 @@ class LastGood(SnapshotWriter[Contents]):
             name = parse_address(host.description.address).host
             resolver.learn(name, host.resolved, host.host_id)
         age = self._wall() - restored.time
-        _log.info("state: %d hosts of %.0f s ago, to be verified", len(restored.hosts), age)
+        _log.info(
+            "state: restored %d hosts saved %.0f s ago; verifying them", len(restored.hosts), age
+        )
         return restored.hosts
 
     def changed(self, records: Iterable[HostRecord]) -> None:
-        """Write the file soon, because hosts have changed."""
+        """Schedule a snapshot write after hosts have changed."""
         self.mark_dirty()
         if not self._proven:
             self._proven = any(record.state is HostState.HEALTHY for record in records)
 
     def serves(self, record: Callable[[str], HostRecord | None]) -> bool:
-        """Return whether stored hosts are verified again, so that the gateway can serve."""
+        """Return whether enough restored hosts have been verified for the gateway to serve."""
         if self.restored is None or not self._proven:
             return False
         known = [record(host.host_id) for host in self.restored.hosts]
@@ -223,28 +224,28 @@ class LastGood(SnapshotWriter[Contents]):
         return any(host is not None and host.state is HostState.HEALTHY for host in known)
 
     def missing(self) -> str:
-        """Return why there is no valid file, in one line."""
+        """Return a one-line explanation of why the snapshot cannot be used."""
         if self.fault:
             return f"snapshot: {self.fault}"
         if self.folder.refused is not None:
             return f"snapshot: refused ({self.folder.refused})"
         if self.restored is None:
             return "snapshot: none yet"
-        return "snapshot: no host of it has proven itself"
+        return "snapshot: none of its hosts has been verified"
 
     def outage_faults(self) -> Iterator[PartFault]:
-        """Yield a fault if the hosts are still those from the file."""
+        """Yield a finding if the gateway still relies on the hosts from the snapshot."""
         if self.restored is not None and not self._whole():
             age = max(0.0, self._wall() - self.restored.time)
             yield PartFault(HOSTS_FROM_CACHE, {"age": round(age)})
 
     def faults(self) -> Iterator[PartFault]:
-        """Yield what is wrong now."""
+        """Yield a finding if the snapshot cannot be written."""
         if self.fault:
             yield PartFault(DISK_FULL, {"why": f"the hosts {self.fault}"})
 
     def status(self) -> dict[str, Any]:
-        """Return the section of the status. Ages are in seconds."""
+        """Return the snapshot's section of the status. Ages are in seconds."""
         now, restored = self._wall(), self.restored
         return {
             **super().status(),
@@ -257,7 +258,7 @@ class LastGood(SnapshotWriter[Contents]):
         return self._files.load()
 
     def make(self) -> Callable[[float], None]:
-        # Records never change, so a thread may read them.
+        # Records are immutable, so another thread can read them safely.
         records = [record for record in self._records() if _was_good(record)]
         return lambda wall: self._files.write(self._encode(records), wall, self.tunneled)
 
@@ -287,10 +288,10 @@ class LastGood(SnapshotWriter[Contents]):
 
 
 def _was_good(record: HostRecord) -> bool:
-    """Return whether to keep a host.
+    """Return whether a host belongs in the snapshot.
 
-    An unreachable host is kept, because it must be verified again anyway. A host that left, fell
-    silent or lost its enrollment is not.
+    Unreachable hosts are included, because restored hosts are verified again anyway. Hosts that
+    left, stopped sending heartbeats or lost their enrollment are not.
     """
     return record.state is HostState.HEALTHY or (
         record.state is HostState.UNHEALTHY
@@ -300,11 +301,11 @@ def _was_good(record: HostRecord) -> bool:
 
 
 LAGGING = 0.25
-"""Seconds of event-loop lag that are told: a request then waits longer than a host takes."""
+"""Event loop lag, in seconds, at which the gateway is reported as overloaded."""
 
 
 class DiscoveryState:
-    """Create it before discovery, which must use its `pool`."""
+    """Owns the host pool and its files on disk. Create it before `Discovery`, which uses `pool`."""
 
     def __init__(self, settings: Settings, pool: PoolSettings) -> None:
         self._recording: Recording | None = None
@@ -324,21 +325,21 @@ class DiscoveryState:
             )
 
     async def load(self, resolver: CachingResolver) -> Iterable[KnownHost]:
-        """Start to record. Return the hosts from before the restart, for `Discovery.start`.
+        """Start recording, and return the hosts saved before the restart for `Discovery.start`.
 
-        `resolver` resolves the names of hosts. Never raises.
+        `resolver` resolves host names. Never raises.
         """
         if self._recording is not None:
             self._recording.start(self.pool)
         return () if self._last_good is None else await self._last_good.load(resolver)
 
     def start(self, complete: Callable[[], bool]) -> None:
-        """Start to keep the hosts, as soon as `complete()` returns that all are known."""
+        """Start writing snapshots once `complete()` reports that all hosts are known."""
         if self._last_good is not None:
             self._last_good.start(complete)
 
     def changed(self, records: Iterable[HostRecord]) -> None:
-        """Write the file soon, because hosts have changed."""
+        """Schedule a snapshot write after hosts have changed."""
         if self._last_good is not None:
             self._last_good.changed(records)
 
@@ -349,7 +350,7 @@ class DiscoveryState:
         return 0 if kept is None or kept.restored is None else kept.restored.tunneled
 
     def keep_tunneled(self, count: int) -> None:
-        """Write soon how many hosts have tunnels, if that has changed."""
+        """Update the number of tunneled hosts, and schedule a write if it has changed."""
         kept = self._last_good
         if kept is not None and kept.tunneled != count:
             kept.tunneled = count
@@ -367,27 +368,29 @@ class DiscoveryState:
         return [one.host_id for one in self.pool.records() if one.state is HostState.HEALTHY]
 
     def serves(self) -> bool:
-        """Return whether hosts from before the restart serve, so that the bus is not needed."""
+        """Return whether restored hosts are available, so that the gateway can start
+        without NATS.
+        """
         return self._last_good is not None and self._last_good.serves(self.pool.record)
 
     def missing(self) -> Sequence[str]:
-        """Return what is missing for a start without the bus; nothing if that is off."""
+        """Return what prevents a start without NATS, or nothing if snapshots are disabled."""
         return () if self._last_good is None else (self._last_good.missing(),)
 
     def outage_faults(self) -> Iterator[PartFault]:
-        """Yield what is wrong only while NATS is unreachable."""
+        """Yield the findings that apply only while NATS is unreachable."""
         if self._last_good is not None:
             yield from self._last_good.outage_faults()
 
     def faults(self) -> Iterator[PartFault]:
-        """Yield what is wrong now."""
+        """Yield findings about files that cannot be written."""
         if self._last_good is not None:
             yield from self._last_good.faults()
         if self._recording is not None and self._recording.fault:
             yield PartFault(DISK_FULL, {"why": f"the recording {self._recording.fault}"})
 
     def status(self) -> dict[str, Any]:
-        """Return the sections of the status. A part that is off is None."""
+        """Return the snapshot and recording status. A disabled part is None."""
         return {
             "snapshot": None if self._last_good is None else self._last_good.status(),
             "recording": None if self._recording is None else self._recording.status(),
@@ -395,7 +398,7 @@ class DiscoveryState:
 
 
 def lagging(listener: Discovery | None, now: float) -> Iterator[PartFault]:
-    """Yield a fault if the event loop runs late. This demotes no host (1.7)."""
+    """Yield a finding if the event loop is lagging. Lag never makes a host unhealthy (1.7)."""
     recent = 0.0 if listener is None else listener.lag.recent(now)
     if recent >= LAGGING:
         yield PartFault(GATEWAY_OVERLOADED, {"late": round(recent * 1000)})

@@ -12,7 +12,7 @@ from smartgw_hosts.registry.records import HostRecord
 
 MAX_APPS_IN_STATUS: Final = 1000
 HOSTS_AT_ONCE: Final = 256
-"""Hosts that a loop over all hosts visits before yielding to the event loop."""
+"""Number of hosts to process before yielding to the event loop."""
 
 
 async def host_sections(hosts: Sequence[HostRecord]) -> dict[str, Any]:

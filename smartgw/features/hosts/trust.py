@@ -1,7 +1,7 @@
-"""Combines enrollments from the file and from the shared state (1.4).
+"""Merges the enrollments in the enrollment file with those in the shared state (1.4).
 
-For a host in both, the file applies. So write access to the store is not enough to replace a host
-that the operator enrolled.
+The file takes precedence, so write access to the shared state is not enough to replace a host that
+the operator enrolled.
 """
 
 import asyncio
@@ -20,10 +20,15 @@ Changed = Callable[[tuple[Enrollment, ...]], None]
 
 
 class Trust:
-    """An `EnrollmentSource` for discovery. `declare` is called with the apps that enrollments name.
+    """An `EnrollmentSource` for discovery.
 
-    `path` is the enrollment file, or None. `cluster` is this gateway's. Raises EnrollmentError if
-    the file is invalid.
+    Args:
+        path: the enrollment file, or None.
+        cluster: this gateway's cluster.
+        declare: called with the apps named in the enrollments.
+
+    Raises:
+        EnrollmentError: the file is invalid.
     """
 
     def __init__(
@@ -41,7 +46,7 @@ class Trust:
 
     @property
     def current(self) -> tuple[Enrollment, ...]:
-        """The enrollments in force, those of the file first."""
+        """The active enrollments, starting with those from the file."""
         if self._file is None:
             return tuple(self._stored.values())
         named = {enrollment.host_id: enrollment for enrollment in self._file.current}
@@ -50,29 +55,29 @@ class Trust:
         )
 
     def enrolled_apps(self) -> Iterator[str]:
-        """Yield the apps that any enrollment names, even one that `current` hides by its id."""
+        """Yield the apps of all enrollments, including those shadowed by the same host ID."""
         for enrollment in (*self._all_stored, *(() if self._file is None else self._file.current)):
             yield from enrollment.exact_apps
 
     def faults(self) -> list[PartFault]:
-        """Return what is wrong now."""
+        """Return a finding if the enrollment file was rejected."""
         if self._file is None or not self._file.refused:
             return []
         return [PartFault(ENROLLMENT_REJECTED, {"why": self._file.refused})]
 
     async def watch(self, changed: Changed) -> None:
-        """Call `changed` on the event loop with each new list. It runs until it is cancelled."""
+        """Call `changed` on the event loop whenever the enrollments change. Runs until canceled."""
         self._changed = changed
         while True:
             await asyncio.sleep(POLL_SECONDS)
-            # In a thread: reading 10,000 entries takes longer than traffic may wait.
+            # Poll in a thread, because parsing 10,000 entries would stall traffic.
             if self._file is not None and await asyncio.to_thread(self._file.poll):
                 self._untold = True
             if self._untold:
                 self._tell()
 
     def follow(self, path: Path | None) -> None:
-        """Follow another file. Do nothing if the path is the same."""
+        """Switch to another enrollment file. Does nothing if the path is unchanged."""
         if path != self._path:
             self._file = None if path is None else EnrollmentFile(path)
             self._path = path
@@ -80,16 +85,17 @@ class Trust:
 
     def enroll(self, stored: Iterable[Enrollment]) -> None:
         """Replace the enrollments of the shared state, for all clusters."""
-        # The same host id elsewhere is another host; alone, it tells why this one is not trusted.
+        # The local cluster's enrollment wins. Another cluster's is kept only to explain why a host
+        # with that ID is not trusted.
         ours_last = sorted(stored, key=lambda e: (e.cluster == self._cluster, e.cluster))
         self._all_stored = ours_last
         self._stored = {enrollment.host_id: enrollment for enrollment in ours_last}
         self._tell()
 
     def _tell(self) -> None:
-        """Pass on the list in force. Repeat it with the next check if a receiver fails.
+        """Publish the active enrollments, and retry on the next poll if a subscriber fails.
 
-        Otherwise a removed host could stay, because the list does not change again.
+        Without the retry, a removed host could stay trusted until the list changes again.
         """
         self._untold = True
         try:
@@ -97,7 +103,7 @@ class Trust:
             if self._changed is not None:
                 self._changed(self.current)
         except Exception:
-            _log.exception("the enrollments could not be passed on; again soon")
+            _log.exception("failed to apply the enrollments; retrying shortly")
         else:
             self._untold = False
 

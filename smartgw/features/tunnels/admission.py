@@ -12,15 +12,15 @@ from smartgw_hosts.tunnel.opening import OpeningFault, OpeningRefused, TunnelOpe
 
 @dataclass(frozen=True, slots=True)
 class TunnelTrust:
-    """What a gateway knows when it judges an opening. The mappings may be live views.
+    """The inputs for authorizing a tunnel handshake. The mappings may be live views.
 
     Attributes:
-        names: the hosts of the URLs by which it is dialed: names in lower case, or IP addresses.
-        enrollments: by host id, None if none are known yet.
-        boots: the newest boot of each host that has tunnels here.
-        tokens: enrollment tokens by their id.
-        can_store: the shared state takes new enrollments.
-        verifier: the platform can confirm hosts without an enrollment.
+        names: the lowercase hostnames and IP addresses at which this gateway may be dialed.
+        enrollments: enrollments by host ID, or None if they have not been loaded yet.
+        boots: the newest boot of each host that has tunnels to this gateway.
+        tokens: enrollment tokens by ID.
+        can_store: whether new enrollments can be written to the shared state.
+        verifier: whether the platform's verifier can approve hosts that are not enrolled.
     """
 
     cluster: str
@@ -32,12 +32,12 @@ class TunnelTrust:
     verifier: bool = False
 
     def knows(self, opening: TunnelOpening) -> bool:
-        """Return whether an opening names an enrolled host with its key (contract 13.12)."""
+        """Return whether a handshake identifies an enrolled host and its key (contract 13.12)."""
         enrollment = (self.enrollments or {}).get(opening.claims.host_id)
         return enrollment is not None and enrollment.key == opening.description.key
 
     def invites(self, opening: TunnelOpening, wall: float) -> bool:
-        """Return whether an opening has a token that can enroll its host. `wall`: Unix seconds."""
+        """Return whether a handshake has a token that can enroll its host at `wall` (Unix time)."""
         try:
             _valid_token(opening, self, wall)
         except OpeningRefused:
@@ -50,10 +50,10 @@ class Admission:
     """An accepted tunnel.
 
     Attributes:
-        apps: the apps that the host may serve, of those that it named.
-        token: the token that enrolls the host, None if it is enrolled. The gateway stores the
-            enrollment before it answers.
-        unconfirmed: the verifier decides about the host and its apps.
+        apps: the announced apps that the host may serve.
+        token: the token that enrolls the host, or None if it is already enrolled. The gateway
+            stores the enrollment before it responds.
+        unconfirmed: whether the verifier still has to approve the host and its apps.
     """
 
     opening: TunnelOpening
@@ -65,26 +65,28 @@ class Admission:
 def judge(
     opening: TunnelOpening, nonce: OpeningNonce | None, trust: TunnelTrust, now: float, wall: float
 ) -> Admission:
-    """Accept an opening. Raises OpeningRefused with the first fault in the order of 13.3.
+    """Validate a handshake. Raises OpeningRefused for the first failed check, in 13.3 order.
 
     Args:
-        nonce: that of this connection, None if the host did not ask for one.
+        nonce: this connection's nonce, or None if the host did not request one.
         now: monotonic seconds.
         wall: Unix seconds.
     """
     claims, described = opening.claims, opening.description
     host_id = claims.host_id
     if nonce is None or not nonce.take(opening.nonce, now):
-        raise OpeningRefused(OpeningFault.BAD_NONCE, "not a fresh nonce of this connection")
+        raise OpeningRefused(
+            OpeningFault.BAD_NONCE, "the nonce has expired or belongs to another connection"
+        )
     if opening.cluster != trust.cluster:
-        detail = f"this gateway is of cluster {trust.cluster}"
+        detail = f"this gateway belongs to cluster {trust.cluster}"
         raise OpeningRefused(OpeningFault.WRONG_CLUSTER, detail)
     dialed = parse_address(described.address).host
     if dialed not in trust.names:
-        detail = f"{dialed} is no name of this gateway"
+        detail = f"{dialed} is not a name of this gateway"
         raise OpeningRefused(OpeningFault.WRONG_ADDRESS, detail)
     if trust.enrollments is None:
-        raise OpeningRefused(OpeningFault.NOT_READY, "no enrollments are known yet")
+        raise OpeningRefused(OpeningFault.NOT_READY, "enrollments have not been loaded yet")
     enrollment = trust.enrollments.get(host_id)
     if enrollment is not None and enrollment.cluster != trust.cluster:
         enrollment = None
@@ -104,7 +106,7 @@ def judge(
         token = _valid_token(opening, trust, wall)
         enrollment = Enrollment(host_id, described.key, trust.cluster, token.apps)
     elif enrollment.expires is not None and enrollment.expires <= wall:
-        raise OpeningRefused(OpeningFault.EXPIRED_ENROLLMENT, "the host's enrollment is over")
+        raise OpeningRefused(OpeningFault.EXPIRED_ENROLLMENT, "the host's enrollment has expired")
     apps = allowed_apps(enrollment, described.apps)
     if not unconfirmed:
         check_boot(opening, trust.boots)
@@ -112,25 +114,28 @@ def judge(
 
 
 def check_boot(opening: TunnelOpening, boots: Mapping[str, int]) -> None:
-    """Raise OpeningRefused if a newer process of the host has tunnels. `boots`: see `TunnelTrust`.
+    """Raise OpeningRefused if a newer process of the host has tunnels. See `TunnelTrust.boots`.
 
-    Call it again after a wait. Who is unconfirmed may not learn this before.
+    Call this again after any await. An unapproved host must not learn the result before the
+    verifier has approved it.
     """
     if opening.claims.boot < boots.get(opening.claims.host_id, 0):
-        detail = "a newer process of this host has tunnels here"
+        detail = "a newer process of this host is already connected"
         raise OpeningRefused(OpeningFault.SUPERSEDED_BOOT, detail)
 
 
 def allowed_apps(enrollment: Enrollment, apps: tuple[str, ...]) -> tuple[str, ...]:
-    """Return those of a host's apps that it may serve. Raises OpeningRefused if there is none."""
+    """Return the apps that a host may serve. Raises OpeningRefused if there are none."""
     found = enrollment.allowed(apps)
     if not found:
-        raise OpeningRefused(OpeningFault.APP_REFUSED, "the host may serve none of its apps")
+        raise OpeningRefused(
+            OpeningFault.APP_REFUSED, "the host is not allowed to serve any of its apps"
+        )
     return found
 
 
 def _valid_token(opening: TunnelOpening, trust: TunnelTrust, wall: float) -> EnrollmentToken:
-    """Return the token of an opening. Raises OpeningRefused."""
+    """Validate and return the token of a handshake. Raises OpeningRefused."""
     token_id, _, secret = (opening.token or "").partition(".")
     token = trust.tokens.get(token_id)
     if token is None or not token.matches(secret):
@@ -146,10 +151,10 @@ def _valid_token(opening: TunnelOpening, trust: TunnelTrust, wall: float) -> Enr
 
 
 def not_enrolled() -> OpeningRefused:
-    """Return the one answer for unknown hosts, other keys and unknown tokens."""
+    """Return the single error used for unknown hosts, wrong keys and unknown tokens."""
     return OpeningRefused(OpeningFault.NOT_ENROLLED, "no such host is enrolled with this key")
 
 
 def token_over() -> OpeningRefused:
-    """Return the answer for a token that has expired or has no uses left."""
-    return OpeningRefused(OpeningFault.TOKEN_OVER, "the enrollment token is used up or too old")
+    """Return the error for a token that has expired or has no uses left."""
+    return OpeningRefused(OpeningFault.TOKEN_OVER, "the enrollment token is used up or has expired")

@@ -1,13 +1,13 @@
-"""Limits the openings of tunnels by callers that name no enrolled host (contract 13.12)."""
+"""Rate-limits tunnel handshakes from clients that are not enrolled hosts (contract 13.12)."""
 
 from collections import OrderedDict, deque
 from typing import Final
 
 SECONDS: Final = 60.0
-"""The window of the openings, and the time for which a caller with many failures is refused."""
+"""Length of the rate limit window, and of the block after repeated failures."""
 
 _MOST_CALLERS: Final = 10_000
-# A caller that comes back after exactly the time that it was told is admitted.
+# Tolerance so that a client that retries exactly at the advertised time is admitted.
 _ROUNDING: Final = 1e-6
 
 
@@ -21,13 +21,13 @@ class _Caller:
 
 
 class StrangerLimit:
-    """The recent openings of each caller. Times are monotonic seconds.
+    """Tracks recent handshakes per caller. Times are monotonic seconds.
+
+    A limit of 0 or less disables that limit.
 
     Args:
-        openings: openings in any 60 s that do not name an enrolled host with its key.
-        failures: consecutive failures after which a caller is refused for 60 s.
-
-    A limit of 0 or less is off.
+        handshakes: maximum handshakes per 60 s that do not identify an enrolled host and its key.
+        failures: consecutive failures after which a caller is blocked for 60 s.
     """
 
     __slots__ = ("_callers", "_failures", "_openings")
@@ -38,11 +38,11 @@ class StrangerLimit:
         self._callers: OrderedDict[str, _Caller] = OrderedDict()
 
     def wait(self, caller: str, now: float, *, known: bool) -> float:
-        """Count an opening. Return 0, or the seconds for which it is refused.
+        """Count a handshake. Return 0 if it is allowed, otherwise the seconds to wait.
 
         Args:
             caller: the result of `caller_of`.
-            known: it names an enrolled host with its key. Such openings are never refused.
+            known: whether the handshake identifies an enrolled host and its key, which exempts it.
         """
         if known:
             return 0.0
@@ -58,7 +58,7 @@ class StrangerLimit:
         return 0.0
 
     def judged(self, caller: str, now: float, *, good: bool) -> None:
-        """Record the result of an opening that was not refused by `wait`."""
+        """Record the outcome of a handshake that `wait` allowed."""
         if good:
             if (known := self._callers.get(caller)) is not None:
                 known.failures = 0

@@ -27,7 +27,9 @@ class PendingHost(models.Model):
     state: str = Field(
         examples=["missing_key"], description="`missing_key`, `retired_key` or `unknown`."
     )
-    pins: list[str] | None = Field(description="The keys that it has stored; null if unknown.")
+    pins: list[str] | None = Field(
+        description="The keys that the host has stored, or null if unknown."
+    )
 
 
 class ClusterKeys(models.Model):
@@ -50,9 +52,10 @@ class ClusterKeysApi(Endpoints, tag="hosts"):
 
     @endpoint("GET", "/api/v3/cluster-keys", ResponseSpec(200, "The keys and hosts.", ClusterKeys))
     async def read_cluster_keys(self, call: Call) -> Reply:
-        """Progress of a key rotation.
+        """Get the progress of a key rotation.
 
-        The cluster's keys, and the tunnel hosts, connected or not, that have not stored them.
+        Returns the cluster's keys and the tunnel hosts, connected or not, that have not stored
+        them.
         """
         tunnels = self._tunnels
         hosts = tunnels.host_pins()

@@ -72,7 +72,7 @@ class TunnelsFeature(Feature):
         self.service.hand_over(self._successors)
 
     async def take_over(self, taking: Taking) -> None:
-        """Have every process hold requests for the tunnel hosts that are about to dial."""
+        """Make every process hold requests for the tunneled hosts that are about to reconnect."""
         await taking.sync({"places": [[one.place_id, one.url] for one in self.service.own_places]})
         expected = taking.state.get("dialled", ())
         self.service.expect(expected)
@@ -93,7 +93,7 @@ class TunnelsFeature(Feature):
         return self.service.faults()
 
     async def check(self, now: float) -> Sequence[PartFault]:
-        # The other gateways send hosts to the reported places, so a change must not wait.
+        # Other gateways direct hosts to the reported replicas, so report changes immediately.
         places = tuple((one.place_id, one.url) for one in self.service.own_places)
         if places != self._reported_places:
             self._reported_places = places

@@ -46,18 +46,18 @@ from smartgw_hosts.tasks import end
 from smartgw_hosts.tunnel.opening import OpeningFault, OpeningRefused
 
 FRESH_SECONDS: Final = 300.0
-"""Time for which a yes counts without another question."""
+"""How long an approval is cached before the verifier is queried again."""
 KEPT_SECONDS: Final = 3_600.0
-"""Time for which the last yes opens tunnels while the verifier is away."""
+"""How long the last approval remains valid while the verifier is unavailable."""
 _RETRY_SECONDS: Final = 15.0
-"""Between two questions about a host while there is no answer."""
+"""Interval between retries for a host while the verifier is unavailable."""
 _AT_ONCE: Final = 32
-"""Questions that begin together. With two such groups a second, 19,000 hosts have their turn."""
+"""Verifier requests per batch. Two batches per second are enough to renew 19,000 hosts."""
 
 
 @dataclass(frozen=True, slots=True)
 class HostClaim:
-    """What a host shows to the verifier. It has proved the key. `token` is the platform's."""
+    """The identity sent to the verifier. The key is already proven; the platform issued `token`."""
 
     host_id: str
     key: PublicKey
@@ -75,7 +75,7 @@ class _Verified:
 
 
 class VerifiedHosts:
-    """The confirmed hosts by id. A host without tunnels is forgotten after an hour."""
+    """Approved hosts by ID. A host without tunnels is evicted after an hour."""
 
     def __init__(self) -> None:
         self._hosts: dict[str, _Verified] = {}
@@ -84,22 +84,25 @@ class VerifiedHosts:
         return len(self._hosts)
 
     def enrollment(self, host_id: str) -> Enrollment | None:
-        """Return the enrollment that the last yes stands for, or None."""
+        """Return the enrollment from a host's last approval, or None."""
         found = self._hosts.get(host_id)
         return None if found is None else found.enrollment
 
     def confirm(self, claim: HostClaim, enrollment: Enrollment, now: float) -> None:
-        """Record a yes."""
+        """Record an approval."""
         self._hosts[claim.host_id] = _Verified(claim, enrollment, now)
 
     def deny(self, claim: HostClaim) -> None:
-        """Record a no. It says nothing about a host that has shown something else."""
+        """Record a denial. An approval for a different key or token is not affected."""
         found = self._hosts.get(claim.host_id)
         if found is not None and found.claim == claim:
             del self._hosts[claim.host_id]
 
     def counts(self, claim: HostClaim, now: float, *, away: bool = False) -> bool:
-        """Return whether the last yes is enough for a new tunnel. `away`: nobody can be asked."""
+        """Return whether a cached approval is enough to open a new tunnel.
+
+        `unavailable` means that the verifier cannot be reached, which extends the approval.
+        """
         found = self._hosts.get(claim.host_id)
         if found is None or found.claim.key != claim.key:
             return False
@@ -108,7 +111,9 @@ class VerifiedHosts:
         return found.claim == claim and now < found.confirmed + FRESH_SECONDS
 
     def due(self, standing: Container[str], now: float) -> list[HostClaim]:
-        """Return the hosts with tunnels to ask about now. `standing` has the ids of all these."""
+        """Return the hosts due for reverification. `connected` holds the IDs of hosts
+        with tunnels.
+        """
         found: list[HostClaim] = []
         for host_id, host in list(self._hosts.items()):
             if now < host.due or len(found) == _AT_ONCE:
@@ -124,7 +129,7 @@ class VerifiedHosts:
 _MAX_ATTEMPTS: Final = 30
 _MAX_BACKOFF_SECONDS: Final = 0.1
 _MAX_REGISTERED: Final = 16
-"""Apps that one joining host can register."""
+"""Maximum number of apps that one joining host can register."""
 
 _log = logging.getLogger(__name__)
 
@@ -263,7 +268,7 @@ def _with_host(
 def apps_to_register(request: JoinRequest, settings: Settings) -> list[str]:
     """Return the apps that a joining host may register if they do not exist yet."""
     if settings.apps == "registered" or settings.section(RolloutsConfig).require_rollout:
-        return []  # the operator has reserved that decision
+        return []  # the operator has restricted who may register apps
     token = request.token
     # An ephemeral token has unlimited joins, so its patterns could create unlimited records.
     apps = [app for app in request.apps if not token.ephemeral or app in token.apps]
@@ -299,17 +304,17 @@ def app_url(app_id: str, desired: Desired | None, settings: Settings) -> str:
 
 
 _SECONDS: Final = 5.0
-"""For an answer. The host waits for ten."""
+"""Timeout for a verifier response. The host itself waits ten seconds."""
 _BYTES: Final = 65_536
 _DENIALS: Final = frozenset((403, 404))
 
 
 class _VerifierAway(Exception):
-    """The verifier has not said yes or no."""
+    """The verifier returned neither an approval nor a denial."""
 
 
 class HostVerifier:
-    """`settings` returns the present settings."""
+    """Client for the platform's host verifier. `settings` returns the current settings."""
 
     def __init__(self, settings: Callable[[], Settings]) -> None:
         self._settings = settings
@@ -320,7 +325,7 @@ class HostVerifier:
 
     @property
     def is_set(self) -> bool:
-        """Whether the settings name a verifier."""
+        """Whether a verifier is configured."""
         return self._settings().section(TunnelsConfig).verifier is not None
 
     def enrollment(self, host_id: str) -> Enrollment | None:
@@ -337,7 +342,7 @@ class HostVerifier:
                 found = await self._ask(claim)
             except _VerifierAway:
                 if not hosts.counts(claim, time.monotonic(), away=True):
-                    detail = "the verifier of hosts does not answer"
+                    detail = "the host verifier is unavailable"
                     raise OpeningRefused(OpeningFault.STATE_UNAVAILABLE, detail) from None
                 found = hosts.enrollment(claim.host_id)
         if found is None:
@@ -345,7 +350,7 @@ class HostVerifier:
         return found
 
     def renew(self, standing: Container[str]) -> None:
-        """Ask again about hosts whose last yes is old. `standing` has those with tunnels."""
+        """Reverify connected hosts whose approval is about to go stale."""
         if len(self._hosts) and self.is_set:
             for claim in self._hosts.due(standing, time.monotonic()):
                 task = asyncio.create_task(self._ask_again(claim), name="verifier")
@@ -353,19 +358,21 @@ class HostVerifier:
                 task.add_done_callback(self._asking.discard)
 
     async def stop(self) -> None:
-        """Ask no more."""
+        """Cancel pending verifier requests."""
         await end(*self._asking)
 
     async def _ask_again(self, claim: HostClaim) -> None:
-        with contextlib.suppress(_VerifierAway):  # no tunnel ends for that
+        with contextlib.suppress(_VerifierAway):  # an unavailable verifier never closes tunnels
             await self._ask(claim)
 
     async def _ask(self, claim: HostClaim) -> Enrollment | None:
-        """Ask about a host, and record the answer. Raises _VerifierAway."""
+        """Query the verifier and cache the result. Raises _VerifierUnavailable."""
         try:
             apps = await self._answer(claim)
         except _VerifierAway as away:
-            self._warn(logging.WARNING, "away", f"tunnels.verifier {away}; its last answers count")
+            self._warn(
+                logging.WARNING, "away", f"tunnels.verifier_url {away}; using its cached responses"
+            )
             raise
         if apps is None:
             self._hosts.deny(claim)
@@ -375,7 +382,7 @@ class HostVerifier:
         return enrollment
 
     async def _answer(self, claim: HostClaim) -> tuple[str, ...] | None:
-        """Return the apps that a host may serve, None if it is denied. Raises _VerifierAway."""
+        """Return the apps that a host may serve, or None if denied. Raises _VerifierUnavailable."""
         own = self._settings().section(TunnelsConfig)
         asked = {
             "cluster": self._settings().cluster,
@@ -390,17 +397,17 @@ class HostVerifier:
                 own.verifier or "", self._resolver, _BYTES, _SECONDS, asked=asked, token=token
             )
         except TimeoutError:
-            raise _VerifierAway(f"does not answer within {_SECONDS:g} s") from None
+            raise _VerifierAway(f"did not respond within {_SECONDS:g} s") from None
         except (aiohttp.ClientError, OSError, ValueError) as error:
-            raise _VerifierAway(f"cannot be asked ({type(error).__name__})") from None
+            raise _VerifierAway(f"is unreachable ({type(error).__name__})") from None
         if status in _DENIALS:
             return None
         if status != 200:
-            raise _VerifierAway(f"answers {status}")
+            raise _VerifierAway(f"returned status {status}")
         try:
             apps = parse_object(body)["apps"]
             if not isinstance(apps, list):
                 raise ValueError
             return check_patterns(tuple(map(check_app_id, apps)))
         except (LookupError, ValueError):
-            raise _VerifierAway('answers without a valid list of "apps"') from None
+            raise _VerifierAway('returned no valid "apps" list') from None

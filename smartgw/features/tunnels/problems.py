@@ -12,7 +12,10 @@ CLUSTER_KEY_PENDING = ProblemType(
 TUNNELS_MISSING = ProblemType(
     id="tunnels_missing",
     severity=Severity.WARNING,
-    message="Only {there} of {all} hosts that dial have a tunnel to place {place} of {gateway}.",
-    effect="Requests here go to fewer hosts, and some apps may get 503.",
-    next="Have the load balancer spread connections of one address, or set tunnels.url.",
+    message="Only {there} of {all} tunnel hosts are connected to replica {place} of {gateway}.",
+    effect="This replica can use fewer hosts, and some apps may get 503.",
+    next=(
+        "Configure the load balancer to spread connections from a single address across "
+        "gateways, or set tunnels.url."
+    ),
 )

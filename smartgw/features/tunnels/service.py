@@ -1,4 +1,4 @@
-"""Admits the hosts that dial this gateway, and adds them to the routing table (contract 13).
+"""Admits tunneled hosts and adds them to the routing table (contract 13).
 
 With several workers, the service runs in the control process. It also tracks the cluster's other
 gateways (13.6), and which hosts have the cluster's next key (13.4). Hosts report their keys in each
@@ -112,12 +112,12 @@ class PinState(StrEnum):
     """How a host's stored keys compare with the cluster's keys."""
 
     READY = "ready"
-    """It has stored exactly the cluster's keys, or it verifies certificates instead."""
+    """The host has stored exactly the cluster's keys, or it verifies certificates instead."""
     MISSING_KEY = "missing_key"
     RETIRED_KEY = "retired_key"
-    """It has all current keys, but also accepts a key that the cluster no longer lists."""
+    """The host has all current keys, but also accepts a key that the cluster no longer lists."""
     UNKNOWN = "unknown"
-    """It has not connected since this gateway started, or does not report its keys."""
+    """The host has not connected since this gateway started, or does not report its keys."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -140,19 +140,19 @@ def pin_state(pins: Collection[PublicKey] | None, keys: Sequence[PublicKey]) -> 
 
 
 START_SECONDS: Final = 15.0
-"""Time for which a new gateway waits for hosts, and after which missing ones are a problem."""
+"""How long a new gateway waits for hosts to connect before it reports them as missing."""
 LOOK_SECONDS: Final = 0.5
-"""Between two looks at enrollments and places, so that a change applies within a second."""
+"""Polling interval for enrollments and replicas, so that changes apply within a second."""
 EPHEMERAL_SECONDS: Final = 300.0
-"""Time without a tunnel after which the enrollment by an ephemeral token ends."""
+"""Time without a tunnel after which an ephemeral enrollment is removed."""
 _MAX_APPS: Final = 30_000
-"""Apps of the hosts that the next generation is told of, so that the message stays small."""
+"""Maximum total apps in the host list sent to the next generation, to bound its size."""
 _MAX_OF_HOST: Final = 64
-"""Tunnels of one host to one process. It needs two, and some more while old ones finish."""
+"""Maximum tunnels from one host to one process. A host needs two, plus any that are draining."""
 _MAX_OPENED: Final = 120
 """Tunnels that one host may open to one process in 60 s. Each one updates every routing table."""
 _MAX_REMEMBERED: Final = 50_000
-"""Hosts whose stored cluster keys are remembered after they disconnect."""
+"""Maximum number of hosts whose cluster keys are remembered after they disconnect."""
 _LOCAL_NAMES: Final = frozenset(("localhost", "127.0.0.1", "::1"))
 _UNLISTED: Final = (MessageFault.NOT_ENROLLED, MessageFault.WRONG_CLUSTER)
 
@@ -160,7 +160,7 @@ _log = logging.getLogger(__name__)
 
 
 class _ReportedPins(NamedTuple):
-    """The cluster keys in a host's last handshake. `enrolled`: it was on the enrollment list."""
+    """The cluster keys from a host's last handshake, and whether the host was enrolled then."""
 
     host_key: PublicKey
     pins: tuple[PublicKey, ...] | None
@@ -175,7 +175,7 @@ class _TunnelShares:
         self._counts = Counter[str]()
 
     def add(self, number: int, holder: str, capacity: int) -> bool:
-        """Count a tunnel, or return False if its holder has as many as are still free."""
+        """Count a tunnel, or return False if its holder has reached its fair share."""
         if not may_have_more(capacity, len(self._holders), self._counts[holder]):
             return False
         self._holders[number] = holder
@@ -191,12 +191,12 @@ class _TunnelShares:
 
 
 class HostTunnels:
-    """The tunnels of all processes of this gateway.
+    """Manages the tunnels of all processes of this gateway.
 
     Args:
-        state: its pool knows the enrollments.
-        hosts: the table of the hosts that have tunnels, which this object maintains.
-        on_hosts: called with changed hosts and the ids of removed ones.
+        state: the discovery state, whose pool holds the enrollments.
+        hosts: the table of tunneled hosts, which this object maintains.
+        on_hosts: called with the changed hosts and the IDs of removed hosts.
     """
 
     def __init__(
@@ -242,32 +242,32 @@ class HostTunnels:
         handlers.subscribe(WORKER_EXITED, self.left)
 
     def start(self) -> None:
-        """Begin to wait for hosts: from now on they can dial this gateway."""
+        """Start the period in which the gateway waits for hosts to connect."""
         self._began = self._complete_at = time.monotonic()
 
     async def stop(self) -> None:
-        """Stop to look at enrollments."""
+        """Stop polling enrollments and cancel pending verifier requests."""
         await end(self._run)
         await self._verifier.stop()
 
     @property
     def own_places(self) -> list[TunnelPlace]:
-        """The processes of this gateway that need tunnels: none once it drains."""
+        """The replicas of this gateway that need tunnels. Empty while the gateway is draining."""
         gateway = self._gateway
         if gateway.leaving.phase is not Phase.SERVING:
             return []
         url = gateway.settings.section(TunnelsConfig).url or ""
         return [TunnelPlace(place_id, url) for place_id in gateway.data_plane.places]
 
-    # ---- how many hosts should be here (13.6) ----
+    # ---- expected host count (13.6) ----
 
     def _before(self) -> int:
-        """Return how many hosts had tunnels before a restart. They are forgotten as lost ones."""
+        """Return how many hosts had tunnels before a restart, or 0 after `unhealthy_ttl`."""
         lasts = self._began + self._gateway.settings.discovery.unhealthy_ttl
         return 0 if self._succeeds or time.monotonic() >= lasts else self._state.tunneled_before
 
     def _expected(self) -> int:
-        """Return how many hosts had tunnels before a restart, or have them elsewhere."""
+        """Return the expected host count, based on the last run and on sibling gateways."""
         elsewhere = (report.tunneled for report in self.siblings.reports())
         return max(self._before(), *elsewhere, 0)
 
@@ -276,17 +276,17 @@ class HostTunnels:
         return self.hosts.by_place(place.place_id for place in self.own_places)
 
     def waits(self) -> Sequence[str]:
-        """Return why a gateway that has just started waits for hosts, if it does."""
-        # After a handover requests wait for the hosts, so load balancers need not move traffic.
+        """Return the reasons why a newly started gateway is still waiting for hosts."""
+        # After a handover, requests are held until hosts reconnect, so the gateway stays ready.
         if self._succeeds or time.monotonic() >= self._began + START_SECONDS:
             return ()
         here, wanted = min(self._counts().values(), default=0), self._expected()
         if here >= wanted:
             return ()
-        return (f"tunnels: {here} of {wanted} hosts have dialed",)
+        return (f"tunnels: {here} of {wanted} hosts have connected",)
 
     def faults(self) -> Iterator[PartFault]:
-        """Yield a fault if hosts have no tunnel to a process for long."""
+        """Yield findings for missing tunnels and for hosts that lack a cluster key."""
         now, counts = time.monotonic(), self._counts()
         wanted = max(self.hosts.served, self._expected())
         place = min(counts, key=counts.__getitem__, default="")
@@ -349,7 +349,7 @@ class HostTunnels:
         return sorted(
             token.token_id
             for token in self._tokens.values()
-            # An ephemeral token that is used up gets its uses back.
+            # An ephemeral token regains a use whenever an enrollment is removed.
             if token.expires > wall and (token.ephemeral or not token.is_over(wall))
         )
 
@@ -382,14 +382,15 @@ class HostTunnels:
         return told
 
     def expect(self, known: Sequence[object]) -> None:
-        """Have requests wait for hosts of the generation before, which dial this one now."""
+        """Hold requests for the previous generation's hosts while they reconnect."""
         now, self._succeeds = time.monotonic(), True
         for host_id, boot, members in cast("Sequence[tuple[str, int, dict[str, object]]]", known):
             host = KnownHost(host_id, boot, read_description(members))
             key = host.description.key
             grant = self._grant_of(host_id, key)
             if grant in _UNLISTED and self._verifier.is_set:
-                # The verifier is asked when the host dials. Until then its requests only wait.
+                # The verifier is queried when the host connects. Until then, its requests are only
+                # queued.
                 cluster = self._gateway.settings.cluster
                 grant = Enrollment(host_id, key, cluster, host.description.apps)
                 self._inherited[host_id] = grant
@@ -407,7 +408,7 @@ class HostTunnels:
         self._tell()
 
     def _look(self) -> None:
-        """Tell what has changed, now and from now on."""
+        """Publish pending changes and start the polling task."""
         self._tell()
         self._start()
 
@@ -415,17 +416,17 @@ class HostTunnels:
         if self._run is None:
             self._run = asyncio.create_task(self._look_on(), name="tunnels")
 
-    # ---- openings ----
+    # ---- handshakes ----
 
     async def judge(self, asked: AskedOpening) -> AdmittedTunnel | RefusedTunnel:
-        """Decide about an opening."""
+        """Accept or reject a tunnel handshake."""
         try:
             return await self._judge(asked)
-        except Exception:  # an error of ours must not leave the host without an answer
-            _log.exception("an opening could not be judged")
+        except Exception:  # the host must get a response even after an internal error
+            _log.exception("failed to process a tunnel handshake")
             self.hosts.ended((asked.place_id, asked.number), TunnelEnd.LOST, time.monotonic())
             self._release(asked.place_id, asked.number)
-            return RefusedTunnel(OpeningFault.NOT_READY, "an error of the gateway; try again")
+            return RefusedTunnel(OpeningFault.NOT_READY, "internal gateway error; try again")
 
     async def _judge(self, asked: AskedOpening) -> AdmittedTunnel | RefusedTunnel:
         opening, caller = asked.opening, caller_of(asked.client)
@@ -433,7 +434,7 @@ class HostTunnels:
         trust, now, wall = self._trust(asked), time.monotonic(), time.time()
         verified = self._verifier.enrollment(claims.host_id)
         known = trust.knows(opening) or (verified is not None and verified.key == described.key)
-        # The token's own uses limit its hosts, of which many may share one address.
+        # The token's use limit applies instead, because many hosts may share one address.
         invited = not known and trust.invites(opening, wall)
         if wait := self._strangers.wait(caller, now, known=known or invited):
             detail = "too many attempts from this address"
@@ -442,9 +443,9 @@ class HostTunnels:
             admission = judge(opening, asked.nonce, trust, now, wall)
             if admission.token is not None:
                 if verified is not None and verified.key != described.key:
-                    raise not_enrolled()  # the id belongs to a host of the platform
+                    raise not_enrolled()  # the ID belongs to a host confirmed by the verifier
                 durable = self._gateway.durable
-                assert durable is not None, "without a store there are no tokens"
+                assert durable is not None, "tokens require a state store"
                 request = JoinRequest(
                     token=admission.token,
                     host_id=claims.host_id,
@@ -459,22 +460,26 @@ class HostTunnels:
         except OpeningRefused as refused:
             if not (invited and refused.fault is OpeningFault.STATE_UNAVAILABLE):
                 self._strangers.judged(caller, now, good=False)
-            _log.info("tunnel of %s refused: %s", claims.host_id, refused)
+            _log.info("rejected a tunnel from %s: %s", claims.host_id, refused)
             return RefusedTunnel(refused.fault, refused.detail)
         self._strangers.judged(caller, now, good=True)
         places = [place for place, _ in self.hosts.tunnels(claims.host_id)]
         if places.count(asked.place_id) >= _MAX_OF_HOST:
-            return RefusedTunnel(OpeningFault.OVERLOADED, "this host has too many tunnels here")
+            return RefusedTunnel(
+                OpeningFault.OVERLOADED, "this host has too many tunnels to this gateway"
+            )
         # Counted after the signature check, so that nobody else can use up a host's allowance.
         if wait := self._opened.wait(f"{claims.host_id} {asked.place_id}", now, known=False):
-            detail = f"this host has opened {_MAX_OPENED} tunnels here within 60 s"
+            detail = f"this host has opened {_MAX_OPENED} tunnels to this gateway within 60 s"
             return RefusedTunnel(OpeningFault.TOO_MANY, detail, wait)
         grant = self._grant_of(claims.host_id, described.key)
         holder = self._holder(grant.apps if isinstance(grant, Enrollment) else admission.apps)
         shares = self._shares.setdefault(asked.place_id, _TunnelShares())
         if not shares.add(asked.number, holder, asked.capacity):
-            detail = "the hosts of this tenant or these apps hold their share of the connections"
-            text = f"tunnel of {claims.host_id} refused: {detail}; raise the limit of open files"
+            detail = (
+                "the hosts of this tenant or these apps have reached their share of connections"
+            )
+            text = f"rejected a tunnel from {claims.host_id}: {detail}; raise the open file limit"
             self._note(logging.WARNING, "share", text)
             return RefusedTunnel(OpeningFault.OVERLOADED, detail)
         self.hosts.opened((asked.place_id, asked.number), opening, grant, time.monotonic())
@@ -501,10 +506,9 @@ class HostTunnels:
         return app_url(apps[0], desired, self._gateway.settings)
 
     def _holder(self, granted: Sequence[str]) -> str:
-        """Return whose share a host uses: its tenant's, or that of all hosts with the same grant.
+        """Return the key of a host's connection share: its tenant, or else its granted apps.
 
-        It depends on the apps that the host was granted, because a host can choose the apps that
-        it announces.
+        Granted apps are used because a host can choose which apps it announces.
         """
         durable = self._gateway.durable
         for app_id in granted:
@@ -518,7 +522,7 @@ class HostTunnels:
             shares.remove(number)
 
     def follow(self, desired: Desired) -> list[Enrollment]:
-        """Use the present enrollment tokens. Return all enrollments, those by tokens first."""
+        """Load the current tokens and return all enrollments, token-based enrollments first."""
         own, tokens = self._gateway.settings.cluster, desired.all_of(EnrollmentToken)
         self._tokens = {token.token_id: token for token in tokens if token.cluster == own}
         if any(token.ephemeral for token in self._tokens.values()):
@@ -561,7 +565,7 @@ class HostTunnels:
     async def _replace(self, token: EnrollmentToken, changed: EnrollmentToken) -> None:
         """Store a changed token. Raises Conflict, StateUnavailable."""
         durable = self._gateway.durable
-        assert durable is not None, "without a store there are no tokens"
+        assert durable is not None, "tokens require a state store"
         stored = durable.desired.records.get(token_key(token.cluster, token.token_id))
         if not isinstance(stored, Stored) or stored.record != token:
             raise Conflict(0)
@@ -576,23 +580,25 @@ class HostTunnels:
         away = (host_id for host_id in enrolled if host_id not in self.hosts.boots)
         self._idle = {host_id: self._idle.get(host_id, now) for host_id in away}
         ended = [one for one, since in self._idle.items() if now >= since + EPHEMERAL_SECONDS]
-        # Sorted, so that all gateways name the same ones.
+        # Sorted, so that all gateways report the same hosts.
         return sorted(ended)[:MAX_IDLE]
 
     async def _end_enrollments(self) -> None:
-        """End the enrollments of ephemeral hosts that have no tunnel to any gateway."""
+        """Remove the enrollments of ephemeral hosts that have no tunnel to any gateway."""
         if not self.siblings.all_reporting:
-            return  # who is silent may have their tunnels, and no token brings such a host back
+            return  # they may be connected to a silent gateway, and removal is permanent
         reports = self.siblings.reports()
         gone = {one for one in self.idle() if all(one in report.idle for report in reports)}
         for token in list(self._tokens.values()) if gone else ():
             left = token.end(gone)
             if token.ephemeral and left != token:
-                with contextlib.suppress(Conflict, StateUnavailable):  # again in ten seconds
+                with contextlib.suppress(Conflict, StateUnavailable):  # retried in ten seconds
                     await self._replace(token, left)
                     ended = (host_id for host_id, _ in token.hosts if host_id in gone)
                     _log.info(
-                        "enrollments by token %s have ended: %s", token.token_id, named(ended)
+                        "removed ephemeral enrollments of token %s: %s",
+                        token.token_id,
+                        named(ended),
                     )
 
     def _trust(self, asked: AskedOpening) -> TunnelTrust:
@@ -613,7 +619,7 @@ class HostTunnels:
         )
 
     def _enrollments(self, opening: TunnelOpening) -> Mapping[str, Enrollment]:
-        """Return the enrollment list, or in development that of a host with its first key."""
+        """Return the enrollments. With trust on first use, return only this host's enrollment."""
         if self._gateway.settings.trust.mode == "enrollment":
             return self._pool.enrollments
         host_id = opening.claims.host_id
@@ -628,20 +634,20 @@ class HostTunnels:
             return self._verifier.enrollment(host_id) or inherited or grant
         return grant
 
-    # ---- what follows ----
+    # ---- tunnel and process events ----
 
     def ended(self, ended: EndedTunnel) -> None:
-        """Record the end of a tunnel."""
+        """Record that a tunnel has closed."""
         now, why = time.monotonic(), ended.end
         self._release(ended.place_id, ended.number)
         tunnel = self.hosts.ended((ended.place_id, ended.number), why, now)
         if tunnel is not None:
-            text = f"a tunnel of {tunnel.host_id} to place {ended.place_id}"
-            self._note(logging.INFO, why, f"{text} ended after {now - tunnel.since:.0f} s: {why}")
+            text = f"tunnel from {tunnel.host_id} to replica {ended.place_id}"
+            self._note(logging.INFO, why, f"{text} closed after {now - tunnel.since:.0f} s: {why}")
         self._tell()
 
     def left(self, place_id: str) -> None:
-        """Record the end of a process, and of its tunnels."""
+        """Remove the tunnels of a process that has exited."""
         self._shares.pop(place_id, None)
         self.hosts.left(place_id, time.monotonic())
         self._tell()
@@ -649,13 +655,13 @@ class HostTunnels:
     def _tell(self) -> None:
         gateway, own = self._gateway, self.own_places
         others = (TunnelPlace(*one) for report in self.siblings.reports() for one in report.places)
-        # Later they may be gone again, and hosts would keep looking for them.
+        # Successors are advertised only briefly, or hosts would keep dialing them after they exit.
         successors = self._successors if time.monotonic() < self._successors_until else ()
         places = (*own, *successors, *others, *self.siblings.unknown_places())
         if places != self._places:
             self._places = places
             gateway.data_plane.publish(PLACES, places)
-        if own:  # a gateway that drains has fewer and fewer
+        if own:  # the count drops during a drain, so it is not saved then
             self._state.keep_tunneled(max(self.hosts.served, self._before()))
         updates, removed = self.hosts.changes()
         if updates or removed:
@@ -673,5 +679,5 @@ class HostTunnels:
                 if now >= due:
                     due = now + REPORT_SECONDS
                     await self._end_enrollments()
-            except Exception:  # an error of ours must not leave a lost enrollment unseen
-                _log.exception("the tunnels could not be looked at; again soon")
+            except Exception:  # keep polling, or a revoked enrollment would go unnoticed
+                _log.exception("failed to check tunnels; retrying shortly")

@@ -32,10 +32,10 @@ def run(args: argparse.Namespace) -> int:
     if args.host:
         return _drain_host(api, args)
     if args.cluster:
-        raise CommandError("--cluster names the cluster of a host, so it needs --host")
+        raise CommandError("--cluster can only be used together with --host")
     if len(api.gateways) > 1:
         named = ", ".join(gateway.address for gateway in api.gateways)
-        raise CommandError(f"the demo has several gateways; name one with --endpoint: {named}")
+        raise CommandError(f"the demo has several gateways; choose one with --endpoint: {named}")
     answer = api.post("/api/v3/drain", {"undo": args.undo})
     words = {"serving": "in use", "drained": "drained"}.get(answer["phase"], "draining")
     return print_result(args, answer, [f"the gateway at {api.responder.address} is {words}"])

@@ -1,4 +1,4 @@
-"""`smartgw hosts`: shows the hosts, their states and reasons (contract 12.4, 1.5)."""
+"""`smartgw hosts`: lists hosts and their states (contract 12.4, 1.5)."""
 
 import argparse
 from collections.abc import Iterator, Mapping, Sequence
@@ -48,10 +48,10 @@ def run(args: argparse.Namespace) -> int:
     if args.host is None or not told or any(gateway["hosts"] for gateway in told):
         return code
     if code or missing:
-        # It may well be one of those that do not answer.
-        raise CommandError(f"no host {args.host} is known to the gateways that answer")
+        # The host may belong to a gateway that did not respond.
+        raise CommandError(f"host {args.host} was not found on any gateway that responded")
     names = (name for gateway in gateways for name in ApiClient(gateway).names("unknown_host"))
-    raise CommandError(f"no host {args.host} is known{suggestion(args.host, names)}")
+    raise CommandError(f"host {args.host} was not found{suggestion(args.host, names)}")
 
 
 def _sections(
@@ -84,7 +84,7 @@ def _of(gateway: ApiEndpoint, args: argparse.Namespace) -> list[dict[str, Any]]:
 def _lines(hosts: Sequence[Mapping[str, Any]], args: argparse.Namespace) -> Iterator[str]:
     if args.host is None:
         if args.state is not None and not hosts:
-            yield f"no host is {args.state}"
+            yield f"no hosts are {args.state}"
         else:
             yield from hosts_table(hosts, len(hosts))
         return

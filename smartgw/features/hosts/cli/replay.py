@@ -1,4 +1,4 @@
-"""`smartgw replay`: shows the hosts at any moment of a recording (contract 1.9)."""
+"""`smartgw replay`: shows the state of the hosts at any point in a recording (contract 1.9)."""
 
 import argparse
 import re
@@ -56,17 +56,19 @@ def run(args: argparse.Namespace) -> int:
                     seen.update(a.record.host_id for a in actions if isinstance(a, Update))
                 last = entry
     except OSError as error:
-        raise CommandError(f"{args.file}: {error.strerror}; name a recording") from None
+        raise CommandError(
+            f"{args.file}: {error.strerror}; specify the path of a recording"
+        ) from None
     except TapeRefused as error:
         raise CommandError(
-            f"{args.file}: {error}; --until LINE replays what stands before it"
+            f"{args.file}: {error}; use --until LINE to replay the lines before it"
         ) from None
     if last is None:
         where = "begins later" if args.at is not None else "holds no whole line"
         older = args.file.with_name(f"{args.file.name}.1")
         raise CommandError(f"{args.file}: {where}" + f"; look into {older}" * older.exists())
     if args.history:
-        # A recording begins with the hosts that were known then.
+        # A recording starts with a snapshot of the hosts known at that time.
         seen.update(record.host_id for record in player.pool.records())
         if not told and args.history not in seen:
             hosts = sorted(seen)
@@ -109,7 +111,7 @@ def _show(player: "Player", last: "RecordedInput", args: argparse.Namespace) -> 
     print_result(args, told, lines)
     if args.host is not None and not hosts:
         meant = did_you_mean(args.host, (record.host_id for record in player.pool.records()))
-        raise CommandError(f"host {args.host} is not known at that moment{meant}")
+        raise CommandError(f"host {args.host} is not known at that point in the recording{meant}")
     return 0
 
 
@@ -125,7 +127,7 @@ def _tell(
     ignored: "Ignored | None",
     args: argparse.Namespace,
 ) -> None:
-    """Print the effect of an input on a host, or the refusal of its message."""
+    """Print how an input changed a host, or why the host's message was ignored."""
     from smartgw.control.api.responses import rfc3339
 
     if ignored is not None:
@@ -145,7 +147,7 @@ def _tell(
 
 
 def _changed(before: "HostRecord | None", after: "HostRecord | None") -> bool:
-    """Return whether a host changed in more than the time of its last verification."""
+    """Return whether a host changed, ignoring the time of its last verification."""
     if before is None or after is None:
         return before is not after
     return replace(before, verified_at=None) != replace(after, verified_at=None)
@@ -171,42 +173,44 @@ def _cause(entry: "RecordedInput") -> str:
         case "verdict":
             return f"verdict of challenge {told[0]}: {told[1]}{told[2] and ', ' + told[2]}"
         case "suspect":
-            return f"the data path could not reach {told[0]}"
+            return f"the data plane could not reach {told[0]}"
         case "enroll":
-            return f"enrollment list of {len(told[1])}"
+            return f"{len(told[1])} enrollments loaded"
         case "restore":
-            return f"{len(told[1])} hosts of the snapshot"
+            return f"{len(told[1])} hosts restored from the snapshot"
         case "tick":
             return "time passed"
         case "bus_lost":
-            return "the bus is away"
+            return "NATS is unavailable"
         case "nats_degraded":
             return "NATS is degraded" if told[0] else "NATS has recovered"
         case "bus_answered":
-            return "the bus answered"
+            return "NATS responded"
         case "stalled":
-            return f"the gateway did not run, or lost messages, for {told[0]:.1f} s"
+            return f"the gateway stalled or lost messages for {told[0]:.1f} s"
         case "refused":
             return f"a message was refused: {told[0]}"
     return entry.kind
 
 
 def _time(text: str) -> float:
-    # A year alone would be taken for seconds after 1970.
+    # Require at least nine digits, so that a bare year is not parsed as Unix time.
     if re.fullmatch(r"[0-9]{9,12}(\.[0-9]*)?", text):
         return float(text)
     try:
         found = datetime.fromisoformat(text)
     except ValueError:
         raise argparse.ArgumentTypeError(
-            f"{text!r} is not a time; write 2027-01-31T12:00:00Z"
+            f"{text!r} is not a valid time; use a timestamp such as 2027-01-31T12:00:00Z"
         ) from None
     return (found if found.tzinfo else found.replace(tzinfo=UTC)).timestamp()
 
 
 def _line(text: str) -> int:
     if not re.fullmatch(r"[1-9][0-9]{0,11}", text):
-        raise argparse.ArgumentTypeError(f"{text!r} is no line, which are counted from 1")
+        raise argparse.ArgumentTypeError(
+            f"{text!r} is not a valid line number; line numbers start at 1"
+        )
     return int(text)
 
 

@@ -1,4 +1,4 @@
-"""The tunnels of one process: answers the hosts that dial it (contract 13.2, 13.3)."""
+"""Accepts tunnel connections from hosts in a worker process (contract 13.2, 13.3)."""
 
 import asyncio
 import json
@@ -61,15 +61,15 @@ ROUND_TRIPS: Final = Event[tuple[str, Mapping[int, float]]]("tunnel round trips"
 """A process's `place_id`, and the round trips of its tunnels in seconds, by their number."""
 
 _MAX_OPENINGS: Final = 256
-"""Maximum number of unfinished openings of a process (13.12)."""
+"""Maximum number of concurrent handshakes per process (13.12)."""
 _ASIDE_INTERVAL: Final = 0.25
-"""At least between two pauses in accepting, which strangers can cause too."""
+"""Minimum interval between accept pauses, which unauthenticated clients can also trigger."""
 _LOOK_SECONDS: Final = 0.005
-"""Until the first look whether a whole message is there. Each next look takes twice as long."""
+"""Initial delay when polling for a complete handshake message. It doubles after each poll."""
 
 
 class _Accepted:
-    """The connection of an accepted opening, as the tunnel on it needs it."""
+    """Adapts the connection of an accepted handshake for use by its tunnel."""
 
     def __init__(
         self, tunnels: "Tunnels", downstream: Http1Downstream, number: int, app_url: str
@@ -87,7 +87,7 @@ class _Accepted:
         self._app_url = app_url
 
     def hand_over(self, protocol: asyncio.Protocol) -> asyncio.Transport:
-        """Answer 101, and pass the transport to the tunnel."""
+        """Send the 101 response and pass the transport to the tunnel."""
         counters = self.handler.counters
         counters.tunnels += 1
         counters.upstream_connections += 1
@@ -97,9 +97,9 @@ class _Accepted:
         return self._downstream.give_away(protocol, PROTOCOL, headers)
 
     def dismissed(self) -> None:
-        """Record the end of the tunnel."""
+        """Record that the tunnel has closed."""
         counters, tunnel = self.handler.counters, self.tunnel
-        self.tunnel = None  # in that cycle its unsent data would wait for the collector
+        self.tunnel = None  # break the reference cycle, so that unsent data is freed immediately
         counters.tunnels -= 1
         counters.upstream_connections -= 1
         how = TunnelEnd.LOST if tunnel is None else tunnel.end
@@ -108,7 +108,7 @@ class _Accepted:
 
 
 def install(plane: LocalDataPlane) -> None:
-    """Answer the requests that open a tunnel."""
+    """Install the handler for tunnel handshakes."""
     plane.extensions.append(Tunnels(plane))
 
 
@@ -145,7 +145,7 @@ class Tunnels(Extension):
         self.pools.tunnels_due = self.pools.loop.time() + HANDOVER_SECONDS
 
     def _set_places(self, places: Sequence[TunnelPlace]) -> None:
-        """Tell all hosts which places there are, and the cluster's keys."""
+        """Send the list of replicas and the cluster's keys to all hosts."""
         self._places = places
         listed = [
             {"id": one.place_id, "url": one.url} if one.url else {"id": one.place_id}
@@ -168,17 +168,17 @@ class Tunnels(Extension):
             self._set_places(self._places)
 
     async def stop(self) -> None:
-        """Close all tunnels in order, and refuse new ones."""
+        """Cancel pending handshakes and close all tunnels gracefully."""
         if self._measuring is not None:
             self._measuring.cancel()
         await end(*self._opening)
         for tunnel in list(self._tunnels.values()):
             tunnel.finish(TunnelEnd.DRAINED)
 
-    # ---- openings ----
+    # ---- handshakes ----
 
     def open(self, exchange: Exchange) -> None:
-        """Answer one of the two requests that open a tunnel."""
+        """Handle either of the two requests of a tunnel handshake."""
         downstream, request = exchange.downstream, exchange.request
         private = downstream.client_address.caller_scheme(request) == b"https" or _is_local(
             exchange.client
@@ -191,7 +191,9 @@ class Tunnels(Extension):
             caller, opening = caller_of(exchange.client), self._opening
             held = [task.get_name() for task in opening].count(caller)
             if not may_have_more(_MAX_OPENINGS, len(opening), held):
-                self._refuse(exchange, OpeningFault.OVERLOADED, "too many openings are unfinished")
+                self._refuse(
+                    exchange, OpeningFault.OVERLOADED, "too many handshakes are in progress"
+                )
                 return
             task = self.pools.loop.create_task(self._take(exchange, downstream), name=caller)
             opening.add(task)
@@ -202,7 +204,8 @@ class Tunnels(Extension):
         downstream.nonce = OpeningNonce(nonce, time.monotonic())
         now = self.pools.loop.time()
         if now >= self._aside_at:
-            # The host needs every worker, and the kernel may always lead it to the same one.
+            # The host needs a tunnel to every worker, but the kernel may keep choosing the same
+            # one.
             self._aside_at = now + _ASIDE_INTERVAL
             self._plane.listeners.server.step_aside()
         body = Greeting(self._plane.settings.cluster, self._place_id, nonce).encode()
@@ -215,10 +218,12 @@ class Tunnels(Extension):
             length = opening_length(exchange.request)
             while not (exchange.request_done or exchange.over):
                 if pause > NONCE_SECONDS:
-                    raise OpeningRefused(OpeningFault.BAD_NONCE, "the message came too late")
+                    raise OpeningRefused(
+                        OpeningFault.BAD_NONCE, "the handshake message arrived too late"
+                    )
                 await asyncio.sleep(pause)
                 pause *= 2
-            # What came behind the message is known in the next turn of the loop.
+            # Yield once, so that any bytes following the message have been parsed.
             await asyncio.sleep(0)
             if exchange.over:
                 return
@@ -243,7 +248,7 @@ class Tunnels(Extension):
             if not exchange.over:
                 self._refuse(exchange, answer.fault, answer.detail, answer.wait)
         elif exchange.over or downstream.following:
-            # It has left, or does not keep to the protocol.
+            # The host has disconnected or violated the protocol.
             self._control.notify(ENDED, EndedTunnel(self._place_id, number, TunnelEnd.LOST))
             self._proxy.give_up(exchange, Reason.BAD_REQUEST)
         else:
@@ -252,7 +257,7 @@ class Tunnels(Extension):
     def _admit(
         self, exchange: Exchange, downstream: Http1Downstream, number: int, admitted: AdmittedTunnel
     ) -> None:
-        # Imported late, because most gateways have no host that dials them.
+        # Imported lazily, because most gateways have no tunneled hosts.
         from smartgw.transport.upstream.tunnel_pool import TunnelClient, TunnelPool
 
         pool = self.pools.link(
@@ -276,7 +281,7 @@ class Tunnels(Extension):
         self._proxy.settle(exchange)
 
     def _measure(self) -> None:
-        """Tell the control process how far the hosts are, while there are any."""
+        """Report tunnel round-trip times to the control process for as long as tunnels are open."""
         self._measuring = None
         if self._tunnels:
             self._measuring = self.pools.loop.call_later(PING_SECONDS, self._measure)
@@ -289,18 +294,18 @@ class Tunnels(Extension):
         self._control.notify(ENDED, EndedTunnel(self._place_id, number, how))
         self.pools.freed()
 
-    # ---- answers ----
+    # ---- responses ----
 
     def _refuse(
         self, exchange: Exchange, fault: OpeningFault, detail: str, wait: float = 0.0
     ) -> None:
-        """Refuse an opening, in the form of all errors of the gateway (3.10)."""
+        """Reject a handshake with the standard gateway error format (3.10)."""
         self._proxy.counters.tunnel_handshakes_rejected[fault] += 1
         status, seconds = STATUS[fault], int(-(-wait // 1))
         error: dict[str, object] = {
             "status": status,
             "reason": fault.value,
-            "message": "The gateway does not accept this tunnel.",
+            "message": "The gateway rejected this tunnel.",
             "detail": detail,
             "request_id": exchange.request_id.decode(),
         }
