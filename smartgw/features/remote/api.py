@@ -277,7 +277,9 @@ class BundleHad(Model):
     """Query parameters that describe the caller's current bundle."""
 
     have: str = Field(
-        default="", pattern="The version that the caller has applied.", description="Its version."
+        default="",
+        pattern="^([0-9a-f]{24})?$",
+        description="The version that the caller has applied.",
     )
     generation: int | None = Field(
         default=None,
