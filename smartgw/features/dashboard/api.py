@@ -1,7 +1,7 @@
-"""The operators' page at the internal listener: its files, its sign-in, its tables and its stream
-(contract 17.13 to 17.21).
+"""Serves the dashboard's files, sign-in, tables and live updates (contract 17.13 to 17.21).
 
-The page reads the same API as the command line. The stream sends those answers that have changed.
+The dashboard uses the same API as the CLI, on the internal listener. The live stream sends only the
+responses that have changed.
 """
 
 import asyncio
@@ -65,7 +65,7 @@ _FILES: Final = {
     for path in _FOLDER.rglob("*")
     if path.suffix in _TYPES
 }
-"""The files by their path below `/dashboard/`. There is nothing else to be had."""
+"""Static files by their path under `/dashboard/`. No other files are served."""
 _BASE: Final = "/api/v3/"
 _FIELDS: Final = {
     "Content-Security-Policy": "default-src 'none'; script-src 'self'; style-src 'self'; "
@@ -79,7 +79,7 @@ _FIELDS: Final = {
 
 
 async def answer(request: web.Request, guard: AccessGuard, sign_in: PageSignIn) -> web.Response:
-    """Answer a request for a file of the page, for a code or for a token."""
+    """Handle a request for a dashboard file, a sign-in code or a session token."""
     if request.method != "POST":
         return await _file(request.match_info.get("name", "index.html"))
     if (what := request.match_info["what"]) != "token":
@@ -87,15 +87,21 @@ async def answer(request: web.Request, guard: AccessGuard, sign_in: PageSignIn) 
         assert caller is not None
         allow(caller.rights, Right.READ, tenant=None)
         if sign_in.caller(request.headers["Authorization"], time.time()) is not None:
-            # Or who has its token once would have one for ever.
-            raise ApiError(403, "read_only", "a page opens no other page; run: smartgw dashboard")
+            # Otherwise, a session token could be used to renew itself forever.
+            raise ApiError(
+                403,
+                "read_only",
+                "a dashboard session cannot create another session; run: smartgw dashboard",
+            )
         code = sign_in.code(time.time(), caller if what == "write" else None)
         return json_response({"code": code, "seconds": CODE_SECONDS})
-    # Not in a body: a page of another site cannot send this field without asking first.
+    # The code is sent in a header, which a cross-origin page cannot do without a preflight.
     code = request.headers.get("Authorization", "").removeprefix("Bearer ")
     token = sign_in.token(code, time.time())
     if token is None:
-        message = "this link was used before, or is older than 2 minutes; run: smartgw dashboard"
+        message = (
+            "this link has already been used or is more than 2 minutes old; run: smartgw dashboard"
+        )
         raise ApiError(403, "invalid_login_code", message)
     return json_response({"token": token})
 
@@ -111,52 +117,55 @@ async def _file(name: str) -> web.Response:
     return response
 
 
-# ---- the tables ----
+# ---- tables ----
 
 T = TypeVar("T")
 
 
 class TableQuery(models.Model):
-    """Which rows of a table, and in which order."""
+    """Filtering and sorting options for a table."""
 
     sort: str = Field(
         default="",
         max_length=20,
-        description="A member to sort by, with `-` before it the largest first. By default, what "
-        "is wrong comes first.",
+        description=(
+            "The field to sort by. Prefix it with `-` for descending order. By default, rows "
+            "with problems come first."
+        ),
         examples=["-requests"],
     )
-    match: str = Field(default="", max_length=300, description="Only rows with this text.")
+    match: str = Field(default="", max_length=300, description="Only rows that contain this text.")
     limit: models.PageSize = models.DEFAULT_PAGE
 
 
 class HostTableQuery(TableQuery):
-    """Which hosts, and in which order."""
+    """Filtering and sorting options for the host table."""
 
     app: str = Field(default="", max_length=256, description="Only hosts of this app.")
 
 
 class AppRow(models.Model):
-    """An app, as this gateway sees it. Counts are those of the last minute."""
+    """An app as seen by this gateway. Counts cover the last minute."""
 
     app_id: str = Field(examples=["shop"])
-    state: AppStateName | None = Field(description="null: it is not registered.")
+    state: AppStateName | None = Field(description="Null if the app is not registered.")
     problem: Literal["critical", "warning", "info"] | None = Field(
-        description="The severity of its worst problem."
+        description="The severity of the app's worst problem."
     )
     owner: str | None = Field(examples=["eu-1"])
     healthy: int = Field(examples=[2])
     hosts: int = Field(examples=[2])
     requests: int = Field(examples=[1204])
     failed: int = Field(
-        examples=[3], description="5xx of the app, and errors of the gateway without refusals."
+        examples=[3],
+        description="5xx responses from the app plus gateway errors, excluding rejected requests.",
     )
     median_ms: float | None = Field(examples=[12.0])
-    limit: int | None = Field(examples=[600], description="null: the gateway's own.")
+    limit: int | None = Field(examples=[600], description="Null if the gateway's default applies.")
 
 
 class AppRows(models.Model):
-    """The first rows. `found` counts all that match."""
+    """The first rows of the app table. `found` is the total number of matching rows."""
 
     apps: list[AppRow]
     found: int = Field(examples=[1])
@@ -164,15 +173,15 @@ class AppRows(models.Model):
 
 
 class HostRow(HostDetail):
-    """A host with its requests of the last minute."""
+    """A host and its request counts for the last minute."""
 
     requests: int = Field(examples=[602])
-    failed: int = Field(examples=[1], description="5xx of its apps.")
+    failed: int = Field(examples=[1], description="5xx responses from the host's apps.")
     median_ms: float | None = Field(examples=[12.0])
 
 
 class HostRows(models.Model):
-    """The first rows. `found` counts all that match."""
+    """The first rows of the host table. `found` is the total number of matching rows."""
 
     hosts: list[HostRow]
     found: int = Field(examples=[1])
@@ -180,40 +189,45 @@ class HostRows(models.Model):
 
 
 class GatewayRow(models.Model):
-    """A gateway by its last report."""
+    """A gateway, as of its latest report."""
 
     gateway: str = Field(examples=["gw-1"])
     cluster: str = Field(examples=["eu-1"])
     version: str = Field(examples=["1.4.2"])
     mode: str = Field(
         examples=["live"],
-        description="`live`, `starting`, or `last_good` while its state is from the disk.",
+        description=(
+            "`live`, `starting`, or `last_good` while the gateway uses the state cached on disk."
+        ),
     )
-    current: bool = Field(examples=[True], description="It has reported within a minute.")
+    current: bool = Field(
+        examples=[True], description="Whether the gateway has reported within the last minute."
+    )
     forwards: dict[str, int] = Field(
         examples=[{"us-1": 12}],
-        description="Requests of the last minute that other clusters answered for it.",
+        description="Requests forwarded to each other cluster in the last minute.",
     )
 
 
 class ClusterRow(models.Model):
-    """A cluster of the directory."""
+    """A cluster in the directory."""
 
     cluster: str = Field(examples=["eu-1"])
     state: str = Field(examples=["active"])
     addresses: list[str] = Field(examples=[["https://gw-1.eu.example:8443"]])
     unreachable: dict[str, str] = Field(
-        examples=[{}], description="Why none of its gateways answers, by address."
+        examples=[{}],
+        description="The error for each gateway address, if the cluster is unreachable.",
     )
 
 
 class ClusterOverview(models.Model):
-    """The clusters and gateways, as this gateway sees them, and its hosts."""
+    """The clusters, gateways and host counts as seen by this gateway."""
 
     gateway: str = Field(examples=["gw-1"])
     cluster: str = Field(examples=["eu-1"])
     ready: bool
-    missing: list[str] = Field(examples=[[]], description="What is missing for traffic.")
+    missing: list[str] = Field(examples=[[]], description="Reasons why the gateway is not ready.")
     clusters: list[ClusterRow]
     gateways: list[GatewayRow]
     healthy: int = Field(examples=[41], description="Healthy hosts.")
@@ -221,7 +235,7 @@ class ClusterOverview(models.Model):
 
 
 class OverviewApi(Endpoints, tag="gateway"):
-    """The tables of the page."""
+    """API operations for the dashboard's tables."""
 
     def __init__(self, gateway: Context) -> None:
         self._gateway = gateway
@@ -232,15 +246,16 @@ class OverviewApi(Endpoints, tag="gateway"):
         ResponseSpec(200, "The first rows.", AppRows),
     )
     async def overview_apps(self, call: Call, query: TableQuery) -> Reply:
-        """Apps, what is wrong first.
+        """List apps for the dashboard.
 
-        Registered apps and announced ones, with their hosts and the requests of the last minute.
+        Returns registered and announced apps with their host counts and traffic for the last
+        minute. By default, apps with problems come first.
         """
         gateway, wrong = self._gateway, dict[str, Severity]()
         for one in gateway.heartbeat.problems():
             problem = one.problem
             if problem.kind == SubjectKind.APP and problem.ended is None:
-                # The most urgent ones come first.
+                # Problems are sorted by severity, so the first is the worst.
                 wrong.setdefault(problem.name, problem.severity)
         table = AppTable(
             desired=None if gateway.durable is None else gateway.durable.desired,
@@ -259,9 +274,10 @@ class OverviewApi(Endpoints, tag="gateway"):
         ResponseSpec(200, "The first rows.", HostRows),
     )
     async def overview_hosts(self, call: Call, query: HostTableQuery) -> Reply:
-        """Hosts, what is wrong first.
+        """List hosts for the dashboard.
 
-        The hosts of this cluster, with the requests of the last minute.
+        Returns the hosts of this cluster with their traffic for the last minute. By default,
+        unhealthy hosts come first.
         """
         table = HostTable(self._gateway.monitor.traffic)
         feature = self._gateway.feature(HostsFeature)
@@ -279,9 +295,9 @@ class OverviewApi(Endpoints, tag="gateway"):
         "GET", f"{_BASE}overview/clusters", ResponseSpec(200, "The clusters.", ClusterOverview)
     )
     async def overview_clusters(self, call: Call) -> Reply:
-        """Clusters and gateways.
+        """List clusters and gateways.
 
-        Their states and versions, and who forwards how much to whom.
+        Returns their states and versions, and the number of requests forwarded between them.
         """
         gateway = self._gateway
         heartbeat = gateway.heartbeat
@@ -331,7 +347,7 @@ async def _first(
     asked: TableQuery,
     make: Callable[[T], dict[str, Any]],
 ) -> dict[str, Any]:
-    """Return the first rows under a name, and how many there are."""
+    """Return the first matching rows under the key `name`, with the matching and total counts."""
     columns: dict[str, Column[T]] = {"": table.urgency, **table.columns}
     column, text = asked.sort.removeprefix("-"), asked.match.lower()
     if column not in columns:
@@ -352,47 +368,50 @@ async def _first(
     return {name: made, "found": found, "total": total}
 
 
-# ---- the stream ----
+# ---- live stream ----
 
 MAX_STREAMS: Final = 50
 MAX_FOLLOWED: Final = 10
-"""Answers of one stream."""
+"""Maximum number of paths that one stream can subscribe to."""
 EVERY: Final = 1.0
 QUIET: Final = 5.0
-"""Seconds until an event without a change tells that the gateway still answers."""
+"""Seconds without changes after which a keepalive event is sent."""
 STREAM_SECONDS: Final = 3600.0
-"""After that the page shows its token again."""
+"""Maximum lifetime of a stream, after which the dashboard must authenticate again."""
 _PAUSE: Final = 500.0
 _MOST_PAUSE: Final = 2.5
-"""An answer is made anew after so many times the time that it took, but within these seconds."""
+"""A response is refreshed after `_REFRESH_FACTOR` times its build time, up to this many seconds."""
 _LONG: Final = 0.02
 _REST: Final = 20.0
-"""After an answer that took longer than that, no stream has another such answer made for so many
-times as long. So traffic goes first."""
+"""After a slow response, all slow responses are postponed by this multiple of its build time, so
+that proxy traffic has priority.
+"""
 _PASSING: Final = re.compile(r'seconds":[0-9.]+|\.[0-9]{3}Z"')
-"""What time alone changes: durations, and the last digits of times, which come from two clocks."""
+"""Matches values that change with time alone: durations, and the milliseconds of timestamps, which
+are derived from two clocks.
+"""
 
 
 class LiveQuery(models.Model):
-    """The answers that a stream has."""
+    """The API paths that a stream subscribes to."""
 
     paths: str = Field(
         min_length=1,
         max_length=4000,
-        description=f"Paths below `{_BASE}`, with their queries, separated by spaces.",
+        description=f"Space-separated paths relative to `{_BASE}`, including their query strings.",
         examples=["problems hosts?limit=100"],
     )
 
 
 @dataclass(slots=True)
 class _Answer:
-    """The answer of an operation, for all streams that follow it.
+    """The cached response of an operation, shared by all streams that subscribe to it.
 
     Attributes:
-        version: it rises with each change.
-        lasting: a hash of the text without what time alone changes.
-        due: the monotonic time from which on it is made anew.
-        seconds: how long that took the last time.
+        version: incremented on every change.
+        content_hash: a hash of the text, excluding values that change with time alone.
+        due: the monotonic time of the next refresh.
+        seconds: how long the last refresh took.
     """
 
     streams: int = 0
@@ -404,7 +423,7 @@ class _Answer:
 
 
 class LiveStreams(Endpoints, tag="gateway"):
-    """Streams the answers of these operations, as far as they are JSON and free of charge."""
+    """Streams the responses of read-only, unmetered JSON operations."""
 
     def __init__(self, routes: Callable[[], Iterable[Bound]]) -> None:
         self._routes = routes
@@ -425,39 +444,44 @@ class LiveStreams(Endpoints, tag="gateway"):
         ]
 
     async def end(self, application: web.Application) -> None:
-        """End all streams, so that their pages turn to the next generation."""
+        """Close all streams, so that dashboards reconnect to the next generation."""
         self._ending.set()
 
     @endpoint(
         "GET",
         f"{_BASE}live",
         ResponseSpec(200, "The events."),
-        ResponseSpec(503, f"{MAX_STREAMS} streams are open, or the gateway ends.", models.Error),
+        ResponseSpec(
+            503,
+            f"{MAX_STREAMS} streams are already open, or the gateway is shutting down.",
+            models.Error,
+        ),
         query=LiveQuery,
         media_type="text/event-stream",
         internal=True,
     )
     async def stream_updates(self, call: Call) -> web.StreamResponse:
-        """Answers of other operations, again when they change.
+        """Stream changes to the responses of other operations.
 
         Server-sent events: `{"time": ..., "may_write": ..., "answers": {PATH: ANSWER}}`. The first
-        one has all answers, the others those that have changed since, at most once a second. Who
-        reads slowly gets the newest only. Durations alone are no change.
+        event contains all responses. Later events, at most one per second, contain only those that
+        have changed. A slow client receives only the latest version. Changes to durations alone do
+        not trigger an event.
         """
         request, paths = call.request, tuple(dict.fromkeys(call.query.paths.split()))
         if len(paths) > MAX_FOLLOWED:
-            message = f"paths: a stream has {MAX_FOLLOWED} answers at most"
+            message = f"paths: a stream can subscribe to at most {MAX_FOLLOWED} paths"
             raise ApiError(400, "bad_parameter", message, parameter="paths")
         if self._open >= MAX_STREAMS or self._ending.is_set():
-            why = "the gateway ends" if self._ending.is_set() else f"{MAX_STREAMS} pages are open"
+            why = "the gateway ends" if self._ending.is_set() else "the gateway is shutting down"
             raise ApiError(
                 503, "stream_unavailable", f"{why}; ask again", fields={"Retry-After": "5"}
             )
-        # A proxy in front would collect the events.
+        # Prevent a proxy in front of the gateway from buffering the events.
         fields = {"Content-Type": "text/event-stream", "X-Accel-Buffering": "no"}
         response = web.StreamResponse(headers=fields)
         add_fields(response, request)
-        # By address, for one of them is explained to each caller as if it sent the request.
+        # Cached per client address, because the explain operation depends on the caller's address.
         followed = {
             path: self._answers.setdefault((request.remote, path), _Answer()) for path in paths
         }
@@ -469,7 +493,7 @@ class LiveStreams(Endpoints, tag="gateway"):
             if request.method == "GET":
                 await self._send(response, call, followed)
         except ConnectionError:
-            pass  # the reader has gone
+            pass  # the client has disconnected
         finally:
             self._open -= 1
             for path, answer in followed.items():
@@ -489,7 +513,7 @@ class LiveStreams(Endpoints, tag="gateway"):
         while not self._ending.is_set() and loop.time() < end:
             if (transport := request.transport) is None:
                 return
-            # A newer event would only wait behind one that the reader has not taken yet.
+            # Skip this round while the client has not yet read the previous event.
             if not transport.get_write_buffer_size():
                 for path, answer in followed.items():
                     await self._renew(answer, path, call)
@@ -506,7 +530,7 @@ class LiveStreams(Endpoints, tag="gateway"):
                     await self._ending.wait()
 
     async def _renew(self, answer: _Answer, path: str, call: Call) -> None:
-        """Make an answer anew, if it is due and no other stream has done it meanwhile."""
+        """Refresh a cached response if it is due and no other stream has refreshed it already."""
         loop = asyncio.get_running_loop()
         async with self._making:
             begun = loop.time()
@@ -526,7 +550,7 @@ class LiveStreams(Endpoints, tag="gateway"):
             answer.due = now + min(_MOST_PAUSE, max(EVERY / 2, _PAUSE * answer.seconds))
             if answer.seconds > _LONG:
                 self._rested = now + _REST * answer.seconds
-            # Traffic has its turn before the next answer, whichever stream makes it.
+            # Yield to proxy traffic before any stream builds the next response.
             await asyncio.sleep(0)
 
     async def _answer(self, followed: str, call: Call) -> web.StreamResponse:

@@ -1,6 +1,6 @@
-"""Sorts and filters the apps and hosts of a gateway, as operators see them (contract 17.15).
+"""Sorts and filters the dashboard's app and host tables (contract 17.15).
 
-There may be 100,000 apps. So they are looked at in slices, and only the rows shown are made.
+There may be 100,000 apps, so they are scanned in batches and only the visible rows are built.
 """
 
 from collections.abc import Callable, Iterator, Mapping
@@ -19,32 +19,32 @@ from smartgw_hosts.registry.records import HostRecord, HostState
 T = TypeVar("T")
 R_contra = TypeVar("R_contra", contravariant=True)
 Column = Callable[[T], Any]
-"""Returns a cell of a row: a text, a number or None."""
+"""Returns one cell of a row: a string, a number or None."""
 
 
 class SortableTable(Protocol[R_contra]):
-    """The rows of a table have any type. Only those that are shown are made."""
+    """A table whose rows can be of any type. Only the visible rows are rendered."""
 
     @property
     def columns(self) -> Mapping[str, Column[R_contra]]:
-        """The columns to sort by. The first is the id, which decides ties."""
+        """The sortable columns. The first is the ID, which breaks ties."""
 
     def urgency(self, row: R_contra) -> tuple[int, str]:
-        """Return a key that sorts what is wrong first, then by id."""
+        """Return a key that sorts rows with problems first, then by ID."""
 
     def matches(self, row: R_contra, text: str) -> bool:
-        """Return whether a row has this text. It is in lower case."""
+        """Return whether a row contains `text`, which must be lowercase."""
 
 
 _CALM: Final = {HostState.HEALTHY: 2, HostState.DRAINED: 1}
 
 
 class AppTable:
-    """The registered apps, and those that hosts announce, by id.
+    """The table of registered and announced apps. Each row is an app ID.
 
     Args:
         owner: returns the owner cluster of an app.
-        wrong: the severity of the worst problem by app.
+        severities: the severity of each app's worst problem.
     """
 
     def __init__(
@@ -88,7 +88,7 @@ class AppTable:
         return (5 if healthy == known else 4 if healthy else 3), app_id
 
     def matches(self, app_id: str, text: str) -> bool:
-        """See `SortableTable`. Ids, hostnames and the severity of its problem count."""
+        """Match against the app's ID, its hostnames and the severity of its problem."""
         app = get_app(self._desired, app_id)
         names = () if app is None else app.claims
         return (
@@ -112,7 +112,7 @@ class AppTable:
 
 
 class HostTable:
-    """All hosts. `traffic` has the requests of the last minute."""
+    """The table of hosts. `traffic` supplies the request counts for the last minute."""
 
     def __init__(self, traffic: TrafficWatch) -> None:
         self._traffic = traffic
@@ -133,12 +133,12 @@ class HostTable:
         return _CALM.get(host.state, 0), host.host_id
 
     def matches(self, host: HostRecord, text: str) -> bool:
-        """See `SortableTable`. All visible cells count."""
+        """Match against all visible cells."""
         cells = host.host_id, str(host.state), host.reason, host.address, *host.apps
         return any(text in cell.lower() for cell in cells)
 
     def counts(self, host: HostRecord) -> dict[str, Any]:
-        """Return the counted cells of a row."""
+        """Return the traffic cells of a row."""
         total = self.total(host)
         return {
             "requests": total.requests,
@@ -147,7 +147,7 @@ class HostTable:
         }
 
     def total(self, host: HostRecord) -> HostCounts:
-        """Return the answers of a host for all of its apps."""
+        """Return a host's response counts, summed over all of its apps."""
         total = HostCounts()
         for app_id in host.apps:
             if (counts := self._traffic.minute(app_id).hosts.get(host.host_id)) is not None:

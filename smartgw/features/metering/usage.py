@@ -13,15 +13,15 @@ from smartgw.routing.model_catalog import COST_SCALE
 from smartgw_hosts.protocol.strict_json import parse_object
 
 MAX_ROWS: Final = 10_000
-"""One tenant's pairs of app and caller on a day at one gateway. Further ones are added up."""
+"""Maximum (app, caller) pairs per tenant, day and gateway. Additional pairs are aggregated."""
 _GUARANTEED_ROWS: Final = 1_000
-"""Rows that a tenant gets, however many the other tenants have."""
+"""Rows guaranteed to each tenant, regardless of how many the other tenants use."""
 MAX_DAYS: Final = 31
-"""Days in memory, without a state that they are written to. The oldest one goes first."""
+"""Maximum days kept in memory when they cannot be stored. The oldest is dropped first."""
 MAX_DOCUMENT: Final = 50_000
-"""Bytes. A bus takes messages of 64 KiB."""
+"""Maximum document size in bytes, which leaves room within a 64 KiB NATS message."""
 _BASIC_NUMBERS: Final = 6
-"""The numbers in a document's `rows`. Later additions are in its `details`."""
+"""The number of counters in each entry of `rows`. Newer counters are stored in `details`."""
 
 
 class UsageKey(NamedTuple):
@@ -41,11 +41,11 @@ class UsageKey(NamedTuple):
 
 @dataclass(slots=True)
 class UsageSums:
-    """The sums of one row.
+    """The totals of one row.
 
     Attributes:
-        cached: a part of `input`.
-        estimated: calls whose host reported no usage, so that their cost is an estimate.
+        cached: the cached input tokens, which are included in `input`.
+        estimated: calls whose cost is an estimate because the host reported no usage.
         cost: in 1/`COST_SCALE` of the currency unit.
     """
 
@@ -110,10 +110,10 @@ class _Day:
 
 
 class UsageBook:
-    """The days that this gateway has not written yet, and the last ones that it has.
+    """In-memory usage for the days that are not yet stored, and for the current day.
 
     Attributes:
-        changed: days with sums that are not written.
+        changed: the days that have unsaved totals.
     """
 
     def __init__(self) -> None:
@@ -126,7 +126,7 @@ class UsageBook:
         calls: Mapping[CallKey, Sequence[int]],
         tenants: Mapping[str, str] | None = None,
     ) -> None:
-        """Add the counts of a period of this day. `tenants` maps app ids to their tenants."""
+        """Add one reporting period's counts to a day. `tenants` maps app IDs to their tenants."""
         if not calls:
             return
         if day not in self._days and len(self._days) >= MAX_DAYS:
@@ -166,7 +166,7 @@ class UsageBook:
         return [*documents, _document(rows, details)] if rows else documents
 
     def forget(self, today: str) -> None:
-        """Forget written days before this one."""
+        """Drop the days before `today` that have already been stored."""
         for day in [day for day in self._days if day < today and day not in self.changed]:
             del self._days[day]
 
@@ -181,14 +181,14 @@ def _document(rows: Iterable[str], details: Iterable[str]) -> bytes:
 
 
 def read_document(document: bytes) -> Iterator[tuple[UsageKey, list[int]]]:
-    """Yield the rows of a document. Raises ValueError for one of another version."""
+    """Yield the rows of a usage document. Raises ValueError if its format is unsupported."""
     members = parse_object(document)
     rows = members.get("rows")
     if members.get("v") != 1 or not isinstance(rows, list):
-        raise ValueError("not a document of this version")
+        raise ValueError("unsupported usage document version")
     details = members.get("details", [["", "", 0, 0]] * len(rows))
     if not isinstance(details, list) or len(details) != len(rows):
-        raise ValueError("the details have another form than the rows")
+        raise ValueError("details must be a list with one entry per row")
     for row, detail in zip(rows, details, strict=True):
         match row, detail:
             case [str(app_id), str(caller), *basic], [str(model), str(tenant), estimated, cost] if (
@@ -197,7 +197,7 @@ def read_document(document: bytes) -> Iterator[tuple[UsageKey, list[int]]]:
                 numbers = [int(number) for number in (*basic, estimated, cost)]
                 yield UsageKey(app_id, caller, model, tenant), numbers
             case _:
-                raise ValueError("a row has another form")
+                raise ValueError("invalid row format")
 
 
 DIMENSIONS: Final = {

@@ -1,4 +1,4 @@
-"""`smartgw dashboard`: opens the operators' page (contract 17.18)."""
+"""`smartgw dashboard`: opens the web dashboard (contract 17.18)."""
 
 import argparse
 import json
@@ -33,18 +33,18 @@ def run(args: argparse.Namespace) -> int:
     link = f"{origin}/#code={code}"
     print(json.dumps({"link": link}) if args.json else link, flush=True)
     if not args.json and sys.stdout.isatty() and _has_browser():
-        # Late, for it looks through the whole PATH.
+        # Imported lazily, because the module searches the entire PATH.
         import webbrowser
 
         webbrowser.open(link)
-    # The input ends with the connection of ssh, which sends no signal.
+    # When the SSH connection closes, stdin reaches EOF but no signal is sent.
     while args.wait and sys.stdin.buffer.read(1):
         pass
     return 0
 
 
 def _has_browser() -> bool:
-    """Return whether a browser would have a window, and not take this terminal."""
+    """Return whether a browser would open in a window instead of taking over this terminal."""
     shown = os.environ.get("DISPLAY") or os.environ.get("WAYLAND_DISPLAY")
     return bool(shown) or sys.platform in ("darwin", "win32")
 

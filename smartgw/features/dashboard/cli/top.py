@@ -1,4 +1,4 @@
-"""`smartgw top`: the views of the page in a terminal, always up to date (contract 17.22)."""
+"""`smartgw top`: a live dashboard in the terminal (contract 17.22)."""
 
 import argparse
 import os
@@ -19,12 +19,14 @@ is read-only: instead of making a change, it shows the command to run.
 
 {WHERE}"""
 SECONDS = 2.0
-"""A gateway that takes longer is named as silent."""
+"""Timeout after which a gateway is reported as not responding."""
 
 
 def run(args: argparse.Namespace) -> int:
     if args.json or not sys.stdout.isatty():
-        raise CommandError("this is for a terminal; run: smartgw status --json")
+        raise CommandError(
+            "this command requires a terminal; for scripts, use: smartgw status --json"
+        )
     try:
         import textual  # noqa: F401
     except ModuleNotFoundError:
@@ -40,10 +42,10 @@ def run(args: argparse.Namespace) -> int:
 
 
 def _printed(words: Sequence[str], args: argparse.Namespace) -> str:
-    """Return what a command prints about the same gateways."""
+    """Run a smartgw command against the same gateways and return its output."""
     named = {"--endpoint": args.endpoint, "--dir": args.dir, "--token-file": args.token_file}
     where = [part for flag, value in named.items() if value for part in (flag, str(value))]
-    # Others may see arguments, but not the environment.
+    # Other users can see command-line arguments, but not the environment.
     token = {TOKEN_VARIABLE: args.token} if args.token else {}
     done = subprocess.run(
         [sys.executable, "-Pm", "smartgw", *words, *where],

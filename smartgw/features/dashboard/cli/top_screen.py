@@ -19,19 +19,14 @@ from smartgw.cli.output import clean
 from smartgw.features.dashboard.cli.top_views import VIEWS, Shown, View, ViewRow, arranged, load
 
 SECONDS: Final = 2.0
-"""Between two looks."""
-KEYS: Final = """\
-↑ ↓        one row up or down; PageUp, PageDown, Home and End go further
-← →        the view before and after
-Enter      more about the row: what the command in the title prints
-/          show only rows with these words; Escape shows all again
-s          sort by the next column; after the last one what is wrong is first
-?          these keys
-q          end
-
-Nothing is changed from here. The last line has the command that would change
-the row, to copy.
-"""
+"""Seconds between refreshes."""
+KEYS: Final = (
+    "↑ ↓        move between rows; PageUp, PageDown, Home and End also work\n← →        switch "
+    "to the previous or next view\nEnter      show the details of the selected row\n/          "
+    "filter rows by text; Escape clears the filter\ns          sort by the next column; after "
+    "the last, problems come first\n?          show this help\nq          quit\n\nThis screen is "
+    "read-only. The last line shows a command that you can copy\nto change the selected row.\n"
+)
 
 
 class Rows(DataTable[Text]):
@@ -44,7 +39,7 @@ class Rows(DataTable[Text]):
 
 
 class Sheet(ModalScreen[None]):
-    """A text over the whole screen, until it is closed."""
+    """A modal screen that displays text until it is closed."""
 
     CSS = "Sheet { background: $background; } #title { text-style: bold; }"
     BINDINGS: ClassVar[list[BindingType]] = [Binding("escape,enter,q,question_mark", "dismiss")]
@@ -60,16 +55,16 @@ class Sheet(ModalScreen[None]):
             yield Static(self._text, markup=False, id="text")
 
     def tell(self, text: str) -> None:
-        """Show another text."""
+        """Replace the displayed text."""
         self.query_one("#text", Static).update(Text(text))
 
 
 class Top(App[None]):
-    """Shows the views.
+    """The terminal dashboard application.
 
     Args:
-        gateways: those to ask.
-        run: runs a command of `smartgw` and returns what it prints.
+        gateways: the gateways to query.
+        run: runs a `smartgw` command and returns its output.
     """
 
     AUTO_FOCUS = "Rows"
@@ -91,20 +86,20 @@ class Top(App[None]):
 
     @dataclass
     class Looked(Message):
-        """The gateways have answered for a view."""
+        """New data for a view has arrived from the gateways."""
 
         view: View
         shown: Shown
 
     @dataclass
     class Failed(Message):
-        """There will be no further look."""
+        """Polling has stopped because of an error."""
 
         error: Exception
 
     @dataclass
     class Printed(Message):
-        """A command has ended that a sheet waits for."""
+        """A command has finished, and its output is ready to display."""
 
         sheet: Sheet
         text: str
@@ -132,7 +127,7 @@ class Top(App[None]):
 
     def on_mount(self) -> None:
         self._open(VIEWS[0])
-        # A daemon, so that nobody waits at the end for a gateway that does not answer.
+        # A daemon thread, so that an unresponsive gateway does not delay exit.
         threading.Thread(target=self._look, daemon=True).start()
 
     def _look(self) -> None:
@@ -211,7 +206,7 @@ class Top(App[None]):
         now, (before, count) = time.monotonic(), self._counted
         rate = (message.shown.requests - count) / (now - before)
         self._counted = now, message.shown.requests
-        # The first look has none before it, and a gateway that was restarted counts anew.
+        # There is no rate on the first poll, or after a gateway restart has reset its counters.
         told = f" · {rate:,.0f} requests/s" if before and rate >= 0 else ""
         self.query_one("#state", Static).update(
             Text(f"Smart Gateway   {message.shown.state}{told}")
@@ -239,7 +234,7 @@ class Top(App[None]):
             table.add_column(f"{head} ▲" if place == self._column else head, key=head)
 
     def _draw(self) -> None:
-        """Change the cells that differ. Only other rows, or another order, fill the table anew."""
+        """Update the changed cells. Rebuild the table only if the rows or their order changed."""
         table, words = self.query_one(Rows), self.query_one("#filter", Input).value
         found = () if self._shown is None else arranged(self._shown.rows, words, self._column)
         before, self._rows = self._rows, {row.key: row for row in found}

@@ -1,4 +1,4 @@
-"""The views of `smartgw top`: rows made of the answers of gateways (contract 17.22)."""
+"""Builds the rows of each `smartgw top` view from gateway responses (contract 17.22)."""
 
 import shlex
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -12,15 +12,15 @@ from smartgw.cli.output import clean, duration
 from smartgw.cli.tables import present_problems
 
 MOST = 1000
-"""Of one list, as the API gives them at once."""
+"""Maximum rows per list, which is the API's largest page size."""
 _SIGNS: Final = {"critical": "✕", "warning": "▲", "info": "●"}
 
 Answers = Mapping[str, Any]
-"""What one gateway has answered, by path."""
+"""The responses of one gateway, by path."""
 
 
 class Lasting(float):
-    """A number of seconds that is shown with its units."""
+    """A number of seconds that is displayed as a duration."""
 
     def __str__(self) -> str:
         return duration(self)
@@ -28,13 +28,13 @@ class Lasting(float):
 
 @dataclass(frozen=True, slots=True)
 class ViewRow:
-    """One thing of a view.
+    """One row of a view.
 
     Attributes:
-        wrong: whether it needs a look. Such rows come first.
-        text: all about it that its cells have no room for.
-        more: the words of the command that shows more of it.
-        change: what would change it: a command to paste.
+        needs_attention: whether the row indicates a problem. Such rows are listed first.
+        text: details that do not fit in the cells.
+        detail_command: the arguments of the command that shows the row's details.
+        change: a command that the user can copy to change the resource.
     """
 
     key: str
@@ -47,7 +47,7 @@ class ViewRow:
 
 @dataclass(frozen=True, slots=True)
 class View:
-    """One of the views. `path` is what it asks for beside status and problems."""
+    """A view definition. `path` is fetched in addition to the status and the problems."""
 
     title: str
     heads: tuple[str, ...]
@@ -57,12 +57,12 @@ class View:
 
 @dataclass(frozen=True, slots=True)
 class Shown:
-    """What a view shows.
+    """The data displayed by a view.
 
     Attributes:
-        state: what is wrong in all views, in a few words.
-        requests: so many were answered since the gateways have started.
-        missing: why there are no rows, or not all.
+        state: a short summary of all current problems.
+        requests: the number of requests served since the gateways started.
+        missing: the reason why some or all rows are missing.
     """
 
     rows: Sequence[ViewRow]
@@ -72,7 +72,7 @@ class Shown:
 
 
 def load(view: View, gateways: Sequence[ApiEndpoint]) -> Shown:
-    """Ask all gateways. Those that do not answer are named."""
+    """Query all gateways for a view, and report those that do not respond."""
 
     def asked(gateway: ApiEndpoint) -> dict[str, Any]:
         found = {
@@ -83,7 +83,7 @@ def load(view: View, gateways: Sequence[ApiEndpoint]) -> Shown:
             try:
                 found[view.path] = ApiClient(gateway).get(f"/api/v3/{view.path}")
             except CommandError as error:
-                # It lacks only this part.
+                # Only this part is unavailable, so keep the rest.
                 found["refused"] = str(error)
         return found
 
@@ -91,14 +91,14 @@ def load(view: View, gateways: Sequence[ApiEndpoint]) -> Shown:
     told = [one for one in found if "error" not in one]
     rows: dict[str, ViewRow] = {}
     for row in view.rows(told):
-        # Gateways may see the same thing in different ways.
+        # Gateways may disagree about a resource. Prefer the row that shows a problem.
         if row.key not in rows or (row.wrong and not rows[row.key].wrong):
             rows[row.key] = row
-    # What is wrong is enough: there is one line for it.
+    # Drop the advice after the semicolon, because only one line is available.
     why = [str(one["error"]).partition("; ")[0] for one in found if "error" in one]
     why += [one["refused"] for one in told if "refused" in one and not rows]
     if any(_is_part(one[view.path]) for one in _with(told, view.path)):
-        why.append(f"only the first {MOST:,} are here; smartgw {view.title.lower()} has all")
+        why.append(f"showing only the first {MOST:,}; run smartgw {view.title.lower()} to list all")
     return Shown(
         [*rows.values()],
         _state(told),
@@ -108,7 +108,7 @@ def load(view: View, gateways: Sequence[ApiEndpoint]) -> Shown:
 
 
 def arranged(rows: Iterable[ViewRow], words: str, column: int | None) -> list[ViewRow]:
-    """Return the rows with these words in them, sorted by a column, or what is wrong first."""
+    """Filter rows by search words, and sort them by a column or with problems first."""
     sought = words.casefold().split()
     texts = ((row, " ".join((*map(str, row.cells), row.text)).casefold()) for row in rows)
     found = [row for row, text in texts if all(word in text for word in sought)]
@@ -126,7 +126,7 @@ def _order(cell: str | Lasting) -> tuple[float, str]:
 
 def _state(told: Sequence[Answers]) -> str:
     if not told:
-        return "no gateway answers"
+        return "no gateway is responding"
     severities = [one["severity"] for one in present_problems(one["problems"] for one in told)]
     counts = [
         f"{_SIGNS[severity]} {severities.count(severity)} {severity}"
@@ -155,7 +155,7 @@ def _problems(told: Sequence[Answers]) -> Iterator[ViewRow]:
 def _hosts(told: Sequence[Answers]) -> Iterator[ViewRow]:
     for one in _with(told, HOSTS.path):
         cluster = one["status"]["gateway"]["cluster"]
-        # A host is drained at one gateway only.
+        # With several gateways, direct the command to the gateway that reported the host.
         there = ("--endpoint", one["endpoint"]) if len(told) > 1 else ()
         for host in one[HOSTS.path]["hosts"]:
             host_id, state = host["host_id"], host["state"]
@@ -234,7 +234,7 @@ def _certificates(told: Sequence[Answers]) -> Iterator[ViewRow]:
                 key=one["name"],
                 wrong=one["state"] in ("failing", "missing"),
                 cells=(one["name"], one["state"], ends, why),
-                text=f"{one['name']} is {one['state']} and ends {ends}. {why}",
+                text=f"{one['name']} is {one['state']} and expires {ends}. {why}",
                 more=("certs", "show", one["name"]),
                 change=_command("certs", "renew", one["name"]),
             )
@@ -261,7 +261,7 @@ def _is_part(page: Mapping[str, Any]) -> bool:
 
 
 def _with(told: Sequence[Answers], path: str) -> list[Answers]:
-    """Return the gateways that have this part."""
+    """Return the responses of the gateways that returned `path`."""
     return [one for one in told if path in one]
 
 
