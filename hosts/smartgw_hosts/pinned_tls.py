@@ -1,4 +1,6 @@
-"""TLS with a server that proves an Ed25519 key, whoever has signed its certificate."""
+"""TLS that authenticates the server by its Ed25519 key, regardless of who signed
+the certificate.
+"""
 
 import hashlib
 import ssl
@@ -6,17 +8,17 @@ import ssl
 from smartgw_hosts.protocol.identity import KeyRefused, PublicKey
 
 _GROUP = "prime256v1"
-# RFC 8410 4: a SubjectPublicKeyInfo of Ed25519, up to the key.
+# RFC 8410 4: the prefix of an Ed25519 SubjectPublicKeyInfo, up to the key.
 _ED25519 = bytes.fromhex("302a300506032b6570032100")
 _SEQUENCE, _VERSION = 0x30, 0xA0
 _BEFORE_KEY = 5
-"""Fields of a certificate between its version and its key (RFC 5280 4.1)."""
+"""Number of certificate fields between the version and the key (RFC 5280 4.1)."""
 
 
 def sending() -> ssl.SSLContext:
-    """Return the TLS context for outgoing connections. Then check the other side with `key_of`.
+    """Return the TLS context for outgoing connections. Callers must then check `peer_public_key`.
 
-    TLS 1.3 proves that the other side has the key of its certificate.
+    The TLS 1.3 handshake proves that the peer holds the private key for its certificate.
     """
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.minimum_version = ssl.TLSVersion.TLSv1_3
@@ -27,7 +29,7 @@ def sending() -> ssl.SSLContext:
 
 
 def key_of(tls: ssl.SSLObject) -> PublicKey | None:
-    """Return the key that the other side has proven, or None if it is not an Ed25519 key."""
+    """Return the peer's public key, or None if it is not an Ed25519 key."""
     shown = tls.getpeercert(binary_form=True)
     if not shown:
         return None
@@ -38,10 +40,7 @@ def key_of(tls: ssl.SSLObject) -> PublicKey | None:
 
 
 def key_hash(tls: ssl.SSLObject) -> bytes | None:
-    """Return the SHA-256 hash of the other side's public key of any type (RFC 7469 2.4).
-
-    Return None if the key cannot be read.
-    """
+    """Return the SHA-256 hash of the peer's public key, or None if unreadable (RFC 7469 2.4)."""
     try:
         return hashlib.sha256(_key_info(tls.getpeercert(binary_form=True) or b"")).digest()
     except (IndexError, ValueError):
@@ -59,7 +58,7 @@ def _key_info(certificate: bytes) -> bytes:
     _, start, _ = _element(certificate, 0)
     tag, place, _ = _element(certificate, start)
     if tag != _SEQUENCE:
-        raise ValueError("no certificate")
+        raise ValueError("not a certificate")
     tag, _, end = _element(certificate, place)
     if tag == _VERSION:
         place = end
@@ -69,15 +68,15 @@ def _key_info(certificate: bytes) -> bytes:
 
 
 def _element(data: bytes, place: int) -> tuple[int, int, int]:
-    """Return tag, start and end of the element of DER at `place` (X.690 8.1)."""
+    """Return the tag, start and end of the DER element at `offset` (X.690 8.1)."""
     if data[place] & 0x1F == 0x1F:
         # OpenSSL accepts a tag of several bytes, so misreading one could lead to a decoy key.
-        raise ValueError("a tag that certificates do not have")
+        raise ValueError("multi-byte tags are not valid in certificates")
     size, start = data[place + 1], place + 2
     if size >= 0x80:
         length = size & 0x7F
         if not 1 <= length <= 4:
-            raise ValueError("a length that DER does not have")
+            raise ValueError("invalid DER length")
         size, start = int.from_bytes(data[start : start + length], "big"), start + length
     if start + size > len(data):
         raise ValueError("an element is longer than its certificate")

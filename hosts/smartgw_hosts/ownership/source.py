@@ -1,6 +1,5 @@
-"""Fetches the directory of clusters from a gateway (contract 4.3, 4.8).
-
-It needs the standard library only.
+"""Fetches the cluster directory from a gateway, using only the standard library (contract 4.3,
+4.8).
 """
 
 import asyncio
@@ -35,7 +34,7 @@ from smartgw_hosts.protocol.strict_json import parse_object
 from smartgw_hosts.resolver import CachingResolver
 
 TIMEOUT: Final = 2.0
-"""Seconds for a gateway's whole answer, its name resolved and the connection made."""
+"""Timeout for the entire request, including DNS resolution and connecting."""
 
 _REASON: Final = re.compile(r"[a-z_]{1,40}")
 _AGE: Final = NOTED
@@ -44,28 +43,28 @@ _NAMES: Final = FieldNames(lambda name: _AGE if name == b"age" else PASS)
 
 
 class NoList(Exception):
-    """The gateway gave no useful response. The message says why."""
+    """The gateway did not return a usable response."""
 
 
 class Without(Enum):
-    """Why a working gateway has no list."""
+    """The reason why a working gateway has no cluster list."""
 
     ALONE = auto()
-    """It has no directory: there are no other clusters."""
+    """The gateway has no directory, so there are no other clusters."""
     UNKNOWN = auto()
-    """No list is in force there, so it serves without knowing owners."""
+    """The gateway has no active list, so it serves requests without knowing their owners."""
 
 
 @dataclass(frozen=True, slots=True)
 class Listed:
-    """A list, and the seconds since its origin confirmed it."""
+    """A cluster list and the seconds since its origin confirmed it."""
 
     clusters: ClusterList
     age: float
 
 
 class ClustersSource:
-    """One gateway: its internal listener or its own hostname. `tls` is for https."""
+    """Fetches the list from one gateway's internal listener or its own hostname."""
 
     def __init__(self, address: Address, tls: ssl.SSLContext | None = None) -> None:
         self.name = str(address)
@@ -75,27 +74,27 @@ class ClustersSource:
         self._read: tuple[bytes, ClusterList] | None = None
 
     async def ask(self) -> Listed | Without:
-        """Ask the gateway once. Raises NoList."""
+        """Request the cluster list once. Raises ClusterListUnavailable on failure."""
         try:
             async with asyncio.timeout(TIMEOUT):
                 head, body = await self._get()
         except TimeoutError:
-            raise NoList(f"no whole answer within {TIMEOUT:g} s") from None
+            raise NoList(f"no complete response within {TIMEOUT:g} s") from None
         except ConnectionRefusedError:
-            raise NoList("it refuses connections") from None
+            raise NoList("connection refused") from None
         except (OSError, EOFError, asyncio.LimitOverrunError) as error:
             said = error.strerror if isinstance(error, OSError) else None
             raise NoList(ascii(said or str(error) or "the connection ended")[1:-1]) from None
         except MessageRefused as refused:
-            raise NoList(f"the answer was refused: {refused.reason}") from None
+            raise NoList(f"invalid response: {refused.reason}") from None
         if head.status != 200:
             return _without(head.status, body)
         if self._read is None or self._read[0] != body:
             try:
-                # In a thread: a list of many clusters takes longer than the app may wait.
+                # Parse in a thread, because a long list would block the app's event loop.
                 self._read = body, await asyncio.to_thread(parse, body)
             except ListRefused as refused:
-                raise NoList(f"the list was refused: {refused}") from None
+                raise NoList(f"invalid cluster list: {refused}") from None
         age = head.noted.get(_AGE)
         return Listed(self._read[1], age_of(None if age is None else age.decode("latin-1")))
 
@@ -142,7 +141,7 @@ async def _body(reader: asyncio.StreamReader, length: int) -> bytes:
 
 
 def _without(status: int, body: bytes) -> Without:
-    """Return why the gateway has no list. Raises NoList if the response is not a gateway's."""
+    """Return why the gateway has no list. Raises ClusterListUnavailable for any other response."""
     try:
         error = parse_object(body).get("error")
     except ValueError:
@@ -153,4 +152,6 @@ def _without(status: int, body: bytes) -> Without:
     if (status, reason) == (503, "directory_unknown"):
         return Without.UNKNOWN
     said = f", {reason}" if isinstance(reason, str) and _REASON.fullmatch(reason) else ""
-    raise NoList(f"it answered {status}{said}; name its internal listener or its own hostname")
+    raise NoList(
+        f"unexpected status {status}{said}; use the gateway's internal listener or its own hostname"
+    )

@@ -16,7 +16,7 @@ ADDRESS_CHARACTERS = 300
 
 _DEFAULT_PORTS = {"http": 80, "https": 443}
 
-# Said before the shape is, because these are attacks or mistakes with a name.
+# Checked before the overall syntax, so that known attacks and mistakes get a specific error.
 _FORBIDDEN = (
     (re.compile(r"[\x00-\x20\x7f-\x9f]"), "has a space or a control character"),
     (re.compile(r"[^\x00-\x7f]"), "is not ASCII (write a name as A-labels)"),
@@ -69,7 +69,7 @@ class Address:
 
     @property
     def authority(self) -> str:
-        """`host:port` for the Host field (RFC 9110 7.2), with brackets for IPv6.
+        """`host:port` for the Host header (RFC 9110 7.2), with brackets for IPv6.
 
         The port is always present.
         """
@@ -119,10 +119,11 @@ def endpoints(
     """Return the IP addresses that may be dialed for `address`, in the resolver's order.
 
     Args:
-        resolved: the resolved IP addresses. They are ignored if the address has an `ip`.
-        networks, own: as in `permitted`.
+        resolved: the resolved IP addresses, which are ignored if `address` is an IP literal.
+        networks, own: see `check_host_ip`.
 
-    There is at least one. Otherwise this raises AddressRefused with the reason for each address.
+    Raises:
+        AddressRefused: if no address is allowed, with the reason for each.
     """
     chosen: dict[Endpoint, None] = {}
     refusals: dict[str, None] = {}
@@ -134,7 +135,9 @@ def endpoints(
         else:
             refusals[refusal] = None
     if not chosen:
-        raise AddressRefused("; ".join(refusals) or f"{address.host} resolves to nothing")
+        raise AddressRefused(
+            "; ".join(refusals) or f"{address.host} does not resolve to any address"
+        )
     return tuple(chosen)
 
 
@@ -144,15 +147,17 @@ def permitted(
     networks: Sequence[IPv4Network | IPv6Network],
     own: frozenset[tuple[str, int]],
 ) -> str | None:
-    """Return None if an IP address may be dialed, or the reason why not.
+    """Return None if a host's IP address may be dialed, otherwise the reason.
+
+    An IPv6 address that embeds an IPv4 address must be allowed in both forms.
 
     Args:
         networks: the cluster's `host_networks`.
-        own: address and port of each gateway listener. An unspecified address stands for loopback
-            only.
+        own: the address and port of each gateway listener. A wildcard address matches only
+            loopback.
 
-    An IPv6 address that represents an IPv4 one must be allowed in both forms. Raises ValueError for
-    an invalid `own`.
+    Raises:
+        ValueError: if `own` contains an invalid address.
     """
     try:
         dialed = ip_address(ip)
@@ -169,10 +174,10 @@ def permitted(
 
 
 def public(ip: str, networks: Sequence[IPv4Network | IPv6Network] = ()) -> str | None:
-    """Return None if an address from a tenant's DNS may be dialed, or the reason why not.
+    """Return None if an address from a tenant's DNS may be dialed, otherwise the reason.
 
-    Allowed are public unicast addresses and those in `networks`. IPv6 addresses that represent IPv4
-    ones are not.
+    Public unicast addresses and addresses in `networks` are allowed. IPv6 addresses that embed an
+    IPv4 address are not.
     """
     try:
         dialed = ip_address(ip)
@@ -194,16 +199,16 @@ def outside(
     own: frozenset[tuple[str, int]],
     allowed: Sequence[IPv4Network | IPv6Network],
 ) -> str | None:
-    """Return None if an address that is no host's may be dialed with TLS, or the reason why not.
+    """Return None if an external address may be dialed with TLS, otherwise the reason.
 
-    That is any that `permitted` allows, and public ones: all, or only those in `allowed`, if there
-    are any. The other arguments are as in `permitted`.
+    This allows everything that `check_host_ip` allows, plus public addresses. If `allowed` is not
+    empty, public addresses must be in one of those networks.
     """
     if permitted(ip, port, networks, own) is None:
         return None
     fault = public(ip)
     if fault is None and (ip_address(ip), port) in _parsed(own):
-        fault = f"{ip} port {port} is a gateway's own"
+        fault = f"{ip} port {port} is one of the gateway's own listeners"
     if fault is None and allowed and not any(ip_address(ip) in network for network in allowed):
         fault = f"{ip} is not inside external_networks"
     return fault
@@ -225,15 +230,15 @@ def _fault(
     if (ip, port) in listeners or (
         ip.is_loopback and not listeners.isdisjoint({(every, port) for every in _UNSPECIFIED})
     ):
-        return f"port {port} is a gateway's own"
+        return f"port {port} is one of the gateway's own listeners"
     if not any(ip in network for network in networks):
         return "is not inside host_networks"
     return None
 
 
 _UNICAST = IPv6Network("2000::/3")
-# The registries of special addresses (RFC 6890), written out: what `is_global` says differs from
-# one Python to the next.
+# The special-purpose address registries (RFC 6890) are listed explicitly, because `is_global`
+# differs between Python versions.
 _SPECIAL: tuple[IPv4Network | IPv6Network, ...] = (
     *map(
         IPv4Network,
@@ -253,7 +258,7 @@ _SPECIAL: tuple[IPv4Network | IPv6Network, ...] = (
             "203.0.113.0/24",
             "224.0.0.0/4",
             "240.0.0.0/4",
-            "168.63.129.16/32",  # where each machine at Azure reaches its host
+            "168.63.129.16/32",  # Azure's host communication address
         ),
     ),
     *map(IPv6Network, ("2001::/23", "2001:db8::/32", "2002::/16", "3fff::/20")),
@@ -267,12 +272,12 @@ _UNSPECIFIED = (IPv4Address("0.0.0.0"), IPv6Address("::"))
 def _parsed(
     own: frozenset[tuple[str, int]],
 ) -> frozenset[tuple[IPv4Address | IPv6Address, int]]:
-    """Return the addresses as values, because an IPv6 address has many spellings."""
+    """Parse the addresses for comparison, because an IPv6 address has many spellings."""
     return frozenset((ip_address(ip), port) for ip, port in own)
 
 
 def _embedded(ip: IPv4Address | IPv6Address) -> list[IPv4Address]:
-    """Return the IPv4 addresses that an IPv6 address may lead to."""
+    """Return the IPv4 addresses that an IPv6 address may embed."""
     if isinstance(ip, IPv4Address):
         return []
     for network, read in _EMBEDDINGS:
@@ -282,10 +287,10 @@ def _embedded(ip: IPv4Address | IPv6Address) -> list[IPv4Address]:
 
 
 def _local_nat64(ip: int) -> list[int]:
-    """Return the possible IPv4 addresses in a local NAT64 address (RFC 8215).
+    """Return the possible IPv4 addresses in a local-use NAT64 address (RFC 8215).
 
-    The length of its prefix is unknown, so all of RFC 6052 2.2 are tried. A result in 0.0.0.0/8
-    only means that the length is another one.
+    The prefix length is unknown, so every length in RFC 6052 2.2 is tried. A result in 0.0.0.0/8
+    only means that the length was wrong.
     """
     high = ip >> 64
     readings = [
@@ -313,10 +318,10 @@ def _ipv6(text: str) -> str:
     try:
         return str(IPv6Address(text))
     except ValueError:
-        raise AddressRefused("has something in brackets that is not an IPv6 address") from None
+        raise AddressRefused("has an invalid IPv6 address in brackets") from None
 
 
 def _name(text: str) -> str:
     if len(text) > 253 or any(len(label) > 63 for label in text.split(".")):
-        raise AddressRefused("has a name that no DNS can hold")
+        raise AddressRefused("has a hostname that is too long for DNS")
     return text

@@ -1,6 +1,6 @@
-"""The challenge by which a host proves its key, for both sides (contract 2.1).
+"""Both sides of the challenge with which a host proves that it holds its key (contract 2.1).
 
-This module does no I/O. Nonces and times are arguments.
+This module does no I/O. Nonces and times are passed in as arguments.
 """
 
 import json
@@ -18,18 +18,19 @@ PATH = b"/.well-known/smartgw/challenge"
 CONTEXT = b"smartgw/challenge/v1"
 NONCE_BYTES = 32
 BODY_BYTES = 4096
-"""The most that a challenge or its answer may have."""
+"""Maximum body size of a challenge or its response."""
 
 SKEW_MS = 30_000
-"""How far the gateway's clock may be from the host's."""
+"""Maximum clock difference between the gateway and the host."""
 _ELSEWHERE = "this host does not announce that address"
 _STALE = f"issued more than {SKEW_MS // 1000} s from this host's clock"
 
 NONCES_SECONDS = 60.0
 NONCES = 16_384
-"""A nonce is remembered while its issue time could still be accepted, so that it serves once;
-of more nonces than this the oldest are forgotten, which gives a replayer nothing: he gets the
-signature he has, and the gateway takes no nonce twice."""
+"""A nonce is remembered for as long as its issue time is acceptable, so that it is used only once.
+Beyond this limit the oldest are evicted, which is safe: a replay only yields the same signature
+again, and the gateway never accepts a nonce twice.
+"""
 
 _DECLINES = frozenset((400, 403, 405, 409))
 
@@ -47,7 +48,7 @@ class Proof(StrEnum):
     BAD_SIGNATURE = "bad_signature"
     NO_KEEPALIVE = "no_keepalive"
     NOT_TRIED = "not_tried"
-    """The gateway had no port or descriptor for a connection: that says nothing of the host."""
+    """The gateway ran out of ports or file descriptors, which says nothing about the host."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -64,10 +65,10 @@ class Verdict:
 
 @dataclass(frozen=True, slots=True)
 class Challenge:
-    """A challenge: prove that the owner of `key` is at `address` now, with this id.
+    """A request to prove that the holder of `key` is currently at `address` under this host id.
 
-    `nonce` is 32 random bytes for one use. `issued_ms` is the gateway's Unix time in milliseconds.
-    Raises ValueError for an invalid field, and AddressRefused for the address.
+    `nonce` is 32 single-use random bytes. `issued_ms` is the gateway's Unix time in milliseconds.
+    Raises ValueError for an invalid field, or AddressRefused for an invalid address.
     """
 
     nonce: bytes
@@ -90,10 +91,10 @@ class Challenge:
 
 
 def signed_bytes(challenge: Challenge) -> bytes:
-    """Return the bytes that the host signs under `CONTEXT`: each field after its length (4 bytes,
-    big-endian).
+    """Return the bytes that the host signs under `CONTEXT`.
 
-    The lengths make the encoding unambiguous.
+    Each field is prefixed with its length (4 bytes, big-endian), which makes the encoding
+    unambiguous.
     """
     fields = (
         challenge.nonce,
@@ -128,18 +129,18 @@ def request(challenge: Challenge) -> bytes:
 
 
 def judge(challenge: Challenge, status: int, body: bytes) -> Verdict:
-    """Return the verdict on a host's response. Never raises."""
+    """Verify a host's response to a challenge. Never raises."""
     if status != 200:
         return _not_signed(status, body)
     if len(body) > BODY_BYTES:
-        return Verdict(Proof.BAD_ANSWER, f"answer: more than {BODY_BYTES} bytes")
+        return Verdict(Proof.BAD_ANSWER, f"the response is larger than {BODY_BYTES} bytes")
     try:
         answer = parse_object(body)
         if answer.get("host") != challenge.host_id:
-            return Verdict(Proof.BAD_ANSWER, "answer: from another host")
+            return Verdict(Proof.BAD_ANSWER, "the response is from a different host")
         signature = decode64(_string(answer, "signature"))
     except ValueError as error:
-        return Verdict(Proof.BAD_ANSWER, f"answer: {error}")
+        return Verdict(Proof.BAD_ANSWER, f"invalid response: {error}")
     if not challenge.key.verify(CONTEXT, signed_bytes(challenge), signature):
         return Verdict(Proof.BAD_SIGNATURE, f"not signed by key {challenge.key.key_id}")
     return Verdict(Proof.OK)
@@ -156,21 +157,22 @@ def refused_as_elsewhere(verdict: Verdict) -> bool:
 
 
 def _not_signed(status: int, body: bytes) -> Verdict:
-    """Return whether a response without signature came from a host or from another program."""
+    """Return the verdict for an unsigned response: a host's refusal or an unexpected status."""
     if status in _DECLINES and len(body) <= BODY_BYTES:
         try:
             error = _string(parse_object(body), "error")
         except ValueError:
             pass
         else:
-            # The text is the host's: cut and escaped before it stands in logs and status.
+            # The text is untrusted, so truncate and escape it before it reaches logs and the
+            # status.
             return Verdict(Proof.REFUSED, f"status {status}: {ascii(error[:200])[1:-1]}")
     hint = ": run the SDK's middleware or `smartgw host` there" if status == 404 else ""
     return Verdict(Proof.BAD_STATUS, f"status {status}{hint}")
 
 
 class _Declined(Exception):
-    """The host does not sign. The status and the message become the response."""
+    """The host declines to sign. The status and message become the response."""
 
     def __init__(self, status: int, text: str) -> None:
         super().__init__(text)
@@ -179,7 +181,7 @@ class _Declined(Exception):
 
 
 class ChallengeResponder:
-    """The host's side. It signs only challenges that are certainly for this host."""
+    """Answers challenges for a host. It signs only challenges addressed to that host."""
 
     def __init__(
         self,
@@ -189,12 +191,15 @@ class ChallengeResponder:
         addresses: Callable[[], Collection[str]],
         on_skew: Callable[[str, float], None] = lambda gateway, seconds: None,
     ) -> None:
-        """Args:
-            addresses: returns the announced addresses in the form of `parse_address`.
-            on_skew: called with the difference in seconds if a gateway's clock differs too much.
+        """Create a responder. Raises ValueError for an invalid id.
 
-        `signed_at` is the monotonic time of the last signed challenge. `declined` is why a later
-        one was not signed. Raises ValueError for ids that `check_id` refuses.
+        `signed_at` is the monotonic time of the last signed challenge, and `declined` is the reason
+        why a later challenge was not signed.
+
+        Args:
+            addresses: returns the announced addresses, in the format of `parse_address`.
+            on_skew: called with the gateway id and the difference in seconds on excessive clock
+                skew.
         """
         self.signed_at: float | None = None
         self.declined = ""
@@ -214,17 +219,17 @@ class ChallengeResponder:
         now: float,
         now_ms: int,
     ) -> tuple[int, bytes]:
-        """Return the status and the JSON body for a request. Never raises.
+        """Return the response status and JSON body for a challenge request. Never raises.
+
+        The status is 200 with `{"host", "signature"}`, or 400, 403, 405 or 409 with `{"error"}`. It
+        is never 404, which gateways interpret as a missing SDK.
 
         Args:
             method, raw_target: as in the request line, without decoding.
-            fields: names and values of all header fields.
-            body: the body. At most `BODY_BYTES` + 1 bytes are needed.
+            headers: all request headers as name-value pairs.
+            body: the request body. At most `MAX_CHALLENGE_BYTES` + 1 bytes are needed.
             now: monotonic seconds.
             now_ms: Unix time in milliseconds.
-
-        The status is 200 with `{"host", "signature"}`, or 400, 403, 405 or 409 with `{"error"}`. It
-        is never 404, which tells gateways that there is no SDK.
         """
         try:
             _check_request(method, raw_target, fields, body)
@@ -242,15 +247,13 @@ class ChallengeResponder:
         return 200, json.dumps(answer).encode()
 
     def _check_own(self, challenge: Challenge) -> None:
-        """Refuse a challenge for another host or address, because an attacker may have
-        relayed it.
-        """
+        """Reject a challenge for another host or address, which an attacker may have relayed."""
         if challenge.host_id != self._host_id:
-            raise _Declined(403, "this is another host")
+            raise _Declined(403, "the challenge is for a different host")
         if challenge.cluster_id != self._cluster_id:
-            raise _Declined(403, "this host is of another cluster")
+            raise _Declined(403, "this host belongs to a different cluster")
         if challenge.key != self._identity.public_key:
-            raise _Declined(403, "this host has another key")
+            raise _Declined(403, "this host has a different key")
         announced = {parse_address(address) for address in self._addresses()}
         if parse_address(challenge.address) not in announced:
             raise _Declined(403, _ELSEWHERE)
@@ -280,11 +283,11 @@ def _check_request(
     if method != b"POST":
         raise _Declined(405, "the method must be POST")
     for name, _ in fields:
-        # Without the characters that one parser or another reads as something else or skips.
+        # Strip characters that some parsers ignore or treat as equivalent.
         if name.translate(None, b"-_ \t").lower() in (b"via", b"forwarded"):
             raise _Declined(403, "came through a proxy")
     if len(body) > BODY_BYTES:
-        raise _Declined(400, f"the body must not have more than {BODY_BYTES} bytes")
+        raise _Declined(400, f"the body must not exceed {BODY_BYTES} bytes")
 
 
 def _read(body: bytes) -> Challenge:

@@ -11,7 +11,7 @@ from smartgw_hosts.protocol.identity import PublicKey
 from smartgw_hosts.protocol.ids import check_app_id, check_id
 
 MAX_LOOSE = 16
-"""Patterns of an enrollment that may have more than one `*`: each is tried with each app."""
+"""Maximum patterns per enrollment with more than one `*`, since each is tried against every app."""
 
 _REQUIRED = ("id", "key", "cluster", "apps")
 _MEMBERS = (*_REQUIRED, "expires")
@@ -56,7 +56,7 @@ class Enrollment:
 
 
 class Patterns:
-    """The compiled apps of an enrollment, to match 1,000 apps against 1,000 patterns quickly."""
+    """Compiled app patterns, optimized for matching 1,000 apps against 1,000 patterns."""
 
     __slots__ = ("_ends", "_exact", "_loose", "_sizes")
 
@@ -73,14 +73,14 @@ class Patterns:
             else:
                 self._loose.append(parts)
         self._exact = frozenset(exact)
-        # What stands before the star -> all that stands behind it.
+        # Maps the prefix before the `*` to all suffixes that follow it.
         self._ends = {first: tuple(lasts) for first, lasts in ends.items()}
         self._sizes = sorted(set(map(len, ends)))
 
     def refused(self, apps: tuple[str, ...]) -> set[str]:
         """Return the apps that match no pattern."""
         left = {app for app in apps if app not in self._exact and not self._is_between(app)}
-        # One search in all of them, for the longest part, spares most patterns the others.
+        # A single search for a pattern's longest part across all apps rules out most patterns.
         text = "\n".join(left) if self._loose else ""
         for parts in self._loose:
             if max(parts, key=len) in text:
@@ -109,24 +109,26 @@ def allows(patterns: tuple[str, ...], app: str) -> bool:
 
 
 def check_patterns(apps: tuple[str, ...]) -> tuple[str, ...]:
-    """Return the apps of an enrollment. Raises ValueError if too many have several `*`."""
+    """Return the patterns unchanged. Raises ValueError if too many contain several `*`."""
     if sum(app.count("*") > 1 for app in apps) > MAX_LOOSE:
-        raise ValueError(f"at most {MAX_LOOSE} of them may have more than one *")
+        raise ValueError(f"at most {MAX_LOOSE} patterns may contain more than one *")
     return apps
 
 
 def parse(text: str) -> tuple[Enrollment, ...]:
-    """Parse an enrollment list in TOML, with one `[[host]]` table for each entry.
+    """Parse an enrollment list in TOML, with one `[[host]]` table per entry.
 
-    Raises EnrollmentError with all errors: number of the entry, member, reason and remedy. One
-    error refuses the whole list.
+    Any error rejects the entire list. The EnrollmentError lists every error with its entry number,
+    field and fix.
     """
     try:
         document = tomllib.loads(text)
     except (tomllib.TOMLDecodeError, RecursionError) as error:
         raise EnrollmentError(f"not TOML: {error}") from None
     entries = document.pop("host", [])
-    problems = [f"{name!a}: unknown; a list has only [[host]] entries" for name in document]
+    problems = [
+        f"{name!a}: unknown key; the file may contain only [[host]] entries" for name in document
+    ]
     if not isinstance(entries, list) or not all(isinstance(entry, dict) for entry in entries):
         raise EnrollmentError(*problems, "host: must be written [[host]], once for each host")
     enrollments: list[Enrollment] = []
@@ -136,7 +138,10 @@ def parse(text: str) -> tuple[Enrollment, ...]:
             enrollment = _read(entry)
             first = numbers.setdefault(enrollment.host_id, number)
             if first != number:
-                raise ValueError(f"id: {enrollment.host_id} has entry {first}; keep one of the two")
+                raise ValueError(
+                    f"id: {enrollment.host_id} is already in entry {first}; remove one of the two "
+                    "entries"
+                )
         except ValueError as error:
             problems.append(f"entry {number}: {error}")
         else:
@@ -148,18 +153,18 @@ def parse(text: str) -> tuple[Enrollment, ...]:
 
 def enrollment_entry(host: str, key: PublicKey, cluster: str, apps: Sequence[str]) -> str:
     """Return a `[[host]]` entry for an enrollment file."""
-    # Apart from \\u escapes, which are avoided, JSON's texts and lists are TOML's.
+    # JSON strings and arrays are valid TOML, except for some Unicode escapes, which are avoided.
     values = {"id": host, "key": key.text, "cluster": cluster, "apps": list(apps)}
     lines = [f"{name} = {json.dumps(value, ensure_ascii=False)}" for name, value in values.items()]
     return "\n".join(["[[host]]", *lines, ""])
 
 
 def _read(entry: Mapping[str, object]) -> Enrollment:
-    """Parse one entry. Raises ValueError, whose message starts with the member."""
+    """Parse one entry. Raises ValueError with a message that starts with the field name."""
     for name in entry:
-        # A misspelt `expires` that was passed over would enroll a host for ever.
+        # Ignoring a misspelled `expires` would enroll the host forever.
         if name not in _MEMBERS:
-            raise ValueError(f"{name!a}: unknown; an entry has {', '.join(_MEMBERS)}")
+            raise ValueError(f"{name!a}: unknown field; valid fields are {', '.join(_MEMBERS)}")
     for name in _REQUIRED:
         if name not in entry:
             raise ValueError(f"{name}: missing; an entry needs {', '.join(_REQUIRED)}")
@@ -185,7 +190,9 @@ def _key(value: object) -> PublicKey:
 
 def _apps(value: object) -> tuple[str, ...]:
     if not isinstance(value, list):
-        raise ValueError('apps: must be a list of app ids, "*" for any characters: ["shop-*"]')
+        raise ValueError(
+            'apps: must be a list of app ids, where "*" matches any characters, such as ["shop-*"]'
+        )
     try:
         return check_patterns(tuple(check_app_id(app) for app in value))
     except ValueError as error:
@@ -195,7 +202,7 @@ def _apps(value: object) -> tuple[str, ...]:
 def _expires(value: object) -> float | None:
     if value is None:
         return None
-    # Without an offset it would end at another moment on each machine.
+    # Without an offset, the expiry would depend on each machine's time zone.
     if not isinstance(value, datetime) or value.tzinfo is None:
         raise ValueError(
             "expires: must be a time with an offset, without quotes: 2027-01-01T00:00:00Z"
@@ -204,12 +211,10 @@ def _expires(value: object) -> float | None:
 
 
 def _matches(parts: list[str], app: str) -> bool:
-    """Match the parts between several `*` in linear time.
+    """Match a pattern with several `*` in linear time.
 
-    The first occurrence of each part is enough.
-
-    fnmatch would also interpret `?` and `[`, and a regular expression with many stars can take for
-    ever.
+    Finding the first occurrence of each part is sufficient. fnmatch would also interpret `?` and
+    `[`, and a regular expression with many wildcards can backtrack catastrophically.
     """
     first, last = parts[0], parts[-1]
     if len(app) < len(first) + len(last) or not (app.startswith(first) and app.endswith(last)):

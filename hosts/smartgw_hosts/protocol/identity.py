@@ -25,7 +25,7 @@ KEY_BYTES = 32
 SEED_BYTES = 32
 SIGNATURE_BYTES = 64
 
-# RFC 8410 section 7: OneAsymmetricKey, version 1, id-Ed25519, an OCTET STRING in one.
+# RFC 8410 section 7: OneAsymmetricKey version 1 for id-Ed25519, with a nested OCTET STRING.
 _PKCS8 = bytes.fromhex("302e020100300506032b657004220420")
 _PREFIX = "ed25519:"
 _HEX = re.compile(r"[0-9A-Fa-f]{64}")
@@ -41,17 +41,17 @@ def encode64(data: bytes) -> str:
 
 
 def decode64(text: str) -> bytes:
-    """Decode base64url without padding. Raises ValueError unless the text is canonical.
+    """Decode unpadded base64url. Raises ValueError unless the text is canonical.
 
-    Python's decoder ignores foreign characters and unused bits. Then one value would have many
-    spellings, and could pass as two.
+    Python's decoder ignores invalid characters and unused bits, so one value could otherwise have
+    several encodings and be mistaken for different values.
     """
     try:
         data = base64.urlsafe_b64decode(text.encode("ascii") + b"=" * (-len(text) % 4))
     except (UnicodeEncodeError, binascii.Error):
         raise ValueError("not base64url") from None
     if encode64(data) != text:
-        raise ValueError("not base64url in its one canonical spelling, without padding")
+        raise ValueError("not canonical base64url without padding")
     return data
 
 
@@ -78,9 +78,7 @@ def _is_usable_point(value: bytes) -> bool:
 
 @lru_cache(maxsize=65_536)
 def _key_bytes(text: str) -> bytes:
-    """Parse a key. Raises KeyRefused. The result is cached, because every heartbeat has the host's
-    key.
-    """
+    """Parse a key or raise KeyRefused. Cached, because every heartbeat carries the host's key."""
     if _HEX.fullmatch(text):
         return bytes.fromhex(text)
     if not text.startswith(_PREFIX):
@@ -93,7 +91,7 @@ def _key_bytes(text: str) -> bytes:
 
 @dataclass(frozen=True, slots=True, repr=False)
 class PublicKey:
-    """A valid Ed25519 public key of 32 bytes. An unsafe one cannot be constructed (2.4)."""
+    """A 32-byte Ed25519 public key. The constructor rejects unsafe keys (2.4)."""
 
     value: bytes
 
@@ -123,7 +121,7 @@ class PublicKey:
 
     def verify(self, context: bytes, message: bytes, signature: bytes) -> bool:
         """Return whether this key signed `message` under `context`. Never raises."""
-        # With a NUL in it, a context could be read as a shorter one and the message's start.
+        # A NUL would make the boundary between the context and the message ambiguous.
         if not context or b"\0" in context:
             return False
         return valid_signature(self.value, context + b"\0" + message, signature)
@@ -149,7 +147,7 @@ class Identity:
         Raises ValueError for another length.
         """
         if len(seed) != SEED_BYTES:
-            raise ValueError(f"seed: must be {SEED_BYTES} bytes, is {len(seed)}")
+            raise ValueError(f"seed: must be {SEED_BYTES} bytes, got {len(seed)}")
         signing_key = SigningKey(seed)
         return cls(PublicKey(bytes(signing_key.verify_key)), signing_key)
 
@@ -159,7 +157,7 @@ class Identity:
         Raises ValueError for an empty context or one with a NUL.
         """
         if not context or b"\0" in context:
-            raise ValueError("context: must not be empty or have a NUL in it")
+            raise ValueError("context: must not be empty or contain a NUL")
         return self._signing_key.sign(context + b"\0" + message).signature
 
     def agree(self, peer: PublicKey) -> bytes:
@@ -169,13 +167,13 @@ class Identity:
         as a key: derive one with a context and both public keys.
         """
         private = bytes(self._signing_key.to_curve25519_private_key())
-        # A PublicKey is of the prime-order group, so this is never the all-zero secret.
+        # A PublicKey is in the prime-order group, so the result is never the all-zero secret.
         return crypto_scalarmult(private, crypto_sign_ed25519_pk_to_curve25519(peer.value))
 
     def secret(self, purpose: bytes) -> bytes:
-        """Return a secret of 32 bytes that only this identity can compute.
+        """Derive a 32-byte secret that only this identity can compute.
 
-        `purpose` has at most 16 bytes, and each use has its own.
+        `purpose` is at most 16 bytes and must be unique to each use.
         """
         return hashlib.blake2b(bytes(self._signing_key), digest_size=32, person=purpose).digest()
 

@@ -10,7 +10,7 @@ ID_PATTERN = r"[A-Za-z0-9][A-Za-z0-9_-]{0,63}"
 """Cluster, host and gateway ids ("Ids" of the contract)."""
 
 APP_ID_BYTES = 256
-"""Of app ids, and of the names of models."""
+"""Maximum length of an app id or a model name."""
 
 _ID = re.compile(ID_PATTERN)
 _CONTROL = re.compile(r"[\x00-\x1f\x7f-\x9f]")  # all of Unicode's category Cc
@@ -18,11 +18,9 @@ _LABEL = re.compile(r"[A-Za-z0-9](?:[A-Za-z0-9-]{0,61}[A-Za-z0-9])?")
 
 
 def check_id(what: str, value: object) -> str:
-    """Return `value` if it is a valid id of a cluster, host or gateway.
+    """Return `value` if it is a valid cluster, host or gateway id.
 
-    `what` names it in the error.
-
-    Raises ValueError unless it matches `ID_PATTERN`.
+    Raises ValueError, with `label` in the message, unless it matches `ID_PATTERN`.
     """
     # fullmatch, because `$` would let a newline through.
     if isinstance(value, str) and _ID.fullmatch(value):
@@ -36,16 +34,16 @@ def check_app_id(value: object) -> str:
 
 
 def check_app_ids(values: Iterable[str]) -> tuple[str, ...]:
-    """Return valid app ids, each once. Raises ValueError, also for a single string."""
+    """Validate and deduplicate app ids. Raises ValueError, including for a bare string."""
     if isinstance(values, str):
         raise ValueError(f"apps {shown(values)}: must be a list of app ids, even for one app")
     return tuple(dict.fromkeys(map(check_app_id, values)))
 
 
 def check_text(what: str, value: object) -> str:
-    """Return `value` if it has 1 to 256 bytes of UTF-8 without control characters.
+    """Return `value` if it is 1 to 256 bytes of UTF-8 without control characters.
 
-    `what` names it in the error. Raises ValueError.
+    Otherwise raise ValueError, with `label` in the message.
     """
     if not isinstance(value, str):
         raise ValueError(f"{what} {shown(value)}: must be a string")

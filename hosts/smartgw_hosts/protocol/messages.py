@@ -1,7 +1,7 @@
-"""Encodes, signs and decodes the messages of hosts on the bus (contract 1.1 to 1.3).
+"""Encodes, signs and decodes the messages that hosts publish to NATS (contract 1.1 to 1.3).
 
 A payload is `smartgw1 <signature>`, a newline and a JSON object. The signature also covers the
-subject, which names cluster, host and kind.
+subject, which names the cluster, the host and the message kind.
 """
 
 from dataclasses import dataclass
@@ -22,16 +22,18 @@ from smartgw_hosts.protocol.ids import check_app_id, check_id
 from smartgw_hosts.protocol.strict_json import has_more, parse_object
 
 PAYLOAD_BYTES = 64 << 10
-"""Our own limit, far below the bus's, and looked at before anything else."""
+"""Maximum payload size, far below the NATS limit. It is checked before anything else."""
 
 VALUES = 2048
-"""Of a message about: 1,000 apps, and what newer hosts say."""
+"""Approximate limit on JSON values per message: 1,000 apps plus fields added by newer hosts."""
 
 APPS = 1000
 TEXT_BYTES = 64
 WEIGHTS = range(1, 1001)
 COUNTS = range(1 << 53)
-"""Of boot, sequence and time: what every JSON reader keeps exactly (RFC 7493 2.2)."""
+"""Valid range for boot, sequence and time: integers that all JSON parsers preserve (RFC
+7493 2.2).
+"""
 
 _T = TypeVar("_T")
 
@@ -62,8 +64,10 @@ APP_UNREACHABLE: Final = "app_unreachable"
 APP_UNHEALTHY: Final = "app_unhealthy"
 APP_UNRESPONSIVE: Final = "app_unresponsive"
 UNREADY_REASONS: Final = {
-    APP_UNREACHABLE: "the app takes no connections, or no HTTP/2; start it, or correct its "
-    "sidecar's URL",
+    APP_UNREACHABLE: (
+        "the app does not accept connections or does not speak HTTP/2; start it, or correct its "
+        "sidecar's URL"
+    ),
     APP_UNHEALTHY: "the app fails its health check; the host's log has the response status",
     APP_UNRESPONSIVE: "the app does not respond in time; it may be frozen or overloaded",
 }
@@ -71,7 +75,7 @@ UNREADY_REASONS: Final = {
 
 
 class MessageFault(StrEnum):
-    """Why a message, or an app in it, is refused. Counters and the status show it."""
+    """The reason why a message, or an app in it, was rejected. Shown in counters and the status."""
 
     OVERSIZE = "oversize"
     BAD_SUBJECT = "bad_subject"
@@ -93,7 +97,7 @@ class MessageFault(StrEnum):
 
 
 class BusMessageRefused(ValueError):
-    """A refused message. `reason` is for the counters. The text is printable ASCII for the log."""
+    """A message was rejected. `reason` selects the counter, and the text is safe to log."""
 
     def __init__(self, reason: MessageFault, detail: str) -> None:
         super().__init__(f"{reason}: {detail}")
@@ -128,11 +132,11 @@ class Description:
 
 @dataclass(frozen=True, slots=True)
 class Message:
-    """One message of one host. Only a leave message has no `description`.
+    """A message from a host. `description` is None only for leave messages.
 
     Attributes:
-        boot: rises with each start of the host.
-        sequence: number of the message since the start, from 1.
+        boot: increases each time the host starts.
+        sequence: the message number within this boot, starting at 1.
         time_ms: the host's Unix time in milliseconds.
     """
 
@@ -161,7 +165,7 @@ class SignedMessage:
     tried: tuple[PublicKey, bool] | None = None
 
     def try_key(self, key: PublicKey) -> "SignedMessage":
-        """Return the message with the cached result of this key, so that `check` costs nothing."""
+        """Verify against `key` and return a copy with the result cached for `check`."""
         tried = key, self._is_signed_by(key)
         return SignedMessage(self.claims, self.signed, self.signature, self.size, tried)
 
@@ -210,20 +214,21 @@ def members_of(message: Message) -> dict[str, object]:
 
 
 def sign(subject: str, members: dict[str, object], context: bytes, identity: Identity) -> bytes:
-    """Return the payload with these members, signed for a subject."""
+    """Return the signed payload for a JSON document and its subject."""
     body = dumps(members, ensure_ascii=False, separators=(",", ":")).encode()
     signature = identity.sign(context, signed_bytes(subject, body))
     return _MAGIC + encode64(signature).encode() + b"\n" + body
 
 
 def decode(subject: str, payload: bytes, *, cluster: str) -> SignedMessage:
-    """Parse a message without verifying its signature. Raises BusMessageRefused.
+    """Parse a message without verifying its signature. Raises HostMessageRefused.
 
-    Unknown members are ignored, so that newer hosts can add some.
+    Unknown fields are ignored, so that newer hosts can add fields.
     """
     if len(payload) > PAYLOAD_BYTES:
         raise BusMessageRefused(
-            MessageFault.OVERSIZE, f"{len(payload)} bytes, may have {PAYLOAD_BYTES}"
+            MessageFault.OVERSIZE,
+            f"the payload is {len(payload)} bytes; the maximum is {PAYLOAD_BYTES}",
         )
     host_id, kind = _read_subject(subject, cluster)
     members, signature, body = parse_payload(payload)
@@ -232,10 +237,10 @@ def decode(subject: str, payload: bytes, *, cluster: str) -> SignedMessage:
 
 
 def parse_payload(payload: bytes) -> tuple[dict[str, object], bytes, bytes]:
-    """Return the members of a payload, its signature and its JSON. Raises BusMessageRefused."""
+    """Return a payload's parsed JSON, signature and raw body. Raises HostMessageRefused."""
     signature, body = _split(payload)
     if has_more(body, VALUES):
-        # Apps stand one after the other; what has fewer commas is nested.
+        # Many commas indicate too many apps; otherwise the JSON is too deeply nested.
         reason = MessageFault.TOO_MANY if body.count(b",") > VALUES else MessageFault.MALFORMED
         raise BusMessageRefused(reason, f"more than {VALUES} values")
     try:
@@ -247,14 +252,14 @@ def parse_payload(payload: bytes) -> tuple[dict[str, object], bytes, bytes]:
 def read_message(
     members: dict[str, object], kind: MessageKind, host_id: str | None = None
 ) -> Message:
-    """Return the message with these members. Raises BusMessageRefused.
+    """Build a message from parsed JSON. Raises HostMessageRefused.
 
-    `host_id`: the only host that it may be of.
+    If `host_id` is given, the message must be from that host.
     """
     try:
         claimed = check_id("host id", members.get("host"))
         if host_id is not None and claimed != host_id:
-            raise ValueError("host: is not the host of the subject")
+            raise ValueError("host: does not match the host in the subject")
         message = Message(
             kind=kind,
             host_id=claimed,
@@ -285,7 +290,9 @@ def _read_subject(subject: str, cluster: str) -> tuple[str, MessageKind]:
             MessageFault.BAD_SUBJECT, "must be smartgw.<cluster>.host.<host id>.<kind>"
         )
     if tokens[1] != cluster:
-        raise BusMessageRefused(MessageFault.WRONG_CLUSTER, "the subject is of another cluster")
+        raise BusMessageRefused(
+            MessageFault.WRONG_CLUSTER, "the subject belongs to a different cluster"
+        )
     try:
         return check_id("host id", tokens[3]), MessageKind(tokens[4])
     except ValueError as error:
@@ -328,9 +335,9 @@ def description_members(described: Description) -> dict[str, object]:
 
 
 def read_description(members: dict[str, object]) -> Description:
-    """Parse the result of `description_members`, among other members. Raises ValueError.
+    """Parse the fields written by `description_to_json`, ignoring others. Raises ValueError.
 
-    Errors of the form come before those of the key and the address.
+    Format errors are reported before key and address errors.
     """
     address, key_text = _take(members, "address", str), _take(members, "key", str)
     weight = _take(members, "weight", int)
@@ -357,9 +364,9 @@ def read_description(members: dict[str, object]) -> Description:
 def _read_apps(members: dict[str, object]) -> tuple[str, ...]:
     apps = _take(members, "apps", list)
     if len(apps) > APPS:
-        raise BusMessageRefused(MessageFault.TOO_MANY, f"{len(apps)} apps, may have {APPS}")
-    # Printable means neither control characters nor surrogates, and 64 characters have at most
-    # 256 bytes: nearly every app id is judged by this alone, and every heartbeat has them all.
+        raise BusMessageRefused(MessageFault.TOO_MANY, f"{len(apps)} apps; the maximum is {APPS}")
+    # Fast path, because every heartbeat lists all apps: a printable string has no control
+    # characters or surrogates, and 64 characters are at most 256 bytes.
     return tuple(
         dict.fromkeys(
             app
@@ -372,7 +379,7 @@ def _read_apps(members: dict[str, object]) -> tuple[str, ...]:
 
 def _take(members: dict[str, object], name: str, kind: type[_T]) -> _T:
     value = members.get(name)
-    # By the exact type, because True is an int to Python.
+    # Compare exact types, because bool is a subclass of int.
     if type(value) is not kind:
         raise ValueError(f"{name}: must be of type {kind.__name__}")
     return value

@@ -1,11 +1,11 @@
-"""Limits the rate of log lines that outsiders can cause."""
+"""Rate-limits log messages that external parties can trigger."""
 
 import logging
 import time
 
 
 class RateLimitedLogger:
-    """Logs one line of each kind in `seconds`, with the number of suppressed ones."""
+    """Logs each kind of message at most once per `seconds`, with a count of suppressed repeats."""
 
     def __init__(self, seconds: float, logger: logging.Logger) -> None:
         self._seconds = seconds
@@ -20,7 +20,7 @@ class RateLimitedLogger:
         if now < due:
             self._kinds[kind] = (due, held + 1)
             return
-        if len(self._kinds) > 256:  # texts of others are among the kinds
+        if len(self._kinds) > 256:  # kinds may contain untrusted text
             self._kinds.clear()
         self._kinds[kind] = (now + self._seconds, 0)
         self._logger.log(

@@ -1,7 +1,7 @@
 """Parses untrusted JSON strictly.
 
-It refuses everything that two parsers could read differently: duplicate members, NaN, numbers out
-of range, lone surrogates and a byte order mark. The caller limits the size.
+It rejects everything that two parsers could interpret differently: duplicate keys, NaN,
+out-of-range numbers, lone surrogates and a byte order mark. The caller limits the size.
 """
 
 import json
@@ -11,9 +11,9 @@ from collections.abc import Mapping
 
 
 def has_more(data: bytes, values: int) -> bool:
-    """Return whether JSON has more than about `values` values.
+    """Return whether the JSON contains more than approximately `values` values.
 
-    Each costs as much as a hundred letters.
+    Parsing one value costs about as much as parsing a hundred characters.
     """
     if len(data) <= values or data.count(b",") + data.count(b"{") <= values:
         return False
@@ -36,7 +36,7 @@ def parse_object(data: bytes, values: int = sys.maxsize) -> dict[str, object]:
         decoder = _DECODER_OF_LONG
     try:
         value: object = decoder.decode(data.decode("utf-8"))
-        # Only an escape can bring in a lone surrogate; writing finds it wherever it hides.
+        # Only an escape can introduce a lone surrogate, and re-encoding finds it at any depth.
         if b"\\u" in data:
             json.dumps(value, ensure_ascii=False).encode("utf-8")
     except UnicodeDecodeError:
@@ -46,24 +46,24 @@ def parse_object(data: bytes, values: int = sys.maxsize) -> dict[str, object]:
     except json.JSONDecodeError as error:
         raise ValueError(f"not JSON: {error.msg} at character {error.pos}") from None
     except RecursionError:
-        raise ValueError("nested too deep") from None
+        raise ValueError("nested too deeply") from None
     if not isinstance(value, dict):
         raise ValueError("not a JSON object")
     return value
 
 
 def check_members(members: Mapping[str, object], known: frozenset[str]) -> None:
-    """Raise ValueError unless an object has exactly these members."""
+    """Raise ValueError unless an object has exactly the `known` fields."""
     if members.keys() != known:
         wrong = sorted(members.keys() ^ known)[0]
-        what = "missing" if wrong in known else "not a member of this version"
+        what = "missing" if wrong in known else "unknown field"
         raise ValueError(f"{wrong[:40]!a}: {what}")
 
 
 def _no_duplicates(pairs: list[tuple[str, object]]) -> dict[str, object]:
     members = dict(pairs)
     if len(members) != len(pairs):
-        raise ValueError("has a member twice")
+        raise ValueError("has a duplicate field")
     return members
 
 
@@ -84,14 +84,14 @@ def _short(text: str) -> int:
     return int(text)
 
 
-# To read a number takes time with the square of its digits; no number of ours has so many.
+# Parsing an integer takes quadratic time, and no valid number has this many digits.
 _DIGITS = 400
 _AS_ZERO = bytes.maketrans(b"123456789", b"000000000")
-# Made once: `json.loads` would make one for every message.
+# Created once, because `json.loads` would create a decoder for every message.
 _DECODER = json.JSONDecoder(
     object_pairs_hook=_no_duplicates, parse_float=_finite, parse_constant=_no_constant
 )
-# Where so many digits follow each other, perhaps in a text.
+# Used when the input has a very long run of digits, which may be inside a string.
 _DECODER_OF_LONG = json.JSONDecoder(
     object_pairs_hook=_no_duplicates,
     parse_float=_finite,

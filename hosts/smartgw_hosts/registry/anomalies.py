@@ -9,7 +9,7 @@ from smartgw_hosts.registry.records import HostRecord, HostState
 
 MAX_DUPLICATES: Final = 1000
 LASTING: Final = 9.0
-"""Seconds after which two processes are no restart: three heartbeats."""
+"""How long two processes must overlap before it no longer counts as a restart."""
 DUPLICATE_TTL: Final = 12.0
 """Seconds of silence after which the older process has ended."""
 
@@ -22,7 +22,7 @@ class _Older:
 
 
 class Duplicates:
-    """The hosts with two processes. Times are monotonic seconds."""
+    """Tracks host ids that are in use by two processes. Times are monotonic seconds."""
 
     __slots__ = ("_hosts",)
 
@@ -30,7 +30,7 @@ class Duplicates:
         self._hosts: dict[str, _Older] = {}
 
     def note(self, claims: Message, now: float) -> None:
-        """Record a message of a process that started before the present one."""
+        """Record a message from a process that started before the current one."""
         if claims.description is None:
             return
         found = self._hosts.pop(claims.host_id, None)
@@ -48,9 +48,9 @@ class Duplicates:
 
 MOST = 1000
 TERM = 30.0
-"""Seconds for which the status shows such a host after its last message."""
+"""How long the status reports a host's clock skew after its last message."""
 REMIND = 60.0
-"""Time between two challenges that tell the host about its clock."""
+"""Interval between the challenges that notify a host of its clock skew."""
 CONFIRM = 2.0
 """Seconds for which old messages must keep the same age before the host's clock is blamed."""
 
@@ -67,7 +67,7 @@ class _Wrong:
 
 
 class WrongClocks:
-    """The hosts whose messages had a wrong time. Times are monotonic seconds."""
+    """Tracks hosts whose messages have skewed timestamps. Times are monotonic seconds."""
 
     __slots__ = ("_hosts",)
 
@@ -104,12 +104,12 @@ class WrongClocks:
         return True
 
     def forget(self, host_id: str) -> None:
-        """Clear a host after a message with the right time."""
+        """Clear a host's entry after a message with a valid timestamp."""
         self._hosts.pop(host_id, None)
 
     def shown(self, records: Iterable[HostRecord], now: float) -> list[HostRecord]:
-        """Return the records for the status, including hosts that are ignored only for their
-        clock.
+        """Return the records for the status, adding hosts that are ignored because of
+        clock skew.
         """
         wrong = {
             name: one
@@ -129,7 +129,7 @@ class WrongClocks:
 
 def _record(wrong: _Wrong) -> HostRecord:
     described = wrong.claims.description
-    assert described is not None, "only such are noted"
+    assert described is not None, "only messages with a description are recorded"
     return HostRecord(
         host_id=wrong.claims.host_id,
         boot=wrong.claims.boot,

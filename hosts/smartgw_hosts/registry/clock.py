@@ -6,15 +6,16 @@ stale.
 """
 
 WITNESSES = 8
-"""Number of consecutive messages from trusted hosts that confirm a step of the wall clock. A single
-host with the same wrong clock never sends so many in a row."""
+"""Number of consecutive messages from trusted hosts needed to confirm a wall clock step. A single
+host with the same wrong clock never sends that many in a row.
+"""
 
 APART = 1.0
-"""Minimum difference in seconds at which the other clock is tried."""
+"""Minimum difference, in seconds, for an alternative clock offset to be worth trying."""
 
 
 class WallClock:
-    """The believed Unix time in seconds. `skew` is the maximum difference of a message's time."""
+    """Estimates Unix time in seconds. `skew` is the tolerance for message timestamps."""
 
     __slots__ = ("_doubts", "_offset", "_skew")
 
@@ -33,11 +34,11 @@ class WallClock:
         self._doubts = data[1]
 
     def guess(self, now: float, wall: float) -> float:
-        """Return the same as `believed`, without changing the state."""
+        """Like `estimate`, but without changing any state."""
         return wall if self._offset is None else now + self._offset
 
     def believed(self, now: float, wall: float) -> float:
-        """Return the believed time. `now` is monotonic, `wall` is the wall clock."""
+        """Return the estimated Unix time, given monotonic time `now` and the wall clock."""
         if self._offset is None:
             self._offset = wall - now
         return now + self._offset
@@ -58,10 +59,10 @@ class WallClock:
 
 
 class IssueClock:
-    """The clock for challenges. A step of the wall clock alone makes no host refuse them.
+    """The clock used to timestamp challenges, which a wall clock step alone does not affect.
 
-    If a host doubts the time, the next challenge uses the wall clock, and later ones return to the
-    old time if that was wrong. So a lying host only causes a second challenge.
+    If a host rejects the timestamp, the next challenge uses the wall clock, and later challenges
+    revert if that fails too. A lying host can therefore cause only one extra challenge.
     """
 
     __slots__ = ("_before", "_offset")
@@ -81,13 +82,13 @@ class IssueClock:
         return int((now + self.offset(now, wall)) * 1000)
 
     def doubted(self, issued: float, now: float, wall: float) -> bool:
-        """Return whether there is another time to try, because a host doubts the present one.
+        """Switch offsets after a host rejected a timestamp, and return whether to retry.
 
-        `issued` is the offset that its challenge used.
+        `issued` is the offset that the rejected challenge used.
         """
         if issued != self._offset:
-            # Another host was there before: taking back what it had changed would let every
-            # second of the proofs that are under way fail.
+            # Another host already triggered the switch. Switching back would fail every other
+            # verification in progress.
             return True
         others = (wall - now, self._before)
         for other in others:

@@ -1,7 +1,7 @@
-"""Connects the pool of hosts with the bus: it passes on messages and time, and runs the actions.
+"""Connects the host pool to NATS: feeds it messages and ticks, and executes its actions.
 
-The pool decides, this module does the I/O. It publishes nothing (contract 1.1). No message,
-verification or exception ends its loops.
+The pool makes the decisions and this module does the I/O. It publishes nothing (contract 1.1). No
+message, verification or exception can stop its loops.
 """
 
 import asyncio
@@ -45,25 +45,24 @@ PROOF_RATE: Final = 400.0
 PROOF_BURST: Final = 2.0
 """Maximum number of verifications that start at once."""
 PROOF_TIMEOUT: Final = 10.0
-"""Timeout of a verification. It is far above the prober's own timeouts."""
+"""Overall timeout for a verification, far above the prober's own timeouts."""
 TICK: Final = 0.25
 STALL: Final = 1.0
-"""A tick that is this late means that the process was suspended, and may have missed messages
-(1.7)."""
+"""A tick this late means that the process was suspended and may have missed messages (1.7)."""
 SLOW: Final = 1.0
-"""If a PING takes this long, the bus counts as interrupted (1.7)."""
+"""A PING this slow counts as a NATS outage (1.7)."""
 BATCH: Final = 0.02
-"""Seconds for which changes are collected for one routing table."""
+"""How long changes are collected before the routing table is updated."""
 AT_ONCE: Final = 4
-"""Maximum number of changed hosts in one routing table, to limit its cost."""
+"""Maximum number of changed hosts per routing table update, to limit its cost."""
 MANY_APPS: Final = 100
-"""A host that has or had so many apps ends its batch, for the same reason."""
+"""A host that has, or had, this many apps ends the batch, to limit its cost."""
 PAUSE: Final = 0.001
-"""Pause between two routing tables, for requests."""
+"""Pause between routing table updates, so that requests can run."""
 MOST_ASKS: Final = 4
-"""Maximum number of other questions at a time: to the bus, and to hosts with wrong clocks."""
+"""Maximum number of concurrent NATS pings and clock skew challenges."""
 RETRY: Final = 1.0
-"""Delay after a failure of this gateway."""
+"""Delay before retrying after a local failure."""
 
 _log = logging.getLogger(__name__)
 
@@ -75,9 +74,7 @@ class Prober(Protocol):
 
 
 class EnrollmentSource(Protocol):
-    """A source of enrollments: the present list, and a callback on the event loop for each
-    new one.
-    """
+    """Provides the current enrollments, and calls back on the event loop when they change."""
 
     @property
     def current(self) -> tuple[Enrollment, ...]: ...
@@ -87,7 +84,7 @@ class EnrollmentSource(Protocol):
 
 @dataclass(slots=True)
 class _Heard:
-    """A message whose signature is verified in the bus's thread."""
+    """A message whose signature is verified in the NATS worker thread."""
 
     signed: SignedMessage
     key: PublicKey | None
@@ -105,13 +102,13 @@ OnUpdate = Callable[[Sequence[HostRecord], Sequence[str]], None]
 
 
 class Discovery:
-    """Feeds `pool` from `bus` and `trust`. Create it before `bus.start()`, because it subscribes.
+    """Feeds `pool` with NATS messages and enrollments. Create it before `nats.start()`.
 
     Args:
         on_update: called on the event loop with changed records and the ids of removed hosts.
         degraded: returns whether a NATS server is unreachable or partitioned.
         clock: returns monotonic seconds.
-        trust: the enrollments, None only if the pool trusts the first use of a key.
+        trust: the enrollment source. None only if the pool uses trust on first use.
     """
 
     def __init__(
@@ -171,7 +168,7 @@ class Discovery:
         self._loops.append(asyncio.create_task(self._ticks(), name="discovery ticks"))
 
     async def stop(self) -> None:
-        """Stop all tasks and verifications. The bus continues."""
+        """Stop all tasks and verifications. The NATS client keeps running."""
         tasks = [*self._loops, *self._proofs, *self._asks]
         self._loops.clear()
         self._waiting.clear()
@@ -184,12 +181,12 @@ class Discovery:
         """Verify a host now, because a request could not reach it (contract 3.7)."""
         self._carry_out(self._pool.suspect(host_id, self._now()))
 
-    # --- what comes in
+    # --- inputs
 
     def _now(self) -> float:
-        """Return the monotonic time. After a stall of this process, tell the pool first.
+        """Return the monotonic time, first notifying the pool if this process has stalled.
 
-        All input of the pool calls this, because any input after a stall could wrongly demote a
+        Every input to the pool calls this, because any input after a stall could wrongly demote a
         host.
         """
         now = self._clock()
@@ -201,7 +198,7 @@ class Discovery:
         return now
 
     def _receive(self, delivery: Delivery) -> Job | None:
-        if not self._loops:  # not begun, or ended
+        if not self._loops:  # not started, or already stopped
             return None
         try:
             signed = messages.decode(delivery.subject, delivery.payload, cluster=self._pool.cluster)
@@ -227,15 +224,15 @@ class Discovery:
             self._carry_out(actions)
 
     def _tell_of_clock(self, claims: Message, detail: str, now: float, wall_ms: int) -> None:
-        """Report a host with a wrong clock in the status, and challenge it so that its own log
-        shows it.
+        """Report a host's clock skew in the status, and challenge the host so that it logs
+        it too.
         """
         described = claims.description
         if described is None or not self._pool.is_news(claims, now, wall_ms):
             return
         age = (wall_ms - claims.time_ms) / 1000
         if self.wrong_clocks.note(claims, detail, now, age=age) and len(self._asks) < MOST_ASKS:
-            # Its verdict is no news: the host refuses what a clock so far from its own has issued.
+            # Ignore the verdict: the host will reject the challenge because of the skew.
             asked = Verify(0, claims.host_id, described.address, described.key)
             task = asyncio.create_task(self._verdict(asked))
             self._asks.add(task)
@@ -249,7 +246,9 @@ class Discovery:
             try:
                 await trust.watch(self._enroll)
             except Exception as error:
-                self._log(logging.ERROR, "trust", "discovery: enrollments failed", error=error)
+                self._log(
+                    logging.ERROR, "trust", "discovery: watching enrollments failed", error=error
+                )
             await asyncio.sleep(RETRY)
 
     async def _ticks(self) -> None:
@@ -266,8 +265,8 @@ class Discovery:
     def _tick(self) -> None:
         now = self._now()
         drops = self._bus.counters["drops"]
-        # Heartbeats may be among what was dropped: we did not hear, they were not silent. Told
-        # once in a heartbeat, for it also puts off the verifications that are due.
+        # Dropped messages may include heartbeats, so treat drops as a stall. Do so at most once per
+        # heartbeat interval, because a stall also postpones due verifications.
         if drops != self._drops and now >= self._drops_told + self._pool.settings.heartbeat:
             self._drops = drops
             self._drops_told = now
@@ -291,7 +290,7 @@ class Discovery:
             self._was_degraded = degraded
             self._carry_out(self._pool.nats_degraded(degraded, now))
 
-    # --- what goes out
+    # --- outputs
 
     def _carry_out(self, actions: Iterable[Action]) -> None:
         for action in actions:
@@ -314,7 +313,8 @@ class Discovery:
         before = self._granted.pop(host_id, ())
         if record is not None:
             self._granted[host_id] = record.granted
-            # It has lost a right, and the others may be thousands (1.4). No host can cause this.
+            # Apply a revoked app first, because thousands of changes may be queued (1.4). Hosts
+            # cannot trigger this.
             if before and before != record.granted and record.refused_apps:
                 self._changes.move_to_end(host_id, last=False)
         if self._flushing is None:
@@ -328,7 +328,7 @@ class Discovery:
         try:
             self._on_update(records, removed)
         except Exception as error:
-            # Else a host that is gone would be routed to for ever.
+            # Retry, or a removed host would keep receiving requests forever.
             self._changes = OrderedDict(changes | self._changes)
             if self._flushing is not None:
                 self._flushing.cancel()
@@ -339,7 +339,7 @@ class Discovery:
             self._flushing = asyncio.get_running_loop().call_later(PAUSE, self._flush)
 
     def _batch(self) -> dict[str, HostRecord | None]:
-        """Take the changes for one routing table."""
+        """Remove and return the changes for one routing table update."""
         changes: dict[str, HostRecord | None] = {}
         while self._changes and len(changes) < AT_ONCE:
             host_id, record = self._changes.popitem(last=False)
@@ -353,7 +353,9 @@ class Discovery:
         return changes
 
     def _ask(self) -> None:
-        if len(self._asks) < MOST_ASKS:  # the pool asks again every few seconds, answered or not
+        if (
+            len(self._asks) < MOST_ASKS
+        ):  # the pool requests a ping every few seconds, even without a reply
             task = asyncio.create_task(self._ping())
             self._asks.add(task)
             task.add_done_callback(self._ask_ended)
@@ -361,17 +363,17 @@ class Discovery:
     def _ask_ended(self, task: asyncio.Task[object]) -> None:
         self._asks.discard(task)
         if not task.cancelled() and (error := task.exception()) is not None:
-            self._log(logging.ERROR, "ask", "discovery: asking the bus failed", error=error)
+            self._log(logging.ERROR, "ask", "discovery: pinging NATS failed", error=error)
 
     async def _ping(self) -> None:
         asked_at = self._now()
         try:
-            # Returns when all that arrived before the answer has been through _believe.
+            # Returns once all messages received before the reply have been processed.
             seconds = await self._bus.ping()
         except BusAway:
             seconds = SLOW
         if seconds >= SLOW:
-            # It stood still, or the way to it did: heartbeats wait there behind this answer.
+            # NATS or the network stalled, so heartbeats may still be queued behind this reply.
             self._carry_out(self._pool.bus_lost(self._now()))
         else:
             self._carry_out(self._pool.bus_answered(asked_at, self._now()))
@@ -379,10 +381,10 @@ class Discovery:
     def _fill(self) -> None:
         while self._waiting and len(self._proofs) < PROOFS and self._filling is None:
             if not self._pool.wants(self._waiting[0].ticket):
-                self._waiting.popleft()  # left, moved or lost its trust while it waited
+                self._waiting.popleft()  # the host left, moved or lost its enrollment while queued
                 continue
             if (wait := self._pace.take(self._clock())) > 0:
-                # In whole milliseconds: a loop that rounds down would go round and round till then.
+                # Round up to whole milliseconds, or an event loop that rounds down would spin.
                 wait = math.ceil(wait * 1000) / 1000
                 self._filling = asyncio.get_running_loop().call_later(wait, self._fill_on)
                 return
@@ -398,7 +400,12 @@ class Discovery:
     def _proof_ended(self, task: asyncio.Task[None]) -> None:
         self._proofs.discard(task)
         if not task.cancelled() and (error := task.exception()) is not None:
-            self._log(logging.ERROR, "verdict", "discovery: a verdict failed", error=error)
+            self._log(
+                logging.ERROR,
+                "verdict",
+                "discovery: processing a verification result failed",
+                error=error,
+            )
         self._fill()
 
     async def _prove(self, asked: Verify) -> None:
@@ -406,7 +413,7 @@ class Discovery:
             stalls = self.counters["stalls"]
             verdict = await self._verdict(asked)
             now = self._now()
-            # While we stood still no answer could reach us: a bad verdict is then our own.
+            # A failure during a stall of this process is not the host's fault, so retry.
             if verdict.ok or stalls == self.counters["stalls"]:
                 break
         if verdict.reason is Proof.NOT_TRIED:
@@ -426,7 +433,9 @@ class Discovery:
             async with asyncio.timeout(PROOF_TIMEOUT):
                 return await self._prober.prove(asked.host_id, asked.address, asked.key)
         except TimeoutError:
-            return Verdict(Proof.TIMEOUT, f"no verdict within {PROOF_TIMEOUT:g} s")
+            return Verdict(Proof.TIMEOUT, f"verification timed out after {PROOF_TIMEOUT:g} s")
         except Exception as error:
-            self._log(logging.ERROR, "prober", "discovery: a proof failed", error=error)
+            self._log(
+                logging.ERROR, "prober", "discovery: verification failed unexpectedly", error=error
+            )
             return Verdict(Proof.UNREACHABLE, f"internal error: {type(error).__name__}")

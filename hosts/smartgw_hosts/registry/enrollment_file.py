@@ -15,19 +15,17 @@ from smartgw_hosts.protocol.enrollment import Enrollment, EnrollmentError, parse
 POLL_SECONDS = 0.5
 """Two checks are needed for a change, which must apply within 2 s."""
 
-# Where a fault stands, in the words of `tomllib` and of `parse`.
+# Matches the error location in messages from `tomllib` and `parse`.
 _PLACE = re.compile(r"at line [0-9]+|entry [0-9]+")
 _log = logging.getLogger(__name__)
 
 
 class EnrollmentFile:
-    """Follows a file by `poll`, which is called every `POLL_SECONDS`.
+    """Watches an enrollment file. Call `poll` every `POLL_SECONDS`.
 
-    `current` is the active list. `refused` says why the file is rejected and which list is active
-    instead, or is empty.
-
-    Raises EnrollmentError if the first read fails. Later errors are logged once, and the previous
-    list stays in force.
+    `current` is the active list. `refused` says why the file was rejected and which list is active
+    instead, or is empty. Raises EnrollmentError if the first read fails. Later errors are logged
+    once, and the previous list stays active.
     """
 
     def __init__(self, path: str | Path) -> None:
@@ -39,14 +37,11 @@ class EnrollmentFile:
 
     @property
     def current(self) -> tuple[Enrollment, ...]:
-        """The enrollments in force, in the order of the file."""
+        """The active enrollments, in file order."""
         return tuple(self._by_host.values())
 
     def poll(self) -> bool:
-        """Check the file once.
-
-        Return whether another list is in force now. This blocks while it reads.
-        """
+        """Check the file and return whether the active list changed. Blocks while reading."""
         if not self._watch.settled():
             return False
         try:
@@ -55,10 +50,14 @@ class EnrollmentFile:
             since = time.strftime("%H:%M", time.localtime(self._since))
             place = _PLACE.search(str(error))
             where = f" {place[0].removeprefix('at ')}" if place else ""
-            self.refused = f"{self._path.name}{where} is refused, the list of {since} is in force"
+            self.refused = (
+                f"{self._path.name}{where} is invalid; the list loaded at {since} is still active"
+            )
             _log.error(
-                "the enrollment list of %s stays in force, for the new one is refused; "
-                "correct it, which needs no restart:\n%s",
+                (
+                    "the new enrollment list is invalid, so the list loaded at %s stays active; "
+                    "correct the file (no restart is needed):\n%s"
+                ),
                 since,
                 error,
             )
@@ -69,7 +68,7 @@ class EnrollmentFile:
         self._by_host = by_host
         self._since = time.time()
         count = len(by_host)
-        _log.info("%s: %d enrollment%s in force", self._path, count, "s" * (count != 1))
+        _log.info("%s: %d enrollment%s loaded", self._path, count, "s" * (count != 1))
         return True
 
     def _read(self) -> dict[str, Enrollment]:
@@ -77,8 +76,8 @@ class EnrollmentFile:
             enrollments = parse(self._path.read_text(encoding="utf-8"))
         except OSError as error:
             raise EnrollmentError(
-                f"{self._path}: cannot be read ({error.strerror}); "
-                "an enrollment list must be there, if only an empty one"
+                f"{self._path}: cannot be read ({error.strerror}); the enrollment file must "
+                "exist, but may be empty"
             ) from None
         except UnicodeDecodeError:
             raise EnrollmentError(f"{self._path}: not UTF-8; save it as UTF-8") from None

@@ -1,8 +1,8 @@
-"""Encodes all input of the pool of hosts as lines for a replay (contract 1.9).
+"""Records all inputs to the host pool so that they can be replayed (contract 1.9).
 
-Each line is a JSON array. It starts with its kind and ends with a running checksum, which detects
-changed, removed or moved lines. A `begin` line has the whole state of the pool, so a recording can
-start at any time.
+Each line is a JSON array that starts with its kind and ends with a running checksum, which detects
+changed, removed or reordered lines. A `begin` line holds the pool's complete state, so a recording
+can start at any time.
 """
 
 import json
@@ -75,7 +75,7 @@ class RecordedPool(Pool):
         return super().restore(hosts, now, wall_s)
 
     def tick(self, now: float, wall_s: float) -> list[Action]:
-        # Four a second would fill a recording with nothing; some are kept to tell the time.
+        # Idle ticks would bloat the recording, so keep only enough of them to track the time.
         if not self.idle(now, wall_s) or now >= self._last_tick + TICK:
             self._last_tick = now
             self._note(("tick", now, wall_s))
@@ -100,19 +100,21 @@ class RecordedPool(Pool):
 
 
 def beginning(pool: Pool, now: float, wall: float, why: str) -> Input:
-    """Return the `begin` entry with the present state of the pool."""
+    """Return the `begin` entry with the pool's current state."""
     settings = asdict(pool.settings)
     return ("begin", now, wall, FORMAT, pool.cluster, settings, pool.dump(), why)
 
 
 def format_of(head: bytes) -> int | None:
-    """Return the format version of a recording from its first bytes, or None if it is none."""
+    """Return a recording's format version from its first bytes, or None if it is not
+    a recording.
+    """
     found = re.match(rb'\["begin",[-0-9.e+]+,[-0-9.e+]+,([0-9]+),', head)
     return None if found is None else int(found[1])
 
 
 def encode(entry: Input, before: str) -> tuple[bytes, str]:
-    """Return a line and its checksum. `before` is the checksum of the previous line."""
+    """Return a line and its checksum, given the checksum of the previous line."""
     if entry[0] == "message":
         signed: SignedMessage = entry[3]
         subject, payload = messages.raw(signed)
@@ -154,7 +156,7 @@ def read(lines: Iterable[bytes]) -> Iterator[RecordedInput]:
             value = json.loads(text)
             kind, checksum = value[0], value[-1]
             if number == 1 and kind != "begin":
-                raise TapeRefused("line 1: is not the beginning of a recording")
+                raise TapeRefused("line 1: not the start of a recording")
             body = text[: -SUM - 5]
             if checksum != _sum("" if kind == "begin" else before, body):
                 raise ValueError("checksum")
@@ -169,7 +171,7 @@ def read(lines: Iterable[bytes]) -> Iterator[RecordedInput]:
             raise
         except (ValueError, TypeError, LookupError, RecursionError):
             raise TapeRefused(
-                f"line {number}: is not as it was written, or lines before it are missing"
+                f"line {number}: the line was modified, or earlier lines are missing"
             ) from None
         before = checksum
         yield entry
@@ -192,7 +194,7 @@ class Player:
             raise
         except (ValueError, TypeError, LookupError, AttributeError) as error:
             raise TapeRefused(
-                f"line {entry.line}: cannot be played ({type(error).__name__}: {error})"
+                f"line {entry.line}: cannot be replayed ({type(error).__name__}: {error})"
             ) from None
 
     def _tell(self, kind: str, now: float, *told: Any) -> list[Action]:
@@ -201,7 +203,7 @@ class Player:
             case "begin", (_, form, cluster, settings, dumped, _):
                 if form != FORMAT:
                     raise TapeRefused(
-                        f"a recording of format {form}, not {FORMAT}: of another version"
+                        f"the recording has format {form}, but this version reads format {FORMAT}"
                     )
                 self.pool = Pool.load(cluster, PoolSettings(**settings), dumped)
                 return []

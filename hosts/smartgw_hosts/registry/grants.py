@@ -1,7 +1,7 @@
-"""The state of each host, and the apps that it is enrolled for at a given time (contract 1.4).
+"""Per-host state, and the apps that each host is enrolled for at a given time (contract 1.4).
 
-`Grants` applies the enrollment list, its expiry dates and, in development, the trust on first use.
-An announcement alone never gives trust.
+`Grants` applies the enrollment list, its expiry dates and, in development, trust on first use. An
+announcement alone never makes a host trusted.
 """
 
 from collections.abc import Iterable, Mapping
@@ -23,12 +23,12 @@ from smartgw_hosts.registry.timers import Timers
 
 
 class Host:
-    """The public record of a host, and its internal state.
+    """A host's public record and internal state.
 
     Attributes:
-        description, sequence: content and number of the last message.
-        heard: monotonic time of that message.
-        cost: bytes that count towards the limits for hosts without enrollment, or 0.
+        description, sequence: the content and number of the last message.
+        last_seen: the monotonic time of that message.
+        cost: bytes counted toward the limits for unenrolled hosts, or 0.
     """
 
     __slots__ = ("cost", "description", "heard", "record", "sequence", "trusted")
@@ -64,7 +64,7 @@ _ANY_APP = ("*",)
 
 
 class Grants:
-    """The grants by host id. `wall` is the believed Unix time in seconds."""
+    """The grants by host id. `wall` is the estimated Unix time in seconds."""
 
     __slots__ = ("_cluster", "_enrollments", "_expiries", "_trust")
 
@@ -75,9 +75,7 @@ class Grants:
         self._expiries = Timers()
 
     def dump(self) -> tuple[tuple[Enrollment, ...], dict[str, float]]:
-        """Return the state for `load`: the list in force, and the entries that have yet to
-        expire.
-        """
+        """Return the state for `load`: the active list and the pending expiries."""
         return tuple(self._enrollments.values()), self._expiries.dump()
 
     def load(self, data: Any) -> None:
@@ -90,7 +88,7 @@ class Grants:
         """Replace the list. Return the hosts whose entry has changed."""
         before, self._enrollments = self._enrollments, {}
         for enrollment in enrollments:
-            # A host may stand in the list for several clusters; the entry for ours counts.
+            # A host may be listed for several clusters; prefer the entry for this cluster.
             if enrollment.cluster == self._cluster or enrollment.host_id not in self._enrollments:
                 self._enrollments[enrollment.host_id] = enrollment
         changed: list[str] = []
@@ -106,7 +104,7 @@ class Grants:
         return self._enrollments
 
     def watch(self, host_id: str) -> None:
-        """Include this host in `expired` when its enrollment ends."""
+        """Schedule this host to be returned by `expired` when its enrollment expires."""
         enrollment = self._enrollments.get(host_id)
         if enrollment is None or enrollment.expires is None:
             self._expiries.cancel(host_id)
@@ -137,7 +135,9 @@ class Grants:
         return enrollment
 
     def of(self, host_id: str, key: PublicKey | None, wall: float) -> Grant:
-        """Return the grant of a host with this key. A new host has the key of its message."""
+        """Return the grant for a host with this key. For a new host, pass the key in
+        its message.
+        """
         grant = self.enrolled(host_id, wall)
         if self._trust == "first-use" and key is not None and grant is MessageFault.NOT_ENROLLED:
             return Enrollment(host_id, key, self._cluster, _ANY_APP)
@@ -147,7 +147,7 @@ class Grants:
 def divide(
     claimed: tuple[str, ...], grant: Grant
 ) -> tuple[tuple[str, ...], tuple[tuple[str, str], ...]]:
-    """Divide the apps that a host announces into allowed ones, and refused ones with the reason."""
+    """Split a host's announced apps into allowed apps and rejected apps with their reasons."""
     if isinstance(grant, MessageFault):
         return (), tuple((app, str(grant)) for app in claimed)
     apps = grant.allowed(claimed)
@@ -171,7 +171,7 @@ def signer(claims: Message, host: Host | None, grant: Grant) -> PublicKey:
     elif host is None and described is not None:
         key = described.key
     else:
-        raise BusMessageRefused(grant, "the host has no enrollment in force")
+        raise BusMessageRefused(grant, "the host has no active enrollment")
     if described is not None and described.key != key:
         reason = MessageFault.UNKNOWN_KEY if host is None else MessageFault.KEY_CHANGED
         raise BusMessageRefused(reason, f"key {described.key.key_id} instead of {key.key_id}")
@@ -192,9 +192,10 @@ def authenticate(
     said = message.time_ms / 1000
     if not clock.accepts(said, now, wall, trusted=isinstance(grant, Enrollment)):
         raise BusMessageRefused(
-            MessageFault.STALE, f"the host's clock is {said - wall:+.1f} s from ours"
+            MessageFault.STALE,
+            f"the host's clock differs from the gateway's by {said - wall:+.1f} s",
         )
-    # Boots and sequences are those of a key: a newly enrolled one begins anew.
+    # Boot and sequence numbers are tracked per key, so a newly enrolled key starts over.
     if host is not None and host.record.key == key:
         if message.boot < host.record.boot:
             raise BusMessageRefused(MessageFault.SUPERSEDED_BOOT, f"boot {message.boot}")

@@ -12,13 +12,14 @@ SPACING = 1.0
 """Minimum time between two challenges to an address."""
 
 ADDRESSES = 4
-"""Maximum number of addresses of a host that are challenged within SPACING."""
+"""Maximum number of addresses per host that are challenged within the minimum interval."""
 
 MOST_BACKOFF = 30.0
 
 EARLY = 0.25
-"""A verification is repeated up to this part of the interval early, so that hosts that started
-together are not always checked together."""
+"""Re-verification runs early by up to this fraction of the interval, so that hosts that started
+together do not stay in sync.
+"""
 
 
 class CheckIds:
@@ -48,7 +49,7 @@ class _Check:
 
     def __init__(self) -> None:
         self.ticket: int | None = None
-        self.started: dict[str, float] = {}  # by address, those of the last SPACING seconds
+        self.started: dict[str, float] = {}  # start times by address, within the minimum interval
         self.failures = 0
         self.passes = 0
 
@@ -133,14 +134,14 @@ class HealthCheckSchedule:
         return host_id
 
     def passed(self, host_id: str, interval: float, now: float) -> None:
-        """Plan the next check after a success: after `interval`, or up to EARLY before."""
+        """Schedule the next check after a success: after `interval`, less some jitter."""
         check = self._by_host.setdefault(host_id, _Check())
         check.failures = 0
         check.passes += 1
         self._plan.set(host_id, now + interval * (1 - EARLY * spread(host_id, check.passes)))
 
     def failed(self, host_id: str, now: float) -> None:
-        """Plan the next check after a failure: after 1, 2, 4 and so on seconds."""
+        """Schedule the next check after a failure, with exponential backoff."""
         check = self._by_host[host_id]
         check.failures += 1
         self._plan.set(host_id, now + backoff(check.failures))
@@ -162,10 +163,7 @@ class HealthCheckSchedule:
         self._plan.set(host_id, max(self._plan.when(host_id, now), now + SPACING))
 
     def succeed(self, host_id: str, other: "HealthCheckSchedule") -> None:
-        """Take over the checks of a host from `other`.
-
-        `other` keeps only the time of its last check.
-        """
+        """Take over a host's checks from `other`, which keeps only the time of its last check."""
         self.void(host_id)
         mine = self._by_host.pop(host_id, _Check())
         check = self._by_host[host_id] = other._by_host.pop(host_id)
@@ -190,7 +188,7 @@ class HealthCheckSchedule:
         return self._plan.first(now) is not None
 
     def put_off(self, host_id: str, interval: float, now: float) -> None:
-        """Plan an overdue check again, at a time within `interval`."""
+        """Reschedule an overdue check to a time within `interval`."""
         passes = self._by_host[host_id].passes
         self._plan.set(host_id, now + interval * spread(host_id, passes))
 

@@ -1,7 +1,7 @@
-"""Decides when the lease of a silent host ends (contract 1.6, 1.7).
+"""Decides when a silent host's lease expires (contract 1.6, 1.7).
 
-A lease is due after missed heartbeats. It ends only after the bus has answered a later PING. An
-outage of the bus or a stall of this process renews every lease.
+A lease is due after missed heartbeats, but it expires only after NATS has answered a later PING. A
+NATS outage or a stall of this process renews every lease.
 """
 
 from typing import Any
@@ -21,7 +21,7 @@ class Leases:
     def __init__(self, term: float) -> None:
         self._term = term
         self._timers = Timers()
-        # No lease is due before this, which costs nothing however many there are.
+        # No lease is due before this time, which makes renewing all leases O(1).
         self._floor = float("-inf")
         self._away_since: float | None = None
         self._back_at = float("-inf")
@@ -60,45 +60,38 @@ class Leases:
         self._timers.cancel(host_id)
 
     def fresh(self, heard: float, now: float) -> bool:
-        """Return whether the lease of a host that was last heard at `heard` is still valid."""
+        """Return whether the lease of a host with this `last_seen` time is still valid."""
         return self.on_hold(now) or now < heard + self._term
 
     def on_hold(self, now: float) -> bool:
-        """Return whether no lease can end, because of a recent outage of the bus or a recent
-        stall.
-        """
+        """Return whether expiry is suspended because of a recent NATS outage or stall."""
         return self.bus_away or now < self._floor
 
     def back_within(self, seconds: float, now: float) -> bool:
-        """Return whether the bus came back less than `seconds` ago."""
+        """Return whether NATS recovered less than `seconds` ago."""
         return now < self._back_at + seconds
 
     def wants_to_ask(self, now: float) -> bool:
-        """Return whether to send a PING, because a lease is due or the bus was away."""
+        """Return whether a PING is needed because a lease is due or NATS is unavailable."""
         if now < self._asked_at + ASK_AGAIN:
             return False
         return self.bus_away or (not self.on_hold(now) and self._timers.first(now) is not None)
 
     def ask(self, now: float) -> bool:
-        """Return the same as `wants_to_ask`.
-
-        After True, the next PING is due in `ASK_AGAIN` seconds.
-        """
+        """Like `needs_ping`, but a True result also delays the next PING."""
         wanted = self.wants_to_ask(now)
         if wanted:
             self._asked_at = now
         return wanted
 
     def bus_lost(self, now: float) -> None:
-        """Keep all leases until the bus answers again."""
+        """Suspend lease expiry until NATS responds again."""
         self._away_since = now
 
     def bus_answered(self, asked_at: float, now: float) -> list[str]:
-        """Return the hosts whose lease has ended, oldest first.
+        """Handle the reply to a PING sent at `sent_at`, and return the expired hosts, oldest first.
 
-        The bus has answered a PING from `asked_at`.
-
-        After an outage of the bus there are none, because all leases are renewed.
+        After a NATS outage the result is empty, because all leases are renewed.
         """
         self._asked_at = float("-inf")
         if self._away_since is not None:

@@ -8,13 +8,13 @@ RECENT: Final = 10.0
 
 
 class Lag:
-    """The largest delay ever, and of the last seconds. `now` is monotonic."""
+    """Tracks the all-time and recent maximum event loop lag. `now` is monotonic."""
 
     __slots__ = ("_falling", "most")
 
     def __init__(self) -> None:
         self.most = 0.0
-        # Only what nothing later surpasses, so the first is the most: times rise, lags fall.
+        # A monotonic queue: times increase and lags decrease, so the first entry is the maximum.
         self._falling: deque[tuple[float, float]] = deque()
 
     def note(self, seconds: float, now: float) -> None:
@@ -26,7 +26,7 @@ class Lag:
         self._drop_old(now)
 
     def recent(self, now: float) -> float:
-        """Return the largest delay in the last `RECENT` seconds, or 0."""
+        """Return the largest lag in the last `RECENT_SECONDS`, or 0."""
         self._drop_old(now)
         return self._falling[0][1] if self._falling else 0.0
 

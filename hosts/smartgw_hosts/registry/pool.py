@@ -66,8 +66,8 @@ class Pool:
         self._grants = Grants(cluster, self.settings.trust)
         self._clock = WallClock(self.settings.skew)
         self._leases = Leases(self.settings.heartbeat * self.settings.missed)
-        # Verification of `address`, and of `pending_address` where a host has one. Until the
-        # first verdict on that, `address` is not challenged; later, only when its turn comes.
+        # Separate schedules verify `address` and `pending_address`. `address` is not challenged
+        # until the first verdict on `pending_address`, and after that only on its regular schedule.
         self._tickets = CheckIds()
         self._checks = HealthCheckSchedule(self._tickets)
         self._move_checks = HealthCheckSchedule(self._tickets)
@@ -97,7 +97,7 @@ class Pool:
             pool._stranger_bytes += host.cost
         return pool
 
-    # Questions.
+    # Queries.
 
     def dump(self) -> Mapping[str, Any]:
         """Return the whole state. Containers are copies, and their values are immutable (1.9)."""
@@ -148,7 +148,7 @@ class Pool:
             return None
 
     def is_news(self, claims: Message, now: float, wall_ms: int) -> bool:
-        """Return whether a message of an enrolled host is new, ignoring its time."""
+        """Return whether a message from an enrolled host is new, ignoring its timestamp."""
         host, grant = self._look_up(claims, self._clock.guess(now, wall_ms / 1000))
         if claims.description is None or not isinstance(grant, Enrollment):
             return False
@@ -164,7 +164,7 @@ class Pool:
             and not self._leases.wants_to_ask(now)
         )
 
-    # What the pool is told.
+    # Inputs.
 
     def receive(self, signed: SignedMessage, now: float, wall_ms: int) -> list[Action]:
         """Process a message, or refuse it and count the reason."""
@@ -202,10 +202,10 @@ class Pool:
         return self._flush()
 
     def restore(self, hosts: Iterable[KnownHost], now: float, wall_s: float) -> list[Action]:
-        """Add the hosts known before a restart. Call it after `enroll` and before the bus connects.
+        """Add the hosts known before a restart. Call after `enroll` and before NATS connects.
 
-        Hosts without a valid enrollment are skipped. The others are verified before they get
-        requests. Their leases start when the bus connects (11.2).
+        Hosts without a valid enrollment are skipped. The others are verified before they receive
+        requests, and their leases start when NATS connects (11.2).
         """
         self._leases.bus_lost(now)
         wall = self._clock.believed(now, wall_s)
@@ -243,7 +243,7 @@ class Pool:
             host = self._hosts[host_id]
             if host.record.pending_address is not None and not host.record.pending_reason:
                 self._checks.hold(host_id, now)
-            # A silent host is not asked again and again: it is when it is heard.
+            # A silent host is not challenged again until its next message arrives.
             elif self._may_serve(host, now):
                 self._check(host, now)
         while (host_id := self._move_checks.due(now)) is not None:
@@ -255,7 +255,7 @@ class Pool:
         return self._flush()
 
     def bus_lost(self, now: float) -> list[Action]:
-        """Keep all hosts until the bus answers again (1.7)."""
+        """Keep all hosts until NATS responds again (1.7)."""
         self._leases.bus_lost(now)
         return self._flush()
 
@@ -268,9 +268,9 @@ class Pool:
         return self._flush()
 
     def bus_answered(self, asked_at: float, now: float) -> list[Action]:
-        """Process the answer to a PING that was sent at `asked_at` (1.7).
+        """Process the reply to a PING that was sent at `sent_at` (1.7).
 
-        Call it after all messages that arrived before the answer.
+        Call this after processing all messages that arrived before the reply.
         """
         was_away = self._leases.bus_away
         for host_id in self._leases.bus_answered(asked_at, now):
@@ -400,34 +400,29 @@ class Pool:
             self._check_if_needed(host, message.kind is MessageKind.ANNOUNCE, anew, now)
 
     def _place(self, host: Host, address: str, now: float) -> None:
-        """Record the announced address.
-
-        The present one stays in use until the new one is verified (2.2).
-        """
+        """Record the announced address. The current one stays in use until it is verified (2.2)."""
         record = host.record
         if address == (record.pending_address or record.address):
             return
         self._drop_move(host)
         if record.state is not _H:
-            # Nothing is routed there, so nothing has to be kept.
+            # The old address receives no traffic, so replace it immediately.
             self._checks.void(record.host_id)
             self._change(host, address=address, verified_at=None)
         elif address != record.address:
             self._change(host, pending_address=address)
-            # That the host no longer signs for the old address is no fault.
+            # The host may stop signing for the old address, which must not count as a failure.
             self._checks.hold(record.host_id, now)
 
     def _check_if_needed(self, host: Host, announced: bool, anew: bool, now: float) -> None:
-        """Verify a host after a repeated announcement, a restart or a new address, or if it is
-        unhealthy (2.2).
-        """
+        """Verify a host that re-announced, restarted, changed address or is unhealthy (2.2)."""
         record = host.record
         if record.pending_address is not None:
             if announced or anew or not self._move_checks.under_way(record.host_id):
                 self._check_move(host, now)
             return
         if record.state is _H:
-            # When the bus comes back all hosts announce at once; their turn comes anyway (1.7).
+            # All hosts re-announce when NATS recovers, so rely on their regular checks then (1.7).
             calm = self._leases.back_within(self.settings.reverify, now)
             needed = anew or (announced and not calm)
         else:
@@ -475,12 +470,12 @@ class Pool:
         if host.record.pending_address is None:
             self._checks.failed(host.record.host_id, now)
         else:
-            # Now the new address is the only one; how it is being verified goes on.
+            # Switch to the new address and continue its verification.
             self._settle(host)
             self._change(host, verified_at=None)
 
     def _judge_move(self, host: Host, verdict: Verdict, now: float) -> None:
-        """Process the verdict for a new address. Only a success affects the present one."""
+        """Process the verdict for a new address. Only a success affects the current address."""
         if verdict.ok:
             self._settle(host)
             self._verified(host, now)
@@ -490,10 +485,11 @@ class Pool:
 
     def _verified(self, host: Host, now: float) -> None:
         if not self._may_serve(host, now):
-            # It answers, but has been silent too long: it is asked again when it is heard.
+            # The host responds but has been silent too long. It is checked again on its next
+            # message.
             return
         self._charge(host, 0)
-        # No news to anybody who routes, so not told as a change.
+        # This does not affect routing, so it is not reported as a change.
         host.record = replace(host.record, verified_at=now)
         self._move(host, Event.VERIFIED, "verified", now)
         self._checks.passed(host.record.host_id, self.settings.reverify, now)
@@ -504,7 +500,7 @@ class Pool:
         while (host_id := self._checks.due(now)) is not None:
             overdue.append(host_id)
         for host_id in overdue:
-            # What waits for a first proof is left to the tick, which looks at expiries before.
+            # Unverified hosts are left to the next tick, which processes expiries first.
             serves = self._hosts[host_id].record.state is _H
             self._checks.put_off(host_id, self.settings.reverify if serves else 0.0, now)
 
@@ -564,7 +560,7 @@ class Pool:
         self._change(host, apps=apps, refused_apps=refused, granted=granted)
 
     def _check_room(self, number: int, cost: int) -> None:
-        """Refuse new unknown hosts above the limits. Present ones stay (1.5)."""
+        """Reject new unenrolled hosts once the limits are reached. Existing hosts stay (1.5)."""
         if (
             self._strangers + number > self.settings.max_provisional
             or self._stranger_bytes + cost > self.settings.max_provisional_bytes
@@ -574,9 +570,7 @@ class Pool:
             )
 
     def _charge(self, host: Host, cost: int) -> None:
-        """Count a host towards the limits for unknown hosts with `cost` bytes. 0: stop
-        counting it.
-        """
+        """Set the bytes that a host counts toward the unenrolled-host limits; 0 removes it."""
         self._strangers += (cost > 0) - (host.cost > 0)
         self._stranger_bytes += cost - host.cost
         host.cost = cost
@@ -609,13 +603,13 @@ class Pool:
             host = self._hosts[host_id]
             gone_at = self._gone_at(host)
             if gone_at > now:
-                # It was heard since; noted only now, because most messages come long before.
+                # A message arrived since. The timer is updated lazily, to keep messages cheap.
                 self._removals.set(host_id, gone_at)
             else:
                 self._move(host, Event.FORGOTTEN, "", now)
 
     def _gone_at(self, host: Host) -> float:
-        """Return the time at which a host without traffic is removed."""
+        """Return the time at which an inactive host is removed."""
         if host.record.state is _P:
             return host.heard + self.settings.provisional_ttl
         return max(host.record.since, host.heard) + self.settings.unhealthy_ttl
@@ -633,7 +627,7 @@ class Pool:
     def _change(self, host: Host, **changes: object) -> None:
         """Replace the host's record if its content has changed."""
         before = host.record
-        after = replace(before, **changes)  # type: ignore[arg-type]  # by name, as replace does
+        after = replace(before, **changes)  # type: ignore[arg-type]  # replace takes any field by name
         if after != before:
             host.record = after
             self._changed[before.host_id] = None

@@ -116,7 +116,7 @@ class Remove:
 
 @dataclass(frozen=True, slots=True)
 class AskBus:
-    """Send a PING on the bus, and report its answer with the time at which it was sent."""
+    """Send a PING to NATS, and report the reply along with the time the PING was sent."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -146,32 +146,34 @@ class Event(StrEnum):
 _P, _H, _U = HostState.PROVISIONAL, HostState.HEALTHY, HostState.UNHEALTHY
 
 TRANSITIONS: dict[tuple[HostState, Event], HostState | None] = {
-    # The only way to healthy. A verdict counts only under a ticket that is still good, and
-    # every step into unhealthy but DISPROVED, which uses one up, makes the host's tickets void:
-    # so the verification is always a fresh one. (After DISPROVED at an old address the ticket of
-    # the new one stays good: that address had no other verification.)
+    # The only way to become healthy. The verification is always fresh: a verdict needs a valid
+    # ticket, and every transition to unhealthy either consumes the ticket (DISPROVED) or
+    # invalidates all of them. After DISPROVED at an old address, the new address's ticket stays
+    # valid.
     (_P, Event.VERIFIED): _H,
     (_H, Event.VERIFIED): _H,
     (_U, Event.VERIFIED): _H,
-    # Tried again while the host is heard, at growing intervals.
+    # Retried with backoff for as long as the host keeps sending messages.
     (_P, Event.DISPROVED): _U,
     (_H, Event.DISPROVED): _U,
     (_U, Event.DISPROVED): _U,
-    # Kept, so that a message from before the leave is a replay and status can say why.
+    # The record is kept to detect replays of earlier messages, and to show the reason in the
+    # status.
     (_P, Event.LEFT): _U,
     (_H, Event.LEFT): _U,
     (_U, Event.LEFT): _U,
-    # Its app takes no connections. When it does again, the host is verified anew.
+    # The app is not accepting connections. The host is verified again once it recovers.
     (_P, Event.UNREADY): _U,
     (_H, Event.UNREADY): _U,
     (_U, Event.UNREADY): _U,
     # Only a healthy host has a lease.
     (_H, Event.LEASE_OVER): _U,
-    # Enrollment removed, expired, or given another key: ends routing at once.
+    # The enrollment was removed, expired or changed key. Routing stops immediately.
     (_P, Event.UNTRUSTED): _U,
     (_H, Event.UNTRUSTED): _U,
     (_U, Event.UNTRUSTED): _U,
-    # Long not heard; or a stranger that left, or whose id an enrollment gives to another key.
+    # The host has been silent too long, or is unenrolled and either left or lost its id to an
+    # enrolled key.
     (_P, Event.FORGOTTEN): None,
     (_U, Event.FORGOTTEN): None,
 }

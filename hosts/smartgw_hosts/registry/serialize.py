@@ -57,10 +57,10 @@ def known_of(value: Any) -> KnownHost:
 
 
 def finite(time: float) -> float | None:
-    """Return a time for JSON, which cannot express -inf: None stands for it."""
+    """Encode a time for JSON, using None for -inf, which JSON cannot represent."""
     return None if time == _NEVER else time
 
 
 def time_of(value: float | None) -> float:
-    """Return the time from a result of `finite`."""
+    """Decode a time that was encoded by `encode_time`."""
     return _NEVER if value is None else value

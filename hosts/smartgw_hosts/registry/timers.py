@@ -18,7 +18,7 @@ class Timers:
 
     def __init__(self) -> None:
         self._due: dict[str, float] = {}
-        # What is put off keeps its earlier place in the heap and moves when that comes up.
+        # A postponed key keeps its old heap position and is requeued when it reaches the top.
         self._queued: dict[str, float] = {}
         self._heap: list[tuple[float, str]] = []
 

@@ -1,6 +1,6 @@
 """A token bucket, which limits the rate of actions."""
 
-# Whoever comes back after exactly the time that it was told must not be told another.
+# Tolerance for rounding, so that a caller who waits exactly the returned time gets a token.
 _ROUNDING = 1e-6
 
 
