@@ -317,7 +317,7 @@ def test_explain_says_what_a_request_then_gets(
             seconds = re.compile("[0-9]+ s$")
             detail = json.loads(got.body)["error"]["detail"]
             assert seconds.sub("", found["detail"]) == seconds.sub("", detail)
-            assert f"limit: 3 of 3 are used: {found['detail']}" in [
+            assert f"limit: 3 of 3 requests used: {found['detail']}" in [
                 f"{step['step']}: {step['result']}" for step in found["steps"]
             ]
         # A host that is well is not among those that are not asked.

@@ -92,7 +92,7 @@ def test_a_caller_with_a_cookie_comes_back(cluster: Cluster, gateways: list[Gate
     assert {request.one("cookie") for request in requests} == {"", "mine=1"}
     told = explained(gateways[1], app, header=cookie)["sticky"]
     kept = hosts.pop(first.body.decode())
-    assert told == {"host_id": kept.host_id, "reason": "the cookie smartgw_host names it"}
+    assert told == {"host_id": kept.host_id, "reason": "selected by the cookie smartgw_host"}
     kept.stop()
     for gateway in gateways:
         wait_until(lambda gateway=gateway: gateway.state(kept.host_id) != "healthy")  # type: ignore[misc]
@@ -215,7 +215,7 @@ def test_the_owners_cluster_decides(tmp_path: Path) -> None:
             again = two.ask(at, app, "/", "POST", fields=[cookie])
             assert (again.body, again.all("set-cookie")) == (first.body, [])
         told = explained(two.gateways["c1"], app, header=cookie)["sticky"]
-        assert told == {"host_id": None, "reason": "c2 decides it"}
+        assert told == {"host_id": None, "reason": "chosen by cluster c2"}
         two.wires["c2"].set("refuse")
         for fields in ([cookie], []):
             instead = two.ask("c1", app, fields=fields)

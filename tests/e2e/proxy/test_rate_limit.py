@@ -133,12 +133,12 @@ def test_a_429_tells_a_program_and_a_person_what_to_do(place: Cluster, short: Ga
     wait = int(refused.one("retry-after"))
     assert (error["status"], error["reason"], error["retry_after"]) == (429, "rate_limited", wait)
     assert error["detail"] == (
-        f"the limit of this app is 20 requests in 60 s; the next one fits in {wait} s"
+        f"the rate limit for this app is 20 requests in 60 s; retry in {wait} s"
     )
     assert error["request_id"] == refused.one("x-request-id")
     (page,) = ask(short, host.hostname, caller, "Accept: text/html")
     assert page.one("content-type").startswith("text/html")
-    assert b"the next one fits in" in page.body
+    assert b"retry in" in page.body
     assert page.one("cache-control") == "no-store"
 
 
@@ -200,7 +200,7 @@ def test_unknown_hostnames_share_one_window(short: Gateway) -> None:
     answers = [ask(short, f"no-{n}.{BASE_DOMAIN}", caller)[0] for n in range(8)]
     assert statuses(answers) == [404] * 6 + [429] * 2
     assert [numbers(answer)[:2] for answer in answers[:6]] == [(6, n) for n in range(5, -1, -1)]
-    assert "hostnames that no app has" in json.loads(answers[6].body)["error"]["detail"]
+    assert "unknown hostnames" in json.loads(answers[6].body)["error"]["detail"]
     assert answers[6].one("retry-after")
 
 

@@ -151,7 +151,7 @@ def test_apps_come_and_go_by_waves(pair: Pair, app: str) -> None:
     rollout.reach("paused", "start")
     assert served(pair, app) + served(pair, fresh) == [{"old"}, {"404"}, {"404"}, {"new"}]
     told = call(pair[1], "GET", f"explain?host={fresh}.{BASE_DOMAIN}")
-    assert f"the new rules of the rollout {rollout.id}" in str(told)
+    assert f"the new rules in rollout {rollout.id}" in str(told)
     pointing = {"routes": [{"name": "all", "to": "it"}], "upstreams": {"it": {"app": app}}}
     assert reason(call(pair[0], "PUT", "apps/hello/rules", pointing)) == "in_rollout"
     rollout.reach("complete", "promote")

@@ -395,7 +395,7 @@ async def test_a_full_window_is_no_fault_of_hosts(run: Run, gateway: Gateway) ->
         FakeHost("h2", state="drained", reason="verified"),
         FakeHost("h3", apps=(), refused_apps=(("shop", "app_not_enrolled"),)),
     ]
-    full = "5 of 5 are used: the limit of this app is 5 requests in 60 s; the next one fits in 3 s"
+    full = "5 of 5 requests used: the rate limit for this app is 5 requests in 60 s; retry in 3 s"
     gateway.explained = {
         **REFUSED,
         **{"status": 429, "reason": "rate_limited"},

@@ -116,7 +116,7 @@ class ExplainedSticky(Model):
     host_id: str | None = Field(
         examples=["shop-1"], description="The sticky host, or null if any host may be selected."
     )
-    reason: str = Field(examples=["its cookie smartgw_host names it"])
+    reason: str = Field(examples=["selected by the cookie smartgw_host"])
 
 
 class ExplainedLimit(Model):
