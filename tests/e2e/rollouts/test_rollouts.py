@@ -245,7 +245,7 @@ def test_the_commands(pair: Pair, app: str, tmp_path: Path) -> None:
         return out
 
     out = smartgw("apply", str(file), "--rollout", "canary")
-    rollout_id = out.split()[-2]
+    rollout_id = out.split()[-1]
     assert f"Next: smartgw rollouts promote {rollout_id}" in out
     assert rollout_id in smartgw("rollouts")
     assert "rolled back" in smartgw("rollouts", "abort", rollout_id)
