@@ -85,7 +85,7 @@ def test_waves_reach_gateways_and_callers(pair: Pair, app: str) -> None:
     assert '"old"' in json.dumps(call(first, "GET", f"apps/{app}/rules"))
     generation = rollout.reach("complete", "promote")["generation"]
     assert served(pair, app) == [{"new"}, {"new"}]
-    assert rollout.act("abort") == "over"  # Argo Rollouts 1292
+    assert rollout.act("abort") == "rollout_finished"  # Argo Rollouts 1292
     listed = f"changes?match={rollout.id}"
     wait_until(lambda: call(first, "GET", listed)["changes"][0]["generation"] == generation)
     assert reason(call(first, "POST", "rollbacks?wait=20", {"generation": generation})) is None
@@ -103,7 +103,7 @@ def test_requests_that_go_wrong_roll_it_back(pair: Pair, app: str) -> None:
     ended = rollout.reach("rolled_back")
     assert "failed under the new rules" in ended["reason"]
     assert ended["generation"] > begun["generation"]
-    assert {rollout.act(act) for act in ("start", "promote", "retry")} == {"over"}
+    assert {rollout.act(act) for act in ("start", "promote", "retry")} == {"rollout_finished"}
     assert served(pair, app) == [{"old"}, {"old"}]
     Rolling(pair[0], "immediate", rules={app: marked("new")}).reach("complete", "start")
 
