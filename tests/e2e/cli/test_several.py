@@ -61,5 +61,5 @@ def test_all_and_all_but_one(
                 assert f"{gone['id']}-1" not in out
         # A change is made, by whoever is there: who reads the exit code must not make it again.
         assert smartgw("apps suspend shop")[0] == 0
-        unknown = f"no host {gone['id']}-1 is known to the gateways that answer\n"
+        unknown = f"host {gone['id']}-1 was not found on any gateway that responded\n"
         assert smartgw(f"hosts show {gone['id']}-1")[2].endswith(unknown)

@@ -281,9 +281,9 @@ async def test_who_may_not_is_told_what_to_do(run: Run, tmp_path: Path) -> None:
         ("apps delete shpo", "app shpo not found; did you mean shop?"),
         ("apps suspend shpo", "app shpo is not registered; did you mean shop?"),
         ("apps retire zebra", "app zebra is not registered; run: smartgw apps set zebra"),
-        ("hosts show ship-1", "no host ship-1 is known; did you mean shop-1?"),
-        ("hosts show zebra", "no host zebra is known"),
-        ("drain --host shop1", "no host shop1 is known; did you mean shop-1?"),
+        ("hosts show ship-1", "host ship-1 was not found; did you mean shop-1?"),
+        ("hosts show zebra", "host zebra was not found"),
+        ("drain --host shop1", "host shop1 was not found; did you mean shop-1?"),
         ("enrollments delete shop-11", "enrollment shop-11 not found; did you mean shop-1?"),
     ],
 )
