@@ -1,7 +1,7 @@
 """Chooses one of an app's healthy hosts (contract 3.7).
 
-`pick` takes the less loaded of two random hosts. It avoids suspect hosts, and sends few requests to
-hosts that only fail. `keep` always gives a caller the same host.
+`pick` takes the less loaded of two random hosts. It avoids suspect hosts and sends few requests to
+hosts that keep failing. `pick_by_hash` always gives a caller the same host.
 """
 
 import math
@@ -14,7 +14,7 @@ from typing import Protocol, TypeVar
 FAILURES = 5
 """Consecutive failures after which a host counts as failing."""
 TRIAL = 0.05
-"""Part of its usual requests that a failing host still gets, so that it can recover."""
+"""Fraction of its usual traffic that a failing host still gets, so that it can recover."""
 
 
 class Candidate(Protocol):
@@ -52,14 +52,12 @@ def pick(
     app_id: str,
     shares: Sequence[int] = (),
 ) -> C | None:
-    """Return the host to try, or None without hosts.
-
-    It compares two of them, however many there are.
+    """Choose a host by the power of two choices, or return None if there are no hosts.
 
     Args:
-        candidate: returns the load and health of a host.
+        candidate: returns a host's load and health.
         draw: returns random numbers in [0, 1).
-        shares: running sums of the hosts' weights. Without them, all hosts are equally likely.
+        shares: cumulative host weights. If empty, all hosts are equally likely.
     """
     count = len(hosts)
     if count < 2:
@@ -73,7 +71,7 @@ def pick(
             second += 1
     one, other = candidate(hosts[first]), candidate(hosts[second])
     if one.suspect or other.suspect:
-        # Rare, and worth a look at all: a suspect host costs its caller a failed attempt.
+        # This is rare, and a full scan is cheaper than a failed attempt on a suspect host.
         sound = [host for host in hosts if not candidate(host).suspect]
         if sound and len(sound) < count:
             weights = (candidate(host).weight for host in sound)
@@ -87,10 +85,11 @@ def pick(
     if one.failures or other.failures:
         one_fails, other_fails = fails(one, app_id), fails(other, app_id)
         if one_fails != other_fails:
-            # Who fails at once always has the fewest outstanding, and would draw all the traffic.
+            # A host that fails fast has the fewest outstanding requests and would attract all
+            # traffic.
             return one if one_fails == (draw() < TRIAL) else other
-    # The other is taken only if it is the less loaded both as it is and with the request on it.
-    # By the first alone a light host gets too much, by the second alone it never gets anything.
+    # Take the second host only if it is less loaded both before and after adding this request. The
+    # first test alone overloads low-weight hosts, and the second starves them.
     if (
         one.outstanding * other.weight > other.outstanding * one.weight
         and (one.outstanding + 1) * other.weight > (other.outstanding + 1) * one.weight
@@ -113,7 +112,7 @@ def keep(hosts: Sequence[P], caller: bytes) -> P | None:
     best, highest = None, -1.0
     for host in hosts:
         digest = sha256(b"%b\0%b" % (host.host_id.encode(), caller)).digest()
-        # 52 bits and a half are within (0, 1) as a float, so the logarithm is below 0.
+        # Adding 0.5 to 52 bits keeps the float inside (0, 1), so its logarithm is negative.
         point = ((int.from_bytes(digest[:8], "big") >> 12) + 0.5) / (1 << 52)
         score = -host.weight / math.log(point)
         if score > highest:

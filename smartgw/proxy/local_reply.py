@@ -1,6 +1,4 @@
-"""Builds the gateway's own responses, and the fields that it adds to others (contract 3.10,
-4.7).
-"""
+"""Builds gateway-generated responses and headers (contract 3.10, 4.7)."""
 
 import time
 from dataclasses import replace
@@ -42,7 +40,7 @@ _EXPLAINED = frozenset(
         Reason.MODEL_NOT_FOUND,
     )
 )
-"""Reasons whose detail a filter or the router has left in the exchange."""
+"""Reasons for which a filter or the router sets `exchange.detail`."""
 _NOT_UNDERSTOOD: Final = frozenset((400, 404, 405, 415, 426, 501, 505))
 """Statuses with which an HTTP/1 server rejects a gRPC call."""
 _NO_RESPONSE: Final = (Reason.UPSTREAM_MALFORMED, Reason.UPSTREAM_RESET)
@@ -51,7 +49,7 @@ ALL_METHODS = b"GET, HEAD, POST, PUT, PATCH, DELETE, OPTIONS"
 
 
 def answer_to(exchange: Exchange, reason: Reason) -> ErrorAnswer:
-    """Return the error response of a reason. Clients of models know full hosts by 429 (13.16)."""
+    """Return the error response for a reason. Saturated catalogs return 429 (13.16)."""
     terms = None if exchange.vhost is None else exchange.vhost.policy.terms
     if reason is Reason.SATURATED and terms is not None and terms.catalog is not None:
         return _FULL_CATALOG
@@ -59,7 +57,7 @@ def answer_to(exchange: Exchange, reason: Reason) -> ErrorAnswer:
 
 
 def local_reply(exchange: Exchange, reason: Reason, detail: str) -> tuple[list[bytes], bytes]:
-    """Return the field lines and the body of an error response. `detail` says what was wrong."""
+    """Return the header lines and body of an error response. `detail` describes the cause."""
     answer = answer_to(exchange, reason)
     request = exchange.request
     as_html = errors.wants_html(headers.first_value(request.lines, b"accept"))
@@ -98,7 +96,7 @@ def local_reply(exchange: Exchange, reason: Reason, detail: str) -> tuple[list[b
     if answer.status in (502, 503, 504) and request.method not in SAFE_METHODS:
         lines.append(b"X-Smartgw-Request-Sent: " + _SENT_WORDS[exchange.sent])
     if reason is Reason.FORWARD_REFUSED and exchange.plan is None:
-        # It is we who refuse: the gateway that sent it is told, though no mark of it counts.
+        # Report the rejection to the forwarding gateway, even though its token is invalid.
         lines += filter(
             None, [forward_status.line(reason, answer.status, b"none", other_epoch=None)]
         )
@@ -118,7 +116,7 @@ def grpc_media_type(exchange: Exchange, status: int) -> bytes | None:
         # The gateway that forwarded the call needs the status to fail over.
         return None
     if status == 308 and media != grpc_errors.GRPC:
-        return None  # browsers follow it
+        return None  # browsers follow the redirect
     return media
 
 
@@ -140,7 +138,7 @@ def _is_grpc_over_http1(exchange: Exchange) -> bool:
 
 
 def only_client_can_retry(exchange: Exchange, reason: Reason) -> bool:
-    """Return whether no app has processed a request whose body is too large for us to resend."""
+    """Return whether a request is unprocessed but too large for the gateway to replay."""
     if reason is not Reason.UPSTREAM_RESET and reason is not Reason.UPSTREAM_REFUSED:
         return False
     unprocessed = exchange.sent is Sent.NONE and not exchange.began
@@ -158,9 +156,9 @@ def is_grpc_stream(exchange: Exchange) -> bool:
 def tell_sender(
     exchange: Exchange, mark: ForwardToken, view: ClusterView, lines: list[bytes]
 ) -> None:
-    """Add the fields for the gateway that forwarded the request.
+    """Add the status header for the gateway that forwarded the request.
 
-    `view` is our view of the clusters.
+    `view` is this gateway's cluster view.
     """
     epoch = view.epoch
     other = None if epoch == mark.epoch else epoch or "none"
@@ -184,7 +182,7 @@ def confirms(exchange: Exchange, head: ResponseHead) -> bool:
 
 
 class Date:
-    """The Date field line, formatted once a second (RFC 9110 6.6.1)."""
+    """The Date header line, formatted once per second (RFC 9110 6.6.1)."""
 
     def __init__(self) -> None:
         self._second = 0

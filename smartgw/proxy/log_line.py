@@ -1,6 +1,6 @@
-"""The fields of the access log, and their JSON form (contract 11.3).
+"""Access log fields and their JSON formatting (contract 11.3).
 
-A new field is one element in `Entry`, in `entry_of` and in `Formatter`.
+To add a field, update `Entry`, `build_log_entry` and `Formatter`.
 """
 
 from collections import deque
@@ -22,26 +22,26 @@ from smartgw_hosts.http.heads import HTTP_2, HTTP_10, HTTP_11
 Entry = tuple[
     float,  # start of the request: time.monotonic() seconds (loop.time() is the same clock)
     float,  # duration in seconds, to the last byte given to the downstream socket
-    str,  # client address, as the gateway believes it
+    str,  # client address, after applying trusted proxy headers
     bytes,  # method
     bytes,  # hostname, normalized: nothing in it needs escaping
     bytes,  # request target as received, without secrets of API keys
     str,  # protocol: "HTTP/1.1"
-    int,  # status sent; 0 when the client went away before one was
+    int,  # status sent; 0 if the client disconnected first
     int,  # bytes of the request body received
     int,  # bytes of the response body sent
     bytes,  # request id: nothing in it needs escaping
     str | None,  # app id
     str | None,  # host id
-    str | None,  # the reason of an error of our own (smartgw.base.errors)
+    str | None,  # the reason for a gateway error (smartgw.base.errors)
     bytes | None,  # User-Agent
-    str | None,  # id of the cluster that answered, None when the gateway did itself
+    str | None,  # id of the responding cluster; None if the gateway responded itself
     str | None,  # why it was forwarded to that cluster: affinity or failover
     str | None,  # id of the cluster that forwarded it to us
-    int,  # clusters that it was given to, ours included
-    str | None,  # the route that the app's rules have found
+    int,  # number of clusters tried, including this one
+    str | None,  # the matched route
     str | None,  # the upstream of that route
-    CallCost | None,  # None where the app's record says nothing of callers and costs
+    CallCost | None,  # None if the app has no access policy
     str,  # `Exchange.tenant`, which is counted but not logged
     str,  # why a login service failed, for `explain` and `status`; else empty
     CallReport | None,  # for calls of `llm` apps; counted but not logged
@@ -69,7 +69,7 @@ _REPORT: Final = 24
 _RATE_LIMITED: Final = Reason.RATE_LIMITED.value
 _AUTH_UNAVAILABLE: Final = Reason.AUTH_UNAVAILABLE.value
 _SECTION_SAMPLES: Final = 8
-"""Served requests of each batch whose section of the app is recorded."""
+"""Successful requests per batch that are sampled to record their section of the app."""
 _NO_RESPONSE: Final = frozenset(
     (
         Reason.UPSTREAM_TIMEOUT.value,
@@ -79,28 +79,30 @@ _NO_RESPONSE: Final = frozenset(
     )
 )
 _GAVE_UP_SECONDS: Final = 10.0
-"""A client that leaves without a response after so long has given up on the host."""
+"""A client that disconnects after waiting this long is treated as a host timeout."""
 _UNKNOWN: Final = frozenset(
     (Reason.UNAUTHORIZED.value, Reason.CREDENTIAL_EXPIRED.value, Reason.NOT_ALLOWED.value)
 )
 _NO_COST: Final[CallCost] = (None, None, None, None, None, None, 0)
 _QUERY: Final = 0x3F
-"""The question mark. A byte is found ten times faster by its number."""
+"""The question mark. Searching for an int is ten times faster than for bytes."""
 
 _PROTOCOLS: Final = {HTTP_10: "HTTP/1.0", HTTP_11: "HTTP/1.1", HTTP_2: "HTTP/2.0"}
-# The slice of a User-Agent line that is logged: browsers need half of that.
+# The logged slice of the User-Agent line, about twice what browsers send.
 _AGENT: Final = 11
 _AGENT_END: Final = 1_035
 
-# Bounded, and emptied when full: much of what is logged is chosen by outsiders.
+# These caches are cleared when full, because clients control many logged values.
 MAX_REMEMBERED = 16_384
 MAX_STAMPS = 1_024
 _MAX_ENDINGS: Final = 1_024
 _MAX_ENDING: Final = 1_024
 MAX_WRONG_EACH: Final = 100
-"""Wrong requests of a kind that a process keeps between two reports."""
+"""Maximum failed requests of each kind that a process keeps between reports."""
 MAX_WHOLE: Final = 512
-"""Longer texts with many non-ASCII bytes are cut, because each such byte takes six characters."""
+"""Longer values that are largely non-ASCII are truncated, because each such byte expands to six
+characters.
+"""
 
 _ASCII: Final = bytes(range(128))
 _THOUSANDTHS: Final = tuple(f"{number:03d}" for number in range(1000))
@@ -167,14 +169,14 @@ def _login_failure(exchange: Exchange) -> str:
 
 
 def _cost_of(exchange: Exchange) -> CallCost:
-    """Return who has called, and what that cost."""
+    """Return the caller and the cost of the call."""
     consumer, call = exchange.consumer, exchange.call
     caller = None if consumer is None else consumer.text
     return (caller, None, None, None, None, None, 0) if call is None else call.cost(caller)
 
 
 def count(entries: Iterable[Entry], into: TrafficCounts, wrong: dict[str, deque[Entry]]) -> None:
-    """Count finished requests by app and host, and keep the last wrong ones of each kind."""
+    """Count finished requests by app and host, and keep the latest failures of each kind."""
     samples = _SECTION_SAMPLES
     for entry in entries:
         reason, status, duration = entry[_REASON], entry[_STATUS], entry[_DURATION]
@@ -191,7 +193,7 @@ def count(entries: Iterable[Entry], into: TrafficCounts, wrong: dict[str, deque[
             continue
         if tenant := entry[_TENANT]:
             into.tenants[app_id] = tenant
-        # An error of ours is nothing that the host has answered.
+        # A gateway error does not count as a response from the host.
         answered = reason is None
         into.count(app_id, (answered and entry[_HOST]) or "", status, duration, answered=answered)
         if reason is not None:
@@ -210,7 +212,7 @@ def count(entries: Iterable[Entry], into: TrafficCounts, wrong: dict[str, deque[
         route, upstream = entry[_ROUTE], entry[_UPSTREAM]
         if route is not None and upstream is not None:
             into.choose(app_id, route, upstream)
-        # Who is over a budget has used what was granted. A higher limit would not help.
+        # Skip budget rejections, because a higher rate limit would not help those callers.
         if reason == _RATE_LIMITED and not _has_reserved(entry[_COST]):
             into.refuse(app_id, entry[_CLIENT])
 
@@ -229,7 +231,7 @@ def _has_reserved(cost: CallCost | None) -> bool:
 
 
 def _count_call(entry: Entry, into: TrafficCounts) -> None:
-    """Count what a caller has had of an app, unless another cluster has done so."""
+    """Count a caller's usage of an app, unless another cluster has already counted it."""
     reason, status = entry[_REASON], entry[_STATUS]
     report = entry[_REPORT]
     if report is None and entry[_FORWARD] is not None and reason is None:
@@ -254,7 +256,7 @@ def _count_call(entry: Entry, into: TrafficCounts) -> None:
 
 
 def wrong_request(kind: str, entry: Entry) -> WrongRequest:
-    """Return what operators see of a request that went wrong."""
+    """Return the summary of a failed or slow request that operators see."""
     return WrongRequest(
         kind,
         request_id=entry[10].decode("ascii"),
@@ -334,8 +336,8 @@ class Formatter:
         second = moment // 1000
         micros = int(duration * 1e6)
         known = self._remembered
-        # What comes again and again is escaped once; the rest, of which there may be more than is
-        # remembered, each time.
+        # Frequently repeated values are escaped once and cached. High-cardinality values are
+        # escaped every time.
         ending = (
             host_id,
             route,
@@ -414,7 +416,7 @@ class Formatter:
 
 
 def _escaped(value: bytes) -> str:
-    """Return bytes as a JSON string, one character for each byte. A cut text ends in `...`."""
+    """Encode bytes as a Latin-1 JSON string. A truncated value ends in `...`."""
     if len(value) > MAX_WHOLE and not value.isascii():
         size = len(value)
         if 5 * len(value.translate(None, _ASCII)) > size:

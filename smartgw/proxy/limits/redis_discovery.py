@@ -1,7 +1,7 @@
-"""Finds the server that holds the rate limits, and connects to it.
+"""Discovers and connects to the Redis server that holds the rate limits.
 
-This is a single server, the primary that Sentinels report, or the member of a Redis Cluster with
-the right slot.
+This is a standalone server, the primary reported by Sentinel, or the Redis Cluster node that owns
+the slot.
 """
 
 import asyncio
@@ -35,15 +35,15 @@ class StoreAddress:
 
 @dataclass(frozen=True, slots=True, repr=False)
 class Places:
-    """The settings of the store.
+    """Redis connection settings.
 
     Attributes:
-        kind: what the addresses are: a server, Sentinels, or members of a Redis Cluster.
-        primary: the primary's name at the Sentinels.
-        username, password: None without authentication. They are never logged.
-        tls: None for plain connections.
-        database: number of the database of a server or a primary.
-        resolver: resolves the names of servers, including those that other servers report.
+        kind: whether the addresses are a standalone server, Sentinels or Redis Cluster nodes.
+        primary: the primary's name in Sentinel.
+        username, password: None if authentication is not used. Never logged.
+        tls: None for unencrypted connections.
+        database: the database number, for a standalone server or Sentinel primary.
+        resolver: resolves server hostnames, including those reported by other servers.
     """
 
     kind: Literal["server", "sentinel", "cluster"]
@@ -57,10 +57,10 @@ class Places:
 
 
 async def connect(places: Places, tag: str) -> StoreConnection:
-    """Return a connection to the server with the keys of this hash tag.
+    """Connect to the server that holds the keys with this hash tag.
 
     Raises:
-        StoreError: no server can be used.
+        StoreError: no server is usable.
     """
     if places.kind == "server":
         return await _sign_in(places, places.addresses[0], places.database)
@@ -68,16 +68,18 @@ async def connect(places: Places, tag: str) -> StoreConnection:
         connection = await _sign_in(places, await _primary(places), places.database)
         role = await connection.call("ROLE")
         if not isinstance(role, list) or role[:1] != [b"master"]:
-            # A Sentinel may name the old one for some seconds.
+            # After a failover, Sentinel may report the old primary for a few seconds.
             connection.close()
-            raise StoreError(StoreFault.READONLY, "the server that the Sentinels name is a replica")
+            raise StoreError(
+                StoreFault.READONLY, "the server that Sentinel reports as primary is a replica"
+            )
         return connection
     return await _sign_in(places, await _member(places, slot_of(tag)), 0)
 
 
 def slot_of(tag: str) -> int:
     """Return the slot of a hash tag in a Redis Cluster."""
-    # Takes a tenth of a second to import, and only a Redis Cluster has slots.
+    # Imported lazily: the import takes 100 ms and is needed only for Redis Cluster.
     from redis.crc import key_slot
 
     slot: int = key_slot(tag.encode())
@@ -102,9 +104,7 @@ async def _primary(places: Places) -> StoreAddress:
 
 
 async def _asked(sentinel: StoreConnection, places: Places) -> object:
-    """Ask a Sentinel for the primary, first without a password, because many Sentinels have
-    none.
-    """
+    """Ask a Sentinel for the primary, authenticating only if the Sentinel requires it."""
     words = ("SENTINEL", "GET-MASTER-ADDR-BY-NAME", places.primary)
     try:
         return await sentinel.call(*words)
@@ -116,7 +116,7 @@ async def _asked(sentinel: StoreConnection, places: Places) -> object:
 
 
 async def _member(places: Places, slot: int) -> StoreAddress:
-    error = StoreError(StoreFault.REFUSED, "no member of the Redis Cluster answers")
+    error = StoreError(StoreFault.REFUSED, "no Redis Cluster node is reachable")
     for address in places.addresses:
         try:
             member = await _sign_in(places, address, 0)
@@ -130,12 +130,12 @@ async def _member(places: Places, slot: int) -> StoreAddress:
         for part in slots if isinstance(slots, list) else ():
             if _holds(part, slot):
                 return _address(part[2], address)
-        error = StoreError(StoreFault.MOVED, "no member of the Redis Cluster has our slot")
+        error = StoreError(StoreFault.MOVED, f"no Redis Cluster node serves slot {slot}")
     raise error
 
 
 def _holds(part: object, slot: int) -> bool:
-    """Return whether an element of the CLUSTER SLOTS answer includes this slot."""
+    """Return whether a CLUSTER SLOTS entry includes this slot."""
     match part:
         case [int() as first, int() as last, [*_], *_]:
             return first <= slot <= last
@@ -143,17 +143,14 @@ def _holds(part: object, slot: int) -> bool:
 
 
 def _address(told: list[object], asked: StoreAddress) -> StoreAddress:
-    """Return the address that a server reports.
-
-    An empty name stands for the server that was asked.
-    """
+    """Parse an address in a reply. An empty hostname means the server that was queried."""
     match told:
         case [bytes() as host, (bytes() | int()) as port, *_] if len(host) < 256:
             try:
                 return StoreAddress(host.decode("ascii") or asked.host, int(port))
             except ValueError:
                 pass
-    raise StoreError(StoreFault.BAD_REPLY, f"{asked}: tells an address that is none")
+    raise StoreError(StoreFault.BAD_REPLY, f"{asked}: replied with an invalid address")
 
 
 async def _sign_in(places: Places, address: StoreAddress, database: int) -> StoreConnection:
@@ -195,7 +192,7 @@ async def _open(places: Places, address: StoreAddress) -> StoreConnection:
 
 
 def store_places(settings: Settings) -> Places | None:
-    """Return the settings of the store, or None if each process counts alone.
+    """Return the Redis connection settings, or None if Redis is not configured.
 
     Raises OSError if a file in the settings cannot be read.
     """

@@ -1,7 +1,7 @@
-"""Rate limits shared by all gateways of a cluster, in Redis or Valkey (contract 6.6).
+"""Rate limits shared by all gateways in a cluster, in Redis or Valkey (contract 6.6).
 
-All checks of one event loop iteration go in one call of `window.lua`. There is one call at a time.
-It must be answered in time, or the circuit breaker opens.
+All checks from one event loop iteration are batched into a single `window.lua` call, and only one
+call is in flight at a time. If a call times out, the circuit breaker opens.
 """
 
 import asyncio
@@ -34,37 +34,42 @@ SCRIPT: Final = (Path(__file__).with_name("window.lua")).read_text()
 SHA: Final = hashlib.sha1(SCRIPT.encode(), usedforsecurity=False).hexdigest()
 
 BROKEN: Final = -2
-"""The wait of a check that the store cannot decide: its key holds something that no gateway put
-there, or is new and its tenant has used its quota of keys."""
+"""The wait value of a check that failed, for example because its key holds foreign data or its
+tenant has reached the key quota.
+"""
 TENANT_KEYS: Final = 250_000
-"""The default of `store.tenant_keys`."""
+"""The default for `redis.max_keys_per_tenant`."""
 _MOST_CHECKS: Final = 256
-"""In one batch: half a millisecond of the store's time."""
+"""Maximum checks per batch, which takes Redis about half a millisecond."""
 _MOST_WAITING: Final = 8_192
 _CONNECT_SECONDS: Final = 0.5
 GRACE: Final = 0.002
-"""A timer may come before an answer that has arrived already, if our own loop was late."""
+"""Extra seconds to wait, because a stalled event loop may run a timer before reading a reply that
+has already arrived.
+"""
 _STEP: Final = 2 * SECOND
-"""A store's clock that is so far off from ours since the last answer was set."""
+"""A change in clock offset larger than this between replies is treated as a clock jump."""
 
 _log = logging.getLogger(__name__)
 
 Check = tuple[str, int, int, int, int]
-"""A key, its limit, its span in microseconds (0: a day, -1: a bucket), the units, and 0 or the time
-of the charge that they correct (see window.lua)."""
+"""`(key, limit, span, units, charged_at)`. `span` is in microseconds (0 for a day, -1 for a
+bucket). `charged_at` is the time of the charge being corrected, or 0 (see window.lua).
+"""
 Then = Callable[[Any, int, Sequence[int]], None]
-"""Called with the context, the wait in microseconds (0: charged; see window.lua), and for each
-check what is used and when that changes; without any when there is no answer."""
+"""Called with the context, the wait in microseconds (0 if charged; see window.lua), and each
+check's usage and reset time. The results are empty if Redis did not reply.
+"""
 
 
 class SharedCounters:
-    """The connection to the store. Create it in its loop, then `start` and `stop` it.
+    """Rate limit counters in Redis. Must be created inside the running event loop.
 
     Attributes:
         breaker: the circuit breaker.
-        prefix: the prefix of all keys. It has the hash tag, so all keys are on one server.
-        tried: set after the first attempt to connect.
-        now: the store's time at its last answer, Unix microseconds.
+        prefix: the prefix of all keys. It includes the hash tag, so all keys are on one server.
+        tried: set after the first connection attempt.
+        now: the Redis time in the last reply, in Unix microseconds.
     """
 
     _purpose = "counters"
@@ -78,10 +83,7 @@ class SharedCounters:
         counters: "Counters",
         tenant_keys: int = TENANT_KEYS,
     ) -> None:
-        """`budget`: timeout of an answer in seconds. `term`: length of a window in seconds.
-
-        `tenant_keys`: maximum number of keys of one tenant.
-        """
+        """`timeout` and `window` are in seconds. `tenant_keys` is the per-tenant key quota."""
         self.breaker = StoreBreaker(term)
         self.prefix = f"sg1:{{{tag}}}:"
         self.tried = asyncio.Event()
@@ -106,25 +108,26 @@ class SharedCounters:
         self._life: asyncio.Task[None] | None = None
 
     def start(self) -> None:
-        """Connect to the store, and reconnect whenever that is necessary."""
+        """Connect to Redis in the background, reconnecting as needed."""
         self._life = asyncio.create_task(self._live(), name="store")
 
     async def stop(self) -> None:
-        """Disconnect. Calls in progress get no answer."""
+        """Disconnect. Calls in progress are abandoned."""
         if self._life is not None:
             self._life.cancel()
             await asyncio.wait([self._life])
         if self._connection is not None:
             self._connection.close()
 
-    # ---- asking ----
+    # ---- sending checks ----
 
     def ask(self, checks: Sequence[Check], then: Then, context: object, tenant: str = "") -> bool:
-        """Make these charges together, or none. `then` is called once, later.
+        """Apply all of these charges or none. `callback` is called once with the result.
 
-        Return False if the store is not available, or too many checks wait. Then `then` is not
-        called. With a `tenant` (see `Exchange.tenant`), its share of the queue and its quota of
-        keys apply.
+        If `tenant` is set (see `Exchange.tenant`), its queue share and key quota apply.
+
+        Returns:
+            False if Redis is unavailable or the queue is full. `callback` is then not called.
         """
         if self._connection is None or not self._enqueue(checks, then, context, tenant):
             self.breaker.missed = True
@@ -180,7 +183,7 @@ class SharedCounters:
         if isinstance(answer, list):
             self._told(batch, answer)
         elif isinstance(answer, hiredis.ReplyError) and str(answer).startswith("NOSCRIPT"):
-            # Nothing of it was carried out. Whole this time, which has the server keep it.
+            # Nothing was executed. Resend with the full script, which Redis then caches.
             assert self._connection is not None
             self._under_way = batch
             self._connection.send(self._packed(batch, whole=True), self._answered)
@@ -210,20 +213,20 @@ class SharedCounters:
         try:
             then(context, wait, results)
         except Exception as error:
-            # One request's fault must not cost the others of its batch their answers.
+            # An error in one callback must not affect the rest of the batch.
             self._loop.call_exception_handler(
-                {"message": "a request broke off behind its limit", "exception": error}
+                {"message": "unhandled exception in a rate limit callback", "exception": error}
             )
 
     def _look_at_clock(self, told: int) -> None:
-        """Check the store's clock. If it jumped forward, all windows are empty."""
+        """Detect a jump in the Redis clock, which can expire all windows at once."""
         offset = told - round(self._loop.time() * SECOND)
         if self._offset is not None and abs(offset - self._offset) > _STEP:
             self._counters.redis_errors[StoreFault.CLOCK_JUMP] += 1
             self.breaker.doubt(self._loop.time())
         self._offset = offset
 
-    # ---- without an answer ----
+    # ---- timeouts and failures ----
 
     def _look(self) -> None:
         """Check the timeout of the call in progress."""
@@ -258,12 +261,12 @@ class SharedCounters:
             self._call(then, context, BROKEN, ())
 
     def _record(self, fault: StoreFault | None) -> None:
-        """Update the metrics after a fault, or after the breaker has closed."""
+        """Update the metrics after an error or after the breaker closes."""
         if fault is not None:
             self._counters.redis_errors[fault] += 1
         self._counters.redis_disconnected = int(not self.breaker.closed)
 
-    # ---- the store's life ----
+    # ---- connection lifecycle ----
 
     async def _live(self) -> None:
         breaker = self.breaker
@@ -277,37 +280,37 @@ class SharedCounters:
                     connection.close()
                     raise
             except TimeoutError:
-                delay = self._not_there(StoreFault.TIMEOUT, "no answer in time")
+                delay = self._not_there(StoreFault.TIMEOUT, "timed out")
             except StoreError as error:
                 delay = self._not_there(error.fault, str(error))
             else:
                 self._begin(connection)
                 await self._lost.wait()
-                _log.warning("the store of the %s is lost: %s", self._purpose, breaker.fault)
+                _log.warning("lost the Redis connection for %s: %s", self._purpose, breaker.fault)
                 delay = breaker.delay()
-            # Not all gateways at once.
+            # Add jitter so that gateways do not all reconnect at once.
             await asyncio.sleep(delay * random.uniform(0.8, 1.2))
 
     async def _try_out(self, connection: StoreConnection) -> None:
-        """Make a trial charge. The breaker closes only after a successful charge in time."""
+        """Send a probe charge, which must succeed in time for the breaker to close."""
         async with asyncio.timeout(self._connect_timeout):
             await connection.call("SCRIPT", "LOAD", SCRIPT)
         trial = (f"{self.prefix}trial", 1 << 30, SECOND, 1, 0)
         async with asyncio.timeout(self._budget + GRACE):
             answer = await connection.call(*words([((trial,), ignore_answer, None, 0.0, "")]))
         if not isinstance(answer, list) or len(answer) != 4 or answer[1] != 0:
-            raise StoreError(StoreFault.BAD_REPLY, "a trial is answered by something else")
+            raise StoreError(StoreFault.BAD_REPLY, "unexpected reply to the probe")
 
     def _not_there(self, fault: StoreFault, text: str) -> float:
         if self.breaker.fault is not fault:
-            _log.warning("the store of the %s cannot be asked (%s): %s", self._purpose, fault, text)
+            _log.warning("cannot connect to Redis for %s (%s): %s", self._purpose, fault, text)
         self.breaker.open(fault, self._loop.time())
         self._record(fault)
         self.tried.set()
         return self.breaker.delay()
 
     def _begin(self, connection: StoreConnection) -> None:
-        _log.info("the store of the %s is there", self._purpose)
+        _log.info("connected to Redis for %s", self._purpose)
         self._lost.clear()
         self._offset = None
         self._connection = connection
@@ -322,17 +325,17 @@ QueuedChecks = tuple[Sequence[Check], Then, object, float, str]
 
 
 def ignore_answer(context: object, wait: int, results: Sequence[int]) -> None:
-    """Ignore the answer to checks that nobody waits for."""
+    """Ignore the reply to fire-and-forget checks."""
 
 
 def is_valid_answer(batch: Sequence[QueuedChecks], answer: list[Any]) -> bool:
-    """Return whether an answer has the numbers that `window.lua` returns for a batch."""
+    """Return whether a reply has the shape that `window.lua` returns for a batch."""
     size = 1 + sum(1 + 2 * len(asked[0]) for asked in batch)
     return len(answer) == size and set(map(type, answer)) == {int}
 
 
 def words(batch: "Sequence[QueuedChecks]", *, whole: bool = False) -> list[Any]:
-    """Return the command for a batch: EVALSHA with the digest, or EVAL with the `whole` script."""
+    """Build the command for a batch: EVALSHA, or EVAL if `include_script` is set."""
     keys: list[str] = []
     numbers: list[int] = []
     for checks, _, _, _, _ in batch:

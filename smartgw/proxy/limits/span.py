@@ -11,7 +11,7 @@ from smartgw.base.clock import SECOND
 
 _CELLS: Final = 240
 _PLACES: Final = 250
-"""A cell is cut into so many places, so that one byte tells where in it a stamp is."""
+"""Subdivisions per cell, so that a timestamp's position in its cell fits in one byte."""
 
 
 @dataclass(frozen=True, slots=True)

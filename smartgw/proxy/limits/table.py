@@ -1,7 +1,7 @@
-"""The sliding windows of one process, in bounded memory (contract 6.7).
+"""A process's sliding windows, in bounded memory (contract 6.7).
 
-A window stays until nothing in it counts. When a tenant has used its quota of windows, its new
-callers share overflow windows by the hash of their key. Tenants never share a window.
+A window is kept until all of its entries expire. When a tenant reaches its window quota, its new
+callers share overflow windows, selected by key hash. Tenants never share a window.
 """
 
 from collections import deque
@@ -13,24 +13,25 @@ from smartgw.proxy.limits.span import Span
 from smartgw.proxy.limits.window import Window
 
 SHARED: Final = 16_384
-"""Maximum number of overflow windows in a table. A flood of millions of callers puts some hundred
-into each, which a limit of 600 has room for."""
+"""Maximum overflow windows per table. A flood of millions of callers puts a few hundred in each,
+which fits within a limit of 600.
+"""
 _TIDIED: Final = 5_000
-"""Windows that one call of `tidy` frees at most: a millisecond."""
+"""Maximum windows freed per `evict_idle` call, which takes about a millisecond."""
 _TIDIED_TABLES: Final = 1_000
-"""Tables that one call of `TenantTables.tidy` visits at most."""
+"""Maximum tables visited per `TenantTables.evict_idle` call."""
 
 
 class Table:
-    """The windows of one tenant and one length, by key.
+    """One tenant's windows of a given length, by key.
 
-    Windows are removed together after a period in which their keys were not used. The period is at
-    least as long as a window, so they are empty.
+    Windows are evicted in generations after their keys go unused for a period. The period is at
+    least one window long, so evicted windows are always empty.
 
     Attributes:
-        span: length of the windows.
+        span: the window length.
         tenant: the tenant whose quota the windows count against.
-        squeezed: how often a new caller got a shared window.
+        overflows: how many times a new caller was given an overflow window.
     """
 
     __slots__ = (
@@ -112,7 +113,7 @@ class Table:
         if shared is not None:
             shared.settle(now, self.span)
             if shared.used:
-                # This key may have used it, so it gets no window of its own until it is empty.
+                # This key may have used the overflow window, so keep it there until that empties.
                 return True
         return not self._quota.available(self.tenant)
 
@@ -130,7 +131,7 @@ class Table:
 
     def _turn(self, now: int) -> None:
         self._since = now
-        # Nobody tidied, if there are any left: rather now than never.
+        # Release any expired windows that `evict_idle` has not freed yet.
         self._quota.remove(self.tenant, len(self._going))
         self._going = self._before
         self._before = self._young

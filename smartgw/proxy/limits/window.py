@@ -1,6 +1,6 @@
 """An exact sliding window for one key (contract 6.1).
 
-It never admits a request too early. `window.lua` does the same in the store. Times are whole
+The window never admits a request early. `window.lua` is the Redis equivalent. Times are integer
 microseconds.
 """
 
@@ -11,7 +11,7 @@ from smartgw.proxy.limits.span import Span
 
 DAY: Final = 86_400 * SECOND
 NEVER: Final = -1
-"""The wait for more than a window can ever hold."""
+"""The wait value for a charge that exceeds the limit itself."""
 
 _MOST: Final = 255
 
@@ -72,7 +72,7 @@ class Window:
             self.used = self.count = 0
             self.packed = b""
             return now
-        # The newest still counts, so what is due is packed.
+        # The newest timestamp has not expired, so only packed ones need removing.
         stamp = self.due - span.length
         cell = stamp - packed[1] * span.place
         start = 0
@@ -155,7 +155,7 @@ class Window:
         if not self.used:
             return 0
         if self.used > limit > 0:
-            # The limit was lowered: something remains only after more than the oldest has left.
+            # The limit was lowered, so more than just the oldest entry must expire.
             return self.wait(now, 1, limit, span)
         return self.due - now
 

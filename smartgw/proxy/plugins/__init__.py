@@ -1,1 +1,1 @@
-"""Runs plugins and does their I/O: counters, password hashes, login services, processes."""
+"""Runs plugins and performs their I/O: counters, password hashing, auth and subprocesses."""

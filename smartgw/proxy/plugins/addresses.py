@@ -1,4 +1,4 @@
-"""The plugin `ip_filter`: lets only some addresses of clients pass."""
+"""The `ip_filter` plugin, which allows or denies clients by IP address."""
 
 from typing import TYPE_CHECKING
 
@@ -12,7 +12,7 @@ if TYPE_CHECKING:
 
 
 class AddressesPlugin(Plugin):
-    """Refuses clients by their address. With `allow`, all others are refused."""
+    """Rejects clients by IP address. If `allow` is set, unlisted addresses are rejected."""
 
     guard = True
 
@@ -21,7 +21,7 @@ class AddressesPlugin(Plugin):
         self._networks = Networks()
         self._others = not self._networks.read(settings, "allow", allowed=True)
         if not self._networks.read(settings, "deny", allowed=False) and self._others:
-            settings.refuse("", "has no address: write allow or deny")
+            settings.refuse("", "has no addresses; set allow or deny")
 
     def request(self, exchange: "Exchange", routed: Routed) -> Outcome:
         allowed = self._networks.find(exchange.client)

@@ -45,7 +45,7 @@ BUSY: Final = "busy"
 
 
 class BasicAuthPlugin(Plugin):
-    """Asks for a name and a password. The app gets them too."""
+    """Requires HTTP Basic credentials, which are also passed on to the app."""
 
     guard = True
 
@@ -62,7 +62,7 @@ class BasicAuthPlugin(Plugin):
         users = settings.form("users")
         for name in users:
             hashed = settings.revealed(written := users.text(name, _MAX_TEXT))
-            # While rules are only checked, a secret is still its name.
+            # During validation, a secret reference is not resolved yet.
             is_name = hashed is written and secret_in(written)[1] is not None
             if not is_name and not is_hash(hashed):
                 users.refuse(
@@ -84,8 +84,8 @@ class BasicAuthPlugin(Plugin):
             return self._refusal
         hashed = self._hashes.get(name)
         if hashed is None:
-            # As slow as a wrong password, so that names cannot be guessed one by one.
-            # With the name in it, no other name's result is remembered for this one.
+            # Hash a decoy so that timing does not reveal which usernames exist. Including the name
+            # keeps one unknown user's cached result from serving another.
             return CheckPassword(name + b":" + password, self._decoy)
         return CheckPassword(password, hashed)
 
@@ -100,7 +100,7 @@ class BasicAuthPlugin(Plugin):
 
 
 def _credentials(lines: list[bytes]) -> tuple[bytes | None, bytes]:
-    """Return name and password of a request. The name is None without valid ones."""
+    """Return a request's username and password. The name is None if they are malformed."""
     values = [line[14:].strip(b" \t") for line in lines if line[:14].lower() == b"authorization:"]
     if len(values) != 1 or values[0][:6].lower() != b"basic ":
         return None, b""
@@ -115,11 +115,11 @@ def _credentials(lines: list[bytes]) -> tuple[bytes | None, bytes]:
 
 _MAX_WAITING: Final = 72
 _MAX_OF_APP: Final = 8
-"""Checks of one app that wait, so that a flood at one door closes no other."""
+"""Maximum queued checks per app, so that a flood against one app does not block others."""
 _MAX_OF_CHECK: Final = 256
-"""Requests that wait for one check: a browser asks for all files of a page at once."""
+"""Maximum requests waiting on one check. Browsers request a page's assets in parallel."""
 _MAX_KNOWN: Final = 4_096
-"""Cached results of one tenant, for right and for wrong passwords each."""
+"""Maximum cached results per tenant, counted separately for valid and invalid passwords."""
 _NICE: Final = 10
 Then = Callable[[Exchange, object], None]
 
@@ -162,7 +162,7 @@ class PasswordChecks:
 
     def __init__(self) -> None:
         self._secret = secrets.token_bytes(32)
-        # Separate, so that a flood of wrong passwords signs nobody out.
+        # Separate caches, so that a flood of wrong passwords cannot evict valid ones.
         self._right = _ResultCache()
         self._wrong = _ResultCache()
         self._checks: dict[tuple[str, bytes], _Check] = {}
@@ -173,7 +173,7 @@ class PasswordChecks:
         self._thread = ThreadPoolExecutor(1, "passwords", _calm)
 
     def check(self, exchange: Exchange, asked: CheckPassword, then: Then) -> object:
-        """Return whether a password is right, or None: then `then` gets it later."""
+        """Return whether a password is valid, or None if `callback` will get the result later."""
         assert exchange.vhost is not None
         tenant = exchange.tenant
         text = asked.hashed.encode() + asked.password
@@ -211,7 +211,7 @@ class PasswordChecks:
 
     def _hashed(self, check: _Check, work: asyncio.Future[bool]) -> None:
         if work.cancelled():
-            return  # the gateway ends
+            return  # shutting down
         self._hashing = False
         self._queue.take(check)
         del self._checks[check.tenant, check.key]
@@ -222,11 +222,11 @@ class PasswordChecks:
             then(exchange, right)
 
     def stop(self) -> None:
-        """End the thread after its present work."""
+        """Stop the thread after its current check."""
         self._stopped = True
         self._thread.shutdown(wait=False, cancel_futures=True)
 
 
 def _calm() -> None:
-    """Let traffic go first (Linux)."""
+    """Lower this thread's priority so that request handling comes first (Linux)."""
     os.setpriority(os.PRIO_PROCESS, threading.get_native_id(), _NICE)

@@ -14,9 +14,7 @@ MAX_SECONDS: Final = 3_600
 
 
 class BodyPlugin(Plugin):
-    """Refuses bodies of more than `max_bytes` bytes, those of unknown length as soon as
-    they are.
-    """
+    """Rejects bodies over `max_bytes`. Streamed bodies are rejected once they exceed it."""
 
     guard = True
 
@@ -33,12 +31,12 @@ class BodyPlugin(Plugin):
 
 
 def too_large(most: int) -> str:
-    """Return the detail of the error."""
+    """Return the error detail for an oversized body."""
     return f"the limit is {most:,} bytes"
 
 
 class TimeoutPlugin(Plugin):
-    """Sets the seconds until the response head. The last such plugin counts."""
+    """Sets the response header timeout. If there are several, the last one wins."""
 
     def __init__(self, settings: PluginForm) -> None:
         super().__init__(settings)

@@ -27,7 +27,7 @@ def keep_uncacheable(routed: Routed, response: PluginResponse) -> None:
 
 
 def _is_refusal(routed: Routed, status: int) -> bool:
-    """Return whether a plugin's response turns the client away, as a login redirect does."""
+    """Return whether a plugin's response denies access, as a login redirect does."""
     if status < 300 or status in _PERMANENT:
         return False
     return routed.next_plugin < len(routed.plugins) and routed.plugins[routed.next_plugin].guard

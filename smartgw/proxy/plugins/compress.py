@@ -16,12 +16,12 @@ from smartgw_hosts.http.heads import CHUNKED
 from smartgw_hosts.http.syntax import members
 
 _MAX_CODINGS: Final = 16
-# Levels that take 2 ms for 100 KB or less, because other requests wait meanwhile. An encoder takes
+# These levels compress 100 KB in at most 2 ms, which limits event loop blocking. Each encoder uses
 # less than 1 MiB.
 _GZIP_LEVEL, _BROTLI_LEVEL, _ZSTD_LEVEL = 4, 3, 3
 _WINDOW_BITS, _TABLE_BITS = 17, 15
 MAX_ENCODERS: Final = 256
-"""Of one process. While so many responses are on their way, others are not compressed."""
+"""Maximum concurrent encoders per process. Further responses are sent uncompressed."""
 
 
 class GzipEncoder:
@@ -84,7 +84,7 @@ ENCODERS: Final[Mapping[bytes, Callable[[], Encoder]]] = {
     b"br": BrotliEncoder,
     b"gzip": GzipEncoder,
 }
-"""The codings, the best one first."""
+"""Supported content codings, in order of preference."""
 _in_use: Final = FairShare()
 
 
@@ -101,9 +101,9 @@ def new_encoder(coding: bytes, tenant: str = "", app_id: str = "") -> Encoder | 
 
 @lru_cache(maxsize=256)
 def coding_for(accepted: bytes) -> bytes | None:
-    """Return the coding that a client prefers by its Accept-Encoding field, or None for none.
+    """Return the preferred coding for an Accept-Encoding value, or None for identity.
 
-    Of several that it likes as much, the best one is taken (RFC 9110 12.5.3).
+    Ties are broken by the gateway's preference (RFC 9110 12.5.3).
     """
     weights: dict[bytes, float] = {}
     for choice in members(accepted.lower(), _MAX_CODINGS):
@@ -132,13 +132,13 @@ if TYPE_CHECKING:
     from smartgw.transport.exchange import Exchange
 
 _LEAST_BYTES: Final = 1_000
-"""Less fits into one packet anyhow."""
+"""Smaller bodies fit in a single packet anyway."""
 _TEXT: Final = re.compile(
     rb"text/(?!event-stream)|.*\+(?:json|xml)\Z|"
     rb"application/(?:json|javascript|x-javascript|xml|yaml|x-ndjson)\Z"
 )
-# A response with one of these must not change: it is encoded or a part already, its bytes are
-# signed, or it has a secret that its compressed length could tell (BREACH).
+# Responses with these headers are not compressed: they are already encoded, partial or signed, or
+# they contain a secret that the compressed length could leak (BREACH).
 _EXCLUDING: Final = frozenset(
     (
         b"content-encoding",
@@ -202,7 +202,7 @@ class CompressPlugin(Plugin):
 
 
 def _may_change(response: PluginResponse) -> bool:
-    """Return whether a response is a long text that may be compressed."""
+    """Return whether a response is text that is large enough and safe to compress."""
     fields: dict[bytes, bytes] = {}
     for line in response.lines:
         name, _, value = line.partition(b":")
@@ -220,7 +220,7 @@ def _may_change(response: PluginResponse) -> bool:
 
 
 def _with_vary(lines: list[bytes]) -> list[bytes]:
-    """Return the lines with Accept-Encoding in Vary, so that caches keep the forms apart."""
+    """Add Accept-Encoding to Vary, so that caches store each encoding separately."""
     for line in lines:
         if line[:5].lower() == b"vary:" and (b"*" in line or b"accept-encoding" in line.lower()):
             return lines

@@ -1,4 +1,4 @@
-"""The plugin `require_caller`: asks for a key or a token, though anyone may call the app."""
+"""The `require_caller` plugin, which requires a key or token on an otherwise public app."""
 
 from typing import TYPE_CHECKING, Final
 
@@ -14,12 +14,11 @@ _MAX_NAMES: Final = 1_000
 
 
 class ConsumersPlugin(Plugin):
-    """Lets only consumers pass: any, or those with one of these ids or groups.
+    """Admits only authenticated consumers, optionally limited to certain IDs or groups.
 
-    `proxy/auth/filter.py` has found out who calls, before the first plugin runs.
-
-    The id of a key is its own. That of a token or a session is its issuer and its subject, with a
-    space between.
+    `proxy/auth/filter.py` identifies the caller before the first plugin runs. An API key is
+    identified by its key ID, and a token or session by its issuer and subject, separated by a
+    space.
     """
 
     guard = True
@@ -30,7 +29,9 @@ class ConsumersPlugin(Plugin):
         self._ids = frozenset(text for _, text in settings.texts("ids", _MAX_NAMES))
         self._groups = frozenset(text for _, text in settings.texts("groups", _MAX_NAMES))
         if not (self._any or self._ids or self._groups or settings.faults):
-            settings.refuse("", 'must name who may pass: {"any": true}, or ids or groups')
+            settings.refuse(
+                "", 'must specify the allowed callers: set {"any": true}, ids or groups'
+            )
 
     def request(self, exchange: "Exchange", routed: Routed) -> Outcome:
         consumer = exchange.consumer
@@ -38,4 +39,4 @@ class ConsumersPlugin(Plugin):
             return None if exchange.inside else PluginRefusal(Reason.UNAUTHORIZED)
         if self._any or consumer.text in self._ids or consumer.groups & self._groups:
             return None
-        return PluginRefusal(Reason.NOT_ALLOWED, "this page is not for this caller")
+        return PluginRefusal(Reason.NOT_ALLOWED, "this caller is not allowed to access this route")

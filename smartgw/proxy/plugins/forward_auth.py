@@ -1,6 +1,6 @@
-"""The plugin `forward_auth`: a login service decides about each request.
+"""The `forward_auth` plugin, which has an external login service authorize each request.
 
-It works with services that other proxies ask in the same way, such as Authelia, Authentik and
+It follows the same convention as other proxies, so it works with Authelia, Authentik and
 oauth2-proxy.
 """
 
@@ -29,9 +29,9 @@ _URL: Final = re.compile(
     r"(https?)://([A-Za-z0-9._-]+|\[[0-9A-Fa-f:.]+\])(?::([1-9][0-9]{0,4}))?(/[!-\"$-~]*)?\Z"
 )
 _NAME: Final = b"smartgw-login"
-"""The gateway's name in the Via field of its own questions, by which it finds a loop."""
-# Those of the body, which the service does not get, and what it is told anew. Authelia would
-# prefer X-Original-*, which a trusted proxy may pass on from a client.
+"""The name in the Via header of auth requests, used to detect loops."""
+# Body headers (the body is not sent) and headers that the gateway sets itself. Authelia prefers
+# X-Original-*, which a trusted proxy might pass through from a client.
 _NOT_SENT: Final = frozenset(
     (
         b"host",
@@ -53,8 +53,8 @@ _RENEWALS: Final = (b"set-cookie", b"proxy-authentication-info")
 class AskService(Ask):
     """Sends a GET request to a login service.
 
-    The result is a `PluginAnswer` with all field lines, or a `ServiceFailure`. `networks` limits
-    what the URL may reach; see `AppPolicy`. Each `tenant` has its own connections and name lookups.
+    The result is a `PluginAnswer` with all header lines, or a `ServiceFailure`. `networks` limits
+    what the URL may reach; see `AppPolicy`. Each `tenant` has its own connections and DNS lookups.
     """
 
     url: UpstreamUrl
@@ -71,9 +71,9 @@ class ServiceFailure:
 
 
 class ForwardAuthPlugin(Plugin):
-    """Lets a request pass if the service answers 2xx. The client gets any other answer.
+    """Allows a request if the service returns 2xx. Other responses go to the client.
 
-    `copy_headers`: fields of the answer that the app gets. A client's own are removed.
+    `copy_headers` lists response headers to pass to the app. Any that the client sent are removed.
     """
 
     guard = True
@@ -82,7 +82,9 @@ class ForwardAuthPlugin(Plugin):
         super().__init__(settings)
         found = _URL.match(settings.text("url", _MAX_URL))
         if found is None or int(found[3] or 0) > 65_535:
-            settings.refuse("url", "must be an http or https URL: http://login:9091/api/verify")
+            settings.refuse(
+                "url", "must be an http or https URL, such as http://login:9091/api/verify"
+            )
             scheme, host, port, path = "http", "", None, None
         else:
             scheme, host, port, path = found.groups()
@@ -97,7 +99,8 @@ class ForwardAuthPlugin(Plugin):
         request = exchange.request
         if _NAME in request.noted.get(VIA, b""):
             return PluginRefusal(Reason.LOOP_DETECTED)
-        # The service would judge `/public/../admin` by its beginning. Routes refuse it (15.7).
+        # The service might authorize `/public/../admin` by its prefix. Routes already reject such
+        # paths (15.7).
         if routed.found is None and may_have_dots(request.target.partition(b"?")[0]):
             return PluginRefusal(Reason.AMBIGUOUS_PATH)
         lines = request.lines
@@ -132,7 +135,7 @@ class ForwardAuthPlugin(Plugin):
         if self._fields:
             told = [line for name, line in named if name in self._fields]
             change_request(exchange, routed, FieldChanges(self._fields, [], told))
-        # A service renews its session so.
+        # Pass on the headers that a service uses to renew its session.
         routed.added += [line for name, line in named if name in _RENEWALS]
         request = exchange.request
         if self.of_platform and PROXY_CREDENTIAL in request.noted:

@@ -71,8 +71,10 @@ def read_name(settings: PluginForm, pointer: str, name: str, is_reserved: IsRese
     elif settings.strict and _FOREIGN.search(name):
         settings.fault(
             pointer,
-            f"{shown(name)} looks like a pattern that is not supported here; write a full header "
-            'name, or in `remove` and `copy_headers` a prefix followed by *, such as "X-User-*"',
+            (
+                f"{shown(name)} appears to be an unsupported pattern; write a full header name, "
+                'or in `remove` and `copy_headers` a prefix followed by *, such as "X-User-*"'
+            ),
         )
     return normalized
 

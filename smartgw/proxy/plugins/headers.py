@@ -1,4 +1,4 @@
-"""The plugin `headers`: changes header fields of requests and responses."""
+"""The `headers` plugin, which modifies request and response headers."""
 
 from collections.abc import Container
 from typing import TYPE_CHECKING, Final
@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 _MAX_FIELDS = 100
 _MAX_VALUE = 8_192
 _MAX_PLACEHOLDERS: Final = 32
-"""Per message of one plugin entry, because each may be as long as the request target."""
+"""Maximum per request or response section, because each may expand to a full URI."""
 _ALLOW_ORIGIN: Final = b"access-control-allow-origin"
 _ALLOW_CREDENTIALS: Final = b"access-control-allow-credentials"
 _PUBLIC_CORS: Final = frozenset(
@@ -34,15 +34,15 @@ _STATUS_CLASSES: Final = ("1xx", "2xx", "3xx", "4xx", "5xx")
 
 
 class FieldChanges:
-    """What happens to the field lines of a message, in this order: remove, set, default, add.
+    """Header edits, applied in this order: remove, set, default, add.
 
-    Names compare as apps read them, so nobody gets around a removal by `X_User`.
+    Names are normalized the way apps read them, so `X_User` cannot bypass a removal of `X-User`.
     """
 
     def __init__(
         self, dropped: Container[bytes], defaults: list[tuple[bytes, bytes]], added: list[bytes]
     ) -> None:
-        """`dropped` has names as apps read them, and so has `defaults` before each line."""
+        """The names in `dropped` and `defaults` must be normalized."""
         self.dropped = dropped
         self._defaults = defaults
         self._added = added
@@ -51,7 +51,7 @@ class FieldChanges:
         return bool(self.dropped or self._defaults or self._added)
 
     def apply(self, lines: list[bytes]) -> list[bytes]:
-        """Return the changed field lines."""
+        """Return the edited header lines."""
         names, dropped = LINE_NAMES, self.dropped
         if dropped:
             lines = [line for line in lines if names[line] not in dropped]
@@ -165,7 +165,7 @@ def _read_statuses(form: RulesForm) -> frozenset[int]:
 
 
 class HeadersPlugin(Plugin):
-    """Changes the header fields that the app gets, and those that the client gets."""
+    """Modifies the headers sent to the app and to the client."""
 
     def __init__(self, settings: PluginForm) -> None:
         super().__init__(settings)

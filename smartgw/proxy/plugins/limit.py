@@ -26,11 +26,11 @@ _LONGEST: Final = 3_600
 class Charge(Ask):
     """Charges a request to its caller's window.
 
-    The result is the seconds until the next request is allowed, 0 if this one is.
+    The result is the seconds until the next request is allowed, or 0 if this request is allowed.
 
     Attributes:
-        key: names the window among those of the app.
-        span: its length.
+        key: identifies the window within the app.
+        span: the window length.
     """
 
     def __init__(self, key: str, requests: int, span: Span) -> None:
@@ -40,10 +40,10 @@ class Charge(Ask):
 
 
 class LimitPlugin(Plugin):
-    """Allows each caller so many requests in any `window` seconds.
+    """Allows each caller up to `requests` requests in any `window` seconds.
 
-    All routes of an app with the same entry share the count, so that another spelling of a path
-    does not give a second one.
+    Routes of an app with identical entries share a counter, so callers cannot bypass the limit by
+    spelling a path differently.
     """
 
     guard = True
@@ -67,23 +67,23 @@ class LimitPlugin(Plugin):
         exchange.wait = result
         exchange.limits = LimitFields(LimitPolicy("route", most, seconds), most, result)
         detail = (
-            f"the limit here is {counted(most, 'request')} in {seconds} s; the next one fits in "
-            f"{result} s"
+            f"the rate limit for this route is {counted(most, 'request')} in {seconds} s; retry "
+            f"in {result} s"
         )
         return PluginRefusal(Reason.RATE_LIMITED, detail)
 
 
 _MAX_WINDOWS: Final = 200_000
-"""Windows of one tenant, over all window lengths."""
+"""Maximum windows per tenant, across all window lengths."""
 _TIDY_SECONDS: Final = 1.0
 Then = Callable[[Exchange, object], None]
 
 
 class PluginLimits:
-    """The windows of all plugins `limit`. A window is that of an entry, an app and a caller."""
+    """The windows of all `rate_limit` plugins, keyed by app, entry and caller."""
 
     def __init__(self, store: Callable[[], SharedCounters | None]) -> None:
-        """`store` returns the shared counters, or None if this process counts alone."""
+        """`store` returns the Redis counters, or None if counting is local."""
         self._store = store
         self._tables = TenantTables(_MAX_WINDOWS)
         self._timer: asyncio.TimerHandle | None = None
@@ -94,7 +94,7 @@ class PluginLimits:
             self._timer.cancel()
 
     def charge(self, exchange: Exchange, charge: Charge, then: Then) -> object:
-        """Return the result of a charge, or None: then `then` gets it later."""
+        """Return the result of a charge, or None if `callback` will get it later."""
         assert exchange.vhost is not None
         span = charge.span
         key = "rule", exchange.vhost.app_id, charge.key, exchange.caller_word
@@ -102,8 +102,8 @@ class PluginLimits:
         table = self._table(exchange, charge)
         store = self._store()
         if store is not None:
-            # What this process has admitted is a part of the cluster's count. An overflow window
-            # also counts other callers, so it proves nothing.
+            # The local count is a lower bound on the cluster's count. Overflow windows are skipped
+            # because they also count other callers.
             window = table.exclusive(key)
             if window is not None:
                 window.settle(now, span)
@@ -121,7 +121,7 @@ class PluginLimits:
         wait: int,
         results: Sequence[int],
     ) -> None:
-        """Handle the store's answer, or its absence."""
+        """Handle a Redis reply or failure."""
         exchange, charge, key, then = asked
         if wait == 0 or wait == BROKEN:
             now = _now()

@@ -1,4 +1,4 @@
-"""Asks login services for the plugin `forward_auth`."""
+"""The HTTP client that calls login services for the `forward_auth` plugin."""
 
 import asyncio
 import errno
@@ -25,15 +25,14 @@ _SECONDS: Final = 5.0
 _STATUSES: Final = range(200, 600)
 _MAX_BODY: Final = 1 << 20
 _MAX_ASKED: Final = 2_000
-"""Questions in progress, of all apps."""
+"""Maximum auth requests in flight across all apps."""
 _MAX_SERVICES: Final = 64
-"""Services whose connections are kept while nobody asks them."""
+"""Maximum idle services whose connections are kept open."""
 _MAX_CONNECTIONS: Final = 50
-"""Of one tenant to one service."""
+"""Maximum connections per tenant and service."""
 Then = Callable[[Exchange, object], None]
 _Service = tuple[bool, str, int, Networks | None, str, bool]
-"""Whether it speaks TLS, its host, its port, the networks that it may be in, the tenant, and
-whether each connection serves only one request."""
+"""`(tls, host, port, allowed networks, tenant, single-use connections)`."""
 _DEFAULT_BOUNDS: Final = Bounds()
 _LOG_SECONDS: Final = 10.0
 _log = RateLimitedLogger(_LOG_SECONDS, logging.getLogger(__name__))
@@ -47,7 +46,7 @@ class LoginServices:
     """The connections to login services."""
 
     def __init__(self, dialer: Dialer) -> None:
-        """`dialer` tells which addresses may be dialed."""
+        """`dialer` decides which addresses may be connected to."""
         self._dialer = dialer
         self._asked = FairShare()
         self._tasks: set[asyncio.Task[None]] = set()
@@ -57,9 +56,10 @@ class LoginServices:
     def ask(
         self, exchange: Exchange, asked: AskService, then: Then, bounds: Bounds = _DEFAULT_BOUNDS
     ) -> object:
-        """Return None: `then` gets the result later. Return a failure if too many requests wait.
+        """Start an auth request, whose result is passed to `callback`.
 
-        `bounds` limits the response head of the service.
+        Returns None, or a failure if too many requests are in flight. `bounds` limits the service's
+        response head.
         """
         assert exchange.vhost is not None
         app = exchange.vhost.app_id
@@ -72,7 +72,7 @@ class LoginServices:
         return None
 
     async def stop(self) -> None:
-        """Give up all questions, and close all connections."""
+        """Cancel all auth requests and close all connections."""
         for task in self._tasks:
             task.cancel()
         sessions, self._sessions = self._sessions, {}
@@ -96,7 +96,7 @@ class LoginServices:
         except (TimeoutError, aiohttp.ClientError, OSError, ValueError) as error:
             cause, private = _diagnose(error, bounds)
             result = ServiceFailure(cause)
-            # aiohttp keeps it in a cycle, and by this frame the client's connection too.
+            # Break aiohttp's reference cycle, which would keep the client connection alive.
             error.__traceback__ = None
         finally:
             self._asked.remove(exchange.tenant, app)
@@ -106,7 +106,7 @@ class LoginServices:
         then(exchange, result)
 
     def _release(self, service: _Service) -> None:
-        """Count the end of a question. Of too many sessions, close the oldest one without any."""
+        """Record a finished request, and close the oldest idle session if there are too many."""
         self._busy[service] -= 1
         if self._busy[service]:
             return
@@ -118,7 +118,7 @@ class LoginServices:
     async def _get(self, asked: AskService, bounds: Bounds) -> PluginAnswer | ServiceFailure:
         url = asked.url
         if ":" in url.host or url.host.replace(".", "").isdigit():
-            # aiohttp does not call the resolver for what looks like an IP address, such as 127.1.
+            # aiohttp skips the resolver for anything resembling an IP address, such as 127.1.
             self._allowed(asked, (url.host,))
         sent = asked.lines if asked.networks is None else (*asked.lines, self._dialer.tenant_via)
         headers = []
@@ -147,7 +147,7 @@ class LoginServices:
             return PluginAnswer(response.status, tuple(lines), bytes(body))
 
     def _allowed(self, asked: AskService, found: Sequence[str]) -> Sequence[str]:
-        """Return the IP addresses that may be dialed. Raises OSError without any."""
+        """Return the permitted IP addresses. Raises OSError if there are none."""
         dialer = self._dialer
         try:
             permitted = dialer.allowed(asked.url, found, asked.networks)
@@ -183,7 +183,7 @@ class LoginServices:
                 auto_decompress=False,
                 skip_auto_headers=("Accept", "Accept-Encoding", "User-Agent"),
             )
-        # Behind all others, so that the first is the one that was not used for longest.
+        # Reinsert at the end to keep the sessions in least-recently-used order.
         self._sessions[key] = session
         return session
 
@@ -232,5 +232,5 @@ def _service_of(asked: AskService) -> _Service:
 
 
 def _is_private(asked: AskService) -> bool:
-    """Return whether the service may log the connection in as this client."""
+    """Return whether the request uses connection-based authentication, such as NTLM."""
     return authenticates_connection(b"\r\n".join((b"", *asked.lines)))

@@ -1,7 +1,7 @@
-"""The interface of plugins: what they may do with a request and its response.
+"""The plugin interface for inspecting and modifying requests and responses.
 
-A plugin decides and does no I/O. If it needs some, it returns an `Ask`. The runner in
-`proxy/plugins/runner.py` does it, and passes the result to `Plugin.told`.
+Plugins perform no I/O themselves. A plugin that needs I/O returns a `PluginOperation`, which the
+runner in `proxy/plugins/runner.py` executes before passing the result to `Plugin.resume_request`.
 """
 
 from dataclasses import dataclass
@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True)
 class PluginRefusal:
-    """An error response of the gateway. `lines` are field lines that it gets besides."""
+    """A gateway error response. `lines` are extra header lines to include."""
 
     reason: Reason
     detail: str = ""
@@ -27,22 +27,22 @@ class PluginRefusal:
 
 
 class Ask:
-    """Base class of the I/O that plugins can have done."""
+    """Base class for I/O operations that the runner performs on a plugin's behalf."""
 
 
 Outcome = PluginAnswer | PluginRefusal | Ask | None
-"""What a plugin decides. None: the request continues."""
+"""A plugin's decision. None means that the request continues."""
 
 
 class PluginForm(RulesForm):
-    """Reads the settings of a plugin.
+    """Reads and validates a plugin's settings.
 
     Attributes:
-        name: the name of the plugin.
+        name: the plugin name.
         entry: the whole entry as canonical JSON.
-        variables: the variables that the paths of its route have.
-        secrets: how many of its texts were read as secrets.
-        strict: whether to reject text that looks like unsupported syntax. False for stored rules,
+        variables: the path variables of the plugin's route.
+        secrets: the number of secret references read so far.
+        strict: whether to reject text that resembles unsupported syntax. False for stored rules,
             which an earlier version may have accepted.
     """
 
@@ -56,7 +56,7 @@ class PluginForm(RulesForm):
         reveal: Reveal | None,
         strict: bool = True,
     ) -> None:
-        """Without `reveal` the entry is only checked, and secrets stay names."""
+        """Without `reveal`, the entry is only validated and secrets are not resolved."""
         super().__init__(value, place, [])
         self.name = name
         self.entry = entry
@@ -66,7 +66,7 @@ class PluginForm(RulesForm):
         self._reveal = reveal
 
     def revealed(self, text: str) -> str:
-        """Return a text with the value of the secret that it names, if any. Never show it."""
+        """Resolve the secret reference in a string, if any. Never log or display the result."""
         before, name = secret_in(text)
         self.secrets += name is not None
         if name is None or self._reveal is None:
@@ -79,36 +79,36 @@ class PluginForm(RulesForm):
 
 
 class Plugin(PluginEntry):
-    """An entry in the plugins of an app, a route or the platform.
+    """A plugin configured on an app, a route or the platform.
 
     Attributes:
-        responds: it looks at responses.
-        of_platform: it is one of the operator's plugins for all apps.
+        handles_responses: whether the plugin processes responses.
+        is_platform: whether it is one of the operator's platform-wide plugins.
     """
 
     responds = False
     of_platform = False
 
     def __init__(self, settings: PluginForm) -> None:
-        """Read the settings. Faults are left in the form."""
+        """Read the settings, recording any errors in `settings`."""
         super().__init__(settings.name, settings.entry)
 
     def request(self, exchange: "Exchange", routed: Routed) -> Outcome:
-        """Change, answer or refuse a request."""
+        """Modify, respond to or reject a request."""
         return None
 
     def told(self, exchange: "Exchange", routed: Routed, result: object) -> Outcome:
-        """Continue `request` with the result of its `Ask`."""
+        """Continue `request` with the result of its operation."""
         raise NotImplementedError
 
     def response(
         self, exchange: "Exchange", routed: Routed, response: PluginResponse
     ) -> Ask | None:
-        """Change a response: a host's, a plugin's or an error of the gateway."""
+        """Modify a response from a host, a plugin or the gateway."""
         return None
 
     def responded(
         self, exchange: "Exchange", routed: Routed, response: PluginResponse, result: object
     ) -> PluginRefusal | None:
-        """Continue `response` with the result of its `Ask`, or refuse to send the response."""
+        """Continue `response` with the result of its operation, or reject the response."""
         raise NotImplementedError

@@ -1,4 +1,4 @@
-"""Reads the entries of plugins in rules (contract 15.13)."""
+"""Parses the plugin entries in rules (contract 15.13)."""
 
 import json
 from collections.abc import Mapping
@@ -45,10 +45,10 @@ def read_plugin(
     reveal: Reveal | None = None,
     strict: bool = True,
 ) -> Plugin:
-    """Return the plugin of an entry, such as `{"body_limit": {"max_bytes": 1000}}`.
+    """Parse a plugin entry, such as `{"body_limit": {"max_bytes": 1000}}`.
 
-    `variables`: those that all paths of its route have. `strict`: see `PluginForm`.
-    Raises RulesRefused with all faults.
+    `variables` are the path variables common to all of the route's paths. For `strict`, see
+    `PluginSettings`. Raises RulesRefused listing every error.
     """
     if not isinstance(value, Mapping) or len(value) != 1:
         message = (
@@ -57,7 +57,7 @@ def read_plugin(
         raise RulesRefused(RulesFault(pointer, message))
     name, settings = next(iter(value.items()))
     if name not in PLUGINS:
-        message = f"there is no plugin {shown(name)}; there are {', '.join(PLUGINS)}"
+        message = f"unknown plugin {shown(name)}; the available plugins are {', '.join(PLUGINS)}"
         raise RulesRefused(RulesFault(pointer, message))
     entry = json.dumps(value, sort_keys=True, separators=(",", ":"))
     form = PluginForm(
@@ -72,8 +72,8 @@ def read_plugin(
     plugin = PLUGINS[name](form)
     form.end()
     if not form.faults and form.secrets != len(secrets_in(entry.encode())):
-        places = "request fields of headers, users of basic_auth, and settings of python"
-        form.refuse("", f"would show a secret; secrets can stand in {places}")
+        places = "headers.request, basic_auth.users and python.settings"
+        form.refuse("", f"would expose a secret; secrets are allowed only in {places}")
     if form.faults:
         raise RulesRefused(*form.faults)
     return plugin

@@ -18,7 +18,7 @@ _STATUSES: Final = frozenset(map(str, range(400, 600)))
 
 
 class RespondPlugin(Plugin):
-    """Answers all requests but those of some addresses."""
+    """Sends a fixed response to every client except the listed addresses."""
 
     guard = True
 
@@ -41,7 +41,7 @@ class RespondPlugin(Plugin):
 
 
 def media_type(body: bytes) -> bytes:
-    """Return the Content-Type line of a text in rules. HTML begins with `<`, JSON with `{`."""
+    """Infer the Content-Type line for a body: HTML starts with `<`, JSON with `{`."""
     first = body.lstrip()[:1]
     if first == b"{":
         return b"Content-Type: application/json"
@@ -56,7 +56,7 @@ def _phrase(status: int) -> str:
 
 
 class ErrorPlugin(Plugin):
-    """Replaces the body of errors by status. Status and reason stay."""
+    """Replaces the body of gateway errors by status, keeping the status and reason."""
 
     responds = True
 
@@ -69,9 +69,11 @@ class ErrorPlugin(Plugin):
             if status in _STATUSES:
                 self._bodies[int(status)] = body
             else:
-                settings.refuse(status, 'is no status of an error: write one such as "503"')
+                settings.refuse(
+                    status, 'is not an error status; use a code from 400 to 599, such as "503"'
+                )
         if not list(settings):
-            settings.refuse("", 'has no page: write {"503": "<h1>..."}')
+            settings.refuse("", 'defines no error pages; add one, such as {"503": "<h1>..."}')
 
     def response(
         self, exchange: "Exchange", routed: Routed, response: PluginResponse

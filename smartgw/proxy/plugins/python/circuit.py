@@ -1,11 +1,11 @@
-"""Leaves a plugin alone that keeps failing (contract 15.14)."""
+"""A circuit breaker for Python plugins that keep failing (contract 15.14)."""
 
 from collections import deque
 from typing import Final
 
 FAILURES: Final = 5
 SECONDS: Final = 10.0
-"""So many failures in this time open the circuit, for as long."""
+"""`MAX_FAILURES` failures within this period open the circuit for the same period."""
 
 
 class Circuit:
@@ -16,11 +16,11 @@ class Circuit:
         self._open_until = 0.0
 
     def is_open(self, now: float) -> bool:
-        """Return whether the plugin is left alone."""
+        """Return whether calls to the plugin are currently suspended."""
         return now < self._open_until
 
     def failed(self, now: float) -> bool:
-        """Count a failure. Return whether the plugin is left alone from now on."""
+        """Record a failure and return whether it opened the circuit."""
         failures = self._failures
         failures.append(now)
         if len(failures) < FAILURES or now - failures[0] > SECONDS:

@@ -1,7 +1,7 @@
-"""Runs one plugin in Python: `python -IBu interpreter.py FILE SECONDS BYTES`.
+"""Runs one Python plugin: `python -IBu interpreter.py FILE SECONDS BYTES`.
 
-It reads a JSON line for each call and writes one with the result. It imports nothing of the
-gateway, so it starts fast and can be run by itself.
+Each call is a JSON line on stdin, and each result is a JSON line on stdout. This module imports
+nothing from the gateway, so it starts quickly and can run standalone.
 """
 
 import ctypes
@@ -19,11 +19,11 @@ _PR_SET_PDEATHSIG = 1
 
 
 class TookTooLongError(BaseException):
-    """A call has run for too long. No `except Exception` catches it."""
+    """A call timed out. Derives from BaseException so that plugins do not swallow it."""
 
 
 class Headers:
-    """The header fields of a message, in any case. Several values of a name are joined by `, `."""
+    """Case-insensitive HTTP headers. Repeated values are joined with `, `."""
 
     def __init__(self, text: str) -> None:
         self._text = text
@@ -31,11 +31,11 @@ class Headers:
         self.changes: dict[str, str | None] = {}
 
     def all(self, name: str) -> list[str]:
-        """Return the values of a field one by one, as Set-Cookie needs it."""
+        """Return each value of a header separately, as Set-Cookie requires."""
         return self._read().get(name.lower(), [])
 
     def get(self, name: str, default: str | None = None) -> str | None:
-        """Return the value of a field, or the default if it is missing."""
+        """Return a header's value, or `default` if it is missing."""
         values = self.all(name)
         return ", ".join(values) if values else default
 
@@ -68,7 +68,7 @@ class Headers:
 
 
 class PluginReply:
-    """A response in place of the app's. Make it with `Request.answer`."""
+    """A response sent instead of the app's. Create one with `Request.answer`."""
 
     def __init__(self, status: int, body: str, headers: dict[str, str]) -> None:
         self.status = status
@@ -77,15 +77,15 @@ class PluginReply:
 
 
 class Request:
-    """A request.
+    """An incoming request.
 
     Attributes:
-        method, target: as received; the target is path and query. A new target goes to the app.
-        headers: the header fields. Changes go to the app.
+        method, target: as received. The target is the path and query; assign it to rewrite.
+        headers: the request headers. Changes are sent to the app.
         hostname, scheme, client: the hostname, `http` or `https`, and the client's address.
-        route: the name of the route, None without one.
-        variables: the variables in its path.
-        settings: what the rules say under `settings`.
+        route: the matched route's name, or None.
+        variables: the route's path variables.
+        settings: the plugin's `settings` object from the rules.
     """
 
     def __init__(self, call: dict[str, Any]) -> None:
@@ -107,18 +107,18 @@ class Request:
     def answer(
         self, status: int = 200, body: str = "", headers: dict[str, str] | None = None
     ) -> PluginReply:
-        """Return a response. Return it from `before_request`, and the app gets no request."""
+        """Create a response. Return it from `before_request` to skip the app."""
         return PluginReply(status, body, headers or {})
 
 
 class Response:
-    """A response on its way to the client.
+    """A response that is about to be sent to the client.
 
     Attributes:
-        status: the status, which stays.
-        headers: the header fields. Changes go to the client.
-        reason: why the gateway made this error, None for other responses.
-        body: the body of the gateway's error. A new text replaces it. None for other responses.
+        status: the status code, which cannot be changed.
+        headers: the response headers. Changes are sent to the client.
+        reason: the error reason for gateway errors, otherwise None.
+        body: the body of a gateway error, which can be replaced. None for other responses.
     """
 
     def __init__(self, call: dict[str, Any]) -> None:
@@ -129,7 +129,7 @@ class Response:
 
 
 def answer_of(plugin: ModuleType, call: dict[str, Any]) -> dict[str, Any]:
-    """Call a function of the plugin. Return what it has changed or answered."""
+    """Run a plugin hook and return its changes or its response."""
     request = Request(call)
     name = call["hook"]
     if not hasattr(plugin, name):
@@ -149,9 +149,9 @@ def answer_of(plugin: ModuleType, call: dict[str, Any]) -> dict[str, Any]:
 
 
 def load(path: str) -> ModuleType:
-    """Run the file of a plugin. It may import others of its folder.
+    """Execute a plugin file, which may import other modules from its directory.
 
-    An import of the file itself could find the bytecode of its former content.
+    The file is not imported, because an import could pick up stale bytecode.
     """
     sys.path.insert(0, os.path.dirname(path))
     plugin = ModuleType("plugin")
@@ -161,14 +161,14 @@ def load(path: str) -> ModuleType:
 
 
 def main(path: str, seconds: float, memory: int) -> None:
-    """Serve calls until the gateway closes stdin, or until a call has failed beyond repair."""
+    """Serve calls until the gateway closes stdin or a call fails fatally."""
     ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
-    # A gateway that drains still needs its plugins.
+    # Ignore shutdown signals, because a draining gateway still needs its plugins.
     for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
         signal.signal(number, signal.SIG_IGN)
     resource.setrlimit(resource.RLIMIT_DATA, (memory, memory))
     results = os.dup(1)
-    os.dup2(2, 1)  # what the plugin prints is no result
+    os.dup2(2, 1)  # keep the plugin's prints out of the result stream
 
     def late(number: int, frame: FrameType | None) -> None:
         raise TookTooLongError(f"it took more than {seconds} s")

@@ -1,7 +1,7 @@
-"""The plugin `python`: calls the functions of a file that the operator has written.
+"""The `python` plugin, which calls hooks in a file provided by the operator.
 
-The file runs in a process of its own, see `interpreter.py`. This module builds the calls and
-applies their results.
+The file runs in a separate process (see `interpreter.py`). This module builds the calls and applies
+their results.
 """
 
 import json
@@ -27,11 +27,10 @@ _STATUSES: Final = range(200, 600)
 
 
 class CallPython(Ask):
-    """Calls a function of a plugin file.
+    """Calls a hook in a plugin file.
 
-    The result is the JSON object that the process has answered, `{}` if the file has no such
-    function, or FAILED. `encode` returns the line for the process. Most files have one function
-    only, so half of the calls never need it.
+    The result is the JSON object from the process, `{}` if the file does not define the hook, or
+    FAILED. `encode` builds the message lazily, because most files define only one hook.
     """
 
     def __init__(self, file: str, hook: str, encode: Callable[[], bytes]) -> None:
@@ -52,12 +51,12 @@ def _revealed(value: object, settings: PluginForm) -> object:
 
 
 class PythonPlugin(Plugin):
-    """Passes requests and responses to a file.
+    """Passes requests and responses to a Python file.
 
-    If the file fails, the client gets an error, unless `on_failure` is `"pass"`.
+    If the plugin fails, the client gets an error unless `on_failure` is `"pass"`.
 
     Attributes:
-        file: its name in `plugins.dir`.
+        file: the file name in `plugins.dir`.
     """
 
     guard = True
@@ -68,7 +67,9 @@ class PythonPlugin(Plugin):
         super().__init__(settings)
         self.file = settings.text("file", 100)
         if self.file and not FILE.match(self.file):
-            settings.refuse("file", "must be the name of a file in plugins.dir, with its ending")
+            settings.refuse(
+                "file", "must be the name of a .py file in plugins.dir, including the extension"
+            )
         own = settings.value("settings")
         if own is not None and not isinstance(own, Mapping):
             settings.refuse("settings", "must be an object")
@@ -83,7 +84,7 @@ class PythonPlugin(Plugin):
 
     def told(self, exchange: "Exchange", routed: Routed, result: object) -> Outcome:
         if not isinstance(result, dict):
-            return self._failure("has failed")
+            return self._failure("failed")
         try:
             if "status" in result:
                 return _answer(result)
@@ -93,7 +94,7 @@ class PythonPlugin(Plugin):
                 changes = _changes(result["changes"], ours_in_requests)
                 change_request(exchange, routed, changes)
         except (AttributeError, KeyError, TypeError, ValueError) as error:
-            return self._failure(f"answers what cannot be: {error}")
+            return self._failure(f"returned an invalid result: {error}")
         return None
 
     def response(
@@ -108,8 +109,8 @@ class PythonPlugin(Plugin):
         self, exchange: "Exchange", routed: Routed, response: PluginResponse, result: object
     ) -> PluginRefusal | None:
         if not isinstance(result, dict):
-            # An error of the gateway keeps its status, whatever becomes of its page.
-            return None if response.reason is not None else self._failure("has failed")
+            # A gateway error keeps its status even if the plugin fails to render its page.
+            return None if response.reason is not None else self._failure("failed")
         try:
             if result.get("changes"):
                 changes = _changes(result["changes"], ours_in_responses)
@@ -118,7 +119,7 @@ class PythonPlugin(Plugin):
                 response.body = _bytes(result["body"])
         except (AttributeError, KeyError, TypeError, ValueError) as error:
             if response.reason is None:
-                return self._failure(f"answers what cannot be: {error}")
+                return self._failure(f"returned an invalid result: {error}")
         return None
 
     def _call(
@@ -155,14 +156,14 @@ class PythonPlugin(Plugin):
         return json.dumps(call).encode()
 
     def _failure(self, what: str) -> PluginRefusal | None:
-        """Return the error for the client, or None if the request may pass all the same."""
+        """Return the error for the client, or None if `on_failure` is `"pass"`."""
         return None if self._passes else PluginRefusal(Reason.PLUGIN_FAILED, f"{self.file} {what}")
 
 
 def _answer(result: dict[str, Any]) -> PluginAnswer:
     status = result["status"]
     if not isinstance(status, int) or status not in _STATUSES:
-        raise ValueError("a status is a number from 200 to 599")
+        raise ValueError("the status must be an integer from 200 to 599")
     changes = _changes(result["fields"], ours_in_responses)
     body = _bytes(result["text"])
     lines = changes.apply([b"Content-Type: text/plain; charset=utf-8"] if body else [])
@@ -172,12 +173,12 @@ def _answer(result: dict[str, Any]) -> PluginAnswer:
 def _target(text: str) -> bytes:
     target = _bytes(text)
     if len(target) > _MAX_TARGET or not _TARGET.match(target):
-        raise ValueError("a target begins with a slash and has no spaces")
+        raise ValueError("the target must start with a slash and contain no spaces")
     return target
 
 
 def _changes(fields: dict[str, str | None], ours: Callable[[bytes], bool]) -> FieldChanges:
-    """Return the changes of some fields, of which None removes one."""
+    """Convert a plugin's header edits, in which None removes a header."""
     names, added = [], []
     for name, value in fields.items():
         field = name.encode(errors="replace")
@@ -193,7 +194,7 @@ def _changes(fields: dict[str, str | None], ours: Callable[[bytes], bool]) -> Fi
 
 
 def _text(data: bytes) -> str:
-    """Return bytes as text. What is not UTF-8 survives the way there and back."""
+    """Decode bytes losslessly, so that invalid UTF-8 survives a round trip."""
     return data.decode(errors="surrogateescape")
 
 

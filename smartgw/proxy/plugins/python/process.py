@@ -20,7 +20,7 @@ from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
 _START_SECONDS: Final = 10.0
 _MAX_RESULT: Final = 1 << 20
 _AHEAD: Final = 16
-"""Calls that are sent before they can begin. Others stay here, since their clients may leave."""
+"""Maximum pipelined calls. The rest stay queued, because their clients may disconnect."""
 
 Then = Callable[[Exchange, object], None]
 
@@ -38,13 +38,13 @@ class Call:
 
 
 class PythonProcess(asyncio.SubprocessProtocol):
-    """All calls of an event loop iteration go in one write, and are answered in order.
+    """A plugin subprocess. Calls are batched per loop iteration and answered in order.
 
     Attributes:
-        calls: those that were sent and have no result. The process works on the first one.
-        queue: those that were not sent yet. Tenants and their apps take turns.
-        hooks: the functions that the file has, None until the process is ready.
-        retired: it ends after its last call.
+        calls: calls sent and awaiting a result. The process is running the first one.
+        queue: calls not sent yet, scheduled fairly across tenants and apps.
+        hooks: the hooks that the file defines, or None until the process is ready.
+        retired: whether the process exits after its last call.
     """
 
     def __init__(
@@ -53,11 +53,11 @@ class PythonProcess(asyncio.SubprocessProtocol):
         on_result: Callable[[Call, object], None],
         on_end: "Callable[[PythonProcess], None]",
     ) -> None:
-        """`timeout` is that of a call, in seconds.
+        """`timeout` is the per-call timeout in seconds.
 
-        `on_end` is called once. Then `calls` and `queue` have those that get no result.
+        `on_end` is called once, at which point `calls` and `queue` hold the unfinished calls.
         """
-        # The process itself stops a call that takes too long. It is killed if it cannot.
+        # The process enforces the timeout itself, and is killed only if that fails.
         self._patience = 2 * timeout
         self.calls: deque[Call] = deque()
         self.queue: FairQueue[Call] = FairQueue()
@@ -140,10 +140,10 @@ class PythonProcess(asyncio.SubprocessProtocol):
         elif self.retired and not self.calls:
             self.end()
 
-    # ---- how long it may take ----
+    # ---- timeouts ----
 
     def _await_next(self) -> None:
-        """Start the time of the next call."""
+        """Start the timeout for the next call."""
         self._due = self._loop.time() + self._patience
         if self._timer is not None and self._timer.when() > self._due:
             self._timer.cancel()
@@ -206,7 +206,7 @@ if TYPE_CHECKING:
 _LOOK_SECONDS: Final = 1.0
 _LOG_SECONDS: Final = 10.0
 _MAX_RAISING: Final = 1_000
-"""Apps of one tenant whose exceptions are counted for one file."""
+"""Maximum apps per tenant and file whose exceptions are tracked."""
 # When this module is compiled, its own `__file__` is not beside the sources.
 _INTERPRETER: Final = Path(python_package.__file__).with_name("interpreter.py")
 
@@ -220,11 +220,11 @@ def command(file: Path, settings: "PluginsConfig") -> list[str]:
 
 
 class _File:
-    """A file that exists. `version` changes with its content, `looked` is when it was read.
+    """The state of a plugin file. `version` is its mtime as of `checked_at`.
 
-    `circuit` counts processes that do not start. `crashing` counts timeouts and crashes by the
-    tenant whose call was running, and `raising` counts exceptions by tenant and app, because the
-    settings or the clients of one app can cause them.
+    `circuit` counts failures to start. `crashing` counts timeouts and crashes by the tenant whose
+    call was running, and `raising` counts exceptions by tenant and app, because one app's settings
+    or clients can cause them.
     """
 
     __slots__ = ("circuit", "crashing", "looked", "process", "raising", "restarted", "version")
@@ -248,7 +248,7 @@ class _File:
 
 
 class PythonFiles:
-    """Calls the functions of these files. A failure costs no request but its own."""
+    """Calls hooks in plugin files. A failure affects only the request that caused it."""
 
     def __init__(self, settings: "PluginsConfig") -> None:
         self._settings = settings
@@ -258,7 +258,7 @@ class PythonFiles:
         self._retired = False
 
     def call(self, exchange: Exchange, asked: CallPython, then: Then) -> object:
-        """Return the result of a call, or None: then `then` gets it later."""
+        """Return the result of a call, or None if `callback` will get it later."""
         now = self._loop.time()
         file = self._files.get(asked.file)
         if file is None or now - file.looked >= _LOOK_SECONDS:
@@ -271,13 +271,17 @@ class PythonFiles:
         elif process.hooks is not None and asked.hook not in process.hooks:
             return {}
         elif not process.has_room(self._settings.waiting, exchange.tenant, _app_of(exchange)):
-            _log(logging.WARNING, asked.file, f"too many requests wait for {asked.file}")
+            _log(
+                logging.WARNING,
+                asked.file,
+                f"too many requests are waiting for the plugin {asked.file}",
+            )
             return FAILED
         process.call(Call(exchange, asked, then))
         return None
 
     def retire(self) -> None:
-        """End each process after its last call, also one that still has to start for it."""
+        """Stop each process after its last call, including any started later."""
         self._retired = True
         for file in self._files.values():
             if file.process is not None:
@@ -292,14 +296,14 @@ class PythonFiles:
                 file.process.end()
 
     def _look(self, name: str, now: float) -> _File | None:
-        """Return a file as it is now. A changed one gets a new process."""
+        """Check a plugin file on disk, retiring its process if the file has changed."""
         file, folder = self._files.get(name), self._settings.dir
         try:
             if folder is None:
                 raise FileNotFoundError("plugins.dir is not set")
             version = (folder / name).stat().st_mtime_ns
         except OSError as error:
-            _log(logging.WARNING, name, f"there is no plugin {name}: {error}")
+            _log(logging.WARNING, name, f"cannot read the plugin {name}: {error}")
             if file is not None and file.process is not None:
                 file.process.retire()
             self._files.pop(name, None)
@@ -330,7 +334,7 @@ class PythonFiles:
 
     async def _run(self, name: str, process: PythonProcess) -> None:
         assert self._settings.dir is not None
-        # Settings of the gateway may be secrets.
+        # SMARTGW_ variables may contain secrets.
         env = {key: value for key, value in os.environ.items() if not key.startswith("SMARTGW_")}
         try:
             await self._loop.subprocess_exec(
@@ -340,11 +344,11 @@ class PythonFiles:
                 env=env,
             )
         except OSError as error:
-            _log(logging.WARNING, name, f"the plugin {name} does not start: {error}")
+            _log(logging.WARNING, name, f"the plugin {name} failed to start: {error}")
             process.end()
 
     def _ended(self, name: str, file: _File, process: PythonProcess) -> None:
-        """Fail the call that a process was busy with. Another process gets the others."""
+        """Fail the call that a dead process was running, and resubmit the others."""
         if file.process is process:
             file.process = None
         calls = process.take_calls()
@@ -353,9 +357,9 @@ class PythonFiles:
         ready = process.hooks is not None
         if ready:
             circuit = file.crashing.setdefault(calls[0].tenant, Circuit())
-            self._failed(name, file, circuit, "took too long or ended")
+            self._failed(name, file, circuit, "timed out or exited")
         else:
-            self._failed(name, file, file.circuit, "does not start")
+            self._failed(name, file, file.circuit, "failed to start")
         for place, call in enumerate(calls):
             result = self.call(call.exchange, call.asked, call.then) if ready and place else FAILED
             if result is not None:
@@ -368,10 +372,10 @@ class PythonFiles:
         if len(raising) >= _MAX_RAISING:
             raising.clear()
         if raising.setdefault(app_id, Circuit()).failed(self._loop.time()):
-            text = f"the plugin {name} keeps failing for {app_id} and is left alone"
+            text = f"the plugin {name} keeps failing for {app_id} and is disabled"
             _log(logging.WARNING, f"{name} alone", f"{text} for {SECONDS:.0f} s")
             now = self._loop.time()
-            # Its state may be what is broken. Other apps wait for a restart, so restarts are rare.
+            # Restart in case its state is corrupt, but rarely, because other apps must wait.
             if file.process is not None and now - file.restarted >= SECONDS:
                 file.restarted = now
                 process, file.process = file.process, None
@@ -381,7 +385,7 @@ class PythonFiles:
         _log(logging.WARNING, name, f"the plugin {name} {what}")
         if circuit.failed(self._loop.time()):
             logging.getLogger(__name__).warning(
-                "the plugin %s keeps failing and is left alone for %d s", name, SECONDS
+                "the plugin %s keeps failing and is disabled for %d s", name, SECONDS
             )
             if file.process is not None:
                 file.process.retire()
