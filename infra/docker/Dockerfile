@@ -47,7 +47,7 @@ COPY --from=build /opt/smartgw /opt/smartgw
 USER 10001
 ENV PATH=/opt/smartgw/bin LANG=C.UTF-8
 EXPOSE 8080 9080
-# Longer than processes.unready_wait and processes.drain_streams together is needed to end in order:
+# Longer than processes.shutdown_delay and processes.stream_drain_timeout together is needed to end in order:
 # docker stop --time 325
 STOPSIGNAL SIGTERM
 HEALTHCHECK --interval=10s --timeout=3s --start-period=10s CMD \

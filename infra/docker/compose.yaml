@@ -23,7 +23,7 @@ x-smartgw: &smartgw
     context: ../..
     dockerfile: infra/docker/Dockerfile
   restart: on-failure
-  # More than processes.unready_wait and processes.drain_streams together.
+  # More than processes.shutdown_delay and processes.stream_drain_timeout together.
   stop_grace_period: 325s
   read_only: true
   tmpfs: [/tmp]
@@ -57,10 +57,10 @@ services:
       SMARTGW_GATEWAY: gw-1
       SMARTGW_BASE_DOMAINS: smart-app.example
       SMARTGW_HOST_NETWORKS: 172.30.0.0/24
-      SMARTGW_BUS__SERVERS: nats://bus:4222
-      SMARTGW_BUS__NKEY_SEED_FILE: /secrets/gw-1.nkey
-      SMARTGW_STORE__SERVERS: valkey://counters:6379
-      SMARTGW_TRUST__FILE: /secrets/enrollment.toml
+      SMARTGW_NATS__SERVERS: nats://bus:4222
+      SMARTGW_NATS__NKEY_SEED_FILE: /secrets/gw-1.nkey
+      SMARTGW_REDIS__SERVERS: valkey://counters:6379
+      SMARTGW_ENROLLMENT__FILE: /secrets/enrollment.toml
       SMARTGW_STATE__DIR: /var/lib/smartgw/state
       SMARTGW_STATE__BUCKET: smartgw
       SMARTGW_LISTEN__HTTP: 0.0.0.0:8080
@@ -99,7 +99,7 @@ services:
     volumes: ["./secrets:/secrets"]
     networks:
       cluster: { ipv4_address: 172.30.0.10 }
-    depends_on: [bus]
+    depends_on: [nats]
 
 networks:
   cluster:

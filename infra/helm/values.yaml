@@ -16,9 +16,9 @@ replicas: 2
 #     cluster: eu-1
 #     base_domains: [smart-app.example]
 #     host_networks: [10.0.0.0/8]
-#     bus: { servers: ["nats://nats:4222"], nkey_seed_file: /keys/bus.seed }
-#     store: { servers: ["valkey://valkey:6379"] }
-#     trust: { file: /files/enrollment.toml }
+#     nats: { servers: ["nats://nats:4222"], nkey_seed_file: /keys/bus.seed }
+#     redis: { servers: ["valkey://valkey:6379"] }
+#     enrollment: { file: /files/enrollment.toml }
 settings: {}
 
 # Name of a Secret. Its keys are files in /keys, read at the start.
@@ -29,7 +29,7 @@ files: ""
 # Serve port 443 too, see docs/tls.md.
 https: false
 # Take TLS connections of other clusters at port 8443, see docs/links.md. It needs `identity.seed_file`.
-links: false
+peers: false
 # Answer DNS at port 53, see docs/dns.md. Your load balancer must carry UDP and TCP together.
 dns: false
 # Annotations of the Service that clients reach, for your load balancer.

@@ -9,8 +9,8 @@ class CapacityLimit(StrEnum):
 
     CONNECTIONS = "limits.connections"
     CONNECTIONS_PER_ADDRESS = "limits.connections_per_address"
-    CONNECTIONS_PER_HOST = "upstream.connections_per_host"
-    HELD_BYTES = "limits.held_bytes"
+    CONNECTIONS_PER_HOST = "upstream.max_connections_per_host"
+    HELD_BYTES = "limits.buffered_body_bytes"
     HOST_STREAMS = "host_streams"
     LOCAL_SOCKETS = "local_sockets"
     MEMORY = "limits.memory_mib"
@@ -18,7 +18,7 @@ class CapacityLimit(StrEnum):
     PASSWORD_CHECKS = "password_checks"
     REQUESTS = "limits.requests"
     TENANT_CONNECTIONS = "tenant_connections"
-    TUNNEL_STREAMS = "tunnels.streams"
+    TUNNEL_STREAMS = "tunnels.max_streams"
 
     @property
     def detail(self) -> str:
@@ -42,11 +42,11 @@ _TEXTS: Final = {
     ),
     CapacityLimit.CONNECTIONS_PER_HOST: (
         "all connections to the upstream are busy with other requests",
-        "Add hosts, or raise upstream.connections_per_host.",
+        "Add hosts, or raise upstream.max_connections_per_host.",
     ),
     CapacityLimit.HELD_BYTES: (
         "too many large requests are in progress",
-        "Raise limits.held_bytes.",
+        "Raise limits.buffered_body_bytes.",
     ),
     CapacityLimit.HOST_STREAMS: (
         "the host allows no more streams on its tunnels",
@@ -78,7 +78,7 @@ _TEXTS: Final = {
     ),
     CapacityLimit.TUNNEL_STREAMS: (
         "all tunnels of the app's hosts are busy with other requests",
-        "Add hosts, or raise tunnels.streams.",
+        "Add hosts, or raise tunnels.max_streams.",
     ),
 }
 

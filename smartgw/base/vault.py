@@ -92,6 +92,6 @@ def make_vault(settings: Settings) -> Vault | None:
 
 def key_files(settings: Settings) -> list[Path]:
     """Return the paths of the gateway's encryption keys, primary key first."""
-    vault = settings.vault
-    named = (vault.key_file or settings.identity.seed_file, vault.second_key_file)
+    vault = settings.encryption
+    named = (vault.key_file or settings.identity.seed_file, vault.secondary_key_file)
     return [path for path in named if path is not None]

@@ -70,7 +70,7 @@ def _enrolled(settings: "Settings") -> "tuple[int, tuple[ConfigProblem, ...]]":
     from smartgw_hosts.protocol.enrollment import EnrollmentError
     from smartgw_hosts.registry.enrollment_file import EnrollmentFile
 
-    file = settings.trust.file
+    file = settings.enrollment.file
     if file is None:
         return 0, ()
     try:
@@ -165,7 +165,7 @@ def _tried(settings: "Settings") -> "tuple[list[str], tuple[ConfigProblem, ...]]
 def _summary(settings: "Settings", hosts: int) -> Iterator[str]:
     from smartgw.base.settings.core import ANY_ADDRESS
     from smartgw.base.settings.values import split_host_port
-    from smartgw.features.certificates.settings import CertsConfig
+    from smartgw.features.certificates.settings import AcmeConfig, CertsConfig
     from smartgw.features.dns.settings import DnsConfig
 
     yield f"ok: gateway {settings.gateway} of cluster {settings.cluster}"
@@ -177,32 +177,32 @@ def _summary(settings: "Settings", hosts: int) -> Iterator[str]:
         *listen.http,
         *(f"https {address}" for address in listen.https),
         *(f"edge {address}" for address in listen.edge),
-        *(f"trusted {address}" for address in listen.trusted),
-        *([f"links {listen.links}"] if listen.links else []),
+        *(f"trusted {address}" for address in listen.private),
+        *([f"links {listen.peers}"] if listen.peers else []),
         *(f"dns {address}" for address in settings.section(DnsConfig).listen),
         f"internal {listen.internal}",
     ]
     yield from _beside("listens", listeners)
-    for address in settings.listen.trusted:
+    for address in settings.listen.private:
         if split_host_port(address)[0] in ANY_ADDRESS:
-            text = f"listen.trusted is on every address: any client of {address} is trusted"
+            text = f"listen.private is on every address: any client of {address} is trusted"
             yield from _beside("WARNING", [text])
-    yield from _beside("bus", settings.bus.servers)
-    if settings.store.servers:
-        yield from _beside("store", map(_without_credentials, settings.store.servers))
-    if settings.section(CertsConfig).authorities:
-        yield from _beside("acme", settings.section(CertsConfig).authorities)
+    yield from _beside("bus", settings.nats.servers)
+    if settings.redis.servers:
+        yield from _beside("store", map(_without_credentials, settings.redis.servers))
+    if settings.section(AcmeConfig).directories:
+        yield from _beside("acme", settings.section(AcmeConfig).directories)
     if settings.section(CertsConfig).files:
         yield from _beside(
             "certs", [files.certificate for files in settings.section(CertsConfig).files]
         )
     yield from _beside("hosts in", settings.host_networks)
-    if settings.trust.mode == "first-use":
+    if settings.enrollment.mode == "first-use":
         yield "  trust      FIRST USE: any NATS client can take over an app's traffic"
-    elif settings.trust.file is None:
+    elif settings.enrollment.file is None:
         yield "  trust      the hosts that `smartgw enrollments list` lists"
     else:
-        yield f"  trust      {settings.trust.file}: {hosts} enrolled for this cluster"
+        yield f"  trust      {settings.enrollment.file}: {hosts} enrolled for this cluster"
     yield f"  access log {settings.log.access}"
 
 

@@ -29,8 +29,23 @@ from smartgw_hosts.protocol.enrollment import enrollment_entry
 APP: Final = "site"
 HOST: Final = "site-1"
 _HOST_PORT: Final = 9_000
-_CONTACT_LINE: Final = re.compile(r"^contact = .*\n", re.MULTILINE)
+_CONTACT_LINE: Final = re.compile(r"^email = .*\n", re.MULTILINE)
 _PORTS: Final = "ports.json"
+_RENAMED: Final = {
+    "\n[certs]\nauthorities = ": "\n[acme]\ndirectories = ",
+    "\nauthority_ca = ": "\nca_file = ",
+    "\ncontact = ": "\nemail = ",
+    "\nnetworks = ": "\nprivate_networks = ",
+    "\n[bus]\n": "\n[nats]\n",
+    "\nheartbeat = ": "\nheartbeat_interval = ",
+    "\nmissed = ": "\nmax_missed_heartbeats = ",
+    '\n[trust]\nmode = "enrollment"': '\n[enrollment]\nmode = "required"',
+    "\nunready_wait = ": "\nshutdown_delay = ",
+    "\ndrain_streams = ": "\nstream_drain_timeout = ",
+    " --bus ": " --nats ",
+    " --bus-nkey ": " --nats-nkey ",
+}
+"""Text that earlier versions wrote to a site's files, and its current equivalent."""
 _UNIT: Final = """\
 # Written by `smartgw proxy`. To have systemd run the site:
 #   sudo systemctl enable --now {folder}/*.service
@@ -117,7 +132,7 @@ class SiteFiles:
             path = self.folder / name
             if not path.exists():
                 continue
-            saved = path.read_text(encoding="utf-8")
+            saved = _upgrade_names(path.read_text(encoding="utf-8"))
             # A new contact address is the only change that may replace a saved setting.
             if _CONTACT_LINE.sub("", saved) != _CONTACT_LINE.sub("", text):
                 raise FileExistsError(f"{path} already exists with different settings")
@@ -147,29 +162,29 @@ class SiteFiles:
             "base_domains": [BASE_DOMAIN],
             "host_networks": ["127.0.0.0/8"],
         }
-        certs: dict[str, object] = {"authorities": [self.authority]}
+        acme: dict[str, object] = {"directories": [self.authority]}
         if self.authority_ca is not None:
-            certs["authority_ca"] = str(self.authority_ca)
+            acme["ca_file"] = str(self.authority_ca)
         if self.contact is not None:
-            certs["contact"] = self.contact
+            acme["email"] = self.contact
         sections: dict[str, dict[str, object]] = {
             "listen": {
                 "http": every_address(self.http_port),
                 "https": every_address(self.https_port),
                 "internal": self.internal,
             },
-            "certs": certs,
+            "acme": acme,
             # The operator owns these domains, so accept any address that they resolve to.
-            "domains": {"networks": ["0.0.0.0/0", "::/0"]},
-            "bus": {"servers": [self._bus], "nkey_seed_file": str(self._bus_seed)},
-            "discovery": {"heartbeat": 1.0, "missed": 15},
-            "trust": {"mode": "enrollment", "file": str(self.folder / "enrollment.toml")},
+            "domains": {"private_networks": ["0.0.0.0/0", "::/0"]},
+            "nats": {"servers": [self._bus], "nkey_seed_file": str(self._bus_seed)},
+            "discovery": {"heartbeat_interval": 1.0, "max_missed_heartbeats": 15},
+            "enrollment": {"mode": "required", "file": str(self.folder / "enrollment.toml")},
             "identity": {"seed_file": str(self.folder / "cluster.seed")},
             "state": {"dir": str(self.folder / "state"), "bucket": "smartgw", "replicas": 1},
             # An access log would eventually fill the disk of an unattended machine.
             "log": {"access": "off"},
             # There is no load balancer to notify, and Ctrl-C should not wait for endless streams.
-            "processes": {"unready_wait": 0, "drain_streams": 0},
+            "processes": {"shutdown_delay": 0, "stream_drain_timeout": 0},
         }
         return toml(top) + "".join(f"\n[{name}]\n{toml(each)}" for name, each in sections.items())
 
@@ -201,6 +216,13 @@ def plan_site(
         others = map(Ports().choose, (INTERNAL_PORT, NATS_PORT, _HOST_PORT))
     internal, nats, host = others
     return SiteFiles(folder, to, *ports, authority, authority_ca, internal, nats, host, contact)
+
+
+def _upgrade_names(text: str) -> str:
+    """Replace the setting and option names that earlier versions wrote to a saved file."""
+    for old, new in _RENAMED.items():
+        text = text.replace(old, new)
+    return text
 
 
 def every_address(port: int) -> list[str]:

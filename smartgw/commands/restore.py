@@ -167,7 +167,8 @@ def _check_keys(backup: "Backup", settings: "Settings") -> None:
     if missing:
         raise CommandError(
             f"nothing was written, because this gateway lacks the encryption key "
-            f"{', '.join(map(ascii, missing))}. Set vault.key_file or vault.second_key_file to "
+            f"{', '.join(map(ascii, missing))}. Set encryption.key_file or "
+            "encryption.secondary_key_file to "
             "that key on all gateways, or pass --ignore-missing-keys to do without its secrets"
         )
 

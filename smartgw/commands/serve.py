@@ -106,10 +106,10 @@ async def _serve(
 
     cancel_on_signal()
     quiet_loop(_log)
-    if settings.trust.mode == "first-use":
+    if settings.enrollment.mode == "first-use":
         _log.warning(
             "TRUST ON FIRST USE is enabled: anyone with access to NATS can take over an app's "
-            'traffic. Use it only for development; otherwise set enrollment.mode = "enrollment"'
+            'traffic. Use it only for development; otherwise set enrollment.mode = "required"'
         )
     gateway = SmartGateway(settings, activated=passed, as_json=as_json)
     tasks: set[asyncio.Task[None]] = set()

@@ -99,7 +99,7 @@ class Core(Context):
             self.credentials.operator,
             host=split_host_port(settings.listen.internal)[0],
             state=settings.state.dir,
-            waits=settings.deadlines,
+            waits=settings.timeouts,
         )
         self.handover = Handover(self, self.api_listeners)
         self.features = [self.feature(cls) for cls in classes]
@@ -152,7 +152,7 @@ class Core(Context):
         logging.getLogger().setLevel(settings.log.level.upper())
         self.leaving.configure(settings.processes)
         await self.credentials.configure(settings.auth)
-        self.api_listeners.configure(settings.deadlines)
+        self.api_listeners.configure(settings.timeouts)
 
     async def reload_planes(self) -> None:
         """Apply the current settings to the data planes, and retry rejected changes."""

@@ -81,7 +81,7 @@ class Offer:
             os.replace(fresh, self._path)
         except OSError as error:
             sock.close()
-            what = f"processes.handover: {error.strerror}"
+            what = f"processes.handover_socket: {error.strerror}"
             if needed:
                 raise OSError(error.errno, what, self._path) from None
             _log.error("%s: %s; zero-downtime restarts are disabled", self._path, what)
@@ -240,7 +240,9 @@ async def _ask_once(path: str) -> Taking | None:
         except OSError as error:
             raise _failed(error, path) from None
         if not _same_user(sock):
-            raise HandoverFailed(0, "the gateway at processes.handover runs as another user", path)
+            raise HandoverFailed(
+                0, "the gateway at processes.handover_socket runs as another user", path
+            )
         try:
             async with asyncio.timeout(_TIMEOUT):
                 await _readable(sock)
@@ -269,7 +271,7 @@ async def open_listeners(
         activated: sockets from the service manager.
         addresses: further addresses to bind. See `Feature.addresses`.
     """
-    path = settings.processes.handover
+    path = settings.processes.handover_socket
     deadline = time.monotonic() + _BIND_SECONDS
     while True:
         taking = None if path is None else await ask(path)
@@ -315,7 +317,7 @@ class Handover:
 
     def offer(self, *, needed: bool) -> None:
         """Listen for the next process, if handover is enabled. See `HandoverServer.open`."""
-        if (path := self._context.settings.processes.handover) is not None:
+        if (path := self._context.settings.processes.handover_socket) is not None:
             self._offer = Offer(path, self._context.listeners, self)
             self._offer.open(needed=needed)
 

@@ -63,7 +63,7 @@ class ReadinessTracker:
         """Restart the heartbeat interval, because heartbeats sent during an outage are lost."""
         self.stop()
         if connected and not self.listened:
-            delay = self._context.settings.discovery.heartbeat + _SETTLE_MARGIN
+            delay = self._context.settings.discovery.heartbeat_interval + _SETTLE_MARGIN
             self._timer = asyncio.get_running_loop().call_later(delay, self._interval_ended)
 
     def stop(self) -> None:
@@ -122,7 +122,11 @@ class ReadinessTracker:
         """
         discovery = self._context.settings.discovery
         loop = asyncio.get_running_loop()
-        deadline = loop.time() + discovery.heartbeat * discovery.missed + _SETTLE_MARGIN
+        deadline = (
+            loop.time()
+            + discovery.heartbeat_interval * discovery.max_missed_heartbeats
+            + _SETTLE_MARGIN
+        )
         plane = self._context.data_plane
         while plane.filling or not plane.settled or not self._has_hosts(hosts):
             if loop.time() > deadline + (FILL_SECONDS if hosts and plane.filling else 0):

@@ -116,10 +116,10 @@ class Filters:
         self.callers.configure(settings.auth)
         self.plugins.configure(settings.plugins)
         self.plugins.head_bounds = Bounds(
-            head=settings.limits.head_bytes,
-            fields=settings.limits.fields,
-            field_line=settings.limits.field_line_bytes,
-            target=settings.limits.target_bytes,
+            head=settings.limits.header_bytes,
+            fields=settings.limits.headers,
+            field_line=settings.limits.header_line_bytes,
+            target=settings.limits.uri_bytes,
         )
 
     def add(self, entry: Filter, *, before: str | None = None) -> None:

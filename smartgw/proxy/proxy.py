@@ -114,8 +114,8 @@ class Proxy(ExchangeHandler):
 
     def _read(self, settings: "Settings") -> None:
         proxy, traced = settings.proxy, self._traced
-        ours = proxy.cache_salt_field, proxy.media_salt_field
-        self.request_names = headers.request_names((*proxy.removed_fields, *ours), traced=traced)
+        ours = proxy.cache_salt_header, proxy.media_salt_header
+        self.request_names = headers.request_names((*proxy.removed_headers, *ours), traced=traced)
         self.trusted_request_names = headers.trusted_request_names(ours, traced=traced)
         self._base_domains = tuple(domain.encode() for domain in settings.base_domains)
         self.router.base_domains = self._base_domains

@@ -32,7 +32,7 @@ class Tracer:
 
     def __init__(self, settings: "Settings") -> None:
         self._url = settings.traces.url or ""
-        self._share = settings.traces.share
+        self._share = settings.traces.sample_rate
         self._resource = {
             "service.name": "smartgw",
             "service.namespace": settings.cluster,

@@ -20,9 +20,9 @@ def make_bus(
     settings: Settings, purpose: str, before: Callable[[], None], on_state: Callable[[bool], None]
 ) -> Bus:
     """Create a NATS client without starting it. `purpose` is included in the connection name."""
-    seed, ca = settings.bus.nkey_seed_file, settings.bus.tls_ca
+    seed, ca = settings.nats.nkey_seed_file, settings.nats.tls_ca
     return Bus(
-        settings.bus.servers,
+        settings.nats.servers,
         name=f"smartgw {settings.cluster} {settings.gateway} {purpose}",
         nkey_seed=None if seed is None else seed.read_text().strip(),
         tls=None if ca is None else ssl.create_default_context(cafile=str(ca)),

@@ -181,7 +181,7 @@ class SharedState(FollowedState):
             f"_INBOX.smartgw.{settings.cluster}.{settings.gateway}",
             bucket=settings.state.bucket,
             replicas=settings.state.replicas,
-            reconcile=settings.state.reconcile,
+            reconcile=settings.state.resync_interval,
             reserved=reserved(settings),
             on_change=self._changed,
             on_loaded=on_loaded,
@@ -190,7 +190,9 @@ class SharedState(FollowedState):
         self._on_change = on_change
         self._on_loaded = on_loaded
         self._without = False
-        self._untrusting = settings.trust.mode == "enrollment" and settings.trust.file is None
+        self._untrusting = (
+            settings.enrollment.mode == "required" and settings.enrollment.file is None
+        )
         self._restored: Decisions | None = None
         super().__init__(self.store, None)
         if settings.state.dir is not None:
@@ -259,7 +261,7 @@ class SharedState(FollowedState):
 _NO_HOST = {
     "why": "JetStream is not enabled in NATS",
     "effect": "Hosts cannot be enrolled, so no host is trusted.",
-    "next": "Start nats-server with -js, or set trust.file.",
+    "next": "Start nats-server with -js, or set enrollment.file.",
 }
 _COUNTED = {
     "changes": "Changes applied to the shared state.",

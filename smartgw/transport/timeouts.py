@@ -91,15 +91,15 @@ class Deadlines:
 
 
 class Timeouts:
-    """The settings of `[deadlines]`, in seconds. Compiled code reads these without a lookup."""
+    """The settings of `[timeouts]`, in seconds. Compiled code reads these without a lookup."""
 
-    def __init__(self, config: "core.DeadlinesConfig") -> None:
-        self.head = config.head
-        self.request_body = config.request_body
+    def __init__(self, config: "core.TimeoutsConfig") -> None:
+        self.head = config.request_headers
+        self.request_body = config.request_body_idle
         self.keepalive = config.keepalive
-        self.response_head = config.response_head
-        self.response_body = config.response_body
-        self.websocket = config.websocket
+        self.response_head = config.response_headers
+        self.response_body = config.response_body_idle
+        self.websocket = config.websocket_idle
         self.linger = config.linger
 
 

@@ -29,7 +29,7 @@ _RECORDS: Mapping[str, Mapping[str, object]] = {
 
 def gateways(store_url: str) -> tuple[Proxy, Proxy]:
     """Return a gateway that counts in memory, and one that counts in this store."""
-    shared = partial(with_settings, sections={"store": {"servers": [store_url]}})
+    shared = partial(with_settings, sections={"redis": {"servers": [store_url]}})
     return (
         Proxy("smartgw", "counting in memory", _with_issuer),
         Proxy("smartgw_valkey", "counting in a Valkey", shared),

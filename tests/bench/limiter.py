@@ -80,7 +80,7 @@ async def _in_memory() -> float:
             "cluster": "bench",
             "base_domains": ["bench.test"],
             "host_networks": ["127.0.0.0/8"],
-            "trust": {"mode": "first-use"},
+            "enrollment": {"mode": "first-use"},
             "log": {"access": "off"},
         }
     )
@@ -97,9 +97,9 @@ async def _in_memory() -> float:
         start = time.process_time()
         for exchange in exchanges:
             # As many as pass; what is refused costs another few microseconds.
-            for _ in range(settings.rates.requests):
+            for _ in range(settings.rate_limits.requests):
                 limits.charge(exchange)
-        calls = _APPS * settings.rates.requests
+        calls = _APPS * settings.rate_limits.requests
         best = min(best, (time.process_time() - start) / calls)
     return best * 1e6
 
@@ -131,7 +131,7 @@ def run(pace: Pace, folder: Path, guard: ProcessGuard, cores: Cores) -> Cost:
             name="smartgw_valkey",
             what="counting in a Valkey",
             launch=lambda site: replace(
-                alone.launch(site), env={"SMARTGW_STORE__SERVERS": valkey.url}
+                alone.launch(site), env={"SMARTGW_REDIS__SERVERS": valkey.url}
             ),
         )
         with Rig(folder, guard, cores) as rig:

@@ -18,6 +18,7 @@ from tests.bench.cases import APP, BASE_DOMAIN, RULED, Case
 from tests.bench.site import Launch, Site
 from tests.bench.together import together
 from tests.support.gateway import toml, wait_until
+from tests.support.legacy_settings import command_for
 
 Sections = Mapping[str, Mapping[str, object]]
 
@@ -93,7 +94,7 @@ def earlier(site: Site, checkout: Path) -> Launch:
     """The gateway of another checkout, by its own Python and compiled as it was left there."""
     # -P: without the folder that the benchmark runs in, which has this version.
     command = [str(checkout / ".venv/bin/python"), "-P", *smartgw(site).command[1:]]
-    return Launch(command, {"PYTHONPATH": str(checkout)})
+    return Launch(command_for(checkout, command), {"PYTHONPATH": str(checkout)})
 
 
 def forwarding(
@@ -132,7 +133,7 @@ def forwarding(
     # The app is known there, for the enrollment list names it; its host is of the other cluster.
     first = replace(site, cluster=entry)
     second = replace(site, folder=folder, port=port, internal_port=internal)
-    listen = {"links": f"127.0.0.1:{port}", "http": [f"127.0.0.1:{nobody}"]} if tls else {}
+    listen = {"peers": f"127.0.0.1:{port}", "http": [f"127.0.0.1:{nobody}"]} if tls else {}
     configs = (
         _config(first, known(entry)),
         _config(second, {**known(site.cluster), "listen": listen}),
@@ -170,16 +171,20 @@ def _config(site: Site, more: Sections) -> Path:
             "http": [f"127.0.0.1:{site.port}"],
             "internal": f"127.0.0.1:{site.internal_port}",
         },
-        "bus": {"servers": [f"nats://127.0.0.1:{site.nats_port}"]},
-        "trust": {"mode": "enrollment", "file": str(site.enrollment)}
+        "nats": {"servers": [f"nats://127.0.0.1:{site.nats_port}"]},
+        "enrollment": {"mode": "required", "file": str(site.enrollment)}
         if site.enrollment
         else {"mode": "first-use"},
         "log": {"access": f"{site.folder}/access.log"},
         # It counts as usual, and lets a benchmark's one client through.
-        "rates": {"requests": 1_000_000_000},
+        "rate_limits": {"requests": 1_000_000_000},
     }
     if site.long_leases:
-        sections["discovery"] = {"heartbeat": 3600, "reverify": 3600, "max_hosts": 200_000}
+        sections["discovery"] = {
+            "heartbeat_interval": 3600,
+            "reverify_interval": 3600,
+            "max_hosts": 200_000,
+        }
     if site.tls_port:
         listen = sections["listen"]
         listen["https"] = [f"127.0.0.1:{site.tls_port}"]

@@ -38,7 +38,7 @@ def own(folder: Path, name: str, settings: Config) -> Config:
         "plugins": {"dir": str(folder / name / "plugins")},
         "log": {"audit": str(folder / name / "audit.log")},
         **settings,
-        "processes": {"unready_wait": 0, **processes},
+        "processes": {"shutdown_delay": 0, **processes},
         "state": {"bucket": "smartgw", "dir": str(folder / name / "state"), **state},
     }
 

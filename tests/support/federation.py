@@ -142,7 +142,7 @@ class Federation:
         for name, value in self._settings.get(cluster_id, {}).items():
             settings[name] = {**settings.get(name, {}), **value}
         if cluster_id in self.tls:
-            settings["listen"] = {"links": f"127.0.0.1:{port}", **settings.get("listen", {})}
+            settings["listen"] = {"peers": f"127.0.0.1:{port}", **settings.get("listen", {})}
             return Gateway(cluster, settings)
         http = free_port()
         listen = {"http": [f"127.0.0.1:{http}", f"127.0.0.1:{port}"]}

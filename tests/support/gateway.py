@@ -43,11 +43,11 @@ Config = Mapping[str, Mapping[str, object] | object]
 # A busy machine is not a host or a store that fails.
 _PATIENT = {
     "upstream": {"connect_timeout": 10.0, "challenge_timeout": 10.0},
-    "store": {"budget": 1.0},
+    "redis": {"timeout": 1.0},
 }
 USUAL: Config = {
     section: {name: getattr(shipped, name) for name in _PATIENT[section]}
-    for section, shipped in (("upstream", fields.UpstreamConfig()), ("store", fields.StoreConfig()))
+    for section, shipped in (("upstream", fields.UpstreamConfig()), ("redis", fields.RedisConfig()))
 }
 """The product's own defaults where tests have more patience, for what measures these waits."""
 
@@ -374,14 +374,21 @@ class Gateway(Server):
                 "http": [f"127.0.0.1:{self.port}"],
                 "internal": f"127.0.0.1:{self.internal_port}",
             },
-            "bus": {"servers": [self.cluster.nats.url]},
-            "trust": {"mode": "enrollment", "file": str(self.cluster.enrollment)},
+            "nats": {"servers": [self.cluster.nats.url]},
+            "enrollment": {"mode": "required", "file": str(self.cluster.enrollment)},
             # A gateway is ready when it has listened for a heartbeat; a lease is as long as usual.
-            "discovery": {"heartbeat": 0.25, "missed": 60, "unhealthy_ttl": 10.0},
+            "discovery": {
+                "heartbeat_interval": 0.25,
+                "max_missed_heartbeats": 60,
+                "unhealthy_ttl": 10.0,
+            },
             **_PATIENT,
             "log": {"access": "off"},
             # All tests come from a few addresses; those of the limits set their own.
-            "rates": dict.fromkeys(("requests", "unknown", "own", "services"), 500_000_000),
+            "rate_limits": dict.fromkeys(
+                ("requests", "unknown_hostname_requests", "api_requests", "service_requests"),
+                500_000_000,
+            ),
         }
         for name, value in changes.items():
             if isinstance(value, Mapping):

@@ -150,8 +150,8 @@ def exposition() -> tuple[Exposed, ...]:
         "state": {"bucket": "smartgw"},
         "dns": {"listen": ["127.0.0.1:0"], "resolvers": ["127.0.0.1:53"], "secondary": secondaries},
         "listen": {"https": ["127.0.0.1:0"]},
-        "certs": {"authorities": ["local"]},
-        "vault": {"key_file": str(seed_file(nats.folder / "vault.seed", "vault"))},
+        "acme": {"directories": ["local"]},
+        "encryption": {"key_file": str(seed_file(nats.folder / "vault.seed", "vault"))},
     }
     try:
         gateway = cluster.gateway(settings)

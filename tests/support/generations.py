@@ -23,7 +23,7 @@ from tests.support.programs import run
 from tests.support.servers import PATIENCE, Server, alive, die_with
 from tests.support.state_stores import BUCKET
 
-QUICK: Config = {"processes": {"unready_wait": 0, "drain": 2.0}}
+QUICK: Config = {"processes": {"shutdown_delay": 0, "drain_timeout": 2.0}}
 """A gateway that ends soon, for there is no load balancer in front of it."""
 
 
@@ -47,7 +47,7 @@ def handing_over(cluster: Cluster, changes: Config | None = None) -> Gateway:
     text = gateway.config.read_text()
     if "[processes]" not in text:
         text += "\n[processes]\n"
-    setting = f"[processes]\nhandover = {json.dumps(str(path))}\n"
+    setting = f"[processes]\nhandover_socket = {json.dumps(str(path))}\n"
     gateway.config.write_text(text.replace("[processes]\n", setting))
     return gateway.start()
 

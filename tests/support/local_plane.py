@@ -28,8 +28,8 @@ SETTINGS: dict[str, Any] = {
     "cluster": "c1",
     "base_domains": ["apps.test"],
     "host_networks": ["127.0.0.0/8"],
-    "bus": {"servers": ["nats://127.0.0.1:1"]},
-    "trust": {"mode": "first-use"},
+    "nats": {"servers": ["nats://127.0.0.1:1"]},
+    "enrollment": {"mode": "first-use"},
     "log": {"access": "off"},
     "state": {"bucket": ""},
 }

@@ -22,7 +22,7 @@ class KeepingGateway(Gateway):
     def __init__(self, cluster: Cluster, folder: Path, *, busy: bool = False, **more: Any) -> None:
         changes: Config = {
             "state": {"dir": str(folder)},
-            "processes": {"unready_wait": 0.0, "drain": 1.0},
+            "processes": {"shutdown_delay": 0.0, "drain_timeout": 1.0},
             **more,
         }
         super().__init__(cluster, changes)

@@ -59,8 +59,8 @@ async def asking(
 
 
 def at(server: Valkey, **options: object) -> Places:
-    return Places("server", (StoreAddress("127.0.0.1", server.port),), **options)  # type: ignore[arg-type]
+    return Places("standalone", (StoreAddress("127.0.0.1", server.port),), **options)  # type: ignore[arg-type]
 
 
 def through(relay: Relay) -> Places:
-    return Places("server", (StoreAddress("127.0.0.1", relay.port),))
+    return Places("standalone", (StoreAddress("127.0.0.1", relay.port),))

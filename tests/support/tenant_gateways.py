@@ -39,7 +39,7 @@ class Platform:
         self.vault = {"key_file": str(seed_file(self.folder / "vault.seed", "the vault"))}
         self.settings = issuing.settings(self.folder) | {
             "identity": {"seed_file": str(seed_file(self.folder / "cluster.seed", "the cluster"))},
-            "vault": self.vault,
+            "encryption": self.vault,
             **changes,
         }
         self.settings["auth"]["trusted_terminators"] = ["127.0.0.1/32"]
@@ -91,8 +91,8 @@ def gateway_apart(
     cluster: Cluster, made: Mapping[str, str], urls: list[str], **changes: Any
 ) -> Gateway:
     """A gateway apart with this id, key and token. Its folder has `token` and `state`."""
-    state = {"from": urls, "keys": [made["key"]], "token_file": "token", "dir": "state"}
-    changes = {"processes": {"unready_wait": 0}, **changes}
+    state = {"sources": urls, "public_keys": [made["key"]], "token_file": "token", "dir": "state"}
+    changes = {"processes": {"shutdown_delay": 0}, **changes}
     gateway = Gateway(cluster, {"gateway": made["gateway"], "state": state, **changes})
     (gateway.folder / "token").touch(0o600)
     (gateway.folder / "token").write_text(f"{made['token']}\n")

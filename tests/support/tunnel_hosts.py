@@ -34,9 +34,9 @@ def over_tls(folder: Path, address: str = "127.0.0.1") -> tuple[Config, str, str
     seed, port = folder / "cluster.seed", free_port()
     pin = keyfile.generate(seed).public_key.text
     changes = {
-        "listen": {"links": f"{address}:{port}"},
+        "listen": {"peers": f"{address}:{port}"},
         "identity": {"seed_file": str(seed)},
-        "tunnels": {"names": [address]},
+        "tunnels": {"server_names": [address]},
     }
     return changes, f"https://{address}:{port}", pin
 

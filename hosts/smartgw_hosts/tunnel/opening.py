@@ -88,7 +88,7 @@ STATUS: Final = {
 """The status of each refusal."""
 REMEDIES: Final = {
     OpeningFault.WRONG_CLUSTER: "dial a gateway of the host's own cluster",
-    OpeningFault.WRONG_ADDRESS: "add the dialed name to tunnels.names at the gateways",
+    OpeningFault.WRONG_ADDRESS: "add the dialed name to tunnels.server_names at the gateways",
     OpeningFault.NOT_ENROLLED: "enroll the host with this key: smartgw enrollments create",
     OpeningFault.BAD_SIGNATURE: "use the key file whose public key is enrolled",
     OpeningFault.TOKEN_OVER: "make a new token: smartgw join-tokens create",

@@ -1,7 +1,7 @@
 {{- $processes := .Values.settings.processes | default dict }}
-{{- $unready := get $processes "unready_wait" | default 10 | ceil }}
-{{- $drain := get $processes "drain" | default 20 | ceil }}
-{{- $streams := dig "drain_streams" 300 $processes | ceil }}
+{{- $unready := get $processes "shutdown_delay" | default 10 | ceil }}
+{{- $drain := get $processes "drain_timeout" | default 20 | ceil }}
+{{- $streams := dig "stream_drain_timeout" 300 $processes | ceil }}
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
@@ -23,7 +23,7 @@ spec:
       automountServiceAccountToken: false
       # A Service named smartgw would add SMARTGW_PORT, and the gateway refuses unknown variables.
       enableServiceLinks: false
-      # More than processes.unready_wait and the longer of drain and drain_streams together.
+      # More than processes.shutdown_delay and the longer of drain_timeout and stream_drain_timeout together.
       terminationGracePeriodSeconds: {{ add $unready (max $drain $streams) 15 }}
       securityContext:
         runAsNonRoot: true
@@ -78,8 +78,8 @@ spec:
             {{- if .Values.https }}
             - { name: SMARTGW_LISTEN__HTTPS, value: "0.0.0.0:443" }
             {{- end }}
-            {{- if .Values.links }}
-            - { name: SMARTGW_LISTEN__LINKS, value: "0.0.0.0:8443" }
+            {{- if .Values.peers }}
+            - { name: SMARTGW_LISTEN__PEERS, value: "0.0.0.0:8443" }
             {{- end }}
             {{- if .Values.dns }}
             # A pod has one such address, so answers leave from the one that was asked.
@@ -106,8 +106,8 @@ spec:
             {{- if .Values.https }}
             - { name: https, containerPort: 443 }
             {{- end }}
-            {{- if .Values.links }}
-            - { name: links, containerPort: 8443 }
+            {{- if .Values.peers }}
+            - { name: peers, containerPort: 8443 }
             {{- end }}
             {{- if .Values.dns }}
             - { name: dns-udp, containerPort: 53, protocol: UDP }

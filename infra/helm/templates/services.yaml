@@ -19,8 +19,8 @@ spec:
     {{- if .Values.https }}
     - { name: https, port: 443, targetPort: https }
     {{- end }}
-    {{- if .Values.links }}
-    - { name: links, port: 8443, targetPort: links }
+    {{- if .Values.peers }}
+    - { name: peers, port: 8443, targetPort: peers }
     {{- end }}
     {{- if .Values.dns }}
     - { name: dns-udp, port: 53, targetPort: dns-udp, protocol: UDP }

@@ -112,9 +112,9 @@ def acquire(
     wanted = {
         HTTP: settings.listen.http,
         HTTPS: settings.listen.https,
-        LINKS: () if settings.listen.links is None else (settings.listen.links,),
+        LINKS: () if settings.listen.peers is None else (settings.listen.peers,),
         EDGE: settings.listen.edge,
-        TRUSTED: settings.listen.trusted,
+        TRUSTED: settings.listen.private,
         INTERNAL: (settings.listen.internal,),
     }
     spare = {(listener.name, listener.address): listener for listener in handed}

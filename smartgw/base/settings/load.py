@@ -333,7 +333,7 @@ def _model(field: FieldInfo) -> type[BaseModel] | None:
 def _fields(model: type[BaseModel], above: Key = ()) -> Iterator[tuple[Key, FieldInfo]]:
     """Yield each setting with its key, sections and arrays of tables before their members."""
     for name, field in model.model_fields.items():
-        key = (*above, field.alias or name)
+        key = (*above, name)
         yield key, field
         if inner := _model(field):
             yield from _fields(inner, key)
@@ -417,7 +417,7 @@ def _explain(fields: Fields, key: Key, error: ErrorDetails) -> tuple[str, str]:
     if kind == "extra_forbidden":
         return "is no setting", _nearest(fields, key)
     right = f"write {_example(fields, key)}"
-    hidden = key[0] in ("bus", "store")  # a URL may hold a password
+    hidden = key[0] in ("nats", "redis")  # a URL may hold a password
     value_shown = "the value" if hidden else shown(value)
     if kind == "missing":
         return "is missing", right

@@ -26,7 +26,7 @@ class Section(BaseModel):
 
 
 class FeatureSection(Section):
-    """A feature's table in the file. The feature's `settings.py` exports it as `SECTION`.
+    """A feature's table in the file. The feature's `settings.py` exports it as `SECTIONS`.
 
     Attributes:
         name: The name of the table.
@@ -185,7 +185,7 @@ def _bus_server(value: str) -> str:
     if "@" in value:
         refuse(
             "a URL of the bus carries a user or password, which would show in logs",
-            f"{right} and name a seed in bus.nkey_seed_file",
+            f"{right} and name a seed in nats.nkey_seed_file",
         )
     match = re.fullmatch(r"(nats|tls)://([^/?#]+)/?", value)
     try:

@@ -126,7 +126,8 @@ class Counters:
     Attributes:
         requests: finished requests by the first digit of the status, 0 without a response.
         refused: those requests that ended with an error response from the gateway itself.
-        peer_connections_opened, peer_connections_accepted: connections to and from other clusters' gateways.
+        peer_connections_opened, peer_connections_accepted: connections to and from other clusters'
+            gateways.
     """
 
     requests: list[int] = field(default_factory=([0] * 6).copy)

@@ -340,14 +340,17 @@ class ClusterLayout:
             "proxy": {"default_catalog": CATALOG},
             # Let users try both HTTP and HTTPS.
             "certs": {"redirect": False},
-            "bus": {"servers": self._bus(clusters)},
+            "nats": {"servers": self._bus(clusters)},
             # A short heartbeat fills the host table quickly. The lease keeps its default length,
             # because hosts added by the user send a heartbeat only every 5 s.
-            "discovery": {"heartbeat": HEARTBEAT, "missed": round(15.0 / HEARTBEAT)},
-            "trust": {"mode": "enrollment", "file": str(self.file("enrollment.toml"))},
-            "store": {"servers": [f"valkey://{self.valkey}"]},
+            "discovery": {
+                "heartbeat_interval": HEARTBEAT,
+                "max_missed_heartbeats": round(15.0 / HEARTBEAT),
+            },
+            "enrollment": {"mode": "required", "file": str(self.file("enrollment.toml"))},
+            "redis": {"servers": [f"valkey://{self.valkey}"]},
             "identity": {"seed_file": str(self.file("cluster.seed"))},
-            "vault": {"key_file": str(self.vault)},
+            "encryption": {"key_file": str(self.vault)},
             "peers": {"file": str(self.directory)},
             "state": {
                 "dir": str(self._state(clusters)),
@@ -362,7 +365,7 @@ class ClusterLayout:
                 "audit": str(self.file("audit.log")),
             },
             # There is no load balancer to notify, and Ctrl-C should exit promptly.
-            "processes": {"unready_wait": 0, "drain": 1.0, "drain_streams": 0},
+            "processes": {"shutdown_delay": 0, "drain_timeout": 1.0, "stream_drain_timeout": 0},
         }
         issuer = {
             "issuer": ISSUER,

@@ -127,8 +127,8 @@ def _token(args: argparse.Namespace) -> int:
         complain(
             "smartgw join-tokens",
             f"this join string points to {url}, so it works only on the gateway's own machine. "
-            "For other machines, set listen.https and hostnames, or listen.links and "
-            "tunnels.names (see docs/tunnels.md).",
+            "For other machines, set listen.https and hostnames, or listen.peers and "
+            "tunnels.server_names (see docs/tunnels.md).",
         )
     _doubt(gateway, cluster, args.apps)
     join.register_in_demo(args.dir, gateway, args.apps)

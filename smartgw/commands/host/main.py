@@ -607,7 +607,10 @@ _OPTIONS: tuple[tuple[str, str, Callable[[str], object], str | None, str], ...] 
         "FILE",
         Path,
         None,
-        "file with a platform token, for --tunnel gateways that require one (tunnels.verifier_url)",
+        (
+            "file with a platform token, for --tunnel gateways that require one "
+            "(tunnels.verifier_url)"
+        ),
     ),
     (
         "deployment",

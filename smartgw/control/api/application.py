@@ -60,12 +60,12 @@ class Api:
 
     def __init__(self, context: Context) -> None:
         self._context = context
-        self._rates = ServiceRates(lambda: context.settings.rates)
+        self._rates = ServiceRates(lambda: context.settings.rate_limits)
         self.admission = Admission()
         self.authenticate_gateway: Authenticator = lambda request: None
         self.metering = Metering(
             lambda: context.data_plane.local.proxy.limits.meter,
-            lambda: context.settings.rates,
+            lambda: context.settings.rate_limits,
             self._rates,
         )
         self.relay = Relay(context)
@@ -89,7 +89,7 @@ class Api:
         """A digest that is equal for gateways with the same NATS servers and shared state."""
         settings = self._context.settings
         bucket = "" if settings.state.sources else settings.state.bucket
-        shared = [sorted(settings.bus.servers), bucket] if bucket else settings.listen.internal
+        shared = [sorted(settings.nats.servers), bucket] if bucket else settings.listen.internal
         return hashlib.sha256(json.dumps(shared).encode()).hexdigest()[:16]
 
     def operations(self, *, internal: bool, control: bool = True) -> tuple[Bound, ...]:
@@ -109,7 +109,7 @@ class Api:
     def internal(self, host: str) -> web.Application:
         """Return the application of the internal listener. `host` is its address."""
         guard = self._guard(internal=True)
-        foreign = _no_foreign_page(host, lambda: self._context.settings.page.origins)
+        foreign = _no_foreign_page(host, lambda: self._context.settings.dashboard.origins)
         made = application(self.operations(internal=True), guard, self.metering, foreign)
         for feature in self._context.features:
             feature.mount(made, guard)

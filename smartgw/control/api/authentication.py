@@ -429,12 +429,12 @@ class Credentials:
                 each.audience,
                 frozenset(Role(role) for role in each.roles),
                 self._sources[each.issuer].keys,
-                may=frozenset(map(Right, each.may)),
+                may=frozenset(map(Right, each.permissions)),
             )
             for each in self.auth.issuer
             if each.issuer in self._sources
         }
-        verdict = judge(token, issuers, now=time.time(), skew=self.auth.skew)
+        verdict = judge(token, issuers, now=time.time(), skew=self.auth.max_clock_skew)
         if isinstance(verdict, Caller) and verdict.role is Role.CALLER:
             return Refusal.ROLE_NOT_GRANTED  # This role may only call apps.
         return verdict

@@ -13,7 +13,7 @@ from aiohttp import web
 from smartgw.base.client_ip import caller_of, identity_key
 from smartgw.base.clock import SECOND
 from smartgw.base.errors import counted
-from smartgw.base.settings.core import RatesConfig
+from smartgw.base.settings.core import RateLimitsConfig
 from smartgw.control.api.responses import CALLER, LEFT, ApiError, Handler, RateLimitFields
 from smartgw.proxy.auth.jwt import Caller, Role
 from smartgw.proxy.limits.budgets import METERED, Budget, Charged, Refused
@@ -32,7 +32,7 @@ class ServiceRates:
     `rates` returns the current settings. The window length is fixed at startup.
     """
 
-    def __init__(self, rates: Callable[[], RatesConfig]) -> None:
+    def __init__(self, rates: Callable[[], RateLimitsConfig]) -> None:
         self._rates = rates
         self._span = Span.of(rates().window)
         self._table = Table(self._span, _MOST_SERVICES)
@@ -44,7 +44,7 @@ class ServiceRates:
         Return the rate limit headers (contract 6.2), and the error if the limit is exceeded.
         """
         now = time.monotonic_ns() // 1000
-        limit = self._rates().services
+        limit = self._rates().service_requests
         if (tenants := caller.rights.tenants) is None:
             window = self._table.find((caller.issuer, caller.subject), now)
         else:
@@ -91,7 +91,10 @@ class Metering:
     """
 
     def __init__(
-        self, meter: Callable[[], Meter], rates: Callable[[], RatesConfig], services: ServiceRates
+        self,
+        meter: Callable[[], Meter],
+        rates: Callable[[], RateLimitsConfig],
+        services: ServiceRates,
     ) -> None:
         self._meter = meter
         self._rates = rates
@@ -173,14 +176,14 @@ class Metering:
         rates = self._rates()
         # Use the same key as the data path, which passes the client address in a header.
         key = (_NAMES[0], "", caller_of(request[CLIENT]))
-        return Budget(key, rates.own, rates.window, units)
+        return Budget(key, rates.api_requests, rates.window, units)
 
     def _of_session(self, caller: Caller, units: int) -> tuple[Budget, Budget]:
         rates = self._rates()
         who = identity_key(caller.issuer, caller.session_id)
         return (
-            Budget((_NAMES[1], "", who), rates.queries, rates.window, units),
-            Budget((_NAMES[2], "", who), rates.queries_a_day, window=None, units=units),
+            Budget((_NAMES[1], "", who), rates.dns_queries, rates.window, units),
+            Budget((_NAMES[2], "", who), rates.dns_queries_per_day, window=None, units=units),
         )
 
     def _charge_service(self, request: web.Request, caller: Caller, units: int) -> None:

@@ -27,7 +27,7 @@ from aiohttp.web_urldispatcher import MatchInfoError, UrlMappingMatchInfo
 from smartgw.base.fair_share import holder_of
 from smartgw.base.os import descriptors
 from smartgw.base.os.scratch import ENDPOINT_FILE, ScratchFolder, write_private
-from smartgw.base.settings.core import DeadlinesConfig
+from smartgw.base.settings.core import TimeoutsConfig
 from smartgw.control.api.application import Api
 from smartgw.control.api.authentication import Operator
 from smartgw.control.api.responses import ApiError
@@ -115,7 +115,7 @@ class Runner(web.AppRunner):
     """
 
     def __init__(
-        self, application: web.Application, waits: DeadlinesConfig, most: int | None = None
+        self, application: web.Application, waits: TimeoutsConfig, most: int | None = None
     ) -> None:
         self._waits = waits
         self._most = most
@@ -138,7 +138,7 @@ class Runner(web.AppRunner):
         cast(_Server, server).attend(self._waits, self._most)
         return server
 
-    def configure(self, waits: DeadlinesConfig) -> None:
+    def configure(self, waits: TimeoutsConfig) -> None:
         """Change the timeouts."""
         self._waits = waits
         if self.server is not None:
@@ -159,7 +159,7 @@ class Runner(web.AppRunner):
 
 
 async def serve_on(
-    application: web.Application, sock: socket.socket, waits: DeadlinesConfig, most: int
+    application: web.Application, sock: socket.socket, waits: TimeoutsConfig, most: int
 ) -> Runner:
     """Serve an application on a bound socket. `cleanup()` stops it and leaves the socket open."""
     runner = Runner(application, waits, most)
@@ -178,22 +178,27 @@ class _Router(web.UrlDispatcher):
 class _Server(web.Server):
     """An aiohttp server with timeouts (`watch`) and a connection limit (`table`)."""
 
-    waits: DeadlinesConfig
+    waits: TimeoutsConfig
     watch: Deadlines
     table: "ConnectionTable[_Connection] | None"
     draining = False
 
-    def attend(self, waits: DeadlinesConfig, most: int | None) -> None:
+    def attend(self, waits: TimeoutsConfig, most: int | None) -> None:
         """Start enforcing timeouts and the connection limit."""
         self.watch = Deadlines(self._loop, _LOOK_SECONDS)
         self.table = None if most is None else ConnectionTable(most)
         self.configure(waits)
         self.watch.start()
 
-    def configure(self, waits: DeadlinesConfig) -> None:
+    def configure(self, waits: TimeoutsConfig) -> None:
         """Change the timeouts."""
         self.waits = waits
-        shortest = min(waits.head, waits.request_body, waits.keepalive, waits.response_body)
+        shortest = min(
+            waits.request_headers,
+            waits.request_body_idle,
+            waits.keepalive,
+            waits.response_body_idle,
+        )
         self.watch.configure(min(_LOOK_SECONDS, shortest))
 
     def __call__(self) -> RequestHandler:
@@ -231,7 +236,7 @@ class _Connection(RequestHandler):
         super().connection_made(transport)
         server, self._wire = self._server, cast(Transport, transport)
         self._heard = self._loop.time()
-        self.deadline = self._heard + server.waits.head
+        self.deadline = self._heard + server.waits.request_headers
         server.watch.add(self)
         if server.table is not None:
             may_stay, gone = server.table.enter(self, str((self.peername or "-")[0]))
@@ -270,12 +275,12 @@ class _Connection(RequestHandler):
         if unsent != self._unsent:
             self._unsent = unsent
             self._moved = now
-        taking = unsent > 0 and now < self._moved + waits.response_body
+        taking = unsent > 0 and now < self._moved + waits.response_body_idle
         if request is None:
             over, whole = not taking, False
         else:
             whole = request.content.is_eof()
-            silent = not whole and now >= self._heard + waits.request_body
+            silent = not whole and now >= self._heard + waits.request_body_idle
             over = silent or (unsent > 0 and not taking)
         if over:
             self.end()
@@ -310,7 +315,7 @@ class _Connection(RequestHandler):
         self._heard = self._loop.time()
         if self._served is None and not self._begun:
             self._begun = True
-            self.deadline = self._heard + self._server.waits.head
+            self.deadline = self._heard + self._server.waits.request_headers
         super().data_received(data)
         if self._messages and isinstance(
             getattr(self._messages[-1][0], "exc", None), BadHttpMethod
@@ -377,7 +382,7 @@ class ApiListeners:
     """
 
     def __init__(
-        self, api: Api, operator: Operator, host: str, state: Path | None, waits: DeadlinesConfig
+        self, api: Api, operator: Operator, host: str, state: Path | None, waits: TimeoutsConfig
     ) -> None:
         self._waits = waits
         self._api = api
@@ -408,7 +413,7 @@ class ApiListeners:
         with contextlib.suppress(OSError):  # commands then need --endpoint
             write_private(own / ENDPOINT_FILE, f"{address} {self._api.installation_id}\n")
 
-    def configure(self, waits: DeadlinesConfig) -> None:
+    def configure(self, waits: TimeoutsConfig) -> None:
         """Change the timeouts."""
         self._waits = waits
         for runner in (self._internal, self._public):

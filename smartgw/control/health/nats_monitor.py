@@ -43,11 +43,11 @@ MISSED_ROUNDS: Final = 4
 REPORT_ROUNDS: Final = 3
 """Consecutive failed checks before a problem is reported, so that a reconnect is not reported."""
 FORGET_ROUNDS: Final = 3600
-"""Rounds after which an unreachable server is forgotten, unless it is in `bus.servers`."""
+"""Rounds after which an unreachable server is forgotten, unless it is in `nats.servers`."""
 MOVE_ROUNDS: Final = 15
 """Minimum rounds between two attempts to leave a partitioned server."""
 MAX_ADVERTISED: Final = 16
-"""Maximum number of monitored addresses that are not in `bus.servers`."""
+"""Maximum number of monitored addresses that are not in `nats.servers`."""
 REPLICATED_POLL_SECONDS: Final = 2.0
 SINGLE_POLL_SECONDS: Final = 30.0
 """Time between two queries for the buckets, with and without replicas."""

@@ -97,7 +97,7 @@ def _sections(context: Context, counters: Counters) -> dict[str, Any]:
     found: dict[str, Any] = {
         "nats_client": {
             "connected": bus.connected,
-            "servers": len(context.settings.bus.servers),
+            "servers": len(context.settings.nats.servers),
             "reconnects": max(0, bus.counters["generations"] - 1),
             "drops": bus.counters["drops"],
         },

@@ -281,7 +281,7 @@ class Acceptance:
                 "generation": locked[0].generation,
                 "reason": "it cannot decrypt a secret (locked_secret)",
                 "effect": "On this gateway, requests to apps that use the secret get 503.",
-                "next": "Give the gateways of all clusters the same vault.key_file.",
+                "next": "Give the gateways of all clusters the same encryption.key_file.",
             }
             yield PartFault(CHANGE_REJECTED, facts, severity=Severity.CRITICAL)
         elif refused := [one for one in self._refusals.refused if one.former]:

@@ -191,12 +191,12 @@ class CounterStore:
 
     def __init__(self, settings: Settings) -> None:
         self._workers = settings.processes.workers
-        self._kind: str = settings.store.kind if settings.store.servers else "memory"
+        self._kind: str = settings.redis.mode if settings.redis.servers else "memory"
         self._own: OwnStore | None = None
         self._missing = False
         self._rejected = Rising()
         # Server URLs contain no secrets, because the password is in a separate file.
-        servers = (server.partition("://")[2] for server in settings.store.servers)
+        servers = (server.partition("://")[2] for server in settings.redis.servers)
         self._servers = ", ".join(servers)
         self._where = self._servers or "the embedded Valkey"
 
@@ -234,8 +234,8 @@ class CounterStore:
         """Return the settings for workers, pointing at the embedded Valkey if there is one."""
         if self._own is None:
             return settings
-        store = settings.store.model_copy(update={"servers": (self._own.url,)})
-        return settings.model_copy(update={"store": store})
+        store = settings.redis.model_copy(update={"servers": (self._own.url,)})
+        return settings.model_copy(update={"redis": store})
 
     def faults(self, counters: Counters) -> Iterator[PartFault]:
         """Yield a finding if Redis is unavailable. `counters` are summed over all processes."""

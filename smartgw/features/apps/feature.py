@@ -74,7 +74,7 @@ class AppsFeature(Feature):
         # (14.21).
         context = self.context
         age = None if context.shared is None else context.shared.source.age
-        stale = age is not None and age > context.settings.access.stale
+        stale = age is not None and age > context.settings.access.max_staleness
         context.data_plane.publish(topics.ACCESS_STALE, stale)
         return await self._monitor.check(now)
 

@@ -194,7 +194,7 @@ class AppMonitor:
 
     def _limit_of(self, app_id: str) -> int:
         app = self._apps.get(app_id)
-        default = self._context.settings.rates.requests
+        default = self._context.settings.rate_limits.requests
         return default if app is None or app.limit is None else app.limit
 
     async def _search_bypasses(self) -> list[PartFault]:

@@ -187,7 +187,7 @@ class TermsForm(Model):
     )
     exposure: Literal["auto", "public", "internal"] = Field(
         default="auto",
-        description="An internal app is served at `listen.trusted` only. `auto` is internal for "
+        description="An internal app is served at `listen.private` only. `auto` is internal for "
         "an app that a catalog deploys, and public otherwise.",
     )
     protocol: Literal["http", "v2", "llm"] = Field(

@@ -9,7 +9,7 @@ from smartgw.base.settings.core import Settings
 from smartgw.features.backup.archive import Backup, BackupError, BucketSnapshot
 from smartgw.features.backup.client import BucketClient
 from smartgw.features.certificates.bucket_file import FILE, RecordReader
-from smartgw.features.certificates.settings import CertsConfig
+from smartgw.features.certificates.settings import AcmeConfig
 from smartgw.state.buckets import DURABLE, LOST_KEY, RESTORE_KEY, BucketKind
 from smartgw.state.desired import KeyValueEntry, Stored
 from smartgw.state.disk import cache
@@ -68,7 +68,7 @@ def _is_lost(kind: BucketKind, live: BucketSnapshot | None, settings: Settings) 
     if data_of(kind, live).records:
         return False
     in_use = kind is BucketKind.STATE or (
-        kind is BucketKind.CERTS and settings.section(CertsConfig).authorities
+        kind is BucketKind.CERTS and settings.section(AcmeConfig).directories
     )
     if not in_use:
         return False
@@ -87,7 +87,7 @@ def from_gateway(kind: BucketKind, settings: Settings) -> BucketSnapshot:
     """
     directory = settings.state.dir
     if kind is BucketKind.USAGE or (
-        kind is BucketKind.CERTS and not settings.section(CertsConfig).authorities
+        kind is BucketKind.CERTS and not settings.section(AcmeConfig).directories
     ):
         return BucketSnapshot({})
     advice = "Run the command on another gateway's machine, or restore a backup file"

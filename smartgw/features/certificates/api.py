@@ -104,9 +104,10 @@ class CertificateList(Model):
     )
     second_key_secrets: int | None = Field(
         description=(
-            "The number of secrets that still need `vault.second_key_file`. You can remove that "
+            "The number of secrets that still need `encryption.secondary_key_file`. You can "
+        "remove that "
             "file at 0. Null if it is not set, or if the gateways use different values of "
-            "`vault.key_file`."
+            "`encryption.key_file`."
         )
     )
 
@@ -126,7 +127,7 @@ class CertificateControl(Endpoints, tag="certificates"):
     def _orders(self) -> "OrderedCertificates":
         orders = self._certificates()
         if orders is None:
-            message = "no CA is configured; set certs.authorities in the configuration"
+            message = "no CA is configured; set acme.directories in the configuration"
             raise ApiError(404, "acme_not_configured", message)
         return orders
 

@@ -71,7 +71,7 @@ def _lines(action: str, found: Mapping[str, Any]) -> Iterator[str]:
     match action:
         case "root":
             if not found["roots"]:
-                remedy = 'write authorities = ["local"] under [certs], or name a HOSTNAME'
+                remedy = 'write directories = ["local"] under [acme], or name a HOSTNAME'
                 raise CommandError(f"the base domains have no private root certificate; {remedy}")
             yield from "".join(found["roots"].values()).splitlines()
         case "account":
@@ -82,7 +82,7 @@ def _lines(action: str, found: Mapping[str, Any]) -> Iterator[str]:
             rows = [_row(one) for one in found["certificates"]]
             yield from table([["NAME", "STATE", "EXPIRES", "NEXT ORDER", "REASON"], *rows])
             if (left := found.get("second_key_secrets")) is not None:
-                yield f"\n{left or 'no'} secrets need vault.second_key_file"
+                yield f"\n{left or 'no'} secrets need encryption.secondary_key_file"
 
 
 def _one(certificates: Sequence[Mapping[str, Any]], name: str) -> Mapping[str, Any]:

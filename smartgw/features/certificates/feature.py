@@ -15,7 +15,7 @@ from smartgw.features.certificates.api import CertificateControl
 from smartgw.features.certificates.data.extension import ORDERS, RECORDS_FILE
 from smartgw.features.certificates.data.files import CERTIFICATE_EXPIRING
 from smartgw.features.certificates.problems import CERTIFICATE_MISSING
-from smartgw.features.certificates.settings import CertsConfig
+from smartgw.features.certificates.settings import AcmeConfig, CertsConfig
 from smartgw.features.dns.feature import DnsFeature
 from smartgw.features.probes.feature import ProbesFeature
 from smartgw.state.bus import bucket_faults
@@ -101,7 +101,7 @@ class CertificatesFeature(Feature):
     @property
     def _enabled(self) -> bool:
         settings = self.context.settings
-        return bool(settings.listen.https and settings.section(CertsConfig).authorities)
+        return bool(settings.listen.https and settings.section(AcmeConfig).directories)
 
     def _make_service(self) -> "OrderedCertificates":
         # Imported lazily, because the `acme` package uses a lot of memory.

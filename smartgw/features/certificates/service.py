@@ -31,7 +31,7 @@ from smartgw.features.certificates.bucket import RecordBucket
 from smartgw.features.certificates.bucket_file import FILE, KeptRecords
 from smartgw.features.certificates.data.cache import SleepingCertificates
 from smartgw.features.certificates.data.records import decode, encode
-from smartgw.features.certificates.settings import CertsConfig
+from smartgw.features.certificates.settings import AcmeConfig
 from smartgw.features.certificates.status import CertificateStatus
 from smartgw.features.dns.service import Nameserver
 from smartgw.features.domains.settings import DomainsConfig
@@ -93,7 +93,7 @@ class KeyRotation:
                 continue
             took = time.monotonic() - began
             if not keys and self.left != 0:
-                _log.info("certificates: no secret needs vault.second_key_file")
+                _log.info("certificates: no secret needs encryption.secondary_key_file")
             self.left = len(keys)
             for key in filter(self._witnesses.is_ours, keys):
                 with contextlib.suppress(Conflict, StateUnavailable, Locked, ValueError):
@@ -143,15 +143,15 @@ class OrderedCertificates:
             inbox=f"_INBOX.smartgw.{own.cluster}.{own.gateway}",
             name=BucketKind.CERTS.bucket(own.state.bucket),
             replicas=own.state.replicas,
-            reconcile=_SELDOM * own.state.reconcile,
+            reconcile=_SELDOM * own.state.resync_interval,
             records=self._records,
             on_change=self._changed,
         )
         self._sleeping = SleepingCertificates(self._records.path, vault)
-        judge = partial(addresses.public, networks=own.section(DomainsConfig).networks)
+        judge = partial(addresses.public, networks=own.section(DomainsConfig).private_networks)
         resolvers = [*map(split_host_port, own.section(DomainsConfig).resolvers)]
         authority = Authority(lambda: nameserver().zones.catalog, resolvers, judge)
-        looks = OwnLook(authority, judge, lambda: settings().section(CertsConfig).http_port)
+        looks = OwnLook(authority, judge, lambda: settings().section(AcmeConfig).http_port)
         self._witnesses = Witnesses(
             self._bucket,
             Witness(own.cluster, own.gateway, seals=vault.key_id),
@@ -255,5 +255,5 @@ def _updated(settings: Settings) -> list[UpdatedZone]:
             one.key_name,
             one.key_file.read_text().strip(),
         )
-        for one in settings.section(CertsConfig).dns_updates
+        for one in settings.section(AcmeConfig).dns_updates
     ]

@@ -35,7 +35,7 @@ def _check_certificate(path: str, table: Mapping[str, Any]) -> None:
 
 
 class CertificateFiles(Section):
-    """One of your own certificates."""
+    """A manually managed certificate."""
 
     # With many certificates, an invalid one must not keep the others from being served.
     certificate: Annotated[FilePath, FileRule(check=_check_certificate, check_limit=100)] = Field(
@@ -46,30 +46,30 @@ class CertificateFiles(Section):
     # Many systems have a group of programs that may read TLS keys.
     key: Annotated[FilePath, FileRule(mode=0o640)] = Field(
         examples=["/etc/smartgw/tls/shop.key"],
-        description="PEM file with the private key, not readable by everyone. It is ECDSA on P-256"
-        " or P-384, Ed25519, or RSA with at least 2,048 bits. A handshake with ECDSA costs half as"
-        " much as with RSA.",
+        description=(
+            "PEM file containing the private key; must not be world-readable. Supported types "
+            "are ECDSA P-256 and P-384, Ed25519, and RSA with at least 2,048 bits. An ECDSA "
+            "handshake costs half as much as an RSA handshake."
+        ),
     )
 
 
 class ExternalAccounts(Section):
-    """An account at an authority's website, which the ACME account is bound to."""
+    """External account binding (EAB) credentials for a CA."""
 
-    authority: Text = Field(
+    directory: Text = Field(
         examples=["https://acme.example/directory"],
-        description="The authority, as in `certs.authorities`.",
+        description="The CA, as listed in `acme.directories`.",
     )
-    key_id: Text = Field(
-        examples=["kid-1"], description="The key identifier from the authority's website."
-    )
+    key_id: Text = Field(examples=["kid-1"], description="The EAB key ID issued by the CA.")
     key_file: Annotated[FilePath, SECRET_FILE] = Field(
         examples=["/etc/smartgw/acme.key"],
-        description="File with the HMAC key from the authority's website, in base64url.",
+        description="File containing the base64url-encoded EAB HMAC key issued by the CA.",
     )
 
 
 class DnsUpdates(Section):
-    """A zone on another server, which the gateways may change (RFC 2136)."""
+    """An externally hosted zone that accepts dynamic updates (RFC 2136)."""
 
     zone: Text = Field(examples=["smart-app.example"], description="Name of the zone.")
     server: AddressPort = Field(
@@ -84,62 +84,17 @@ class DnsUpdates(Section):
 
 
 class CertsConfig(FeatureSection):
-    """Certificates for `listen.https`."""
+    """Certificate files and HTTPS behavior for `listen.https`."""
 
     name = "certs"
-    after = "listen"
+    after = "acme"
 
     files: tuple[CertificateFiles, ...] = Field(
         default=(),
-        description="Your own certificates, each as a table `[[certs.files]]`. A client gets the "
-        "one for the hostname that it requests.",
-    )
-    authorities: tuple[Text, ...] = Field(
-        default=(),
-        examples=[["letsencrypt"]],
-        description="Authorities that sign certificates which the gateways order themselves: "
-        "`letsencrypt`, URLs of ACME directories, or `local` for a private authority. The gateways"
-        " order certificates for each base domain with its wildcard, for their own hostnames, and "
-        "for the apps' domains. After three failures they use the next authority. By naming an "
-        "authority you accept its terms. None by default.",
-    )
-    authority_ca: FilePath | None = Field(
-        default=None,
-        examples=["/etc/smartgw/company-root.pem"],
-        description="PEM file with the root certificate for connections to such an ACME directory."
-        " By default the system's authorities.",
-    )
-    contact: Email | None = Field(
-        default=None,
-        examples=["ops@example.com"],
-        description="Email address for the ACME account, which some CAs require. Use the same "
-        "address on all gateways. An existing account is updated at startup and on reload. If "
-        "unset, an existing account keeps its address.",
-    )
-    external_accounts: tuple[ExternalAccounts, ...] = Field(
-        default=(),
-        description="Accounts for authorities that sign only for customers, each as a table "
-        "`[[certs.external_accounts]]` (external account binding, RFC 8555).",
-    )
-    dns_updates: tuple[DnsUpdates, ...] = Field(
-        default=(),
-        description="Zones on other DNS servers in which the gateways may set the records for a "
-        "proof, each as a table `[[certs.dns_updates]]`.",
-    )
-    profile: Text | None = Field(
-        default=None,
-        examples=["shortlived"],
-        description="Name of the certificate profile at the authority. An authority without this "
-        "profile uses its default.",
-    )
-    http_port: Annotated[Count, Field(ge=1, le=65_535)] = Field(
-        default=80,
-        description="Port at which authorities check a proof by HTTP. This is 80 (RFC 8555), "
-        "except for some private authorities. The gateways check it themselves before each order.",
-    )
-    domains: bool = Field(
-        default=True,
-        description="Whether apps' custom domains also get certificates from these authorities.",
+        description=(
+            "Manually managed certificates, one `[[certs.files]]` table each. The certificate is "
+            "selected by the hostname that the client requests."
+        ),
     )
     redirect: bool = Field(
         default=True,
@@ -149,49 +104,126 @@ class CertsConfig(FeatureSection):
     redirect_port: Annotated[Count, Field(le=65_535)] | None = Field(
         default=None,
         examples=[443],
-        description="Port in such a redirect. By default that of the first `listen.https`. Set it "
-        "if clients use another port.",
+        description=(
+            "Port used in HTTPS redirects. Defaults to the port of the first `listen.https` "
+            "address. Set it if clients connect to a different port."
+        ),
     )
-    hsts: Count | None = Field(
+    hsts_max_age: Count | None = Field(
         default=None,
         examples=[31_536_000],
-        description="Seconds for which browsers use only HTTPS for a hostname after a visit by "
-        "HTTPS (Strict-Transport-Security, RFC 6797). Off by default, because browsers remember it"
-        " even if you turn it off. An app's own field has priority.",
+        description=(
+            "The `max-age` in seconds of the Strict-Transport-Security header (RFC 6797). "
+            "Disabled by default, because browsers remember the policy even after you turn it "
+            "off. A header set by the app takes precedence."
+        ),
     )
 
     @classmethod
     def check(cls, name: str, valid: Mapping[str, Any]) -> None:
-        """Require a certificate for HTTPS, and a bucket and an encryption key for ACME."""
-        certs = valid.get(cls.name)
-        if certs is None:
+        """Require a source of certificates when HTTPS is enabled."""
+        if name != cls.name or not valid.keys() >= {"listen", "acme"}:
             return
-        listen = valid.get("listen")
-        if name == cls.name and listen and listen.https and not (certs.files or certs.authorities):
+        if valid["listen"].https and not (valid[name].files or valid["acme"].directories):
             refuse(
-                "is missing, and without a certificate nobody can connect to listen.https",
-                "write [[certs.files]] with certificate and key, or authorities = "
-                '["letsencrypt"] under [certs], or remove listen.https',
+                "is missing, and without a certificate no client can connect to listen.https",
+                "add [[certs.files]] with certificate and key, set directories = "
+                '["letsencrypt"] under [acme], or remove listen.https',
                 "files",
             )
-        if name == "state" and certs.authorities and valid[name].sources:
+
+
+class AcmeConfig(FeatureSection):
+    """Automatic certificate issuance and renewal through ACME (RFC 8555)."""
+
+    name = "acme"
+    after = "listen"
+
+    directories: tuple[Text, ...] = Field(
+        default=(),
+        examples=[["letsencrypt"]],
+        description=(
+            "CAs to order certificates from: `letsencrypt`, an ACME directory URL, or `local` "
+            "for a private CA. Certificates are ordered for each base domain and its wildcard, "
+            "the gateway's hostnames, and apps' custom domains. After three failures, the next "
+            "CA is used. By listing a CA, you accept its terms of service."
+        ),
+    )
+    ca_file: FilePath | None = Field(
+        default=None,
+        examples=["/etc/smartgw/company-root.pem"],
+        description=(
+            "PEM file of CA certificates for verifying the ACME server. Defaults to the system "
+            "trust store."
+        ),
+    )
+    email: Email | None = Field(
+        default=None,
+        examples=["ops@example.com"],
+        description="Email address for the ACME account, which some CAs require. Use the same "
+        "address on all gateways. An existing account is updated at startup and on reload. If "
+        "unset, an existing account keeps its address.",
+    )
+    external_accounts: tuple[ExternalAccounts, ...] = Field(
+        default=(),
+        description=(
+            "Credentials for CAs that require external account binding (RFC 8555), one "
+            "`[[acme.external_accounts]]` table each."
+        ),
+    )
+    dns_updates: tuple[DnsUpdates, ...] = Field(
+        default=(),
+        description=(
+            "Externally hosted zones in which the gateways may create DNS-01 challenge records, "
+            "one `[[acme.dns_updates]]` table each."
+        ),
+    )
+    profile: Text | None = Field(
+        default=None,
+        examples=["shortlived"],
+        description=(
+            "Certificate profile to request. A CA that does not offer this profile uses its "
+            "default."
+        ),
+    )
+    http_port: Annotated[Count, Field(ge=1, le=65_535)] = Field(
+        default=80,
+        description=(
+            "Port on which the CA validates HTTP-01 challenges. Only some private CAs use a port "
+            "other than 80. The gateways run a self-check on this port before each order."
+        ),
+    )
+    custom_domains: bool = Field(
+        default=True,
+        description="Also order certificates for apps' custom domains.",
+    )
+
+    @classmethod
+    def check(cls, name: str, valid: Mapping[str, Any]) -> None:
+        """Require a bucket and an encryption key for ACME."""
+        acme = valid.get(cls.name)
+        if acme is None or not acme.directories:
+            return
+        if name == "state" and valid[name].sources:
             refuse(
-                "stands beside certs.authorities, and a gateway apart orders nothing",
-                "give it certificates as [[certs.files]]",
-                "from",
+                "cannot be combined with acme.directories, because a remote gateway does not "
+                "order certificates",
+                "configure its certificates with [[certs.files]]",
+                "sources",
             )
-        if name == "vault" and certs.authorities and valid.keys() >= {"state", "identity"}:
+        if name == "encryption" and valid.keys() >= {"state", "identity"}:
             if not valid["state"].bucket:
                 refuse(
-                    "has no use without state.bucket, where certs.authorities needs both",
-                    'write bucket = "smartgw" under [state], or remove certs.authorities',
+                    "acme.directories requires both an encryption key and state.bucket",
+                    'set bucket = "smartgw" under [state], or remove acme.directories',
                 )
             if valid[name].key_file is None and valid["identity"].seed_file is None:
                 refuse(
-                    "is missing, and certs.authorities needs it to keep private keys",
-                    "run `smartgw keypairs create --encryption vault.seed` and name the file here",
+                    "is missing, and acme.directories requires it to encrypt private keys",
+                    "run `smartgw keygen --encryption encryption.seed` and set this to the file's "
+                    "path",
                     "key_file",
                 )
 
 
-SECTION = CertsConfig
+SECTIONS = (AcmeConfig, CertsConfig)

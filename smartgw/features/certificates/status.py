@@ -23,7 +23,7 @@ from smartgw_certs.admission import Obstacle
 
 HINTS: Final = MappingProxyType(
     {
-        Obstacle.OFF.value: "set certs.domains = true",
+        Obstacle.OFF.value: "set acme.custom_domains = true",
         Obstacle.NO_WAY.value: "host a zone that contains this domain's _acme-challenge record",
         Obstacle.CAA.value: (
             "allow the CA in the domain's CAA records, and correct or remove any accounturi or "
@@ -45,7 +45,7 @@ HINTS: Final = MappingProxyType(
         ProofFault.NOT_EVERYWHERE.value: (
             "make sure that all of the zone's name servers are in sync with the primary"
         ),
-        "dns_update": "allow the key in certs.dns_updates to change TXT records on this server",
+        "dns_update": "allow the key in acme.dns_updates to change TXT records on this server",
         "connection": "forward port 80 of the domain to a gateway",
         "unauthorized": "a different server answers for this domain; remove its address from DNS",
         "dns": "fix the domain's DNS records",

@@ -312,9 +312,9 @@ class DirectoryFollower:
         if not self._sources:
             self._directory = None
         elif self._directory is None:
-            self._directory = Directory(self._own_id, settings.grace)
+            self._directory = Directory(self._own_id, settings.grace_period)
         else:
-            self._directory.configure(settings.grace)
+            self._directory.configure(settings.grace_period)
 
     async def _run(self) -> None:
         while True:
@@ -339,7 +339,7 @@ class DirectoryFollower:
         if self._settings.file is not None:
             return FILE_SECONDS
         # Add jitter so that gateways started together do not poll in lockstep.
-        return self._settings.interval * random.uniform(0.9, 1.0)
+        return self._settings.poll_interval * random.uniform(0.9, 1.0)
 
     async def _poll(self) -> None:
         directory = self._directory

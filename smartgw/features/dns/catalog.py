@@ -348,7 +348,7 @@ def _signed(
 
     def unseal(sealed: str) -> bytes:
         if vault is None:
-            raise ValueError("it is signed, but this gateway has no vault.key_file")
+            raise ValueError("it is signed, but this gateway has no encryption.key_file")
         try:
             return vault.open(head_key(head.origin), sealed)
         except Locked as locked:

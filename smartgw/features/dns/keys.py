@@ -46,7 +46,7 @@ from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
 from smartgw_hosts.tasks import end
 
 _VAULT: Final = (
-    "set the same vault.key_file on all gateways (smartgw keypairs create --encryption FILE)"
+    "set the same encryption.key_file on all gateways (smartgw keypairs create --encryption FILE)"
 )
 
 

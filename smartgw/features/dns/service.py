@@ -88,7 +88,7 @@ class Nameserver:
         self._vault = make_vault(settings)
         self.zones = Zones(self._changed, self.aside, self._vault)
         self.store = None if durable is None else ZoneStore(durable, self.zones, self.aside)
-        self.responder = Responder(_cookie_secret(identity), dns.rate, time.time)
+        self.responder = Responder(_cookie_secret(identity), dns.response_rate_limit, time.time)
         resolvers = [split_host_port(address) for address in dns.resolvers]
         room = descriptors.auxiliary()
         self.forwarder = Forwarder(resolvers, at_once=min(AT_ONCE, room)) if resolvers else None

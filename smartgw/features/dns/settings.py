@@ -61,13 +61,15 @@ def _check_tsig_key(path: str, table: Mapping[str, Any]) -> None:
 
 
 class SecondaryConfig(Section):
-    """Name servers that copy zones from the gateways, with one TSIG key."""
+    """Secondary name servers that share one TSIG key."""
 
     addresses: Annotated[tuple[AddressPort, ...], AfterValidator(unique)] = Field(
         max_length=16,
         examples=[["198.51.100.53:53"]],
-        description="IP addresses and ports of the servers. They get NOTIFY, and are asked for "
-        "their serials. The key allows transfers from any address.",
+        description=(
+            "IP addresses and ports of the secondaries, used to send NOTIFY messages and check "
+            "serials. The key authorizes transfers from any address."
+        ),
     )
     key_name: Annotated[str, AfterValidator(_name)] = Field(
         examples=["ns2"], description="Name of the TSIG key, the same as at the secondary."
@@ -82,14 +84,18 @@ class SecondaryConfig(Section):
     zones: tuple[Annotated[str, AfterValidator(_zones)], ...] | None = Field(
         default=None,
         examples=[["example.com", "*.example.com"]],
-        description="The zones that it may copy, by default all. `*.example.com` stands for all "
-        "zones below that name.",
+        description=(
+            "Zones that these secondaries may transfer; defaults to all zones. `*.example.com` "
+            "matches every zone under that name."
+        ),
     )
     catalog: Annotated[str, AfterValidator(_name)] | None = Field(
         default=None,
         examples=["catalog.invalid"],
-        description="Name of a catalog zone (RFC 9432) that lists its zones, so that it adds and "
-        "removes them by itself. None by default.",
+        description=(
+            "Name of a catalog zone (RFC 9432) from which the secondaries add and remove zones "
+            "automatically."
+        ),
     )
 
 
@@ -103,7 +109,7 @@ class DnsConfig(FeatureSection):
     """The DNS server for the zones in `state.bucket`."""
 
     name = "dns"
-    after = "store"
+    after = "redis"
     needs_restart = True
 
     listen: Annotated[tuple[AddressPort, ...], AfterValidator(unique)] = Field(
@@ -114,13 +120,14 @@ class DnsConfig(FeatureSection):
         "then only the API answers queries. A port below 1024 needs permission to bind it. Use the"
         " addresses that clients query instead of 0.0.0.0.",
     )
-    rate: Annotated[int, BeforeValidator(_rate), Field(ge=0, le=1_000_000)] = Field(
+    response_rate_limit: Annotated[int, BeforeValidator(_rate), Field(ge=0, le=1_000_000)] = Field(
         default=200,
-        description="Maximum number of similar UDP answers a second to one network (IPv4 /24, IPv6"
-        " /56), 0 for no limit. Above it, half of the answers are dropped and the others "
-        "truncated, so that real resolvers repeat the query over TCP. This protects others from "
-        "floods with their forged address. Large resolvers without DNS cookies may notice a low "
-        "value.",
+        description=(
+            "Maximum number of similar UDP responses per second to one network (IPv4 /24 or IPv6 "
+            "/56), or 0 for no limit. This mitigates reflection attacks: half of the excess "
+            "responses are dropped and the rest are truncated, so that legitimate resolvers "
+            "retry over TCP. A low value may affect large resolvers that do not use DNS cookies."
+        ),
     )
     resolvers: Annotated[tuple[AddressPort, ...], AfterValidator(unique)] = Field(
         default=(),
@@ -153,4 +160,4 @@ class DnsConfig(FeatureSection):
             refuse("is named, and a gateway apart has no zones", "remove it", "listen")
 
 
-SECTION = DnsConfig
+SECTIONS = (DnsConfig,)

@@ -556,7 +556,7 @@ class Domains(Endpoints, tag="domains"):
         if claim.looks and not claim.served and len(claim.looks) < need:
             return (
                 f"verified by {len(claim.looks)} cluster(s), but {need} are required "
-                "(domains.clusters)"
+                "(domains.quorum)"
             )
         return ""
 

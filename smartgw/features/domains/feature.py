@@ -42,11 +42,11 @@ class DomainsFeature(Feature):
         super().__init__(context)
         self.running_watcher: DomainWatcher | None = None
         settings = context.settings.section(DomainsConfig)
-        metering = context.api.metering if settings.sessions else None
+        metering = context.api.metering if settings.allow_sessions else None
         self._api = Domains(context, self.watcher, metering)
         nameserver = context.feature(DnsFeature).nameserver
         nameserver.survey_resolvers = settings.resolvers
-        nameserver.survey_networks = settings.networks
+        nameserver.survey_networks = settings.private_networks
         apps = context.feature(AppsFeature)
         apps.deletion_hooks.append(self._api.app_deleted)
         apps.explain_hostname = self._api.explain
@@ -75,7 +75,7 @@ class DomainsFeature(Feature):
             settings = context.settings
             config = settings.section(DomainsConfig)
             zones = context.feature(DnsFeature).nameserver.zones
-            public = partial(addresses.public, networks=config.networks)
+            public = partial(addresses.public, networks=config.private_networks)
             resolvers = [*map(split_host_port, config.resolvers)]
             prober = ProofProber(
                 Authority(lambda: zones.catalog, resolvers, public),
@@ -87,7 +87,7 @@ class DomainsFeature(Feature):
             def quorum() -> int:
                 known = context.view.clusters
                 several = known is not None and len(known.clusters) > 1
-                return config.clusters or (2 if several else 1)
+                return config.quorum or (2 if several else 1)
 
             self.running_watcher = DomainWatcher(
                 context.durable, prober, settings.cluster, settings.gateway, quorum

@@ -10,7 +10,7 @@ from smartgw.base.settings.values import AddressPort, FeatureSection, Networks, 
 
 
 class DomainsConfig(FeatureSection):
-    """How the proofs of tenants' domains are looked at, and who may ask for them."""
+    """Ownership verification for custom domains."""
 
     name = "domains"
     after = "dns"
@@ -20,33 +20,44 @@ class DomainsConfig(FeatureSection):
         default=(),
         max_length=8,
         examples=[["10.0.0.53:53"]],
-        description="Resolvers that find the name servers of a domain, and must also have its "
-        "record. They should validate DNSSEC. Probes use them too. By default the system's.",
+        description=(
+            "Resolvers used to find a domain's name servers, confirm its verification record and "
+            "run probes. They should validate DNSSEC. Defaults to the system resolvers."
+        ),
     )
-    networks: Networks = Field(
+    private_networks: Networks = Field(
         default=(),
         examples=[["10.53.0.0/16"]],
-        description="Private networks in which a domain's name servers and web servers may be. "
-        "None by default, because a tenant's DNS could name any of your machines.",
+        description=(
+            "Private networks in which a domain's name servers and web servers are allowed. "
+            "Empty by default, because a tenant's DNS records could point to any of your "
+            "machines."
+        ),
     )
-    clusters: Annotated[int, Field(ge=1, le=64)] | None = Field(
+    quorum: Annotated[int, Field(ge=1, le=64)] | None = Field(
         default=None,
         examples=[2],
-        description="Number of clusters that must find a proof before a domain is served. So a "
-        "manipulated network of one cluster is not enough. By default 2 if the directory has "
-        "several clusters, otherwise 1. Set 1 if the other clusters do not share `state.bucket`.",
+        description=(
+            "Number of clusters that must verify a domain before it is served, so that hijacking "
+            "one cluster's network is not enough. Defaults to 2 if the directory lists several "
+            "clusters, otherwise 1. Use 1 if the other clusters do not share `state.bucket`."
+        ),
     )
-    sessions: bool = Field(
+    allow_sessions: bool = Field(
         default=False,
-        description="Whether signed-in sessions may claim domains for apps, read their claims and "
-        "have them checked. Only services have a domain served. Each call costs one of the "
-        "session's `rates.queries`.",
+        description=(
+            "Allow signed-in sessions to claim domains for apps, read their claims and request "
+            "verification. Only services can activate a domain. Each call counts against the "
+            "session's `rate_limits.dns_queries`."
+        ),
     )
     probe: bool = Field(
         default=True,
-        description="Whether the gateway looks from outside at each hostname that is new or has a "
-        "new certificate. `smartgw probe` lists the results.",
+        description=(
+            "Probe each hostname from the outside when it is added or gets a new certificate. "
+            "`smartgw probe` lists the results."
+        ),
     )
 
 
-SECTION = DomainsConfig
+SECTIONS = (DomainsConfig,)

@@ -309,10 +309,10 @@ class DiscoveryState:
 
     def __init__(self, settings: Settings, pool: PoolSettings) -> None:
         self._recording: Recording | None = None
-        if settings.discovery.record is None:
+        if settings.discovery.record_file is None:
             self.pool = Pool(settings.cluster, pool)
         else:
-            record = Recording(settings.discovery.record, settings.discovery.record_bytes)
+            record = Recording(settings.discovery.record_file, settings.discovery.record_max_bytes)
             self._recording = record
             self.pool = RecordedPool(settings.cluster, pool, record.note)
         self._last_good: LastGood | None = None

@@ -108,8 +108,10 @@ class HostsFeature(Feature):
         context = self.context
         settings = context.settings
         context.data_plane.handlers.subscribe(topics.HOST_UNREACHABLE, self.known.suspect)
-        if settings.trust.mode == "enrollment":
-            self.trust = Trust(settings.trust.file, settings.cluster, context.readiness.declare)
+        if settings.enrollment.mode == "required":
+            self.trust = Trust(
+                settings.enrollment.file, settings.cluster, context.readiness.declare
+            )
         self.known.discovery = Discovery(
             context.bus,
             self.state.pool,
@@ -139,7 +141,7 @@ class HostsFeature(Feature):
 
     def prepare_reload(self, settings: Settings) -> None:
         if self.trust is not None:
-            self.trust.follow(settings.trust.file)
+            self.trust.follow(settings.enrollment.file)
 
     async def release_files(self) -> None:
         await self.state.stop()
@@ -154,7 +156,7 @@ class HostsFeature(Feature):
         yield from outage(context.bus, self.monitor.healthy)
         if unheard := self.state.pool.unheard():
             yield PartFault(HEARTBEATS_MISSING, {"hosts": named(unheard)})
-        if context.settings.trust.mode == "first-use":
+        if context.settings.enrollment.mode == "first-use":
             yield PartFault(TRUST_ON_FIRST_USE)
         if self.trust is not None:
             yield from self.trust.faults()

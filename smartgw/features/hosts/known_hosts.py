@@ -160,14 +160,14 @@ def pool_settings(settings: Settings) -> PoolSettings:
     """Return the settings for the pool of hosts."""
     discovery = settings.discovery
     return PoolSettings(
-        heartbeat=discovery.heartbeat,
-        missed=discovery.missed,
+        heartbeat=discovery.heartbeat_interval,
+        missed=discovery.max_missed_heartbeats,
         provisional_ttl=discovery.provisional_ttl,
         unhealthy_ttl=discovery.unhealthy_ttl,
-        reverify=discovery.reverify,
-        skew=discovery.skew,
+        reverify=discovery.reverify_interval,
+        skew=discovery.max_clock_skew,
         max_provisional=discovery.max_provisional,
         max_provisional_bytes=discovery.max_provisional_bytes,
         max_hosts=discovery.max_hosts,
-        trust=settings.trust.mode,
+        trust="first-use" if settings.enrollment.mode == "first-use" else "enrollment",
     )

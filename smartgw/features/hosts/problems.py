@@ -30,7 +30,7 @@ TRUST_ON_FIRST_USE = ProblemType(
     severity=Severity.WARNING,
     message="Hosts are trusted on first use, which is for development only.",
     effect="Anyone who can connect to NATS can take over an app's traffic.",
-    next='Set trust.mode = "enrollment", and enroll the hosts: smartgw enrollments create',
+    next='Set enrollment.mode = "required", and enroll the hosts: smartgw enrollments create',
 )
 FORGED_MESSAGES = ProblemType(
     id="forged_messages",

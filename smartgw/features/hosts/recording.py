@@ -154,7 +154,7 @@ class Recording:
 
     def _too_full(self, entry: Input) -> None:
         if entry[0] == "begin" and self._size == 0:
-            self._failed("the host snapshot does not fit; increase discovery.record_bytes")
+            self._failed("the host snapshot does not fit; increase discovery.record_max_bytes")
             return
         self.counters["lost"] += 1
         self._close()

@@ -95,7 +95,7 @@ def _findings(ticket: ProbeTicket, seen: Sighting) -> Iterator[tuple[str, str, s
         text = f"another server, which answers {seen.status}" + (f" ({between})" if between else "")
         yield "wrong_address", "one of our gateways", text
     elif between and not seen.trusted:
-        yield "proxy_between", "a direct connection, or a proxy in proxy.trusted", between
+        yield "proxy_between", "a direct connection, or a proxy in proxy.trusted_proxies", between
     wanted = ticket.certificate
     if wanted and seen.certificate not in (None, wanted) and not seen.trusted:
         yield "other_certificate", f"sha256 {wanted:.16}", f"sha256 {seen.certificate:.16}"

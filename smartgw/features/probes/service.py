@@ -115,7 +115,7 @@ class Probes:
         self._name = f"{gateway.settings.cluster}/{gateway.settings.gateway}"
         self._identity = identity_of(gateway.settings)
         # A remote gateway has only its cluster's public keys.
-        self._keys = [*map(PublicKey.parse, gateway.settings.state.keys)]
+        self._keys = [*map(PublicKey.parse, gateway.settings.state.public_keys)]
         if self._identity is not None:
             self._keys.append(self._identity.public_key)
         self._nonce = ""
@@ -249,12 +249,12 @@ class Probes:
         # A tenant's DNS records could point to our internal machines.
         if (
             addresses.public(
-                address, networks=self._gateway.settings.section(DomainsConfig).networks
+                address, networks=self._gateway.settings.section(DomainsConfig).private_networks
             )
             is not None
         ):
             return Sighting(
-                address, "not probed: the address is private and outside domains.networks"
+                address, "not probed: the address is private and outside domains.private_networks"
             )
         return await look(ticket, address)
 

@@ -110,7 +110,7 @@ def _settings(made: Mapping[str, Any], source: ApiEndpoint) -> Iterator[str]:
     url = source.address if "://" in source.address else f"http://{source.address}"
     yield from (made["token"], "")
     yield "This token is shown only once. Save it in a file that only the gateway can read."
-    yield "Copy base_domains, host_networks, [bus] and [trust] from another gateway"
+    yield "Copy base_domains, host_networks, [nats] and [enrollment] from another gateway"
     yield from ("in the same cluster, and add these settings:", "")
     yield from (f'cluster = "{made["cluster"]}"', f'gateway = "{made["gateway"]}"', "")
     yield from ("[state]", f'from = ["{url}"]', f'keys = ["{made["key"]}"]')

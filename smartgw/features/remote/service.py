@@ -174,7 +174,7 @@ class BundleFollower:
         if self.fault:
             effect = f"Apps are served from a bundle that is {self.age or 0:.0f} s old."
             step = (
-                "Check the gateways listed in state.from, and run this against them: smartgw "
+                "Check the gateways listed in state.sources, and run this against them: smartgw "
                 "gateways"
             )
             yield PartFault(STATE_DOWN, {"why": self.fault, "effect": effect, "next": step})
@@ -279,7 +279,7 @@ class ApartState(FollowedState):
     def __init__(
         self, settings: Settings, acceptance: Acceptance, on_loaded: Callable[[], None]
     ) -> None:
-        keys = [*map(PublicKey.parse, settings.state.keys)]
+        keys = [*map(PublicKey.parse, settings.state.public_keys)]
         addressee, folder = Addressee(settings.cluster, settings.gateway, keys), settings.state.dir
         kept = (
             None if folder is None else KeptBundle(folder, settings.identity.seed_file, addressee)

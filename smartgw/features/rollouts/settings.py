@@ -8,24 +8,29 @@ from smartgw.base.settings.values import FeatureSection
 
 
 class RolloutsConfig(FeatureSection):
-    """Review of changes. Give all gateways with a control API the same values."""
+    """Change review. Use the same values on all gateways that serve the control API."""
 
     name = "rollouts"
-    after = "vault"
+    after = "encryption"
 
     require_rollout: tuple[Literal["apps", "rules", "plugins"], ...] = Field(
         default=(),
         examples=[["rules", "plugins"]],
-        description="Kinds of records that change by rollouts only. A plain write of one is "
-        "refused. Facts, such as the suspension of an app, are always in force at once.",
+        description=(
+            "Record types that can be changed only through a rollout; direct writes are "
+            "rejected. Operational changes, such as suspending an app, always take effect "
+            "immediately."
+        ),
     )
     approvals: int = Field(
         default=0,
         ge=0,
         le=10,
-        description="How many others than its author must approve a rollout before it starts. A "
-        "rollout may ask for more.",
+        description=(
+            "Minimum number of approvals, not counting the author, that a rollout needs before "
+            "it starts. A rollout can require more."
+        ),
     )
 
 
-SECTION = RolloutsConfig
+SECTIONS = (RolloutsConfig,)

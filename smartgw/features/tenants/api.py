@@ -218,7 +218,7 @@ class SecretsApi(Endpoints, tag="tenants"):
             message = (
                 "this gateway has no key to encrypt secrets; run `smartgw keypairs create "
                 "--encryption "
-                "vault.seed`, and set vault.key_file to that file on all gateways"
+                "vault.seed`, and set encryption.key_file to that file on all gateways"
             )
             raise ApiError(409, "no_key", message)
         return vault

@@ -326,7 +326,7 @@ class HostVerifier:
     @property
     def is_set(self) -> bool:
         """Whether a verifier is configured."""
-        return self._settings().section(TunnelsConfig).verifier is not None
+        return self._settings().section(TunnelsConfig).verifier_url is not None
 
     def enrollment(self, host_id: str) -> Enrollment | None:
         """Return the enrollment of a host that the verifier has confirmed, or None."""
@@ -394,7 +394,7 @@ class HostVerifier:
             path = own.verifier_token_file
             token = "" if path is None else path.read_text().strip()
             status, body, _ = await fetch(
-                own.verifier or "", self._resolver, _BYTES, _SECONDS, asked=asked, token=token
+                own.verifier_url or "", self._resolver, _BYTES, _SECONDS, asked=asked, token=token
             )
         except TimeoutError:
             raise _VerifierAway(f"did not respond within {_SECONDS:g} s") from None

@@ -214,7 +214,8 @@ class HostTunnels:
         self.siblings = Siblings(gateway)
         self._on_hosts = on_hosts
         self._strangers = StrangerLimit(
-            settings.section(TunnelsConfig).openings, settings.section(TunnelsConfig).failures
+            settings.section(TunnelsConfig).max_handshakes,
+            settings.section(TunnelsConfig).max_handshake_failures,
         )
         self._opened = StrangerLimit(openings=_MAX_OPENED, failures=0)
         self._shares: dict[str, _TunnelShares] = {}
@@ -552,10 +553,10 @@ class HostTunnels:
     def _own_address(self) -> tuple[str, tuple[str, ...]]:
         settings = self._gateway.settings
         listen, own = settings.listen, settings.section(TunnelsConfig)
-        if listen.links is not None:
-            bound, port = split_host_port(listen.links)
+        if listen.peers is not None:
+            bound, port = split_host_port(listen.peers)
             listed = sorted(self._gateway.view.gateway_names)
-            names = (*own.names, *listed, *settings.hostnames, bound)
+            names = (*own.server_names, *listed, *settings.hostnames, bound)
             url = f"https://{authority_of(names[0], port)}"
             return url, tuple(key.text for key in self.cluster_keys)
         if listen.https and settings.hostnames:
@@ -606,7 +607,7 @@ class HostTunnels:
         settings = gateway.settings
         known = gateway.shared is None or gateway.shared.known
         names = gateway.view.gateway_names.union(
-            settings.hostnames, settings.section(TunnelsConfig).names
+            settings.hostnames, settings.section(TunnelsConfig).server_names
         )
         return TunnelTrust(
             cluster=settings.cluster,
@@ -620,7 +621,7 @@ class HostTunnels:
 
     def _enrollments(self, opening: TunnelOpening) -> Mapping[str, Enrollment]:
         """Return the enrollments. With trust on first use, return only this host's enrollment."""
-        if self._gateway.settings.trust.mode == "enrollment":
+        if self._gateway.settings.enrollment.mode == "required":
             return self._pool.enrollments
         host_id = opening.claims.host_id
         before = self.hosts.record(host_id) or self._pool.record(host_id)

@@ -39,49 +39,63 @@ Names = Annotated[tuple[Annotated[str, AfterValidator(_name)], ...], AfterValida
 
 
 class TunnelsConfig(FeatureSection):
-    """Hosts that dial the gateway because nobody can dial them."""
+    """Reverse tunnels for hosts that cannot accept inbound connections."""
 
     name = "tunnels"
     after = "upstream"
 
-    names: Names = Field(
+    server_names: Names = Field(
         default=(),
         examples=[["hosts.smart-app.example"]],
-        description="Names and IP addresses by which hosts dial the gateway, such as that of a load"
-        " balancer. `hostnames` and the gateway's names in the directory need not be listed.",
+        description=(
+            "Hostnames and IP addresses that hosts use to reach the gateway, such as a load "
+            "balancer's. `hostnames` and the gateway's names in the cluster directory are "
+            "included automatically."
+        ),
     )
     url: Annotated[str, AfterValidator(_url)] | None = Field(
         default=None,
         examples=["https://gw-1.smart-app.example:8443"],
-        description="URL at which hosts reach this gateway alone. Without it they dial the common "
-        "address until they have met every gateway.",
+        description=(
+            "URL that reaches this specific gateway. If unset, hosts keep dialing the shared "
+            "address until they are connected to every gateway."
+        ),
     )
-    streams: Count = Field(
+    max_streams: Count = Field(
         default=250,
         description="Maximum number of concurrent requests on one tunnel. WebSockets and other "
         "long-lived streams do not count. A host may allow fewer.",
     )
-    openings: Limit = Field(
+    max_handshakes: Limit = Field(
         default=60,
-        description="Maximum number of attempts in 60 s from one address that name no enrolled "
-        "host and have no valid token. 0 is no limit.",
+        description=(
+            "Maximum number of handshakes per minute from one address that have neither an "
+            "enrolled host ID nor a valid token. 0 means no limit."
+        ),
     )
-    failures: Limit = Field(
+    max_handshake_failures: Limit = Field(
         default=10,
-        description="Consecutive failures after which such attempts from an address are refused "
-        "for 60 s. 0 is no limit.",
+        description=(
+            "Number of consecutive failures after which unauthenticated handshakes from an "
+            "address are rejected for 60 seconds. 0 means no limit."
+        ),
     )
-    verifier: ValidatorUrl | None = Field(
+    verifier_url: ValidatorUrl | None = Field(
         default=None,
         examples=["https://platform.example/smartgw/hosts"],
-        description="URL that decides which hosts without an enrollment may join, and with which "
-        "apps. It gets the host's id, key and token.",
+        description=(
+            "URL of a service that decides whether an unenrolled host may join and which apps it "
+            "may serve. It receives the host's ID, key and token."
+        ),
     )
     verifier_token_file: FilePath | None = Field(
         default=None,
         examples=["/etc/smartgw/verifier.token"],
-        description="File with the gateway's token for `verifier`. It is read for each question.",
+        description=(
+            "File containing the token that the gateway sends to `verifier_url`. It is reread "
+            "for each request."
+        ),
     )
 
 
-SECTION = TunnelsConfig
+SECTIONS = (TunnelsConfig,)

@@ -286,7 +286,7 @@ class Authenticator:
         self._fields.clear()
         self._cookies = frozenset(one.cookie.encode() for one in _issuers(auth) if one.cookie)
         if self._tokens is not None:
-            self._tokens.configure(_issuers(auth), auth.skew)
+            self._tokens.configure(_issuers(auth), auth.max_clock_skew)
 
     async def stop(self) -> None:
         """Stop the credential watch and cancel pending issuer key fetches."""

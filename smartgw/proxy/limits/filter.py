@@ -209,13 +209,13 @@ class Limits:
 
     def __init__(self, settings: "Settings", handler: ExchangeHandler) -> None:
         """`handler` resumes requests that waited for Redis."""
-        rates = settings.rates
+        rates = settings.rate_limits
         self.store: SharedCounters | None = None
         self._handler = handler
         self._span = Span.of(rates.window)
         self._seconds = math.ceil(rates.window)
         counters = self._counters = handler.counters
-        self._tables = TenantTables(rates.callers)
+        self._tables = TenantTables(rates.max_callers)
         # For the gateway's own windows, and for apps without a tenant.
         self._table = self._tables.table("", self._span)
         self.meter = Meter(self._table, counters)
@@ -227,11 +227,11 @@ class Limits:
 
     def configure(self, settings: "Settings") -> None:
         """Apply new limits, keeping the existing counts."""
-        rates = settings.rates
+        rates = settings.rate_limits
         self._app = rates.requests
-        self._unknown = rates.unknown
-        self._own = rates.own
-        self._proofs = rates.services
+        self._unknown = rates.unknown_hostname_requests
+        self._own = rates.api_requests
+        self._proofs = rates.service_requests
 
     def start(self, store: SharedCounters | None) -> None:
         """Connect to Redis, if configured, and start evicting idle callers' windows."""

@@ -46,7 +46,7 @@ class Places:
         resolver: resolves server hostnames, including those reported by other servers.
     """
 
-    kind: Literal["server", "sentinel", "cluster"]
+    kind: Literal["standalone", "sentinel", "cluster"]
     addresses: tuple[StoreAddress, ...]
     primary: str = ""
     username: str | None = None
@@ -62,7 +62,7 @@ async def connect(places: Places, tag: str) -> StoreConnection:
     Raises:
         StoreError: no server is usable.
     """
-    if places.kind == "server":
+    if places.kind == "standalone":
         return await _sign_in(places, places.addresses[0], places.database)
     if places.kind == "sentinel":
         connection = await _sign_in(places, await _primary(places), places.database)
@@ -196,7 +196,7 @@ def store_places(settings: Settings) -> Places | None:
 
     Raises OSError if a file in the settings cannot be read.
     """
-    store = settings.store
+    store = settings.redis
     if not store.servers:
         return None
     database, tls = 0, False
@@ -213,9 +213,9 @@ def store_places(settings: Settings) -> Places | None:
     if store.password_file is not None:
         password = store.password_file.read_text().partition("\n")[0].strip("\r")
     return Places(
-        kind=store.kind,
+        kind=store.mode,
         addresses=tuple(addresses),
-        primary=store.primary or "",
+        primary=store.sentinel_primary or "",
         username=store.username,
         password=password,
         tls=ssl.create_default_context(cafile=store.tls_ca) if tls else None,

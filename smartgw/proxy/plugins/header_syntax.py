@@ -28,7 +28,7 @@ _ALTERNATIVES: Final = {
     b"x-forwarded-host": "it already contains the hostname that the client requested",
     b"x-forwarded-proto": (
         "it already contains the client's scheme; behind a load balancer that terminates TLS, add "
-        "the load balancer to proxy.trusted"
+        "the load balancer to proxy.trusted_proxies"
     ),
     b"connection": "WebSockets work without a rule",
     b"upgrade": "WebSockets work without a rule, and proxy.upgrades allows other protocols",

@@ -210,9 +210,9 @@ def _diagnose(error: Exception, bounds: Bounds) -> tuple[str, str]:
         return "is unreachable", str(cause)
     if isinstance(error, aiohttp.ClientResponseError):
         if f"more than {bounds.field_line} bytes" in error.message:
-            return f"sent a header over {bounds.field_line} bytes (limits.field_line_bytes)", ""
+            return f"sent a header over {bounds.field_line} bytes (limits.header_line_bytes)", ""
         if "Too many headers" in error.message:
-            return f"sent more than {bounds.fields} headers (limits.fields)", ""
+            return f"sent more than {bounds.fields} headers (limits.headers)", ""
         return "sent an invalid HTTP response", ""
     if isinstance(error, aiohttp.ClientConnectionError | aiohttp.ClientPayloadError):
         return "closed the connection before its response was complete", ""

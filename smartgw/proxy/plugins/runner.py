@@ -302,15 +302,15 @@ def _respond(routed: Routed) -> bool:
 def _excess(bounds: Bounds, lines: Sequence[bytes], target: bytes) -> str:
     """Return the limit that a head exceeds as text, or an empty string."""
     if len(lines) > bounds.fields:
-        return f"{bounds.fields} headers (limits.fields)"
+        return f"{bounds.fields} headers (limits.headers)"
     if len(target) > bounds.target:
-        return f"{bounds.target} bytes in the target (limits.target_bytes)"
+        return f"{bounds.target} bytes in the target (limits.uri_bytes)"
     size = len(target)
     for line in lines:
         if len(line) > bounds.field_line:
-            return f"{bounds.field_line} bytes in one header (limits.field_line_bytes)"
+            return f"{bounds.field_line} bytes in one header (limits.header_line_bytes)"
         size += len(line) + 2
-    return f"{bounds.head} bytes (limits.head_bytes)" if size > bounds.head else ""
+    return f"{bounds.head} bytes (limits.header_bytes)" if size > bounds.head else ""
 
 
 def _grew(before: list[bytes], after: list[bytes]) -> bool:

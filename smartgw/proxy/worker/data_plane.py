@@ -262,9 +262,14 @@ class LocalDataPlane:
         settings, places = self.settings, store_places(self.settings)
         store = None
         if places is not None:
-            budget, term = settings.store.budget, settings.rates.window
+            budget, term = settings.redis.timeout, settings.rate_limits.window
             store = SharedCounters(
-                places, settings.cluster, budget, term, self.counters, settings.store.tenant_keys
+                places,
+                settings.cluster,
+                budget,
+                term,
+                self.counters,
+                settings.redis.max_keys_per_tenant,
             )
         self.proxy.limits.start(store)
         for extension in self.extensions:
@@ -346,10 +351,10 @@ class LocalDataPlane:
     def _set_bounds(self) -> None:
         # All connections share this one object.
         limits, bounds = self.settings.limits, self.bounds
-        bounds.head = limits.head_bytes
-        bounds.fields = limits.fields
-        bounds.field_line = limits.field_line_bytes
-        bounds.target = limits.target_bytes
+        bounds.head = limits.header_bytes
+        bounds.fields = limits.headers
+        bounds.field_line = limits.header_line_bytes
+        bounds.target = limits.uri_bytes
 
 
 def _pool_of(pools: Pools, host: HostEntry) -> HostPool:
@@ -375,16 +380,16 @@ def _own_vhost(api: str | None) -> VirtualHost | None:
 
 
 def _shortest(settings: Settings) -> float:
-    deadlines = settings.deadlines
+    deadlines = settings.timeouts
     return min(
-        deadlines.head,
-        deadlines.request_body,
+        deadlines.request_headers,
+        deadlines.request_body_idle,
         deadlines.keepalive,
-        deadlines.response_head,
-        deadlines.response_body,
-        deadlines.websocket,
+        deadlines.response_headers,
+        deadlines.response_body_idle,
+        deadlines.websocket_idle,
         deadlines.linger,
-        settings.upstream.idle,
+        settings.upstream.idle_timeout,
         probe_after(settings),
     )
 

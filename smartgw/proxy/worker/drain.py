@@ -78,7 +78,7 @@ class Drain:
         self.final = self.final or final
         if self.phase is Phase.SERVING:
             self.phase = Phase.UNREADY
-            self._deadline = now + self._times.unready_wait
+            self._deadline = now + self._times.shutdown_delay
             steps.append(DrainStep.RETIRE)
         if self.phase is Phase.UNREADY and not wait:
             self._deadline = now
@@ -97,10 +97,12 @@ class Drain:
         if self.phase is Phase.UNREADY and now >= self._deadline:
             self.phase = Phase.DRAINING
             self._stopped_at = now
-            self._deadline = now + self._times.drain
+            self._deadline = now + self._times.drain_timeout
             steps += [DrainStep.STOP, DrainStep.RELEASE] if self.final else [DrainStep.STOP]
         if self.phase in (Phase.DRAINING, Phase.LEAVING):
-            last = self._stopped_at + max(self._times.drain, self._times.drain_streams)
+            last = self._stopped_at + max(
+                self._times.drain_timeout, self._times.stream_drain_timeout
+            )
             if not connections and now >= self._stopped_at + SETTLE_SECONDS:
                 self.phase = Phase.DRAINED
             elif now >= last:
@@ -111,7 +113,7 @@ class Drain:
                 self._deadline = last
                 steps.append(DrainStep.CUT_SHORT)
             elif self.phase is Phase.DRAINING and now >= self._deadline - min(
-                LEAVING_SECONDS, self._times.drain / 5
+                LEAVING_SECONDS, self._times.drain_timeout / 5
             ):
                 self.phase = Phase.LEAVING
                 steps.append(DrainStep.SEND_AWAY)

@@ -76,7 +76,7 @@ _REMEDIES = {
     FileFault.ROLLED_BACK: "to roll back deliberately, first remove the file named {generation}",
     FileFault.FOREIGN_KEY: (
         "files signed by a previous identity cannot be verified; this is expected after changing "
-        "identity.seed_file or state.keys"
+        "identity.seed_file or state.public_keys"
     ),
     FileFault.FOREIGN_CLUSTER: "give each cluster its own state.dir",
     FileFault.FOREIGN_SCOPE: "give each gateway its own state.dir",

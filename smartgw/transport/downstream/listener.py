@@ -71,7 +71,7 @@ class Listener(Timing):
         watch: Deadlines,
         bounds: Bounds,
     ) -> None:
-        super().__init__(loop, watch, Timeouts(settings.deadlines))
+        super().__init__(loop, watch, Timeouts(settings.timeouts))
         self.handler = handler
         self.turns = TurnQueue(loop)
         self.bounds = bounds
@@ -101,8 +101,8 @@ class Listener(Timing):
 
     def configure(self, settings: "Settings") -> None:
         """Apply settings. Requests in progress keep their deadlines."""
-        self.deadlines = Timeouts(settings.deadlines)
-        self.forwarded.trust(settings.proxy.trusted)
+        self.deadlines = Timeouts(settings.timeouts)
+        self.forwarded.trust(settings.proxy.trusted_proxies)
         self._per_address = settings.limits.connections_per_address
         self._alone = settings.processes.workers == 1
         self._in_all, _ = connection_limits(descriptors.allowed(), settings.limits.connections)

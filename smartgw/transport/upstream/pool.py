@@ -58,7 +58,7 @@ def probe_after(settings: "Settings") -> float:
 
     A short response timeout lowers this value, so that time remains to try another host.
     """
-    return min(settings.upstream.probe_after, settings.deadlines.response_head / 4)
+    return min(settings.upstream.probe_after, settings.timeouts.response_headers / 4)
 
 
 class Resting(Protocol):
@@ -708,13 +708,13 @@ class Pools:
 
     def configure(self, settings: "Settings") -> None:
         """Apply settings to new connections."""
-        self.idle = settings.upstream.idle
-        self.limit = settings.upstream.connections_per_host
+        self.idle = settings.upstream.idle_timeout
+        self.limit = settings.upstream.max_connections_per_host
         self._prove_connections = settings.upstream.verify == "connection"
         self.probe_after = self.deadlines.answer = probe_after(settings)
         self.silence = settings.upstream.challenge_timeout
-        self.url_check = settings.upstream.url_check
-        self.url_out = settings.upstream.url_out
+        self.url_check_interval = settings.upstream.url_check_interval
+        self.url_ejection_time = settings.upstream.url_ejection_time
         self.connect_seconds = settings.upstream.connect_timeout + self.silence
         self.dialer.configure(settings)
         _, most = connection_limits(descriptors.allowed(), settings.limits.connections)

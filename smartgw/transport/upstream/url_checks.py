@@ -100,7 +100,9 @@ class UrlChecks:
 
     def _gap(self, checks: _TenantChecks) -> float:
         """Return the seconds between two checks that spread a tenant's URLs over the interval."""
-        return max(self._pools.url_check / max(1, checks.url_count), 1 / MAX_PER_SECOND_PER_TENANT)
+        return max(
+            self._pools.url_check_interval / max(1, checks.url_count), 1 / MAX_PER_SECOND_PER_TENANT
+        )
 
     async def _cycle(self, tenant: str, checks: _TenantChecks) -> None:
         # Start at a random offset, because a starting gateway loads all tenants at once.

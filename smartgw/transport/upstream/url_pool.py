@@ -82,7 +82,7 @@ class UrlPool(HostPool):
         super().failed(app_id, answered=answered)
         if answered:
             self.health.answered()
-        elif self.health.failed(self.pools.loop.time(), self.pools.url_out):
+        elif self.health.failed(self.pools.loop.time(), self.pools.url_ejection_time):
             _log(
                 logging.WARNING,
                 self.address,
@@ -131,7 +131,7 @@ class UrlPools:
                 # pools.
                 self._tidy_at = now + _KEEP_SECONDS
                 # The health of a checked URL must last until its next check.
-                keep = _KEEP_SECONDS + 2 * self._pools.url_check
+                keep = _KEEP_SECONDS + 2 * self._pools.url_check_interval
                 for address, other in list(self._by_address.items()):
                     if not other.in_use and now - other.used > keep:
                         del self._by_address[address]

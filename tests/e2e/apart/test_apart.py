@@ -268,7 +268,7 @@ def test_commands(platform: Platform, tmp_path: Path, capsys: pytest.CaptureFixt
     """16.5, 16.9: a bundle is made, checked and compared; the docs' program finds its version."""
     assert smartgw(platform, "remote-gateways", "create", "edge-9", "--tenant", "acme") == 0
     settings = tomllib.loads(capsys.readouterr().out.partition("settings:")[2])
-    assert settings["state"]["keys"] == [SIGNER.public_key.text]
+    assert settings["state"]["public_keys"] == [SIGNER.public_key.text]
     assert smartgw(platform, "remote-gateways", "create", "edge-9", "--tenant", "acme") == 1
     whole, part = tmp_path / "whole", tmp_path / "part"
     for line, shown in (

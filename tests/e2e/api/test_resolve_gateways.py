@@ -20,7 +20,12 @@ from tests.support.servers import Nats, Valkey
 from tests.support.state_stores import put
 
 RESOLVE = "/api/v3/dns/resolve?name=www.z"
-LIMITS = {"requests": 600, "unknown": 100, "own": 600, "services": 6_000}
+LIMITS = {
+    "requests": 600,
+    "unknown_hostname_requests": 100,
+    "api_requests": 600,
+    "service_requests": 6_000,
+}
 
 
 @pytest.fixture(scope="module")
@@ -37,9 +42,9 @@ def gateways(valkey: Valkey, tmp_path_factory: pytest.TempPathFactory) -> Iterat
     cluster = Cluster(nats=nats, enrolled=1)
     settings: dict[str, Any] = {
         **issuing.settings(tmp_path_factory.mktemp("issuer")),
-        "rates": LIMITS,
-        "store": {"servers": [valkey.url]},
-        "proxy": {"trusted": ["127.0.0.1/32"]},
+        "rate_limits": LIMITS,
+        "redis": {"servers": [valkey.url]},
+        "proxy": {"trusted_proxies": ["127.0.0.1/32"]},
     }
     try:
         found = cluster.start(
@@ -161,9 +166,9 @@ def refused_credentials(gateway: Gateway) -> float:
 def test_one_process_counts_in_memory_as_well(gateways: list[Gateway], tmp_path: Path) -> None:
     """6.6, 8.5: without a store the data path and the API count in one and the same window."""
     settings = issuing.settings(tmp_path)
-    rates = {**LIMITS, "own": 12, "queries": 11}
-    trusted = {"trusted": ["127.0.0.1/32"]}
-    changes = {**settings, "rates": rates, "store": {}, "proxy": trusted}
+    rates = {**LIMITS, "api_requests": 12, "dns_queries": 11}
+    trusted = {"trusted_proxies": ["127.0.0.1/32"]}
+    changes = {**settings, "rate_limits": rates, "redis": {}, "proxy": trusted}
     gateway = gateways[0].cluster.gateway(changes)
     wait_until(lambda: known(gateway))
     session, stranger = Session([gateway], 1), Session([gateway], 1)

@@ -39,7 +39,7 @@ def gateway(cluster: Cluster, tmp_path_factory: pytest.TempPathFactory) -> Gatew
     # One that nobody answers for.
     away = {"issuer": AWAY, "jwks_url": "http://127.0.0.1:1/jwks", "roles": ["caller"]}
     settings["auth"]["issuer"].append(away)
-    settings["listen"] = {"trusted": [f"127.0.0.1:{INSIDE}"]}
+    settings["listen"] = {"private": [f"127.0.0.1:{INSIDE}"]}
     return cluster.gateway(settings)
 
 
@@ -228,7 +228,7 @@ def test_an_internal_app_is_as_if_it_was_not_there(cluster: Cluster, gateway: Ga
         assert heads[0][1:3] == heads[1][1:3]
         assert len(heads[0]) == len(heads[1])
     assert inside(host.hostname).status == 200
-    assert b"listen.trusted" in gateway.internal(f"/api/v3/explain?host={host.hostname}")[1]
+    assert b"listen.private" in gateway.internal(f"/api/v3/explain?host={host.hostname}")[1]
     register(gateway, host.app)
     wait_until(lambda: gateway.ask(host.hostname).status == 200, what="public again")
 
@@ -277,7 +277,7 @@ def test_closed_apps_end_when_nobody_knows_who_may_call(tmp_path: Path) -> None:
     """14.21: long after the shared state has gone, and only they; all heals with its return."""
     with Nats(jetstream=True) as nats:
         cluster = Cluster(nats=nats)
-        gateway = cluster.gateway({"access": {"stale": 1.0}})
+        gateway = cluster.gateway({"access": {"max_staleness": 1.0}})
         host, plain = closed(cluster, gateway, "keys"), cluster.host()
         _, key = make_key(gateway, host.app)
         field = f"X-Api-Key: {key}"

@@ -24,7 +24,7 @@ INSIDE = {one: free_port() for one in IDS}
 @pytest.fixture(scope="module")
 def three(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Federation]:
     listen: dict[str, Any] = {
-        one: {"listen": {"trusted": [f"127.0.0.1:{INSIDE[one]}"]}} for one in IDS
+        one: {"listen": {"private": [f"127.0.0.1:{INSIDE[one]}"]}} for one in IDS
     }
     listen["c3"]["processes"] = {"workers": 2}
     folder = tmp_path_factory.mktemp("callers")

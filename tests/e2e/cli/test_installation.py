@@ -36,7 +36,7 @@ class Installation:
 def installation(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Installation]:
     folder = tmp_path_factory.mktemp("installation")
     with Valkey() as redis:
-        settings = {**issuer.settings(folder), "east": {"store": {"servers": [redis.url]}}}
+        settings = {**issuer.settings(folder), "east": {"redis": {"servers": [redis.url]}}}
         with Federation(folder, ("east", "west"), settings=settings, jetstream=True) as federation:
             east2 = federation.start("east")
             gateways = federation.gateways

@@ -27,7 +27,13 @@ def recorded(
     cluster = Cluster()
     try:
         gateway = cluster.gateway(
-            {"discovery": {"heartbeat": 0.25, "missed": 400, "record": str(path)}}
+            {
+                "discovery": {
+                    "heartbeat_interval": 0.25,
+                    "max_missed_heartbeats": 400,
+                    "record_file": str(path),
+                }
+            }
         )
         stays, leaves, fails = cluster.host(), cluster.host(), cluster.host()
         cluster.host(wait=False, host_id="stranger")

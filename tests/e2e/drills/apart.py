@@ -76,7 +76,7 @@ def drill(platform: Platform, seed: Path, count: int, changes: int) -> tuple[str
     fill(cluster, chain(apps(OWN, count), apps(FOREIGN, 1_000)))
     platform.gateway.spawn()
     patiently(platform.gateway.ready, "the source has read the bucket")
-    edge = platform.apart("edge-1", OWN, bus={"nkey_seed_file": str(seed)})
+    edge = platform.apart("edge-1", OWN, nats={"nkey_seed_file": str(seed)})
     cluster.gateways.append(edge)
     edge.spawn()
     patiently(lambda: platform.row("edge-1").get("status") == "acked", "the bundle is in force")

@@ -50,7 +50,7 @@ def beside(plugged: Plugged, quiet: Host, host: Host, count: int) -> tuple[list[
 def main(count: int, names: Sequence[str]) -> int:
     """Return 1 if a request got past a plugin, or one of the others failed."""
     past = failures = 0
-    settings = {"rates": {"requests": 10_000_000}, "log": {"access": "off"}}
+    settings = {"rate_limits": {"requests": 10_000_000}, "log": {"access": "off"}}
     with (
         tempfile.TemporaryDirectory() as folder,
         Plugged(Path(folder), settings, timeout=0.05) as plugged,

@@ -137,5 +137,5 @@ class Beside:
         """Have all gateways believe what balancers of a network tell of their clients."""
         for cluster_id, cluster in self.clusters.items():
             with open(self.folder / "demo" / f"{cluster_id}-gateway.toml", "a") as file:
-                file.write(f"\n[proxy]\ntrusted = {json.dumps([network])}\n")
+                file.write(f"\n[proxy]\ntrusted_proxies = {json.dumps([network])}\n")
             os.kill(cluster["pids"]["gateway"][0], signal.SIGHUP)

@@ -49,7 +49,7 @@ def burst(folder: Path) -> tuple[str, bool]:
 
     with ExitStack() as stack:
         valkey = stack.enter_context(Valkey())
-        settings = {"store": {"servers": [valkey.url]}, "processes": {"workers": 2}}
+        settings = {"redis": {"servers": [valkey.url]}, "processes": {"workers": 2}}
         metered = stack.enter_context(Metered(folder, settings))
         # The day does not refill, so it shows each unit.
         host = metered.app(each(slow), budget={"app": size, "caller": size, "day": day})
@@ -76,7 +76,7 @@ def store(folder: Path) -> tuple[str, bool]:
     assert isinstance(usual, Mapping)
     with (
         Valkey() as valkey,
-        Metered(folder, {"store": {**usual, "servers": [valkey.url]}}) as metered,
+        Metered(folder, {"redis": {**usual, "servers": [valkey.url]}}) as metered,
     ):
         gateway, host, free = metered.gateway, metered.app(), metered.cluster.host()
         rights = partial(valkey.ask, "ACL SETUSER default")
@@ -116,7 +116,7 @@ def secrets(folder: Path) -> tuple[str, bool]:
     # Its journal has every key and value that was ever written.
     with (
         Valkey("--appendonly", "yes") as valkey,
-        Metered(folder, {**settings, **QUICK, "store": {"servers": [valkey.url]}}) as metered,
+        Metered(folder, {**settings, **QUICK, "redis": {"servers": [valkey.url]}}) as metered,
     ):
         gateway, callers = metered.gateway, ["keys", {"issuer": issuing.NAME, "role": "invoker"}]
         gateway.internal("/metrics/apps")
@@ -241,7 +241,7 @@ def gaps(folder: Path) -> tuple[str, bool]:
 
 def restart(folder: Path) -> tuple[str, bool]:
     """Restart two gateways in turn, each under 50 streams of 15 s and 100 short calls."""
-    settings = {"processes": {"unready_wait": 1}}
+    settings = {"processes": {"shutdown_delay": 1}}
     calls: list[Future[bool]] = []
     with Metered(folder, settings) as metered, ThreadPoolExecutor(150) as pool:
         gateways = metered.gateway, metered.cluster.gateway(settings)

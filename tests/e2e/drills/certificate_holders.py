@@ -163,26 +163,26 @@ class Site:
         self.pebble.look_at(self.web)
         self.pebble.start()
         self.ports: dict[str, int] = {}
-        certs = {
-            "authorities": [self.pebble.directory],
-            "authority_ca": str(self.pebble.ca_file),
+        acme = {
+            "directories": [self.pebble.directory],
+            "ca_file": str(self.pebble.ca_file),
             "http_port": self.web,
         }
         common: Config = {
-            "domains": {"networks": ["127.0.0.0/8"]},
-            "vault": {"key_file": str(seed_file(folder / "vault.seed", "vault"))},
+            "domains": {"private_networks": ["127.0.0.0/8"]},
+            "encryption": {"key_file": str(seed_file(folder / "vault.seed", "vault"))},
         }
 
         def gateway(cluster: Cluster, changes: Config, **listen: object) -> Gateway:
             port = free_port()
             https = {"https": [f"127.0.0.1:{port}"], **listen}
-            made = Gateway(cluster, {**common, "certs": certs, "listen": https, **changes})
+            made = Gateway(cluster, {**common, "acme": acme, "listen": https, **changes})
             self.ports[_id(made)] = port
             return made
 
         front: Config = {
-            "certs": {**certs, "domains": False},
-            "dns": {"listen": [f"127.0.0.1:{dns}"], "rate": 0},
+            "acme": {**acme, "custom_domains": False},
+            "dns": {"listen": [f"127.0.0.1:{dns}"], "response_rate_limit": 0},
         }
         self.front = gateway(self.clusters[0], front, http=[f"127.0.0.1:{self.web}"])
         self.clusters[0].start(self.front)

@@ -65,9 +65,9 @@ def main() -> int:
         changes = {
             "base_domains": [BASE_DOMAIN, *ways["base domains in our zone"]]
             + ways["base domains by RFC 2136"],
-            "certs": {
-                "authorities": [pebble.directory],
-                "authority_ca": str(pebble.ca_file),
+            "acme": {
+                "directories": [pebble.directory],
+                "ca_file": str(pebble.ca_file),
                 "http_port": web,
                 "dns_updates": [
                     {
@@ -79,10 +79,10 @@ def main() -> int:
                 ],
             },
             "domains": {
-                "networks": ["127.0.0.0/8"],
+                "private_networks": ["127.0.0.0/8"],
                 "resolvers": ["{}:{}".format(*resolvers[0].address)],
             },
-            "vault": {"key_file": str(seed_file(Path(folder, "vault.seed"), "vault"))},
+            "encryption": {"key_file": str(seed_file(Path(folder, "vault.seed"), "vault"))},
         }
         cluster = Cluster(nats=nats, enrolled=1)
         answering = {"http": [f"127.0.0.1:{web}"], "https": ["127.0.0.1:0"]}
@@ -91,7 +91,7 @@ def main() -> int:
             {
                 **changes,
                 "listen": answering,
-                "dns": {"listen": [f"127.0.0.1:{ours}"], "rate": 0},
+                "dns": {"listen": [f"127.0.0.1:{ours}"], "response_rate_limit": 0},
             },
         )
         try:

@@ -203,7 +203,7 @@ def main() -> int:
         wait_until(lambda: "config" in ask(bus.all[0], *jetstream.create_question(BUCKET, 3)))
         servers = bus.servers * 2
         settings = [
-            {"bus": {"servers": servers[n % 3 :][:3]}, "processes": {"workers": 2 if n > 3 else 1}}
+            {"nats": {"servers": servers[n % 3 :][:3]}, "processes": {"workers": 2 if n > 3 else 1}}
             for n in range(6)
         ]
         with (

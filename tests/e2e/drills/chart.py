@@ -34,7 +34,7 @@ FOLDER: Final = REPO / "infra/helm"
 SCHEMA: Final = FOLDER / "values.schema.json"
 OF_THE_CHART: Final = {
     "gateway": (),
-    "listen": ("http", "https", "links", "internal"),
+    "listen": ("http", "https", "peers", "internal"),
     "dns": ("listen",),
     "state": ("dir",),
 }
@@ -43,18 +43,18 @@ SETTINGS: Final[dict[str, Any]] = {
     "cluster": "eu-1",
     "base_domains": ["smart-app.example"],
     "host_networks": ["10.0.0.0/8"],
-    "bus": {"servers": ["nats://nats:4222"]},
-    "rates": {"requests": 1_000_000},
-    "processes": {"drain": 60},
+    "nats": {"servers": ["nats://nats:4222"]},
+    "rate_limits": {"requests": 1_000_000},
+    "processes": {"drain_timeout": 60},
     "limits": {"memory_mib": 900},
     "state": {"replicas": 3},
     "identity": {"seed_file": None},
-    "trust": {"file": "/files/enrollment.toml"},
+    "enrollment": {"file": "/files/enrollment.toml"},
 }
 CERTIFICATE: Final = {"certificate": "/keys/site.pem", "key": "/keys/site.key"}
 ALL: Final[dict[str, Any]] = {
     **{"keys": "keys", "files": "files", "https": True, "disk": "1Gi"},
-    **{"links": True, "dns": True, "imagePullSecrets": [{"name": "registry"}]},
+    **{"peers": True, "dns": True, "imagePullSecrets": [{"name": "registry"}]},
     "settings": SETTINGS
     | {"certs": {"files": [CERTIFICATE]}, "identity": {"seed_file": "/keys/cluster.seed"}},
 }
@@ -97,7 +97,7 @@ def schema() -> str:
         "settings": settings,
         "keys": {"type": "string"},
         "files": {"type": "string"},
-        **{port: {"type": "boolean"} for port in ("https", "links", "dns")},
+        **{port: {"type": "boolean"} for port in ("https", "peers", "dns")},
         "annotations": {"type": "object", "additionalProperties": {"type": "string"}},
         "global": {"type": "object"},  # Helm adds it where another chart includes this one
         "disk": _QUANTITY,
@@ -182,7 +182,7 @@ def public_ports(
         )
         found.add((one["port"], one.get("protocol", "TCP")))
     listen, dns = settings.listen, settings.section(DnsConfig).listen
-    addresses = {"TCP": filter(None, (*listen.http, *listen.https, listen.links, *dns)), "UDP": dns}
+    addresses = {"TCP": filter(None, (*listen.http, *listen.https, listen.peers, *dns)), "UDP": dns}
     assert found == {(split_host_port(at)[1], by) for by, some in addresses.items() for at in some}
     (lowest,) = pod["securityContext"]["sysctls"]
     assert int(lowest["value"]) <= min(found)[0]
@@ -234,12 +234,12 @@ def main(argv: Sequence[str]) -> int:
             # With one replica it would keep a node from being drained (helm/charts 7127).
             assert ("PodDisruptionBudget" in kinds) == (replicas > 1)
             settings = configuration(kinds["StatefulSet"])
-            assert settings.rates.requests == SETTINGS["rates"]["requests"]
+            assert settings.rate_limits.requests == SETTINGS["rate_limits"]["requests"]
             pod = kinds["StatefulSet"]["spec"]["template"]["spec"]
             assert len(public_ports(objects, pod, settings)) == (5 if more is ALL else 1)
             assert pod.get("imagePullSecrets") == more.get("imagePullSecrets")
             times = settings.processes
-            ending = times.unready_wait + max(times.drain, times.drain_streams)
+            ending = times.shutdown_delay + max(times.drain_timeout, times.stream_drain_timeout)
             assert pod["terminationGracePeriodSeconds"] > ending
             assert pod["enableServiceLinks"] is False
             assert pod["securityContext"]["fsGroupChangePolicy"] == "OnRootMismatch"

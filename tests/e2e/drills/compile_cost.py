@@ -25,6 +25,7 @@ from tests.bench.proxies import Proxy, program
 from tests.bench.rig import Cores, Rig, on_core
 from tests.bench.site import Launch, Site
 from tests.e2e.drills.earlier_version import PARTS, checked_out, python_path
+from tests.support.legacy_settings import command_for
 from tests.support.paths import REPO
 
 BEFORE = "9c40375"
@@ -81,7 +82,7 @@ def costs(then: Path, now: Path, cores: Cores) -> tuple[float, float]:
 
 def _launch(checkout: Path, compiled: bool, site: Site) -> Launch:
     usual = smartgw(site, compiled=compiled)
-    arguments = usual.command[usual.command.index("serve") :]
+    arguments = command_for(checkout, usual.command[usual.command.index("serve") :])
     env = {**usual.env, "PYTHONPATH": python_path(checkout)}
     return Launch([*_python(checkout, _SERVED), *arguments], env)
 

@@ -113,8 +113,8 @@ class Trial:
         seed = seed_file(cluster.nats.folder / f"{cluster.cluster_id}.seed", cluster.cluster_id)
         peers = {
             "validators": [self.validator.url],
-            "interval": self.scale.interval,
-            "grace": self.scale.grace,
+            "poll_interval": self.scale.interval,
+            "grace_period": self.scale.grace,
         }
         # One of them with workers, which are told what the first process knows.
         processes = {"workers": IDS.index(cluster.cluster_id) + 1}

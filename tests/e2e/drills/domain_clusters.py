@@ -86,12 +86,12 @@ class Side:
             "base_domains": [BASE_DOMAIN],
             "peers": {"file": str(folder / "clusters.json")},
             "identity": {"seed_file": str(seed)},
-            "store": {"servers": [self._servers[1].url]},
+            "redis": {"servers": [self._servers[1].url]},
             "state": {"bucket": "smartgw", "replicas": len(CLUSTERS)},
             "dns": {"listen": [f"{CLUSTERS[name]}:53"]},
             "domains": {
                 "resolvers": [f"127.0.0.1:{resolver.port}"],
-                "networks": [Network.addresses],
+                "private_networks": [Network.addresses],
             },
         }
 

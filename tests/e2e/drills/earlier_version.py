@@ -20,6 +20,7 @@ from tests.e2e.drills.many_apps import fill
 from tests.support.config_changes import apply, call, own, reported, said, saying
 from tests.support.gateway import Cluster, Gateway, wait_until
 from tests.support.jetstream_api import ask
+from tests.support.legacy_settings import command_for
 from tests.support.paths import REPO
 from tests.support.servers import Nats
 from tests.support.state_stores import BUCKET, many
@@ -35,13 +36,15 @@ class Released(Gateway):
     """A gateway that runs the code in `source`."""
 
     def __init__(self, cluster: Cluster, source: Path, folder: Path, name: str) -> None:
-        settings = dict(own(folder, name, {"state": {"reconcile": 3600}}))
+        settings = dict(own(folder, name, {"state": {"resync_interval": 3600}}))
         del settings["plugins"]
         super().__init__(cluster, settings)
+        self._source = source
         self._path = python_path(source)
 
     def command(self) -> list[str]:
-        return ["env", f"PYTHONPATH={self._path}", "PYTHONSAFEPATH=1", *super().command()]
+        command = command_for(self._source, super().command())
+        return ["env", f"PYTHONPATH={self._path}", "PYTHONSAFEPATH=1", *command]
 
 
 def python_path(source: Path) -> str:

@@ -36,8 +36,8 @@ DEPLOY_SECONDS = 9.0
 RESTART_SECONDS = 44.0
 SETTINGS = {
     "state": {"bucket": BUCKET},
-    "processes": {"unready_wait": 1.0, "drain": 5.0},
-    "discovery": {"heartbeat": 1.0, "missed": 15},
+    "processes": {"shutdown_delay": 1.0, "drain_timeout": 5.0},
+    "discovery": {"heartbeat_interval": 1.0, "max_missed_heartbeats": 15},
 }
 
 

@@ -210,9 +210,9 @@ def main(argv: Sequence[str]) -> int:
     with tempfile.TemporaryDirectory() as folder, _canary() as (canary, called):
         ids = ("c1", "c2", "c3")
         settings: dict[str, Any] = {
-            "deadlines": {"response_head": DEADLINE},
+            "timeouts": {"response_headers": DEADLINE},
             "upstream": {"connect_timeout": 0.4, "challenge_timeout": 0.6},
-            "rates": {"requests": 1_000_000},
+            "rate_limits": {"requests": 1_000_000},
             **{one: {"log": {"access": f"{folder}/{one}.log"}} for one in ids},
         }
         with Wired(Path(folder), ids, settings=settings) as clusters:

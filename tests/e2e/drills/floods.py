@@ -152,7 +152,9 @@ def drill(args: argparse.Namespace) -> tuple[str, bool]:
     cluster = Cluster(nats=nats, enrolled=_HOSTS + 8)
     paced = flooder = None
     try:
-        changes: dict[str, dict[str, object]] = {"discovery": {"heartbeat": HEARTBEAT, "missed": 3}}
+        changes: dict[str, dict[str, object]] = {
+            "discovery": {"heartbeat_interval": HEARTBEAT, "max_missed_heartbeats": 3}
+        }
         if args.workers > 1:
             changes["processes"] = {"workers": args.workers}
         with alone(cluster, changes) as gateway:

@@ -76,7 +76,7 @@ def drill(args: argparse.Namespace) -> dict[str, Any]:
     """Run the load, and let the generations follow one another at even distances."""
     cluster = Cluster(enrolled=4)
     changes = {
-        "processes": {"unready_wait": 0, "drain": args.drain, "workers": args.workers},
+        "processes": {"shutdown_delay": 0, "drain_timeout": args.drain, "workers": args.workers},
         "limits": {"connections_per_address": 40_000},
     }
     generations: list[Gateway] = []

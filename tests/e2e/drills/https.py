@@ -62,7 +62,7 @@ def renewals(cluster: Cluster, folder: Path) -> bool:
     """Clients come while the gateway renews its certificate, from an authority of its own."""
     port, https = serving_https(folder, files=[], authorities=["local"])
     vault = {"key_file": str(seed_file(folder / "vault.seed", "vault"))}
-    gateway = cluster.gateway({**https, "vault": vault, "processes": {"workers": 2}})
+    gateway = cluster.gateway({**https, "encryption": vault, "processes": {"workers": 2}})
 
     def told() -> dict[str, Any]:
         found: dict[str, Any] = json.loads(gateway.internal("/api/v3/certificates")[1])
@@ -138,7 +138,7 @@ def strangers(cluster: Cluster, folder: Path) -> bool:
     gateway = cluster.gateway(
         {
             **https,
-            "vault": {"key_file": str(seed_file(folder / "vault.seed", "vault"))},
+            "encryption": {"key_file": str(seed_file(folder / "vault.seed", "vault"))},
             "domains": {"resolvers": ["{}:{}".format(*resolver.address)]},
         }
     )

@@ -78,7 +78,7 @@ def prompts(folder: Path) -> tuple[str, bool]:
         sources = [f"127.0.0.{1 + number % 20}" for number in range(200)]
         answers = pool.map(lambda source: _post(port, hostname, body, source=source), sources)
         told = Counter(reason(one) if one.status != 200 else "served" for one in answers)
-        most, bound = grown(), LimitsConfig().held_bytes // MIB
+        most, bound = grown(), LimitsConfig().buffered_body_bytes // MIB
     good = told.keys() == {"served", "overloaded"} and same == [True] * told["served"]
     figure = (
         f"{dict(told)}, {sum(same)} byte for byte, memory grew by {most:.0f} MiB for {bound} MiB "

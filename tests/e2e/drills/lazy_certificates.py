@@ -122,8 +122,9 @@ def drill(count: int, apps: int, folder: Path) -> tuple[str, bool]:
         """Start one and return the CPU seconds that it took."""
         settings = {
             "listen": {"https": [f"127.0.0.1:{port}"]},
-            "certs": {"files": [write_certificate(folder)], "authorities": ["local"], **certs},
-            "vault": {"key_file": str(seed)},
+            "certs": {"files": [write_certificate(folder)]},
+            "acme": {"directories": ["local"], **certs},
+            "encryption": {"key_file": str(seed)},
             "state": {"bucket": BUCKET, "dir": str(folder / kind)},
         }
         began = time.monotonic()

@@ -48,9 +48,9 @@ def callers(scale: float) -> tuple[str, bool]:
     try:
         with Valkey() as valkey:
             changes = {
-                "rates": {"requests": LIMIT},
-                "store": {"servers": [valkey.url], "budget": 1.0},
-                "proxy": {"trusted": ["127.0.0.1/32"]},
+                "rate_limits": {"requests": LIMIT},
+                "redis": {"servers": [valkey.url], "timeout": 1.0},
+                "proxy": {"trusted_proxies": ["127.0.0.1/32"]},
             }
             gateways = [cluster.gateway(changes) for _ in range(3)]
             host = cluster.host()

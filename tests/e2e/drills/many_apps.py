@@ -220,7 +220,7 @@ def restored(cluster: Cluster, gateway: Gateway, paced: Paced, asked: Asked) -> 
 def _changes(args: argparse.Namespace, bucket: str | None) -> dict[str, dict[str, object]]:
     changes: dict[str, dict[str, object]] = {"processes": {"workers": args.workers}}
     if bucket is not None:
-        changes["state"] = {"bucket": bucket, "reconcile": args.reconcile}
+        changes["state"] = {"bucket": bucket, "resync_interval": args.reconcile}
     return changes
 
 

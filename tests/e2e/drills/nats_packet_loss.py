@@ -51,9 +51,9 @@ def main() -> int:
         cluster = Cluster(nats=servers[1], enrolled=2)
         stack.callback(cluster.stop)
         config = {
-            "bus": {"servers": urls},
+            "nats": {"servers": urls},
             "state": {"bucket": BUCKET, "replicas": 3},
-            "discovery": {"heartbeat": 5.0, "missed": 3},
+            "discovery": {"heartbeat_interval": 5.0, "max_missed_heartbeats": 3},
         }
         gateways = cluster.start(Gateway(cluster, config), Gateway(cluster, config))
         app = stack.enter_context(contextlib.closing(Upstream(serve)))

@@ -147,7 +147,9 @@ def drill(args: argparse.Namespace) -> bool:
     parts: list[Part] = []
     clients = None
     try:
-        with alone(cluster, {"discovery": {"heartbeat": HEARTBEAT, "missed": 3}}) as gateway:
+        with alone(
+            cluster, {"discovery": {"heartbeat_interval": HEARTBEAT, "max_missed_heartbeats": 3}}
+        ) as gateway:
             ids = [cluster.new_host_id() for _ in range(args.hosts)]
             port, some = free_port(), args.processes
             parts.append(Part(cluster, ids, port, agents=False))

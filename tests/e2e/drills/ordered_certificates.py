@@ -98,13 +98,13 @@ class Site:
             listen = {"https": [f"127.0.0.1:{port}"]}
             changes: dict[str, dict[str, object]] = {
                 "listen": {**listen, **({"http": [f"127.0.0.1:{self.web}"]} if number else {})},
-                "certs": {
-                    "authorities": [self.pebble.directory],
-                    "authority_ca": str(self.pebble.ca_file),
+                "acme": {
+                    "directories": [self.pebble.directory],
+                    "ca_file": str(self.pebble.ca_file),
                     "http_port": self.web,
                 },
-                "domains": {"networks": ["127.0.0.0/8", "::1/128"]},
-                "vault": {"key_file": str(self.vault)},
+                "domains": {"private_networks": ["127.0.0.0/8", "::1/128"]},
+                "encryption": {"key_file": str(self.vault)},
                 "state": {"dir": str(folder / f"state-{number}")},
                 "log": {
                     "access": str(folder / f"access-{number}.log"),
@@ -113,7 +113,7 @@ class Site:
                 "processes": {"workers": 1 + number},
             }
             if number == 0:
-                changes["dns"] = {"listen": [f"127.0.0.1:{self.dns}"], "rate": 0}
+                changes["dns"] = {"listen": [f"127.0.0.1:{self.dns}"], "response_rate_limit": 0}
             made = Gateway(self.clusters[number], changes)
             self.clusters[number].gateways.append(made)
             self.gateways.append(made)
@@ -467,11 +467,11 @@ def test_an_authority_of_our_own(tmp_path: Path, capsys: pytest.CaptureFixture[s
     port = free_port()
     changes: Config = {
         "listen": {"https": [f"127.0.0.1:{port}"]},
+        "acme": {"directories": ["letsencrypt"]},
         "certs": {
-            "authorities": ["letsencrypt"],
             "files": [write_certificate(tmp_path, "other", ["only.smart-app.test"])],
         },
-        "vault": {"key_file": str(seed_file(tmp_path / "own.seed", "own"))},
+        "encryption": {"key_file": str(seed_file(tmp_path / "own.seed", "own"))},
     }
     nats = Nats(jetstream=True).start()
     cluster = Cluster("own", nats, enrolled=1)
@@ -510,14 +510,14 @@ def test_a_record_proves_a_domain_for_good(tmp_path: Path) -> None:
     resolver = Resolver(missing)
     changes: Config = {
         "listen": {"https": ["127.0.0.1:0"]},
-        "vault": {"key_file": str(seed_file(tmp_path / "own.seed", "own"))},
+        "encryption": {"key_file": str(seed_file(tmp_path / "own.seed", "own"))},
         # Whatever is in no zone of ours has no CAA records.
         "domains": {"resolvers": ["{}:{}".format(*resolver.address)]},
     }
     with Acme2Certifier() as authority, Nats(jetstream=True) as server:
-        certs = {"authorities": [authority.directory], "profile": "shortlived"}
+        acme = {"directories": [authority.directory], "profile": "shortlived"}
         cluster = Cluster("own", server, enrolled=1)
-        gateway = cluster.gateway({**changes, "certs": certs})
+        gateway = cluster.gateway({**changes, "acme": acme})
 
         def read() -> dict[str, Any]:
             found: dict[str, Any] = json.loads(gateway.internal("/api/v3/certificates")[1])

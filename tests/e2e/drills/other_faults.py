@@ -156,7 +156,7 @@ def _hosts_unreachable(demo: BrokenDemo) -> Iterator[None]:
 def _restart_required(demo: BrokenDemo) -> Iterator[None]:
     """Change a setting that a reload ignores."""
     file = demo.folder / f"{demo.first['id']}-gateway.toml"
-    text = file.read_text().replace("unready_wait = 0", "unready_wait = 0\nworkers = 2")
+    text = file.read_text().replace("shutdown_delay = 0", "shutdown_delay = 0\nworkers = 2")
     (pid,) = demo.first["pids"]["gateway"]
     with _changed(file, text, lambda: os.kill(pid, signal.SIGHUP)):
         yield

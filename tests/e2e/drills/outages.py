@@ -272,10 +272,12 @@ def trial_of(outage: Callable[[Trial], str], scale: Scale) -> Iterator[Trial]:
     """A cluster of its own for one outage."""
     nats = Nats(SLOW_CONSUMERS if outage is slow_consumer else "").start()
     cluster = Cluster(nats=nats)
-    changes: dict[str, Any] = {"discovery": {"heartbeat": scale.heartbeat, "missed": 3}}
+    changes: dict[str, Any] = {
+        "discovery": {"heartbeat_interval": scale.heartbeat, "max_missed_heartbeats": 3}
+    }
     if outage is stepped:
         # Soon a challenge on each new connection, and the repeated ones, fall into the step.
-        changes["discovery"]["reverify"] = scale.term
+        changes["discovery"]["reverify_interval"] = scale.term
     kind = SteppedGateway if outage is stepped else Gateway
     gateway = kind(cluster, changes)
     cluster.gateways.append(gateway)

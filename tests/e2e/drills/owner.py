@@ -104,7 +104,7 @@ def main(argv: Sequence[str]) -> int:
     parser.add_argument("--seconds", type=float, default=120.0)
     seconds = parser.parse_args(argv).seconds
     with tempfile.TemporaryDirectory() as folder:
-        settings = {**USUAL, "rates": {"requests": 1_000_000}}
+        settings = {**USUAL, "rate_limits": {"requests": 1_000_000}}
         with Federation(Path(folder), settings=settings) as clusters:
             app = clusters.app(OWNER)
             hosts = {one: clusters.host(one, app, answering_as(one)) for one in clusters.gateways}

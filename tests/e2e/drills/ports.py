@@ -185,8 +185,8 @@ def main(argv: Sequence[str]) -> int:
         return SKIPPED
     with tempfile.TemporaryDirectory() as folder, Valkey() as store:
         settings = {
-            "upstream": {"idle": IDLE},
-            "c1": {"store": {"servers": [store.url], "budget": 1}},
+            "upstream": {"idle_timeout": IDLE},
+            "c1": {"redis": {"servers": [store.url], "timeout": 1}},
         }
         with Federation(Path(folder), ("c1", "c2"), settings=settings) as clusters:
             trial = Trial(clusters, store)

@@ -234,10 +234,10 @@ def run(folder: Path, over: Callable[[Drill], bool], seed: int = 1) -> Drill:
     ids = ("c1", "c2")
     with Valkey() as store:
         # A busy machine must not make a check late: what is late one process counts alone.
-        counters = {"c1": {"servers": [store.url], "budget": 1}, "c2": {}}
+        counters = {"c1": {"servers": [store.url], "timeout": 1}, "c2": {}}
         settings = {
-            "rates": {"requests": LIMIT, "window": 3600},
-            **{n: {"log": {"access": f"{folder}/{n}.log"}, "store": counters[n]} for n in ids},
+            "rate_limits": {"requests": LIMIT, "window": 3600},
+            **{n: {"log": {"access": f"{folder}/{n}.log"}, "redis": counters[n]} for n in ids},
         }
         with Federation(folder, ids, settings=settings) as clusters:
             owners = {clusters.app(one): one for one in ids}

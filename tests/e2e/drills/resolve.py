@@ -74,8 +74,8 @@ def main(argv: Sequence[str]) -> int:
     cluster = Cluster(nats=nats, enrolled=1)
     try:
         with tempfile.TemporaryDirectory() as folder:
-            most = dict.fromkeys(("own", "queries", "queries_a_day"), 1_000_000_000)
-            gateway = cluster.gateway({**issuing.settings(Path(folder)), "rates": most})
+            most = dict.fromkeys(("own", "queries", "dns_queries_per_day"), 1_000_000_000)
+            gateway = cluster.gateway({**issuing.settings(Path(folder)), "rate_limits": most})
             made = zone("*.apps A 192.0.2.2\n")
             kept = pack(made)
             put(cluster, ZoneHead(made.origin, made.serial, made.records, kept.size, kept.lead))

@@ -46,21 +46,21 @@ def cases(seconds: float) -> list[Case]:
     return [
         Case(
             "memory_mib",
-            {"limits": {**open_to_all, "memory_mib": MEMORY_MIB}, "deadlines": deadlines},
+            {"limits": {**open_to_all, "memory_mib": MEMORY_MIB}, "timeouts": deadlines},
             "",
             12_000,
             head,
         ),
         Case(
             "address space",
-            {"limits": open_to_all, "deadlines": deadlines},
+            {"limits": open_to_all, "timeouts": deadlines},
             f"--as={MEMORY_MIB * MIB}",
             12_000,
             head,
         ),
         Case(
             "descriptors",
-            {"limits": open_to_all, "deadlines": deadlines},
+            {"limits": open_to_all, "timeouts": deadlines},
             f"--nofile={DESCRIPTORS}",
             600,
             b"",

@@ -84,9 +84,9 @@ class One:
         self.cluster = Cluster(f"c{number}", servers.all[number])
         preferred = servers.servers[number:] + servers.servers[:number]
         changes: dict[str, dict[str, Any]] = {
-            "bus": {"servers": preferred},
+            "nats": {"servers": preferred},
             "state": {"bucket": BUCKET, "replicas": 3},
-            "processes": {"unready_wait": 0, "drain": 3.0},
+            "processes": {"shutdown_delay": 0, "drain_timeout": 3.0},
         }
         self.generations: list[Gateway] = [handing_over(self.cluster, changes)]
         self.host = Host(self.cluster, self.cluster.new_host_id(), [f"app-of-{number}"])

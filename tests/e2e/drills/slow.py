@@ -109,7 +109,7 @@ def drill(args: argparse.Namespace) -> tuple[str, bool]:
     try:
         changes: dict[str, dict[str, object]] = {
             "limits": {"connections_per_address": 4 * args.slow},
-            "deadlines": {"keepalive": args.keepalive},
+            "timeouts": {"keepalive": args.keepalive},
         }
         if args.workers > 1:
             changes["processes"] = {"workers": args.workers}

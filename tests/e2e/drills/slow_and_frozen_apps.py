@@ -151,7 +151,7 @@ def slow(args: argparse.Namespace) -> int:
 def frozen(_: argparse.Namespace) -> int:
     """A host, the gateway and all of the owner's cluster, one after the other, under load."""
     with tempfile.TemporaryDirectory() as folder, ExitStack() as stack:
-        settings = {**USUAL, "rates": {"requests": 1_000_000}}
+        settings = {**USUAL, "rate_limits": {"requests": 1_000_000}}
         clusters = stack.enter_context(Federation(Path(folder), IDS, settings=settings))
         app = clusters.app(OWNER)
         upstreams = [Upstream(each(_answer)) for _ in IDS]

@@ -237,7 +237,7 @@ def drill(args: argparse.Namespace) -> Outcome:
     paced = None
     try:
         gateway = cluster.gateway(
-            {"upstream": {"idle": 5.0}, "processes": {"workers": args.workers}}
+            {"upstream": {"idle_timeout": 5.0}, "processes": {"workers": args.workers}}
         )
         time.sleep(1.5)
         first = sample(gateway)

@@ -114,7 +114,7 @@ class Trial:
         self.valkey = Valkey().start()
         self.relay = Relay(self.valkey.port)
         self.cluster = Cluster("store", enrolled=8)
-        changes = {**USUAL, "rates": {"requests": 1_000_000_000, "window": WINDOW}}
+        changes = {**USUAL, "rate_limits": {"requests": 1_000_000_000, "window": WINDOW}}
         self.gateways: list[Gateway] = []
         for _ in range(GATEWAYS):
             servers = [f"valkey://127.0.0.1:{self.relay.port}"]
@@ -122,7 +122,7 @@ class Trial:
             assert isinstance(usual, Mapping)
             store = {**usual, "servers": servers}
             gateway = PolicyGateway(
-                self.cluster, {GREEDY_APP: {"limit": LIMIT}}, {**changes, "store": store}
+                self.cluster, {GREEDY_APP: {"limit": LIMIT}}, {**changes, "redis": store}
             )
             self.gateways.append(gateway.start())
         self.cluster.gateways += self.gateways

@@ -96,7 +96,7 @@ def main() -> int:
         stack.callback(cluster.stop)
         handover = str(nats.folder / "handover.sock")
         settings: Config = {
-            "processes": {"workers": 2, "unready_wait": 0, "handover": handover},
+            "processes": {"workers": 2, "shutdown_delay": 0, "handover_socket": handover},
             "state": {"bucket": BUCKET, "dir": str(nats.folder / "state")},
         }
         gateways = [*cluster.start(UnitGateway(cluster, settings))]

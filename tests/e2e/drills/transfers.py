@@ -251,7 +251,7 @@ def orders() -> bool:
             [SlowNsd],
             base_domains=[BASE_DOMAIN, *names],
             listen={"https": ["127.0.0.1:0"]},
-            certs={"authorities": [pebble.directory], "authority_ca": str(pebble.ca_file)},
+            acme={"directories": [pebble.directory], "ca_file": str(pebble.ca_file)},
         ) as rig,
     ):
 

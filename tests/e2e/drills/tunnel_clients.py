@@ -153,7 +153,7 @@ def full() -> tuple[str, bool]:
 
     cluster = Cluster(enrolled=2)
     try:
-        gateway = cluster.gateway({"tunnels": {"streams": STREAMS}})
+        gateway = cluster.gateway({"tunnels": {"max_streams": STREAMS}})
         with (
             tunneled(cluster, gateway, script=hang, tunnels=1) as host,
             contextlib.ExitStack() as held,

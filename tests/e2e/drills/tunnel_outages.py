@@ -145,7 +145,7 @@ def revoked() -> tuple[str, bool]:
     cluster = Cluster(nats=Nats(jetstream=True).start(), enrolled=0)
     try:
         # The hosts go on to dial, and would use up what strangers of this address may do.
-        free = {"openings": 0, "failures": 0}
+        free = {"max_handshakes": 0, "max_handshake_failures": 0}
         gateway = cluster.gateway({"state": {"bucket": BUCKET}, "tunnels": free})
         with ThreadPoolExecutor(AT_ONCE) as pool:
             good = sum(pool.map(lambda n: _revoke(cluster, gateway, n), range(HOSTS)))

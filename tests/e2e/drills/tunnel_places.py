@@ -105,9 +105,9 @@ def change() -> tuple[str, bool]:
         stack.callback(cluster.stop)
         settings = {
             "state": {"bucket": BUCKET},
-            "processes": {"workers": WORKERS, "unready_wait": 1.0},
+            "processes": {"workers": WORKERS, "shutdown_delay": 1.0},
             # A gateway that starts hears of the others meanwhile, as with the usual settings.
-            "discovery": {"heartbeat": 3.0},
+            "discovery": {"heartbeat_interval": 3.0},
         }
         made = [Gateway(cluster, settings) for _ in range(GATEWAYS + 1)]
         cluster.start(*made[:GATEWAYS])

@@ -89,7 +89,7 @@ def follow(generations: list[Gateway], vault: Mapping[str, Path]) -> None:
     section = "".join(f"{name} = {json.dumps(str(path))}\n" for name, path in vault.items())
     for number, gateway in enumerate(generations[-2:]):
         text = gateway.config.read_text()
-        gateway.config.write_text(re.sub(r"\[vault\]\n(?:.+\n)*", f"[vault]\n{section}", text))
+        gateway.config.write_text(re.sub(r"\[vault\]\n(?:.+\n)*", f"[encryption]\n{section}", text))
         generations.append(Successor(gateway).start())
         print(f"gateway {number + 1} has {', '.join(vault)}", flush=True)
 
@@ -106,8 +106,8 @@ def drill(folder: Path) -> tuple[str, bool]:
             changes = {
                 **QUICK,
                 "listen": {"https": [f"127.0.0.1:{port}"]},
-                "certs": {"authorities": ["local"]},
-                "vault": {"key_file": str(old)},
+                "acme": {"directories": ["local"]},
+                "encryption": {"key_file": str(old)},
                 "state": {"bucket": "smartgw", "dir": str(folder / f"state-{number}")},
             }
             generations.append(handing_over(cluster, changes))
@@ -119,8 +119,8 @@ def drill(folder: Path) -> tuple[str, bool]:
         wait_until(lambda: all(map(all_valid, generations)), 300.0, "all certificates")
         clients = Clients(ports, host.hostname, told(generations[0])["roots"][BASE_DOMAIN])
         for vault in (
-            {"key_file": old, "second_key_file": new},
-            {"key_file": new, "second_key_file": old},
+            {"key_file": old, "secondary_key_file": new},
+            {"key_file": new, "secondary_key_file": old},
         ):
             follow(generations, vault)
             cluster.gateways = generations[-2:]

@@ -35,6 +35,7 @@ from tests.support.gateway import (
     wait_until,
 )
 from tests.support.generations import Successor, exit_code
+from tests.support.legacy_settings import command_for
 from tests.support.paths import REPO
 from tests.support.raw_peer import entry, write_list
 from tests.support.servers import PATIENCE, Server
@@ -57,7 +58,9 @@ class OfVersion(Gateway):
 
     def command(self) -> list[str]:
         # Without -P, each Python would import the clone that this runs in.
-        return [self.python, "-P", *super().command()[1:]]
+        environment_root = Path(self.python).parents[1]
+        packages = next(environment_root.glob("lib/*/site-packages"))
+        return command_for(packages, [self.python, "-P", *super().command()[1:]])
 
 
 class NextVersion(OfVersion, Successor):
@@ -108,7 +111,11 @@ class Fleet(contextlib.ExitStack):
             handover = str(self.folder / f"{name}.sock")
             own = {
                 "state": {"bucket": BUCKET, "replicas": 3, "dir": str(self.folder / name)},
-                "processes": {"drain": 8.0, "workers": workers, "handover": handover},
+                "processes": {
+                    "drain_timeout": 8.0,
+                    "workers": workers,
+                    "handover_socket": handover,
+                },
             }
             first.append(OfVersion(cluster, {**self._settings(name), **own}))
         listed = (entry(one.cluster.cluster_id, f"http://127.0.0.1:{one.port}") for one in first)
@@ -142,7 +149,7 @@ class Fleet(contextlib.ExitStack):
             "peers": {"file": str(self.folder / "clusters.json")},
             "identity": {"seed_file": str(seed)},
             "auth": {"issuer": [issuer | {"jwks_file": str(issuer_keys(self.folder))}]},
-            "discovery": {"heartbeat": 1.0},
+            "discovery": {"heartbeat_interval": 1.0},
         }
 
 

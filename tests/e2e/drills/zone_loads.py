@@ -41,7 +41,7 @@ class Loads:
 
     def __init__(self, cluster: Cluster, settings: dict[str, Any]) -> None:
         self.port = free_port()
-        served = {"dns": {"listen": [f"127.0.0.1:{self.port}"], "rate": 0}}
+        served = {"dns": {"listen": [f"127.0.0.1:{self.port}"], "response_rate_limit": 0}}
         self.gateways = [cluster.gateway(settings), cluster.gateway({**settings, **served})]
         self.service = Service(self.gateways[0])
         self.worst = {"latency": 0.0, "work": 0.0}

@@ -37,8 +37,8 @@ def gateways(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[int, Gat
         def made(port: int) -> Gateway:
             changes = {
                 "listen": {"https": [f"127.0.0.1:{port}"]},
-                "certs": {"authorities": ["local"]},
-                "vault": vault,
+                "acme": {"directories": ["local"]},
+                "encryption": vault,
                 "state": {"dir": str(folder / str(port))},
             }
             return Gateway(cluster, changes)

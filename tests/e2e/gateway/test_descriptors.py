@@ -37,7 +37,7 @@ def gateway(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ScarceGateway]
         cluster = Cluster("c1", nats, enrolled=4)
         changes = {
             "identity": {"seed_file": str(seed)},
-            "listen": {"links": f"127.0.0.1:{links}"},
+            "listen": {"peers": f"127.0.0.1:{links}"},
             "dns": {"listen": [f"127.0.0.1:{dns}"]},
             "state": {"bucket": "smartgw"},
         }

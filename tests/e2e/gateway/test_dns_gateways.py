@@ -46,7 +46,11 @@ def gateways(
     try:
         for cluster, workers in ((clusters[0], 1), (clusters[0], 2), (clusters[1], 1)):
             where = free_port()
-            served = {"listen": [f"127.0.0.1:{where}"], "rate": 0, "resolvers": [f"{host}:{port}"]}
+            served = {
+                "listen": [f"127.0.0.1:{where}"],
+                "response_rate_limit": 0,
+                "resolvers": [f"{host}:{port}"],
+            }
             changes = {**settings, "dns": served, "processes": {"workers": workers}}
             made = Gateway(cluster, changes)
             cluster.gateways.append(made)

@@ -24,7 +24,13 @@ from tests.support.raw_http import Answer
 from tests.support.servers import PATIENCE
 from tests.support.upstreams import Connection
 
-QUICK = {"head": 1.0, "request_body": 1.0, "response_body": 1.0, "keepalive": 1.0, "linger": 0.5}
+QUICK = {
+    "request_headers": 1.0,
+    "request_body_idle": 1.0,
+    "response_body_idle": 1.0,
+    "keepalive": 1.0,
+    "linger": 0.5,
+}
 _COUNT = 40
 
 
@@ -83,7 +89,7 @@ class Others:
 def test_slow_clients_are_closed(cluster: Cluster) -> None:
     """3.11: heads, bodies and readers that make no progress are ended by their deadlines, hold
     little until then, and others do not notice (R43)."""
-    gateway = cluster.gateway({"deadlines": QUICK})
+    gateway = cluster.gateway({"timeouts": QUICK})
     host, other = cluster.host(large), cluster.host()
     line = f"Host: {host.hostname}\r\n".encode()
     heads, bodies, readers, silent = (Many(gateway.port) for _ in range(4))
@@ -184,7 +190,7 @@ def test_too_little(cluster: Cluster, idle: IdleSize, scarce: str) -> None:
         "descriptors": "--nofile=256",
     }[scarce]
     # Long enough for all heads to be held at once, however slowly they come.
-    changes: Config = {"deadlines": {**QUICK, "head": 2 * PATIENCE}, "limits": limits}
+    changes: Config = {"timeouts": {**QUICK, "request_headers": 2 * PATIENCE}, "limits": limits}
     gateway = Limited(cluster, changes)
     cluster.gateways.append(gateway)
     gateway.start()

@@ -115,11 +115,11 @@ def test_a_key_rotation_loses_no_request(
         gateway = handing_over(
             cluster,
             {
-                "listen": {"links": address},
+                "listen": {"peers": address},
                 "identity": {"seed_file": str(tmp_path / "old.seed")},
                 "peers": {"file": str(directory)},
                 "state": {"bucket": BUCKET},
-                "processes": {"unready_wait": 0},
+                "processes": {"shutdown_delay": 0},
             },
         )
         stack.callback(gateway.stop)
@@ -207,7 +207,7 @@ def test_gateways_with_different_keys_see_each_other(tmp_path: Path) -> None:
             Gateway(
                 cluster,
                 {
-                    "listen": {"links": address},
+                    "listen": {"peers": address},
                     "identity": {"seed_file": str(seed)},
                     "peers": {"file": str(directory)},
                     "tunnels": {"url": f"https://{address}"},

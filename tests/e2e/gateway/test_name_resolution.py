@@ -109,10 +109,10 @@ def gateway(
     with Valkey() as store:
         changes = {
             "state": {"dir": str(tmp_path_factory.mktemp("state")), "bucket": ""},
-            "discovery": {"reverify": 1.0},
+            "discovery": {"reverify_interval": 1.0},
             "processes": {"workers": request.param},
-            "bus": {"servers": [f"nats://bus.test:{cluster.nats.port}"]},
-            "store": {"servers": [f"valkey://store.test:{store.port}"]},
+            "nats": {"servers": [f"nats://bus.test:{cluster.nats.port}"]},
+            "redis": {"servers": [f"valkey://store.test:{store.port}"]},
         }
         made = NamedGateway(cluster, changes)
         made.resolver = resolv_conf

@@ -47,7 +47,7 @@ def serving(port: int, **changes: Any) -> dict[str, Any]:
     """The sections of a gateway that serves zones at a port."""
     return {
         "state": {"bucket": "smartgw"},
-        "dns": {"listen": [f"127.0.0.1:{port}"], "rate": 0},
+        "dns": {"listen": [f"127.0.0.1:{port}"], "response_rate_limit": 0},
         **changes,
     }
 

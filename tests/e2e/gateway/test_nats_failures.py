@@ -111,7 +111,7 @@ def test_heartbeats_queued_during_a_freeze_are_not_clock_skew() -> None:
     with contextlib.ExitStack() as stack:
         cluster = Cluster(enrolled=2)
         stack.callback(cluster.stop)
-        gateway = cluster.gateway({"discovery": {"skew": skew}})
+        gateway = cluster.gateway({"discovery": {"max_clock_skew": skew}})
         host = cluster.host()
         gateway.freeze()
         host.publish(MessageKind.HEARTBEAT)

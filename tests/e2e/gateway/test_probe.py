@@ -38,7 +38,7 @@ def ours(seed: Path) -> Iterator[Gateway]:
     settings = {
         **serving_https(seed.parent)[1],
         "identity": {"seed_file": str(seed)},
-        "domains": {"networks": ["127.0.0.0/8"]},
+        "domains": {"private_networks": ["127.0.0.0/8"]},
     }
     write_certificate(seed.parent, names=[SHOP, COVERED])
     with Nats(jetstream=True) as nats:

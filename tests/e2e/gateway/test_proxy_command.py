@@ -65,7 +65,7 @@ class Machine:
         own = {
             "TMPDIR": str(folder),
             "SMARTGW_DOMAINS__RESOLVERS": f"{host}:{port}",
-            "SMARTGW_CERTS__HTTP_PORT": str(self.http),
+            "SMARTGW_ACME__HTTP_PORT": str(self.http),
         }
         logs = ProcessLog("smartgw proxy", folder, "**/*.log")
         process = Program(command, env=os.environ | own)
@@ -205,4 +205,4 @@ def test_a_saved_site_takes_a_new_contact_address(tmp_path: Path) -> None:
     ):
         plan_site(tmp_path, *site, contact=given).write()
         settings = tomllib.loads((tmp_path / "smartgw.toml").read_text())
-        assert settings["certs"].get("contact") == saved
+        assert settings["acme"].get("email") == saved

@@ -86,7 +86,7 @@ class TidyGateway(Gateway):
 @pytest.fixture
 def tidy() -> Iterator[TidyGateway]:
     cluster = Cluster(enrolled=1)
-    processes = {"workers": 2, "unready_wait": 0, "drain": 1}
+    processes = {"workers": 2, "shutdown_delay": 0, "drain_timeout": 1}
     made = TidyGateway(cluster, {"hostnames": ["gw.test"], "processes": processes})
     made.config.write_text(made.config.read_text() + f'\n[state]\ndir = "{made.folder}/state"\n')
     cluster.gateways.append(made)

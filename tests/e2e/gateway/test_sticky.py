@@ -33,7 +33,7 @@ def cluster() -> Iterator[Cluster]:
 def gateways(cluster: Cluster) -> list[Gateway]:
     """Two of one cluster; the second has two workers."""
     return cluster.start(
-        Gateway(cluster, {}), Gateway(cluster, {"processes": {"workers": 2, "unready_wait": 0}})
+        Gateway(cluster, {}), Gateway(cluster, {"processes": {"workers": 2, "shutdown_delay": 0}})
     )
 
 

@@ -39,7 +39,7 @@ def test_the_gateway_drops_a_tunnel_whose_pings_go_unanswered(
 
 
 def test_idle_callers_are_removed_from_the_rate_limit_table(cluster: Cluster) -> None:
-    gateway = cluster.gateway({"rates": {"window": 3.0}})
+    gateway = cluster.gateway({"rate_limits": {"window": 3.0}})
 
     def caller_is_counted() -> bool:
         gateway.ask("unknown.example")

@@ -37,12 +37,12 @@ def gateway(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Gateway]:
     settings = {
         "processes": {"workers": 2},
         "listen": {"https": [f"127.0.0.1:{free_port()}"]},
-        "certs": {"authorities": ["local"]},
-        "vault": {"key_file": str(seed_file(folder / "vault.seed", "vault"))},
+        "acme": {"directories": ["local"]},
+        "encryption": {"key_file": str(seed_file(folder / "vault.seed", "vault"))},
         "domains": {"resolvers": [f"127.0.0.1:{resolver.address[1]}"]},
-        "store": {"servers": [f"valkey://127.0.0.1:{free_port()}"]},
+        "redis": {"servers": [f"valkey://127.0.0.1:{free_port()}"]},
         "auth": {"issuer": [issuer]},
-        "rates": {"requests": 1_000_000},
+        "rate_limits": {"requests": 1_000_000},
     }
     with closing(resolver), Nats(jetstream=True) as nats:
         cluster = Cluster(nats=nats)

@@ -38,7 +38,7 @@ def gateway() -> Iterator[Gateway]:
                 lines.append(f"expires = {datetime.fromtimestamp(ends, UTC).isoformat()}")
             cluster.entries.append("\n".join(["[[host]]", *lines, ""]))
         cluster.write_enrollment()
-        limits = {"names": facts["names"], "failures": 0, "openings": 0}
+        limits = {"server_names": facts["names"], "max_handshake_failures": 0, "max_handshakes": 0}
         yield cluster.gateway({"tunnels": limits})
     finally:
         cluster.stop()

@@ -46,8 +46,8 @@ def gateway(
     """A gateway that sends four requests at a time on a tunnel, and asks a platform for hosts."""
     token = tmp_path_factory.mktemp("platform") / "token"
     token.write_text("of the gateway\n")
-    asked = {"verifier": platform.address, "verifier_token_file": str(token)}
-    made = cluster.gateway({"tunnels": {"streams": 4, **asked}})
+    asked = {"verifier_url": platform.address, "verifier_token_file": str(token)}
+    made = cluster.gateway({"tunnels": {"max_streams": 4, **asked}})
     yield made
     made.stop()
 
@@ -201,7 +201,7 @@ def test_a_host_finds_every_gateway() -> None:
     """13.6: it knows the address of one, which names the others. A gateway that starts waits."""
     cluster = Cluster(nats=Nats(jetstream=True).start())
     # So long it listens for hosts at least, and hears of the other gateway meanwhile.
-    slow = {"discovery": {"heartbeat": 3.0}}
+    slow = {"discovery": {"heartbeat_interval": 3.0}}
     try:
         gateways = []
         for workers in (2, 1):

@@ -60,7 +60,7 @@ def test_the_next_generation_alone_reports() -> None:
     """17.5, 11.1: both have one name, so the end of the old one is not the gateway's."""
     cluster = Cluster(nats=Nats(jetstream=True).start())
     shared = {"state": {"bucket": BUCKET}}
-    before = handing_over(cluster, {**shared, "processes": {"drain": PATIENCE}})
+    before = handing_over(cluster, {**shared, "processes": {"drain_timeout": PATIENCE}})
     after = Successor(before)
     try:
         other = cluster.gateway(shared)
@@ -87,7 +87,7 @@ def test_any_gateway_shows_the_problems_of_all() -> None:
     cluster = Cluster(nats=Nats(jetstream=True).start())
     try:
         shared = {"state": {"bucket": BUCKET}}
-        limited = {"processes": {"workers": 2}, "rates": {"requests": 5}}
+        limited = {"processes": {"workers": 2}, "rate_limits": {"requests": 5}}
         one, other = Gateway(cluster, {**shared, **limited}), Gateway(cluster, shared)
         cluster.start(one, other)
         host = cluster.host()

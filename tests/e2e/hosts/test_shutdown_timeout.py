@@ -79,7 +79,10 @@ def stopping_host(
 
 def test_the_defaults_are_those_of_a_gateway() -> None:
     defaults = ProcessesConfig()
-    assert (defaults.drain_streams, defaults.drain) == (SHUTDOWN_TIMEOUT, UPGRADED_TIMEOUT)
+    assert (defaults.stream_drain_timeout, defaults.drain_timeout) == (
+        SHUTDOWN_TIMEOUT,
+        UPGRADED_TIMEOUT,
+    )
 
 
 @pytest.mark.parametrize("kind", ["sidecar", "tunnel"])

@@ -47,7 +47,7 @@ class Receiver:
         self.changes: dict[str, Any] = {
             "peers": {"file": str(self.file)},
             "identity": {"seed_file": str(seed_file(folder / "c1.seed", "cluster c1"))},
-            "listen": {"links": f"127.0.0.1:{self.tls_port}"},
+            "listen": {"peers": f"127.0.0.1:{self.tls_port}"},
         }
         self.gateway = self.start()
         self.host = self.cluster.host()
@@ -55,7 +55,7 @@ class Receiver:
     def start(self, **changes: Any) -> Gateway:
         """One more gateway, with these settings, too."""
         if self.cluster.gateways:
-            changes["listen"] = {"links": f"127.0.0.1:{free_port()}"}
+            changes["listen"] = {"peers": f"127.0.0.1:{free_port()}"}
         return self.cluster.gateway({**self.changes, **changes})
 
     def list(self, *others: dict[str, Any]) -> None:
@@ -332,7 +332,7 @@ def test_garbage_is_refused_on_a_link_and_dropped_elsewhere(
 
 def test_nobody_is_charged_for_a_request_without_a_mark_on_a_link(receiver: Receiver) -> None:
     """4.5: never served as the gateway's own, whose address would stand for all clients."""
-    gateway = receiver.start(rates={"requests": 5, "unknown": 5})
+    gateway = receiver.start(rate_limits={"requests": 5, "unknown_hostname_requests": 5})
     host = receiver.host
     receiver.cluster.wait_healthy(host)
     before = len(host.upstream.requests)
@@ -542,7 +542,9 @@ def test_keys_are_replaced_with_overlap(receiver: Receiver) -> None:
 def test_the_list_last_seen_verifies_when_it_is_away(receiver: Receiver) -> None:
     """4.3: keys last seen keep verifying forwards until a newer list replaces them."""
     host = receiver.host
-    gateway = receiver.start(peers={"file": str(receiver.file), "interval": 0.2, "grace": 0.5})
+    gateway = receiver.start(
+        peers={"file": str(receiver.file), "poll_interval": 0.2, "grace_period": 0.5}
+    )
     receiver.cluster.wait_healthy(host)
     try:
         with Forwarder(gateway.public) as peer:

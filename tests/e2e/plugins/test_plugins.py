@@ -216,8 +216,8 @@ def test_limits_with_many_windows(plugged: Plugged) -> None:
 def test_a_limit_of_the_whole_cluster(tmp_path: Path) -> None:
     """15.13: exact and shared, as the limits of 6 are: two processes let 5 pass together."""
     with Valkey() as valkey:
-        store = {"servers": [f"valkey://127.0.0.1:{valkey.port}"], "budget": 1}
-        with Plugged(tmp_path, {"store": store, "processes": {"workers": 2}}) as two:
+        store = {"servers": [f"valkey://127.0.0.1:{valkey.port}"], "timeout": 1}
+        with Plugged(tmp_path, {"redis": store, "processes": {"workers": 2}}) as two:
             host = two.app([{"rate_limit": {"requests": 5, "window": 3_600}}])
             wait_until(lambda: two.gateway.ask(host.hostname, "/", "OPTIONS").status == 200)
             statuses = [two.gateway.ask(host.hostname).status for _ in range(20)]
@@ -338,7 +338,7 @@ def test_operators_see_why_a_login_service_fails(plugged: Plugged) -> None:
 
 
 def test_a_login_service_may_send_headers_as_large_as_an_app(plugged: Plugged) -> None:
-    """15.13: the limit is `limits.field_line_bytes`, and the error names it."""
+    """15.13: the limit is `limits.header_line_bytes`, and the error names it."""
 
     def grant(connection: Connection, request: Request) -> None:
         connection.reply(b"", "202 Accepted", "X-Token: " + "t" * int(request.raw_target[1:]))
@@ -350,7 +350,7 @@ def test_a_login_service_may_send_headers_as_large_as_an_app(plugged: Plugged) -
         answers.append(ask(plugged, plugged.app([{"forward_auth": auth}])))
     service.close()
     assert got(answers[0])["x-token"] == ["t" * 16_000]
-    assert "limits.field_line_bytes" in json.loads(answers[1].body)["error"]["detail"]
+    assert "limits.header_line_bytes" in json.loads(answers[1].body)["error"]["detail"]
 
 
 def test_proxy_credentials_are_between_client_and_login_service(plugged: Plugged) -> None:

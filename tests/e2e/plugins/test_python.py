@@ -23,7 +23,7 @@ TEMPLATE = REPO / "infra/plugins/template.py"
 @pytest.fixture(scope="module")
 def plugged(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Plugged]:
     """A gateway that is patient with plugins. One request at a time goes to a host."""
-    settings = {"upstream": {"connections_per_host": 1}}
+    settings = {"upstream": {"max_connections_per_host": 1}}
     with Plugged(tmp_path_factory.mktemp("python"), settings) as plugged:
         yield plugged
 

@@ -21,9 +21,9 @@ from tests.support.reported_errors import told as faults_told
 from tests.support.servers import alive
 
 CHANGES = {
-    "processes": {"workers": 2, "unready_wait": 0, "drain": 1.0},
-    "rates": {"requests": 100, "unknown": 100, "own": 600},
-    "proxy": {"trusted": ["127.0.0.1/32"]},
+    "processes": {"workers": 2, "shutdown_delay": 0, "drain_timeout": 1.0},
+    "rate_limits": {"requests": 100, "unknown_hostname_requests": 100, "api_requests": 600},
+    "proxy": {"trusted_proxies": ["127.0.0.1/32"]},
 }
 
 
@@ -105,7 +105,7 @@ def settings(**changes: object) -> Settings:
             "cluster": "c1",
             "base_domains": ["a.test"],
             "host_networks": ["127.0.0.0/8"],
-            "trust": {"mode": "first-use"},
+            "enrollment": {"mode": "first-use"},
             **changes,
         }
     )
@@ -113,8 +113,8 @@ def settings(**changes: object) -> Settings:
 
 async def test_a_store_that_is_named_is_the_one() -> None:
     """6.6: where the settings name a store, or one process counts, none is started."""
-    named = settings(processes={"workers": 3}, store={"servers": ["valkey://127.0.0.1:1"]})
-    for each, kind in ((named, "server"), (settings(), "memory")):
+    named = settings(processes={"workers": 3}, redis={"servers": ["valkey://127.0.0.1:1"]})
+    for each, kind in ((named, "standalone"), (settings(), "memory")):
         counting = CounterStore(each)
         await counting.start()
         assert counting.told(each) is each

@@ -51,7 +51,9 @@ def test_the_next_is_as_complete(generations: Cluster) -> None:
     """11.1: the next generation takes over only when it has the hosts of the one before; that
     one stops accepting at once, and its streams go on.
     """
-    before = handing_over(generations, {"processes": {"unready_wait": 10, "drain": PATIENCE}})
+    before = handing_over(
+        generations, {"processes": {"shutdown_delay": 10, "drain_timeout": PATIENCE}}
+    )
     after = Successor(before)
     try:
         generations.gateways = [before]
@@ -83,7 +85,7 @@ def test_the_next_is_as_complete(generations: Cluster) -> None:
 
 def test_a_next_that_dies_early(generations: Cluster) -> None:
     """11.1: when the next generation dies before it serves, the old one goes on as before."""
-    before = handing_over(generations, {"processes": {"unready_wait": 0, "workers": 2}})
+    before = handing_over(generations, {"processes": {"shutdown_delay": 0, "workers": 2}})
     dying, after = Successor(before), Successor(before)
     try:
         generations.gateways = [before]

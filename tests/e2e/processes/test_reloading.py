@@ -39,9 +39,9 @@ def test_sighup(reloading: Cluster, tmp_path: Path, workers: int) -> None:
     gateway = Gateway(
         reloading,
         {
-            "processes": {"unready_wait": 0, "workers": workers},
+            "processes": {"shutdown_delay": 0, "workers": workers},
             "log": {"access": str(log)},
-            "limits": {"target_bytes": 4000},
+            "limits": {"uri_bytes": 4000},
         },
     )
     try:
@@ -55,11 +55,14 @@ def test_sighup(reloading: Cluster, tmp_path: Path, workers: int) -> None:
             assert client.answer().status == 200
 
             changed = good.replace('"smart-app.test", ', '"smart-app.test", "other.test", ')
-            changed = changed.replace("target_bytes = 4000", "target_bytes = 100")
-            changed = changed.replace("heartbeat = 0.25", "heartbeat = 2.0")
+            changed = changed.replace("uri_bytes = 4000", "uri_bytes = 100")
+            changed = changed.replace("heartbeat_interval = 0.25", "heartbeat_interval = 2.0")
             gateway.config.write_text(changed)
             os.rename(log, tmp_path / "access.log.1")
-            hang_up(gateway, "these settings take effect only after a restart: discovery.heartbeat")
+            hang_up(
+                gateway,
+                "these settings take effect only after a restart: discovery.heartbeat_interval",
+            )
             wait_until(lambda: gateway.ask(f"{host.app}.other.test").status == 200)
             assert gateway.ask(host.hostname, "/" + "x" * 200).status == 414
             assert status(gateway)["gateway"]["base_domains"][1] == "other.test"
@@ -67,9 +70,9 @@ def test_sighup(reloading: Cluster, tmp_path: Path, workers: int) -> None:
             assert client.answer().status == 200, "a connection goes on over it"
             wait_until(lambda: log.exists() and host.app in log.read_text())
 
-        gateway.config.write_text(good.replace("target_bytes = 4000", "target_bytes = true"))
+        gateway.config.write_text(good.replace("uri_bytes = 4000", "uri_bytes = true"))
         hang_up(gateway, "the current one stays active")
-        assert "limits.target_bytes" in gateway.log()
+        assert "limits.uri_bytes" in gateway.log()
         assert gateway.ask(f"{host.app}.other.test").status == 200
 
         gateway.config.write_text(good)
@@ -109,7 +112,7 @@ def test_socket_activation(reloading: Cluster) -> None:
     """11.1: sockets of the service manager (LISTEN_FDS, named http and internal) are listened on
     instead of those of the file, and outlive the gateway.
     """
-    gateway = Activated(reloading, {"processes": {"unready_wait": 0, "workers": 2}})
+    gateway = Activated(reloading, {"processes": {"shutdown_delay": 0, "workers": 2}})
     try:
         gateway.start()
         reloading.gateways = [gateway]

@@ -25,7 +25,7 @@ from tests.support.servers import PATIENCE
 from tests.support.upstreams import HANDSHAKE, Connection, Request, Script, accept, each, serve
 
 Connect = Callable[[Gateway], Downstream]
-SLOW: Config = {"processes": {"unready_wait": 3.0, "drain": 2 * PATIENCE}}
+SLOW: Config = {"processes": {"shutdown_delay": 3.0, "drain_timeout": 2 * PATIENCE}}
 
 
 @pytest.fixture(scope="module")
@@ -120,7 +120,7 @@ def test_the_order_of_sigterm(ending: Cluster, workers: int, connect: Connect) -
 
 def test_idle_connections_are_closed_at_the_end(ending: Cluster, connect: Connect) -> None:
     """11.1: an idle keep-alive connection is not cut at the beginning, but ends with the drain."""
-    gateway = started(ending, {"processes": {"unready_wait": 0, "drain": 1.0}})
+    gateway = started(ending, {"processes": {"shutdown_delay": 0, "drain_timeout": 1.0}})
     try:
         hostname = host_of(ending, gateway)
         client = connect(gateway)
@@ -137,7 +137,7 @@ def test_idle_connections_are_closed_at_the_end(ending: Cluster, connect: Connec
 
 def test_a_second_signal_ends_at_once(ending: Cluster, workers: int) -> None:
     """11.1: whoever cannot wait sends a second signal."""
-    gateway = started(ending, {"processes": {"unready_wait": 30, "drain": 30}}, workers)
+    gateway = started(ending, {"processes": {"shutdown_delay": 30, "drain_timeout": 30}}, workers)
     try:
         gateway.signal(signal.SIGTERM)
         wait_until(lambda: gateway.internal("/readyz")[0] == 503)
@@ -167,7 +167,7 @@ def test_what_does_not_end_is_cut(ending: Cluster, connect: Connect) -> None:
 
 def test_websockets_are_sent_away(ending: Cluster, workers: int, connect: Connect) -> None:
     """11.1: WebSockets get a going-away close (1001) after the grace, between two frames."""
-    gateway = started(ending, {"processes": {"unready_wait": 0, "drain": 5.0}}, workers)
+    gateway = started(ending, {"processes": {"shutdown_delay": 0, "drain_timeout": 5.0}}, workers)
     try:
         seen: list[bytes] = []
 

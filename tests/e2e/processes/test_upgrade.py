@@ -103,7 +103,7 @@ def test_a_gateway_starts_while_earlier_generations_drain(
 ) -> None:
     """11.1: a draining process blocks no address, whether its successor crashed or was stopped."""
     changes = {
-        "processes": {"unready_wait": 0},
+        "processes": {"shutdown_delay": 0},
         "state": {"dir": str(tmp_path / "state")},
         "dns": {"listen": [f"127.0.0.1:{free_port()}"]},
     }
@@ -143,7 +143,7 @@ def test_either_process_is_killed_at_each_step(
 ) -> None:
     """11.1: after each crash, a gateway serves or can be started, and hands over again."""
     changes = {
-        "processes": {"unready_wait": 0, "workers": workers},
+        "processes": {"shutdown_delay": 0, "workers": workers},
         "state": {"dir": str(tmp_path / "state")},
         "dns": {"listen": [f"127.0.0.1:{free_port()}"]},
     }
@@ -189,7 +189,7 @@ def test_requests_wait_for_slow_tunnel_hosts(
         connection.reply(b'{"apps": ["pods"]}')
 
     verifier = Upstream(each(confirm))
-    changes = {"processes": {"workers": 1}, "tunnels": {"verifier": verifier.address}}
+    changes = {"processes": {"workers": 1}, "tunnels": {"verifier_url": verifier.address}}
     before = handing_over(cluster, changes)
     after = Successor(before)
     generations += [before, after]
@@ -256,7 +256,10 @@ def test_a_handover_raises_no_alarm_and_one_generation_reports(
 ) -> None:
     """11.1: the old generation's file locks are expected, and reports never alternate."""
     state = tmp_path / "state"
-    changes = {"state": {"dir": str(state)}, "discovery": {"record": str(tmp_path / "recording")}}
+    changes = {
+        "state": {"dir": str(state)},
+        "discovery": {"record_file": str(tmp_path / "recording")},
+    }
     before = handing_over(cluster, changes)
     after = Successor(before)
     generations += [before, after]

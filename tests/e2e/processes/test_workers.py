@@ -16,7 +16,7 @@ from tests.support.gateway import Cluster, Config, Gateway, wait_until
 from tests.support.generations import children, clean, drain, end, gone, metric, status, workers
 from tests.support.servers import alive, command
 
-TWO: Config = {"processes": {"workers": 2, "unready_wait": 0, "drain": 2.0}}
+TWO: Config = {"processes": {"workers": 2, "shutdown_delay": 0, "drain_timeout": 2.0}}
 
 
 @pytest.fixture(scope="module")

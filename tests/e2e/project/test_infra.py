@@ -82,12 +82,14 @@ def composed(folder: Path) -> Settings:
 
 
 def test_a_unit_waits_until_the_gateway_has_ended(tmp_path: Path) -> None:
-    """11.1: systemd and Docker give more than processes.unready_wait and drain_streams together."""
+    """11.1: systemd and Docker give more than processes.shutdown_delay and stream_drain_timeout
+    together.
+    """
     processes = composed(tmp_path).processes
     text = (INFRA / "systemd/smartgw@.service").read_text()
     found = re.findall(r"(?:TimeoutStopSec=|stop_grace_period: )(\d+)", text + COMPOSE)
     assert len(found) == 2
-    assert min(map(int, found)) > processes.unready_wait + processes.drain_streams
+    assert min(map(int, found)) > processes.shutdown_delay + processes.stream_drain_timeout
 
 
 COMPOSE = (INFRA / "docker/compose.yaml").read_text()

@@ -18,8 +18,8 @@ def cramped(
     log = tmp_path_factory.mktemp("cramped") / "access.log"
     made = cluster.gateway(
         {
-            "upstream": {"connections_per_host": 8},
-            "deadlines": {"keepalive": 1.0, "response_body": 1.0},
+            "upstream": {"max_connections_per_host": 8},
+            "timeouts": {"keepalive": 1.0, "response_body_idle": 1.0},
             "log": {"access": str(log)},
         }
     )

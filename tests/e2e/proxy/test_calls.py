@@ -411,8 +411,8 @@ def test_calls_and_streams_outlast_other_requests_at_the_end(metered: Metered) -
             model(connection, request)
 
     llm, plain = metered.app(each(late)), metered.app(each(late), protocol="http")
-    times = {"unready_wait": 0, "drain": 0.3, "drain_streams": 3 * PATIENCE}
-    ending = metered.cluster.gateway({"processes": times, "deadlines": {"keepalive": 3 * PATIENCE}})
+    times = {"shutdown_delay": 0, "drain_timeout": 0.3, "stream_drain_timeout": 3 * PATIENCE}
+    ending = metered.cluster.gateway({"processes": times, "timeouts": {"keepalive": 3 * PATIENCE}})
     metered.cluster.wait_healthy(llm, plain)
     with (
         ending.downstream() as events,

@@ -42,7 +42,7 @@ def gateway(hosts: dict[str, Host], tmp_path_factory: pytest.TempPathFactory) ->
     with Nats(jetstream=True) as nats:
         cluster = Cluster(nats=nats)
         seed = seed_file(tmp_path_factory.mktemp("keys") / "cluster.seed", "cluster c1")
-        listen = {"trusted": [f"127.0.0.1:{PORT}"]}
+        listen = {"private": [f"127.0.0.1:{PORT}"]}
         gateway = cluster.gateway({"listen": listen, "identity": {"seed_file": str(seed)}})
         for app in ("llama", "next"):
             hosts[app] = cluster.host(serve, app)
@@ -141,7 +141,7 @@ def test_a_large_prompt_passes_byte_for_byte(gateway: Gateway, hosts: dict[str, 
 
 
 def test_inside_the_platform_no_key_is_asked_for(gateway: Gateway) -> None:
-    """13.14: at `listen.trusted` the hostname still names the tenant."""
+    """13.14: at `listen.private` the hostname still names the tenant."""
     body = b'{"model":"secret"}'
     head = f"POST {CHAT} HTTP/1.1\r\nHost: {GLOBEX}\r\nContent-Length: {len(body)}\r\n\r\n"
     assert gateway.ask(GLOBEX, CHAT, "POST", body=body).status == 401

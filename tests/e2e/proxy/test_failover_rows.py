@@ -36,9 +36,9 @@ def each_once(many: Sequence[object], few: Sequence[object]) -> list[tuple[objec
 @pytest.fixture(scope="module")
 def made(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Wired]:
     settings = {
-        "deadlines": {"response_head": DEADLINE},
+        "timeouts": {"response_headers": DEADLINE},
         "upstream": TIMEOUTS,
-        "rates": {"requests": 1_000_000},
+        "rate_limits": {"requests": 1_000_000},
     }
     with Wired(tmp_path_factory.mktemp("rows"), settings=settings) as made:
         yield made

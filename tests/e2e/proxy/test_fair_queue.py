@@ -20,7 +20,7 @@ from tests.support.servers import PATIENCE
 from tests.support.upstreams import Connection, Request, Script, each
 
 PLACES = 40
-FEW = {"upstream": {"connections_per_host": PLACES}}
+FEW = {"upstream": {"max_connections_per_host": PLACES}}
 
 
 class Waiting:

@@ -28,9 +28,9 @@ LATER = 0.5 * DEADLINE
 OWN = "gateway.example"
 SETTINGS: dict[str, Any] = {
     "hostnames": [OWN],
-    "deadlines": {"response_head": DEADLINE},
+    "timeouts": {"response_headers": DEADLINE},
     "upstream": TIMEOUTS,
-    "rates": {"requests": 1_000_000},
+    "rate_limits": {"requests": 1_000_000},
 }
 OFF = {"app-suspended": {"state": "suspended"}, "app-retired": {"state": "retired"}}
 

@@ -21,7 +21,7 @@ from tests.support.upstreams import Connection, Request, accept, each
 
 @pytest.fixture(scope="module")
 def gateway(cluster: Cluster) -> Iterator[Gateway]:
-    made = cluster.gateway({"limits": {"head_bytes": 16_384}})
+    made = cluster.gateway({"limits": {"header_bytes": 16_384}})
     yield made
     made.stop()
 
@@ -307,7 +307,7 @@ def test_who_reads_nothing_is_let_go(cluster: Cluster, make_host: MakeHost, floo
     where we have ended it.
     """
     gateway = cluster.gateway(
-        {"deadlines": {"keepalive": 1.0, "linger": 0.5, "response_body": 1.0}}
+        {"timeouts": {"keepalive": 1.0, "linger": 0.5, "response_body_idle": 1.0}}
     )
 
     def behavior(connection: Connection, request: Request) -> None:
@@ -371,7 +371,7 @@ def _unsent(gateway: Gateway) -> int:
 
 def test_a_drain_ends_connections_in_order(cluster: Cluster, make_host: MakeHost) -> None:
     """11.1: GOAWAY is announced, streams that are under way get their answers, then all ends."""
-    gateway = cluster.gateway({"processes": {"unready_wait": 0.1, "drain": 10.0}})
+    gateway = cluster.gateway({"processes": {"shutdown_delay": 0.1, "drain_timeout": 10.0}})
     release = threading.Event()
 
     def behavior(connection: Connection, request: Request) -> None:
@@ -465,7 +465,7 @@ def test_half_a_head_has_a_deadline(cluster: Cluster, make_host: MakeHost) -> No
     """3.11: of a head that is not whole in time the client loses the connection, however much else
     it has asked there.
     """
-    gateway = cluster.gateway({"deadlines": {"head": 0.5}})
+    gateway = cluster.gateway({"timeouts": {"request_headers": 0.5}})
     host = make_host()
     try:
         with Http2Client(gateway, host.hostname) as client:

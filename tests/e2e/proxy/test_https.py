@@ -31,7 +31,7 @@ class Site:
         self.gateway = cluster.gateway(
             {
                 "listen": {"https": [f"127.0.0.1:{self.port}"]},
-                "certs": {"files": [one, other], "hsts": 600},
+                "certs": {"files": [one, other], "hsts_max_age": 600},
             }
         )
 
@@ -302,7 +302,7 @@ def test_workers_behind_a_balancer(cluster: Cluster, make_host: MakeHost, tmp_pa
     gateway = cluster.gateway(
         {
             "listen": {"https": [f"127.0.0.1:{port}"], "proxy_protocol": True},
-            "proxy": {"trusted": ["127.0.0.0/8"]},
+            "proxy": {"trusted_proxies": ["127.0.0.0/8"]},
             "certs": {"files": [write_certificate(tmp_path)]},
             "processes": {"workers": 2},
         }

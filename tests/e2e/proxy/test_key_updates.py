@@ -22,9 +22,9 @@ def test_key_updates_have_a_bound(cluster: Cluster, tmp_path: Path) -> None:
     """
     port = free_port()
     certs = {"files": [write_certificate(tmp_path)]}
-    patient = {"head": 600.0, "keepalive": 600.0}
+    patient = {"request_headers": 600.0, "keepalive": 600.0}
     gateway = cluster.gateway(
-        {"listen": {"https": [f"127.0.0.1:{port}"]}, "certs": certs, "deadlines": patient}
+        {"listen": {"https": [f"127.0.0.1:{port}"]}, "certs": certs, "timeouts": patient}
     )
     library = ctypes.CDLL(_ssl.__file__)
     for name in ("TLS_client_method", "SSL_CTX_new", "SSL_new"):

@@ -17,7 +17,7 @@ LIMIT = 12
 @pytest.fixture(scope="module")
 def three(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Federation]:
     folder: Path = tmp_path_factory.mktemp("limits")
-    settings = {"rates": {"requests": LIMIT}, "proxy": {"trusted": ["127.0.0.1/32"]}}
+    settings = {"rate_limits": {"requests": LIMIT}, "proxy": {"trusted_proxies": ["127.0.0.1/32"]}}
     with Federation(folder, settings=settings) as three:
         yield three
 

@@ -16,7 +16,7 @@ from tests.support.rate_limits import ask, new_caller, numbers, statuses
 from tests.support.relays import Relay
 from tests.support.servers import Valkey
 
-BEHIND = {"proxy": {"trusted": ["127.0.0.1/32"]}}
+BEHIND = {"proxy": {"trusted_proxies": ["127.0.0.1/32"]}}
 
 
 @pytest.fixture(scope="module")
@@ -47,9 +47,9 @@ LISTED_APP = "shared-listed"
 def three(place: Cluster, relay: Relay) -> list[Gateway]:
     """Three gateways with the usual limits and one store."""
     changes = {
-        "rates": {"requests": 600, "unknown": 100, "own": 600},
+        "rate_limits": {"requests": 600, "unknown_hostname_requests": 100, "api_requests": 600},
         # A busy machine must not make a check late: what is late is counted by one process alone.
-        "store": {"servers": [f"valkey://127.0.0.1:{relay.port}"], "budget": 1},
+        "redis": {"servers": [f"valkey://127.0.0.1:{relay.port}"], "timeout": 1},
         **BEHIND,
     }
     listed = {LISTED_APP: {"origins": ["https://b.example"]}}

@@ -23,7 +23,7 @@ from tests.support.tunnel_hosts import DialingHost, tunneled
 from tests.support.upstreams import GUID, HANDSHAKE, Connection, Request, Script, each
 
 LIMIT = 4
-SMALL = {"upstream": {"connections_per_host": LIMIT}, "tunnels": {"streams": LIMIT}}
+SMALL = {"upstream": {"max_connections_per_host": LIMIT}, "tunnels": {"max_streams": LIMIT}}
 MEDIA_TYPES = {b"/events": b"Text/Event-Stream; charset=utf-8", b"/feed": b"application/x-ndjson"}
 
 
@@ -181,13 +181,16 @@ def test_a_full_tunnel_names_its_limit(cluster: Cluster, gateway: Gateway) -> No
         for _ in range(2 * LIMIT):
             stack.enter_context(gateway.downstream()).send(get(host.hostname, "/"))
         wait_until(lambda: len(host.upstream.requests) == 3 * LIMIT)
-        assert_named(gateway, gateway.ask(host.hostname), "saturated", "tunnels.streams")
+        assert_named(gateway, gateway.ask(host.hostname), "saturated", "tunnels.max_streams")
 
 
 def test_a_timeout_in_the_queue_does_not_blame_the_app(cluster: Cluster) -> None:
     release = threading.Event()
     with ExitStack() as stack:
-        settings = {"upstream": {"connections_per_host": 1}, "deadlines": {"response_head": 4.0}}
+        settings = {
+            "upstream": {"max_connections_per_host": 1},
+            "timeouts": {"response_headers": 4.0},
+        }
         gateway = cluster.gateway(settings)
         stack.callback(gateway.stop)
         host = cluster.host(hanging(release))
@@ -203,8 +206,8 @@ def test_a_timeout_in_the_queue_does_not_blame_the_app(cluster: Cluster) -> None
         client.send(get(host.hostname, "/"))
         while not client.readable(0.05):
             upload.send(b"x")
-        assert_named(gateway, client.answer(), "overloaded", "upstream.connections_per_host")
-        assert counted(gateway, "delayed", "upstream.connections_per_host") == 1
+        assert_named(gateway, client.answer(), "overloaded", "upstream.max_connections_per_host")
+        assert counted(gateway, "delayed", "upstream.max_connections_per_host") == 1
 
 
 def test_the_limit_of_an_address_is_named(cluster: Cluster) -> None:

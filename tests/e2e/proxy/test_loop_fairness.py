@@ -16,7 +16,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from smartgw.base.settings.core import DeadlinesConfig
+from smartgw.base.settings.core import TimeoutsConfig
 from smartgw.transport import turns
 from smartgw.transport.downstream.http2_server import Http2Connection
 from smartgw_hosts.http.chunked import ChunkedBody
@@ -179,7 +179,7 @@ def test_the_slow_lane_never_goes_first_twice() -> None:
 
 def test_a_connection_that_has_ended_waits_for_no_turn() -> None:
     """3.12: it would keep its frames meanwhile, and no limit on connections counts it."""
-    listening = Mock(bounds=Bounds(), deadlines=DeadlinesConfig(), loop=Mock(time=lambda: 0.0))
+    listening = Mock(bounds=Bounds(), deadlines=TimeoutsConfig(), loop=Mock(time=lambda: 0.0))
     listening.turns = turns.TurnQueue(listening.loop)
     connection = Http2Connection(listening, Mock(peer="192.0.2.1"))
     connection.take_over(Mock(), PREFACE + frame(SETTINGS, 0, 0) * 100)

@@ -81,7 +81,7 @@ def test_nothing_else_is_raised(data: bytes, start: bytes) -> None:
 def behind_balancer(cluster: Cluster) -> Iterator[Gateway]:
     """A gateway that hears of its clients from a load balancer on loopback."""
     gateway = cluster.gateway(
-        {"listen": {"proxy_protocol": True}, "proxy": {"trusted": ["127.0.0.0/8"]}}
+        {"listen": {"proxy_protocol": True}, "proxy": {"trusted_proxies": ["127.0.0.0/8"]}}
     )
     yield gateway
     gateway.stop()

@@ -19,9 +19,14 @@ from tests.support.raw_http import Answer
 from tests.support.upstreams import HANDSHAKE, Connection, Request, accept, answering, each
 
 # Soon used up, and then for as long as a test takes.
-SHORT: dict[str, Any] = {"requests": 20, "unknown": 6, "own": 8, "window": 60}
+SHORT: dict[str, Any] = {
+    "requests": 20,
+    "unknown_hostname_requests": 6,
+    "api_requests": 8,
+    "window": 60,
+}
 OWN = f"api.{BASE_DOMAIN}"
-BEHIND = {"proxy": {"trusted": ["127.0.0.1/32"]}}
+BEHIND = {"proxy": {"trusted_proxies": ["127.0.0.1/32"]}}
 SMALL_APP, LISTED_APPS = "limit-small", ("limit-listed-1", "limit-listed-2")
 
 
@@ -38,7 +43,12 @@ def place() -> Iterator[Cluster]:
 @pytest.fixture(scope="module")
 def usual(place: Cluster) -> Gateway:
     """A gateway with the limits that there are by default."""
-    return place.gateway({"rates": {"requests": 600, "unknown": 100, "own": 600}, **BEHIND})
+    return place.gateway(
+        {
+            "rate_limits": {"requests": 600, "unknown_hostname_requests": 100, "api_requests": 600},
+            **BEHIND,
+        }
+    )
 
 
 @pytest.fixture(scope="module")
@@ -47,9 +57,9 @@ def short(place: Cluster, tmp_path_factory: pytest.TempPathFactory) -> Iterator[
     keys = tmp_path_factory.mktemp("limits") / "keys.json"
     keys.write_bytes(issuing.key_set("k1"))
     changes = {
-        "rates": SHORT,
+        "rate_limits": SHORT,
         "hostnames": [OWN],
-        "deadlines": {"response_head": 2.0},
+        "timeouts": {"response_headers": 2.0},
         **BEHIND,
     }
     gateway = PolicyGateway(
@@ -73,7 +83,7 @@ def short(place: Cluster, tmp_path_factory: pytest.TempPathFactory) -> Iterator[
 @pytest.fixture(scope="module")
 def brief(place: Cluster) -> Gateway:
     """A gateway whose windows end while a test waits."""
-    return place.gateway({"rates": {"requests": 5, "window": 2}, **BEHIND})
+    return place.gateway({"rate_limits": {"requests": 5, "window": 2}, **BEHIND})
 
 
 def test_600_pass_and_the_next_is_told_how_long(place: Cluster, usual: Gateway) -> None:
@@ -172,7 +182,7 @@ def test_who_is_one_caller(
 
 def test_a_client_cannot_say_that_it_is_another(place: Cluster) -> None:
     """R09: X-Forwarded-For of whoever is no trusted proxy changes nothing."""
-    gateway = place.gateway({"rates": SHORT})
+    gateway = place.gateway({"rate_limits": SHORT})
     try:
         host = place.host()
         fields = [f"X-Forwarded-For: 203.0.113.{n}" for n in range(21)]
@@ -326,8 +336,8 @@ def test_who_sends_no_request_in_time_is_told_too(place: Cluster) -> None:
     """6.2: a 408 carries the fields, and so does the refusal of a connection too many."""
     gateway = place.gateway(
         {
-            "rates": SHORT,
-            "deadlines": {"head": 0.2},
+            "rate_limits": SHORT,
+            "timeouts": {"request_headers": 0.2},
             "limits": {"connections_per_address": 2},
         }
     )
@@ -420,8 +430,8 @@ def test_services_have_a_window_of_their_own(short: Gateway) -> None:
 
 def test_credentials_are_not_looked_at_without_end(place: Cluster) -> None:
     """6.2: an address that has used up its window has few more credentials looked at."""
-    rates = {**SHORT, "window": 60, "services": 12}
-    gateway = place.gateway({"rates": rates, "hostnames": [OWN]})
+    rates = {**SHORT, "window": 60, "service_requests": 12}
+    gateway = place.gateway({"rate_limits": rates, "hostnames": [OWN]})
     try:
         wrong = "Authorization: Bearer none"
         found = [own(gateway, "/api/v3/hosts", wrong) for _ in range(40)]

@@ -280,7 +280,7 @@ def test_r23_hosts_that_swallow_syns(impatient: Gateway, make_host: MakeHost) ->
 def impatient(cluster: Cluster, gateway: Gateway) -> Any:
     """A gateway with a deadline of 2 s to the response head and 0.5 s to connect."""
     made = cluster.gateway(
-        {"deadlines": {"response_head": 2.0}, "upstream": {"connect_timeout": 0.5}}
+        {"timeouts": {"response_headers": 2.0}, "upstream": {"connect_timeout": 0.5}}
     )
     yield made
     made.stop()

@@ -29,7 +29,7 @@ def valkey() -> Iterator[Valkey]:
 
 @pytest.fixture(scope="module")
 def metered(valkey: Valkey, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Metered]:
-    store = {"store": {"servers": [valkey.url]}}
+    store = {"redis": {"servers": [valkey.url]}}
     with Metered(tmp_path_factory.mktemp("metered"), store) as metered:
         metered.cluster.gateway(store)
         yield metered
@@ -121,7 +121,7 @@ def test_fallback_replaces_the_reservation_in_redis(metered: Metered, valkey: Va
         connection.reply(usage, "200 OK", "Content-Type: application/json")
 
     workers = metered.cluster.gateway(
-        {"store": {"servers": [valkey.url]}, "processes": {"workers": 2}}
+        {"redis": {"servers": [valkey.url]}, "processes": {"workers": 2}}
     )
     first = metered.cluster.host(each(declining))
     second = metered.cluster.host(each(small_context))

@@ -24,9 +24,9 @@ SLOW = 3 * (WAIT + SILENCE)
 PATIENCE = 30.0
 """The deadline: nothing here may last as long, however busy the machine is."""
 SETTINGS: dict[str, Any] = {
-    "deadlines": {"response_head": PATIENCE},
+    "timeouts": {"response_headers": PATIENCE},
     "upstream": {"probe_after": WAIT, "challenge_timeout": SILENCE, "connect_timeout": 1.0},
-    "rates": {"requests": 1_000_000},
+    "rate_limits": {"requests": 1_000_000},
 }
 
 
@@ -278,7 +278,7 @@ def test_an_apps_own_deadlines(cluster: Cluster, gateway: Gateway, make_host: Ma
     apps = {name: cluster.new_app(name) for name in ("usual", "patient", "hasty", "stalling")}
     policies = {apps["patient"]: {"head": 60}, apps["hasty"]: {"head": 1}}
     policies[apps["stalling"]] = {"gap": 1}
-    made = PolicyGateway(cluster, policies, {"deadlines": {"response_head": 3.0}})
+    made = PolicyGateway(cluster, policies, {"timeouts": {"response_headers": 3.0}})
     cluster.gateways.append(made.start())
     hosts = {name: make_host(Slow(name, 5.0), apps[name]) for name in ("usual", "patient", "hasty")}
 

@@ -351,6 +351,6 @@ def test_workers_share_a_key_and_ids_survive_a_new_cluster_key(tmp_path: Path) -
 
         before = start(identity={"seed_file": str(old)})
         signed = before.create("a")
-        assert b"vault.key_file" in keyless.post("b", signed).body
-        after = start(identity={"seed_file": str(new)}, vault={"key_file": str(old)})
+        assert b"encryption.key_file" in keyless.post("b", signed).body
+        after = start(identity={"seed_file": str(new)}, encryption={"key_file": str(old)})
         assert parsed(after.post("b", signed))["text"] == "ab"

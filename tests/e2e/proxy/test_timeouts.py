@@ -20,13 +20,13 @@ def hasty(cluster: Cluster, gateway: Gateway) -> Iterator[Gateway]:
     """A gateway with deadlines of a second."""
     made = cluster.gateway(
         {
-            "deadlines": {
-                "head": SHORT,
-                "request_body": SHORT,
+            "timeouts": {
+                "request_headers": SHORT,
+                "request_body_idle": SHORT,
                 "keepalive": SHORT,
-                "response_head": 3.0,
-                "response_body": SHORT,
-                "websocket": SHORT,
+                "response_headers": 3.0,
+                "response_body_idle": SHORT,
+                "websocket_idle": SHORT,
             },
             "upstream": {"connect_timeout": 0.5},
         }

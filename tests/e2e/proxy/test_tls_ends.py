@@ -48,7 +48,7 @@ class Site:
                 **https,
                 "upstream": {"tls_ca": str(ca)},
                 "limits": {"connections": _PLACES},
-                "deadlines": {"head": 600.0, "keepalive": 600.0},
+                "timeouts": {"request_headers": 600.0, "keepalive": 600.0},
             }
         )
 

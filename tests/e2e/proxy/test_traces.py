@@ -38,7 +38,7 @@ def test_a_request_across_clusters(tmp_path: Path) -> None:
     one before, and the host gets the last one. A request that is not sampled passes unchanged.
     """
     collector = Upstream(serve)
-    traces = {"url": f"{collector.address}/v1/traces", "share": 0}
+    traces = {"url": f"{collector.address}/v1/traces", "sample_rate": 0}
     try:
         with Federation(tmp_path, ("c1", "c2"), settings={"traces": traces}) as made:
             app = made.app("c2")

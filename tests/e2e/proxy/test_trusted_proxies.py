@@ -24,7 +24,7 @@ IDS = ("c1", "c2")
 @pytest.fixture(scope="module")
 def two(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Wired]:
     """Two clusters, of which c1 has a load balancer in front."""
-    trusted = {"c1": {"proxy": {"trusted": [f"{BALANCER}/32"]}}}
+    trusted = {"c1": {"proxy": {"trusted_proxies": [f"{BALANCER}/32"]}}}
     with Wired(tmp_path_factory.mktemp("trusted"), IDS, settings=trusted) as made:
         yield made
 

@@ -28,7 +28,7 @@ _numbers = count()
 def two(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Ruled]:
     """Two clusters that share their state."""
     folder = tmp_path_factory.mktemp("upstreams")
-    with Ruled(folder, url_check=0.1, url_out=1.0, connect_timeout=10.0) as two:
+    with Ruled(folder, url_check_interval=0.1, url_ejection_time=1.0, connect_timeout=10.0) as two:
         yield two
 
 

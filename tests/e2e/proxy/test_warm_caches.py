@@ -140,8 +140,8 @@ def test_a_cached_api_key_follows_changes_made_through_the_api(plugged: Plugged)
 
 def test_a_cached_rate_limit_refusal_ends_when_the_limit_is_raised(tmp_path: Path) -> None:
     with Valkey() as valkey:
-        store = {"servers": [f"valkey://127.0.0.1:{valkey.port}"], "budget": 1}
-        with Plugged(tmp_path, {"store": store}) as plugged:
+        store = {"servers": [f"valkey://127.0.0.1:{valkey.port}"], "timeout": 1}
+        with Plugged(tmp_path, {"redis": store}) as plugged:
             host = plugged.app({})
             plugged.put(host.app, "", {"limit": 1})
             wait_until(lambda: status(plugged, host.hostname) == 429)

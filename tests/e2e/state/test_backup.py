@@ -53,10 +53,10 @@ class Installation:
             "base_domains": ["smart-app.localhost"],
             "hostnames": [NAME],
             "listen": {"https": [f"127.0.0.1:{self.https}"]},
-            "bus": {"nkey_seed_file": str(folder / "nats.seed")},
-            "certs": {"authorities": [pebble.directory], "authority_ca": str(pebble.ca_file)},
+            "nats": {"nkey_seed_file": str(folder / "nats.seed")},
+            "acme": {"directories": [pebble.directory], "ca_file": str(pebble.ca_file)},
             "domains": {"resolvers": ["{}:{}".format(*resolver.address)]},
-            "vault": {"key_file": str(seed_file(folder / "vault.seed", "vault"))},
+            "encryption": {"key_file": str(seed_file(folder / "vault.seed", "vault"))},
             "state": {"dir": str(folder / "state")},
         }
         self.gateway = self.cluster.gateway(self.settings)
@@ -259,7 +259,7 @@ def test_a_restore_without_the_encryption_key_is_refused(
     assert site.run("backup", file) == 0
     key_id = re.findall(r"^  (\w{16}) ", capsys.readouterr().out, re.MULTILINE)[0]
     other_key = {"key_file": str(seed_file(tmp_path / "other.seed", "other"))}
-    other = Gateway(site.cluster, {**site.settings, "vault": other_key})
+    other = Gateway(site.cluster, {**site.settings, "encryption": other_key})
     try:
         assert main(["restore", "--force", str(file), "--config", str(other.config)]) == 1
     finally:

@@ -127,7 +127,7 @@ def test_a_full_resync_under_load(cluster: Cluster) -> None:
     """R09: the whole table read anew, again and again, and a bucket restored from a backup: no
     request by a label or an exact hostname is refused meanwhile.
     """
-    (gateway,) = cluster.start(sharing(cluster, state={"reconcile": 0.2}))
+    (gateway,) = cluster.start(sharing(cluster, state={"resync_interval": 0.2}))
     host = cluster.host(app="shop")
     hostnames = [host.hostname, "www.shop.example"]
     put(cluster, register(app_id="shop", hostnames=[hostnames[1]]))
@@ -191,7 +191,7 @@ def test_the_state_is_on_wherever_the_bus_has_jetstream() -> None:
     with Nats() as nats:
         cluster = Cluster(nats=nats)
         try:
-            gateway = cluster.gateway({"discovery": {"heartbeat": 0.25}})
+            gateway = cluster.gateway({"discovery": {"heartbeat_interval": 0.25}})
             host = cluster.host(app="shop")
             wait_until(lambda: reason(gateway, host.hostname) == "")
             found = readiness(gateway)

@@ -86,8 +86,8 @@ def test_activated_without_a_bus(cluster: Cluster, tmp_path: Path) -> None:
     changes: Config = {
         "state": {"dir": str(tmp_path / "state")},
         # The table that cannot come would be waited for as long as a client waits here.
-        "discovery": {"heartbeat": 1.0, "missed": round(PATIENCE)},
-        "processes": {"unready_wait": 0.0, "drain": 1.0},
+        "discovery": {"heartbeat_interval": 1.0, "max_missed_heartbeats": round(PATIENCE)},
+        "processes": {"shutdown_delay": 0.0, "drain_timeout": 1.0},
     }
     gateway = Activated(cluster, changes)
     cluster.gateways.append(gateway)
@@ -126,7 +126,7 @@ def test_without_bus_and_snapshot(cluster: Cluster, tmp_path: Path) -> None:
 def test_a_bus_that_goes_away_before_all_was_heard(cluster: Cluster, tmp_path: Path) -> None:
     """11.2: Complete is what has listened to the bus for one whole heartbeat interval: when the
     bus goes away before, the interval begins anew when it is back."""
-    gateway = KeepingGateway(cluster, tmp_path / "state", discovery={"heartbeat": 1.0})
+    gateway = KeepingGateway(cluster, tmp_path / "state", discovery={"heartbeat_interval": 1.0})
     whole = 1.0
     gateway.spawn_and_wait()
     wait_until(lambda: not gateway.says("bus: not connected"), what="on the bus")

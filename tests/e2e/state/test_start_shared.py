@@ -37,7 +37,9 @@ def test_it_serves_by_what_was_decided(cluster: Cluster, tmp_path: Path, workers
     """11.2: Started without a bus it serves from the last good snapshot, which holds the desired
     state and the last healthy hosts; its age is shown.
     """
-    gateway = keeping(cluster, tmp_path / "state", processes={"workers": workers, "drain": 1.0})
+    gateway = keeping(
+        cluster, tmp_path / "state", processes={"workers": workers, "drain_timeout": 1.0}
+    )
     gateway.start()
     shop, mail = cluster.host(app="shop"), cluster.host(app="mail")
     late = Host(cluster, "late", ["late"])

@@ -15,7 +15,9 @@ LOOPBACK = "127.0.0.0/8"
 
 @pytest.fixture(scope="module")
 def two(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Ruled]:
-    with Ruled(tmp_path_factory.mktemp("privileges"), url_check=0.1, url_out=0.1) as clusters:
+    with Ruled(
+        tmp_path_factory.mktemp("privileges"), url_check_interval=0.1, url_ejection_time=0.1
+    ) as clusters:
         yield clusters
 
 

@@ -397,7 +397,8 @@ def test_secrets_follow_a_new_key_of_the_vault(platform: Platform) -> None:
     platform.done("POST", "changes", {"apps": {host.app: {}}, "rules": {host.app: rules}})
     new = str(seed_file(platform.folder / "new.seed", "new"))
     other = Platform(
-        platform.cluster, vault={"key_file": new, "second_key_file": platform.vault["key_file"]}
+        platform.cluster,
+        encryption={"key_file": new, "secondary_key_file": platform.vault["key_file"]},
     )
     platform.cluster.wait_healthy(host)
     assert smartgw(other, "secrets reencrypt") == 0

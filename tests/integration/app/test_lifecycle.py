@@ -43,7 +43,7 @@ def settings_in(folder: Path) -> Settings:
             "base_domains": ["apps.test"],
             "host_networks": ["127.0.0.0/8"],
             "listen": {"http": [f"127.0.0.1:{ports[0]}"], "internal": f"127.0.0.1:{ports[1]}"},
-            "bus": {"servers": [f"nats://127.0.0.1:{ports[2]}"]},
+            "nats": {"servers": [f"nats://127.0.0.1:{ports[2]}"]},
             "state": {"bucket": "smartgw", "dir": str(folder)},
             "processes": {"workers": 1},
             "log": {"access": "off", "audit": "off"},

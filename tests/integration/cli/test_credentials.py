@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from smartgw.base.settings.core import DeadlinesConfig
+from smartgw.base.settings.core import TimeoutsConfig
 from smartgw.cli.client import ApiEndpoint, Unreachable, ask, done
 from smartgw.cli.credentials import Reached, is_readable, of_operator
 from smartgw.cli.errors import CommandError
@@ -282,7 +282,7 @@ async def running(folder: Path, host: str = "127.0.0.1") -> AsyncIterator[Runnin
     with socket.create_server(
         (host, 0), family=family, dualstack_ipv6=host == "::" and socket.has_dualstack_ipv6()
     ) as sock:
-        runner = await serve_on(api.internal("localhost"), sock, DeadlinesConfig(), 100)
+        runner = await serve_on(api.internal("localhost"), sock, TimeoutsConfig(), 100)
         address = f"127.0.0.1:{sock.getsockname()[1]}"
         try:
             credentials.operator.write([folder], address)

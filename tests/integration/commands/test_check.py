@@ -13,7 +13,7 @@ GOOD = """\
 cluster = "eu-1"
 base_domains = ["smart-app.example"]
 host_networks = ["10.0.0.0/8"]
-[trust]
+[enrollment]
 file = "hosts.toml"
 """
 KEY = "ed25519:11qYAYKxCrfVS_7TyWQHOg7hcvPapiMlrwIaaPcHURo"
@@ -43,12 +43,12 @@ def test_the_summary_has_every_listener_and_service(
     """12.4: HTTPS, peer connections, DNS and Redis are shown too."""
     keyfile.generate(file.parent / "cluster.seed")
     file.write_text(
-        GOOD + '[listen]\nhttps = ["0.0.0.0:443"]\nlinks = "0.0.0.0:8443"\n'
+        GOOD + '[listen]\nhttps = ["0.0.0.0:443"]\npeers = "0.0.0.0:8443"\n'
         '[identity]\nseed_file = "cluster.seed"\n'
         '[dns]\nlisten = ["127.0.0.1:53"]\n'
-        '[store]\nservers = ["valkey://10.0.0.5:6379"]\n'
-        '[vault]\nkey_file = "cluster.seed"\n'
-        '[certs]\nauthorities = ["letsencrypt"]\n'
+        '[redis]\nservers = ["valkey://10.0.0.5:6379"]\n'
+        '[encryption]\nkey_file = "cluster.seed"\n'
+        '[acme]\ndirectories = ["letsencrypt"]\n'
     )
     assert main.main(["check", "--config", str(file)]) == 0
     out = capsys.readouterr().out
@@ -65,20 +65,20 @@ def test_first_use_is_loud(file: Path, capsys: pytest.CaptureFixture[str]) -> No
 
 
 def test_trust_on_every_address_is_loud(file: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    """13.2: whoever reaches `listen.trusted` is trusted, so it belongs to a private network."""
-    file.write_text(GOOD + '[listen]\ntrusted = ["0.0.0.0:8082"]\n')
+    """13.2: whoever reaches `listen.private` is trusted, so it belongs to a private network."""
+    file.write_text(GOOD + '[listen]\nprivate = ["0.0.0.0:8082"]\n')
     assert main.main(["check", "--config", str(file)]) == 0
     assert "any client of 0.0.0.0:8082 is trusted" in capsys.readouterr().out
 
 
 def test_bad(file: Path, capsys: pytest.CaptureFixture[str]) -> None:
     """11.5: each fault with file, line, key, fault and remedy; exit code 1."""
-    file.write_text(GOOD + "[deadlines]\nhead = 0\n[limits]\nfeilds = 1\n")
+    file.write_text(GOOD + "[timeouts]\nrequest_headers = 0\n[limits]\nfeilds = 1\n")
     assert main.main(["check", "--config", str(file)]) == 1
     captured = capsys.readouterr()
     assert captured.out.splitlines() == [
-        f"{file}:7: deadlines.head: 0 is not above 0; write head = 10.0",
-        f"{file}:9: limits.feilds: is no setting; did you mean limits.fields? else remove it",
+        f"{file}:7: timeouts.request_headers: 0 is not above 0; write head = 10.0",
+        f"{file}:9: limits.feilds: is no setting; did you mean limits.headers? else remove it",
     ]
     assert captured.err == "2 problems\n"
 

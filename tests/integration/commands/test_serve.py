@@ -21,7 +21,7 @@ def file(tmp_path: Path) -> Path:
     path.write_text(
         'cluster = "eu-1"\nbase_domains = ["smart-app.test"]\nhost_networks = ["127.0.0.0/8"]\n'
         f'[listen]\nhttp = ["127.0.0.1:{free_port()}"]\ninternal = "127.0.0.1:{free_port()}"\n'
-        f'[bus]\nservers = ["nats://127.0.0.1:{free_port()}"]\n[trust]\nmode = "first-use"\n'
+        f'[nats]\nservers = ["nats://127.0.0.1:{free_port()}"]\n[enrollment]\nmode = "first-use"\n'
     )
     return path
 

@@ -76,8 +76,8 @@ async def test_the_monitor_names_a_killed_server_without_its_permission(
                 "gateway": "gw",
                 "base_domains": ["apps.test"],
                 "host_networks": ["127.0.0.0/8"],
-                "bus": {"servers": servers},
-                "trust": {"mode": "first-use"},
+                "nats": {"servers": servers},
+                "enrollment": {"mode": "first-use"},
             }
         )
         monitor = NatsMonitor(settings)

@@ -142,11 +142,11 @@ class Rig:
                 "cluster": cluster,
                 "base_domains": ["apps.test"],
                 "host_networks": ["127.0.0.0/8"],
-                "bus": {"servers": ["nats://127.0.0.1:1"]},
-                "trust": {"mode": "first-use"},
+                "nats": {"servers": ["nats://127.0.0.1:1"]},
+                "enrollment": {"mode": "first-use"},
                 "state": {"bucket": ""},
                 "identity": {"seed_file": str(seed)},
-                "upstream": {"verify": "periodic", "connections_per_host": 1},
+                "upstream": {"verify": "periodic", "max_connections_per_host": 1},
                 "log": {"access": "off"},
             }
         )

@@ -17,7 +17,7 @@ RESPOND = responding("ok")["plugins"][0]
 
 @pytest.fixture
 async def gateway(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[LocalPlane]:
-    async with local_plane(monkeypatch, limits={"field_line_bytes": 4_096}) as made:
+    async with local_plane(monkeypatch, limits={"header_line_bytes": 4_096}) as made:
         yield made
 
 
@@ -29,9 +29,9 @@ def adding(message: str, count: int, value: str) -> dict[str, Any]:
 @pytest.mark.parametrize(
     ("entries", "count", "size", "limit"),
     [
-        (3, 40, 1, "limits.fields"),
-        (3, 4, 4_000, "limits.head_bytes"),
-        (1, 1, 5_000, "limits.field_line_bytes"),
+        (3, 40, 1, "limits.headers"),
+        (3, 4, 4_000, "limits.header_bytes"),
+        (1, 1, 5_000, "limits.header_line_bytes"),
     ],
 )
 async def test_a_head_that_plugins_grow_too_large_is_refused(

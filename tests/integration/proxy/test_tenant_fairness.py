@@ -146,7 +146,9 @@ async def test_a_full_window_table_refuses_no_caller_of_another_tenant(
     monkeypatch.setattr(limit, "_MAX_WINDOWS", 1_000)
     monkeypatch.setattr(table, "SHARED", 4)
     rules = plugin(rate_limit={"requests": 1, "window": 300}) if by_plugin else None
-    async with running(rates={"callers": 1_000, "requests": 600 if by_plugin else 1}) as gateway:
+    async with running(
+        rate_limits={"max_callers": 1_000, "requests": 600 if by_plugin else 1}
+    ) as gateway:
         gateway.put_app("filler", "noisy", rules)
         gateway.put_app("shop", "quiet", rules)
         flood = [await gateway.send("filler", client=address(n)) for n in range(1_100)]
@@ -224,7 +226,9 @@ async def test_python_plugins_queue_and_fail_by_tenant(tmp_path: Path) -> None:
         "        os._exit(1)\n"
     )
     rules = plugin(python={"file": "check.py"})
-    async with running(plugins={"dir": tmp_path, "waiting": 20, "timeout": 5}) as gateway:
+    async with running(
+        plugins={"dir": tmp_path, "max_pending_requests": 20, "timeout": 5}
+    ) as gateway:
         gateway.put_app("shop", "quiet", rules)
         for number in range(20):
             gateway.put_app(f"app{number}", "noisy", rules)

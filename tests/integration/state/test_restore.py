@@ -52,7 +52,7 @@ def settings_for(*servers: str) -> Settings:
             "cluster": "east",
             "base_domains": ["apps.test"],
             "host_networks": ["127.0.0.0/8"],
-            "bus": {"servers": servers},
+            "nats": {"servers": servers},
         }
     )
 

@@ -8,7 +8,7 @@ from unittest.mock import AsyncMock
 
 from smartgw.app import feature_classes
 from smartgw.base.readiness import Phase
-from smartgw.base.settings.core import AuthConfig, RatesConfig, Settings
+from smartgw.base.settings.core import AuthConfig, RateLimitsConfig, Settings
 from smartgw.base.telemetry.counters import Counters
 from smartgw.base.telemetry.metrics import Family, counter
 from smartgw.control.api.application import Api
@@ -122,7 +122,7 @@ SETTINGS = Settings.model_validate(
         "base_domains": ["smart-app.test"],
         "host_networks": ["127.0.0.0/8"],
         "state": {"bucket": "smartgw"},
-        "page": {"origins": ["https://ops.example"]},
+        "dashboard": {"origins": ["https://ops.example"]},
     }
 )
 
@@ -173,7 +173,7 @@ class FakeGateway:
     durable: DurableState | None = None
     domains: DomainWatcher | None = None
     settings: Settings = SETTINGS
-    rates: RatesConfig = field(default_factory=RatesConfig)
+    rates: RateLimitsConfig = field(default_factory=RateLimitsConfig)
     explained: Mapping[str, Any] = field(default_factory=lambda: REFUSED)
     meter: Meter = field(default_factory=lambda: memory_meter())
     dns: Nameserver = field(default_factory=lambda: Nameserver(SETTINGS, (), None, None))
@@ -186,8 +186,8 @@ class FakeGateway:
     def __setattr__(self, name: str, value: Any) -> None:
         """Pass on the fields that tests change while the API runs."""
         super().__setattr__(name, value)
-        if name == "rates":
-            self.settings = self.settings.model_copy(update={"rates": value})
+        if name == "rate_limits":
+            self.settings = self.settings.model_copy(update={"rate_limits": value})
         elif name == "dns" and hasattr(self, "features"):
             self.feature(DnsFeature).nameserver = value
 

@@ -6,17 +6,17 @@ from contextlib import asynccontextmanager
 
 from aiohttp import web
 
-from smartgw.base.settings.core import DeadlinesConfig
+from smartgw.base.settings.core import TimeoutsConfig
 from smartgw.control.api.server import serve_on
 
 
 @asynccontextmanager
 async def serving(
-    application: web.Application, waits: DeadlinesConfig | None = None, most: int = 100
+    application: web.Application, waits: TimeoutsConfig | None = None, most: int = 100
 ) -> AsyncIterator[str]:
     """Serve it on loopback; gives `host:port`."""
     with socket.create_server(("127.0.0.1", 0)) as sock:
-        runner = await serve_on(application, sock, waits or DeadlinesConfig(), most)
+        runner = await serve_on(application, sock, waits or TimeoutsConfig(), most)
         try:
             yield f"127.0.0.1:{sock.getsockname()[1]}"
         finally:

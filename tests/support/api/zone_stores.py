@@ -2,7 +2,7 @@
 
 from pathlib import Path
 
-from smartgw.base.settings.core import Settings, VaultConfig
+from smartgw.base.settings.core import EncryptionConfig, Settings
 from smartgw.features.dns.records import ZoneHead, changed_zones
 from smartgw.features.dns.service import Nameserver
 from smartgw.state.desired import Stored
@@ -36,11 +36,13 @@ class Store(MemoryStore):
 
 def with_vault(folder: Path, first: str = "vault", second: str | None = None) -> Settings:
     """Settings with a vault of the keys that have these names."""
-    vault = VaultConfig(
+    vault = EncryptionConfig(
         key_file=seed_file(folder / f"{first}.first", first),
-        second_key_file=None if second is None else seed_file(folder / f"{second}.second", second),
+        secondary_key_file=None
+        if second is None
+        else seed_file(folder / f"{second}.second", second),
     )
-    return SETTINGS.model_copy(update={"vault": vault})
+    return SETTINGS.model_copy(update={"encryption": vault})
 
 
 def with_zones(

@@ -30,7 +30,7 @@ SETTINGS = {
     "cluster": "c1",
     "base_domains": ["apps.example"],
     "host_networks": ["127.0.0.0/8"],
-    "trust": {"mode": "first-use"},
+    "enrollment": {"mode": "first-use"},
 }
 
 

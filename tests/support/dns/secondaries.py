@@ -306,14 +306,18 @@ def primaries(
         stack.callback(resolver.close)
         shared = {
             "state": {"bucket": "smartgw"},
-            "vault": {"key_file": str(seed_file(nats.folder / "vault.seed", "vault"))},
+            "encryption": {"key_file": str(seed_file(nats.folder / "vault.seed", "vault"))},
             "domains": {"resolvers": ["{}:{}".format(*resolver.address)]},
             **settings,
         }
         cluster = Cluster(nats=nats, enrolled=1)
         stack.callback(cluster.stop)
         served = [
-            {"listen": [f"127.0.0.1:{port}", f"127.0.1.{n}:{port}"], "rate": 0, "secondary": tables}
+            {
+                "listen": [f"127.0.0.1:{port}", f"127.0.1.{n}:{port}"],
+                "response_rate_limit": 0,
+                "secondary": tables,
+            }
             for n, port in enumerate(ports, 1)
         ]
         gateways = cluster.start(*(Gateway(cluster, {**shared, "dns": one}) for one in served))

@@ -50,8 +50,8 @@ def test_a_gateway_without_the_key_says_so() -> None:
 
 
 def test_the_clusters_identity_seals_where_no_key_is_named(tmp_path: Path) -> None:
-    """9.4: `vault.key_file`, else a key made of the cluster's identity; without both there is no
-    vault that another gateway could open.
+    """9.4: `encryption.key_file`, else a key made of the cluster's identity; without both there is
+    no vault that another gateway could open.
     """
     values: dict[str, object] = {
         "cluster": "east",
@@ -66,6 +66,6 @@ def test_the_clusters_identity_seals_where_no_key_is_named(tmp_path: Path) -> No
 
     identity, own = seed_file(tmp_path / "a", "a"), seed_file(tmp_path / "b", "b")
     assert sealed_by() is None
-    both = {"identity": {"seed_file": str(identity)}, "vault": {"key_file": str(own)}}
+    both = {"identity": {"seed_file": str(identity)}, "encryption": {"key_file": str(own)}}
     assert sealed_by(identity=both["identity"]) != sealed_by(**both)
     assert sealed_by(**both) == sealed_by(vault=both["vault"])

@@ -32,7 +32,7 @@ def test_a_public_address_is_dialed(address: str) -> None:
 
 
 def test_networks_may_be_allowed() -> None:
-    """11.5: `domains.networks` are allowed besides, and nothing near them."""
+    """11.5: `domains.private_networks` are allowed besides, and nothing near them."""
     networks = [ip_network("10.53.0.0/16"), ip_network("fd00::/8")]
     assert public("10.53.1.1", networks) is None
     assert public("fd00::1", networks) is None

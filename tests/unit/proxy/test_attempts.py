@@ -28,7 +28,7 @@ SETTINGS = {
     "cluster": "c1",
     "base_domains": ["smart-app.example"],
     "host_networks": ["127.0.0.0/8"],
-    "trust": {"mode": "first-use"},
+    "enrollment": {"mode": "first-use"},
 }
 
 

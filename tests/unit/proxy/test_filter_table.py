@@ -38,7 +38,7 @@ async def test_an_added_filter_runs_and_is_explained_at_its_position() -> None:
 
 
 async def test_explain_charges_and_counts_nothing() -> None:
-    gateway = InProcessProxy(rates={"requests": 1})
+    gateway = InProcessProxy(rate_limits={"requests": 1})
     gateway.put_app("shop", budget={"caller": 1})
     for _ in range(3):
         found = await explain(gateway, "shop")

@@ -14,7 +14,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from smartgw.base.settings.core import DeadlinesConfig
+from smartgw.base.settings.core import TimeoutsConfig
 from smartgw.transport.exchange import Exchange
 from smartgw.transport.timeouts import NEVER, Deadlines, TimedDownstream
 
@@ -220,7 +220,7 @@ def test_whoever_talks_keeps_an_exchange_alive() -> None:
     """
     clock, unused = Clock(), Mock()
     others = dict.fromkeys(TimedDownstream.__abstractmethods__, unused)
-    timing = SimpleNamespace(loop=clock, deadlines=DeadlinesConfig(response_body=60.0))
+    timing = SimpleNamespace(loop=clock, deadlines=TimeoutsConfig(response_body_idle=60.0))
     client = type("Client", (TimedDownstream,), others)(unused, unused, timing)
     exchange = client.exchange = Mock(spec=Exchange, status=200, gap=0)
     client.await_progress(written=True)

@@ -19,7 +19,7 @@ from smartgw.features.certificates.acme.dns_challenge import DnsProofs
 from smartgw.features.certificates.acme.order_lease import HeldOrder, NotOrdered, in_thread
 from smartgw.features.certificates.acme.propagation import Witnesses
 from smartgw.features.certificates.data.records import CertificateRecord, certificate_key
-from smartgw.features.certificates.settings import CertsConfig
+from smartgw.features.certificates.settings import AcmeConfig
 from smartgw.features.certificates.sites import Site
 from smartgw.features.domains.names import is_wildcard, proven_at
 from smartgw.features.domains.prober import Judge, fetch
@@ -168,7 +168,7 @@ class Orderer:
         wanted = OrderWanted(
             site.names,
             ways,
-            self._settings().section(CertsConfig).profile or "",
+            self._settings().section(AcmeConfig).profile or "",
             before.id if before.issued is not None and before.authority == authority else "",
         )
         loop = asyncio.get_running_loop()
@@ -267,7 +267,7 @@ class Orderer:
             return fault
         # Ask other clusters to check only now that every gateway serves the response.
         await order.write(replace(order.record, looking=True))
-        clusters = self._settings().section(DomainsConfig).clusters or 2
+        clusters = self._settings().section(DomainsConfig).quorum or 2
         return await self._witnesses.fault_elsewhere(token, clusters - 1)
 
     # ---- the order ----

@@ -15,7 +15,7 @@ from smartgw.base.vault import Locked, Vault
 from smartgw.features.certificates.acme.order_lease import in_thread
 from smartgw.features.certificates.bucket import RecordBucket
 from smartgw.features.certificates.data.records import ACCOUNT, decode, encode, root_key
-from smartgw.features.certificates.settings import CertsConfig
+from smartgw.features.certificates.settings import AcmeConfig
 from smartgw.features.domains.names import SPECIAL_USE
 from smartgw.state.interface import Conflict, StateUnavailable
 from smartgw_certs.account import Account, ExternalAccount, OrderFailed, new_account_key
@@ -54,7 +54,7 @@ class Authorities:
 
     def names(self, name: str) -> tuple[str, ...]:
         """Return the CAs that may issue for a hostname, in order of preference."""
-        named, top = self._settings().section(CertsConfig).authorities, name.rpartition(".")[2]
+        named, top = self._settings().section(AcmeConfig).directories, name.rpartition(".")[2]
         public = all(authority in KNOWN or authority == LOCAL for authority in named)
         # An internal ACME CA may issue for any name except localhost.
         return (LOCAL,) if top == "localhost" or (public and top in _UNSIGNED) else named
@@ -67,10 +67,10 @@ class Authorities:
             self._account_key = key[0]
             self._accounts.clear()
         account = self._accounts.get(authority)
-        if account is None or account.contact != self._settings().section(CertsConfig).contact:
+        if account is None or account.contact != self._settings().section(AcmeConfig).email:
             url = KNOWN.get(authority, authority)
-            certs = self._settings().section(CertsConfig)
-            named = (one for one in certs.external_accounts if one.authority == authority)
+            acme = self._settings().section(AcmeConfig)
+            named = (one for one in acme.external_accounts if one.directory == authority)
             external = next(
                 (ExternalAccount(one.key_id, one.key_file.read_text().strip()) for one in named),
                 None,
@@ -78,9 +78,9 @@ class Authorities:
             account = Account(
                 directory=url,
                 key=key[0],
-                ca_file=certs.authority_ca,
+                ca_file=acme.ca_file,
                 external=external,
-                contact=certs.contact,
+                contact=acme.email,
             )
             self._accounts[authority] = account
         return account
@@ -90,7 +90,7 @@ class Authorities:
 
         This happens ahead of the first order, because CAA records may need the account URL.
         """
-        authorities = self._settings().section(CertsConfig).authorities
+        authorities = self._settings().section(AcmeConfig).directories
         await asyncio.gather(*(self._register(name) for name in authorities if name != LOCAL))
 
     async def _register(self, authority: str) -> None:
@@ -107,10 +107,10 @@ class Authorities:
         while account.contact is not None:
             try:
                 if await in_thread(account.update_contact):
-                    _log.info("certificates: sent certs.contact to %s", authority)
+                    _log.info("certificates: sent acme.email to %s", authority)
                 return
             except OrderFailed as error:
-                _log.warning("certificates: cannot set certs.contact at %s: %s", authority, error)
+                _log.warning("certificates: cannot set acme.email at %s: %s", authority, error)
                 await asyncio.sleep(_CONTACT_RETRY)
 
     async def own(self, name: str) -> LocalAuthority:

@@ -20,7 +20,7 @@ from smartgw.features.certificates.acme.inventory import PLATFORM, CertificateIn
 from smartgw.features.certificates.acme.order_lease import HeldOrder
 from smartgw.features.certificates.data.cache import SleepingCertificates
 from smartgw.features.certificates.data.records import CertificateRecord, certificate_key
-from smartgw.features.certificates.settings import CertsConfig
+from smartgw.features.certificates.settings import AcmeConfig
 from smartgw.features.certificates.sites import Site, is_retired
 from smartgw.features.domains.names import proven_at
 from smartgw.features.domains.public_suffixes import registered
@@ -153,7 +153,7 @@ class OrderRunner:
             written=stored.written if stored.record.holder else None,
         )
         others = [*self._uploaded(), *self._wildcards(name)]
-        enabled = site.app_id is None or self._settings().section(CertsConfig).domains
+        enabled = site.app_id is None or self._settings().section(AcmeConfig).custom_domains
         if (obstacle := unwanted(wanted, now, on=enabled, others=others)) is not None:
             inventory.obstacles[name] = obstacle
             temporary = obstacle in (Obstacle.NOT_YET, Obstacle.BUSY)

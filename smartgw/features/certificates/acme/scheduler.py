@@ -35,7 +35,7 @@ from smartgw.features.certificates.data.records import (
     certificate_key,
     name_of,
 )
-from smartgw.features.certificates.settings import CertsConfig
+from smartgw.features.certificates.settings import AcmeConfig
 from smartgw.features.certificates.sites import own_sites
 from smartgw.features.certificates.status import Overview
 from smartgw.features.dns.records import changed_zones
@@ -370,7 +370,7 @@ class OrderScheduler:
 
     def _register_accounts(self) -> None:
         """Register with the CAs once, and again when the contact address changes."""
-        contact = self._settings().section(CertsConfig).contact
+        contact = self._settings().section(AcmeConfig).email
         if self._registering is None or contact != self._registered_contact:
             if self._registering is not None:
                 self._registering.cancel()

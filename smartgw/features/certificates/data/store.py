@@ -69,7 +69,7 @@ class Https(Extension):
         certs = settings.section(CertsConfig)
         port = certs.redirect_port or int(settings.listen.https[0].rpartition(":")[2])
         self._rules.configure(redirect=certs.redirect, port=port)
-        self._server.hsts = certs.hsts
+        self._server.hsts = certs.hsts_max_age
         self._certificates.base_domain = settings.base_domains[0]
         self._files = certs.files
 

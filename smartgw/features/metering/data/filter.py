@@ -108,14 +108,14 @@ class CallMeter(CallHandler):
         self._catalogs = catalogs
         self._responses = responses
         self._models = models
-        self._room = BodyRoom(settings.limits.held_bytes)
+        self._room = BodyRoom(settings.limits.buffered_body_bytes)
         self._known: dict[tuple[str, str, str, str | bytes], CallerBudgets] = {}
         self._model_names = ClientModelNames()
         self._cap_limits = CapLimits()
 
     def configure(self, settings: Settings) -> None:
         """Apply settings to new requests."""
-        self._room.limit = settings.limits.held_bytes
+        self._room.limit = settings.limits.buffered_body_bytes
 
     # ---- a request comes ----
 

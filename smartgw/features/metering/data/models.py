@@ -55,7 +55,7 @@ class Catalogs:
 
     def configure(self, settings: Settings) -> None:
         """Apply settings to new requests."""
-        names = settings.proxy.cache_salt_field, settings.proxy.media_salt_field
+        names = settings.proxy.cache_salt_header, settings.proxy.media_salt_header
         self._salt_names = tuple(name.encode() for name in names)
 
     def answer(self, exchange: Exchange, catalog: Catalog) -> Reason | FilterAction | None:

@@ -45,7 +45,7 @@ _ITEM_REFERENCE: Final = (
 )
 _UNKNOWN_KEY: Final = (
     "the id was signed with a key that this gateway does not have; all gateways of a cluster "
-    "need the same vault.key_file or identity.seed_file"
+    "need the same encryption.key_file or identity.seed_file"
 )
 
 

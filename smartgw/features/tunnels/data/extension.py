@@ -139,7 +139,7 @@ class Tunnels(Extension):
 
     def configure(self, settings: Settings) -> None:
         """Apply settings to new tunnels."""
-        self._max_streams = settings.section(TunnelsConfig).streams
+        self._max_streams = settings.section(TunnelsConfig).max_streams
 
     def _expect_hosts(self, _: None) -> None:
         self.pools.tunnels_due = self.pools.loop.time() + HANDOVER_SECONDS

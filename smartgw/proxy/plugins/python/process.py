@@ -215,7 +215,7 @@ _log = RateLimitedLogger(_LOG_SECONDS, logging.getLogger(__name__))
 
 def command(file: Path, settings: "PluginsConfig") -> list[str]:
     """Return the command that runs a plugin file."""
-    limits = str(settings.timeout), str(settings.memory)
+    limits = str(settings.timeout), str(settings.max_memory_bytes)
     return [sys.executable, "-IBu", str(_INTERPRETER), str(file.absolute()), *limits]
 
 
@@ -270,7 +270,9 @@ class PythonFiles:
             process = file.process = self._start(asked.file, file)
         elif process.hooks is not None and asked.hook not in process.hooks:
             return {}
-        elif not process.has_room(self._settings.waiting, exchange.tenant, _app_of(exchange)):
+        elif not process.has_room(
+            self._settings.max_pending_requests, exchange.tenant, _app_of(exchange)
+        ):
             _log(
                 logging.WARNING,
                 asked.file,

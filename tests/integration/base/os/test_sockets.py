@@ -20,8 +20,8 @@ def settings(http: list[str], internal: str, links: str | None = None) -> Settin
             "cluster": "eu-1",
             "base_domains": ["a.test"],
             "host_networks": ["10.0.0.0/8"],
-            "trust": {"mode": "first-use"},
-            "listen": {"http": http, "internal": internal, "links": links},
+            "enrollment": {"mode": "first-use"},
+            "listen": {"http": http, "internal": internal, "peers": links},
             "identity": {"seed_file": "/seed"},
         }
     )

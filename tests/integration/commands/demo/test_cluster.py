@@ -46,8 +46,8 @@ def test_the_gateway_and_the_enrollment_take_what_is_written(tmp_path: Path) -> 
         assert settings.plugins.dir.is_dir()
         assert settings.listen.http == (cluster.http,)
         # 12.1: each gateway prefers its own bus server.
-        assert settings.bus.servers[0] == f"nats://{cluster.nats}"
-        assert len(settings.bus.servers) == 3
+        assert settings.nats.servers[0] == f"nats://{cluster.nats}"
+        assert len(settings.nats.servers) == 3
         # The state is common to all: an app registered at any must not be called as one's API.
         reserved = Reserved.of(settings.base_domains, settings.hostnames)
         for other in clusters:

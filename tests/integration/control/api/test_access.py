@@ -190,7 +190,7 @@ async def test_a_service_is_one_where_anybody_is_answered(tmp_path: Path) -> Non
     refused there for what he shows, counted as refused, or kept waiting.
     """
     gateway = FakeGateway()
-    gateway.rates = gateway.rates.model_copy(update={"services": 4})
+    gateway.rates = gateway.rates.model_copy(update={"service_requests": 4})
     api, credentials = api_of(gateway, issuing.auth(tmp_path))
     credentials.start()
     places = [("/healthz", 200), ("/api/v3/discovery/hosts", 200), ("/nowhere", 404)]
@@ -249,7 +249,7 @@ async def test_the_operators_token_counts_at_the_internal_listener_alone(tmp_pat
 async def test_a_service_has_a_window_of_its_own(tmp_path: Path) -> None:
     """6.2, 10.3: services have their own window: 429 with when, and others are not concerned."""
     gateway = FakeGateway()
-    gateway.rates = gateway.rates.model_copy(update={"services": 3})
+    gateway.rates = gateway.rates.model_copy(update={"service_requests": 3})
     api, credentials = api_of(gateway, issuing.auth(tmp_path))
     credentials.start()
     async with serving(api.public(control=True)) as address, ClientSession() as session:
@@ -266,7 +266,7 @@ async def test_a_service_has_a_window_of_its_own(tmp_path: Path) -> None:
         assert [await status() for _ in range(5)] == [200, 200, 200, 429, 429]
         assert await status(sub="other") == 200
         assert await status(exp="x") == 401
-        gateway.rates = gateway.rates.model_copy(update={"services": 1})
+        gateway.rates = gateway.rates.model_copy(update={"service_requests": 1})
         headers = {"Authorization": f"Bearer {issuing.token()}"}
         async with session.get(f"http://{address}/api/v3/status", headers=headers) as response:
             told = (await response.json())["error"]["message"]

@@ -8,11 +8,13 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 import pytest
 from aiohttp import web
 
-from smartgw.base.settings.core import DeadlinesConfig
+from smartgw.base.settings.core import TimeoutsConfig
 from smartgw.control.api.server import ConnectionTable, serve_on
 from tests.support.api.server import serving
 
-HASTY = DeadlinesConfig(head=1.0, request_body=1.0, keepalive=1.0, response_body=1.0)
+HASTY = TimeoutsConfig(
+    request_headers=1.0, request_body_idle=1.0, keepalive=1.0, response_body_idle=1.0
+)
 # Far more than a busy machine adds, and less than the deadlines by default.
 PATIENCE = 9.0
 GET = b"GET / HTTP/1.1\r\nHost: gw\r\n\r\n"

@@ -294,7 +294,7 @@ async def test_other_issuers_come_into_force_with_a_reload(tmp_path: Path) -> No
     auth = issuing.auth(tmp_path)
     async with credentials(auth) as made:
         before = made._sources[issuing.NAME]
-        await made.configure(auth.model_copy(update={"skew": 5.0}))
+        await made.configure(auth.model_copy(update={"max_clock_skew": 5.0}))
         assert made._sources[issuing.NAME] is before
         assert await made.service(field, internal=False)
         await made.configure(AuthConfig())

@@ -6,7 +6,7 @@ import socket
 import pytest
 from aiohttp import web
 
-from smartgw.base.settings.core import DeadlinesConfig
+from smartgw.base.settings.core import TimeoutsConfig
 from smartgw.control.api import server
 from tests.support.servers import PATIENCE
 
@@ -18,7 +18,7 @@ async def test_a_kept_connection_ends_in_order(monkeypatch: pytest.MonkeyPatch, 
     """11.1: one more request is answered as the last; a connection that stays idle is closed."""
     monkeypatch.setattr(server, "_DRAIN_SECONDS", PATIENCE if asks else 0)
     with socket.create_server(("127.0.0.1", 0)) as sock:
-        runner = await server.serve_on(web.Application(), sock, DeadlinesConfig(), 10)
+        runner = await server.serve_on(web.Application(), sock, TimeoutsConfig(), 10)
         reader, writer = await asyncio.open_connection(*sock.getsockname())
         try:
             writer.write(REQUEST)

@@ -10,7 +10,7 @@ from unittest.mock import Mock
 import pytest
 from aiohttp import ClientSession
 
-from smartgw.base.settings.core import AuthConfig, RatesConfig
+from smartgw.base.settings.core import AuthConfig, RateLimitsConfig
 from smartgw.control.api.application import application
 from smartgw.control.api.authentication import Credentials, Operator
 from smartgw.control.api.operations import Access, AccessGuard
@@ -63,9 +63,9 @@ async def api(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Api]:
     context = Mock(**{"api.relay.extend": tuple})
     hosts = HostsApi(context, known=Mock(all=api.gateway.hosts), dialed=Mock(), is_closed=Mock())
     discovery = [bound for bound in hosts.bounds if bound[0].access is Access.OPEN]
-    services = ServiceRates(RatesConfig)
+    services = ServiceRates(RateLimitsConfig)
     guard = AccessGuard(Credentials(AuthConfig(), Operator()), services, internal=False)
-    metering = Metering(memory_meter, RatesConfig, services)
+    metering = Metering(memory_meter, RateLimitsConfig, services)
     async with (
         serving(application(discovery, guard, metering)) as api.address,
         ClientSession() as api.session,

@@ -5,7 +5,7 @@ from unittest.mock import Mock
 
 from aiohttp import ClientSession, web
 
-from smartgw.base.settings.core import RatesConfig
+from smartgw.base.settings.core import RateLimitsConfig
 from smartgw.control.api.audit import Audit
 from smartgw.control.api.authentication import Credentials, Operator
 from smartgw.control.api.models import Model, StoredObject
@@ -53,7 +53,7 @@ async def test_a_record_is_created_listed_read_and_deleted(tmp_path: Path) -> No
     credentials = Credentials(issuer.auth(tmp_path), Operator())
     credentials.start()
     application = web.Application(middlewares=[answer_errors])
-    guard = AccessGuard(credentials, ServiceRates(RatesConfig), internal=False)
+    guard = AccessGuard(credentials, ServiceRates(RateLimitsConfig), internal=False)
     mount(application, RESOURCE.routes(Mock(durable=MemoryStore(), audit=audit)), guard)
     headers = {"Authorization": f"Bearer {issuer.token()}"}
     async with serving(application) as address, ClientSession(headers=headers) as session:

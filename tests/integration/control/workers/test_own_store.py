@@ -36,7 +36,7 @@ def test_it_counts_comes_back_and_ends() -> None:
         try:
             path = Path(store.url.removeprefix("unix://"))
             assert path.parent.stat().st_mode & 0o777 == 0o700
-            async with asking(Places("server", (StoreAddress(path=str(path)),))) as asker:
+            async with asking(Places("standalone", (StoreAddress(path=str(path)),))) as asker:
                 asker.ask("app x 1")
                 assert (await asker.answers(1))[0][0] == 0
                 first = store.pid

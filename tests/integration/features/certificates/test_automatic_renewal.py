@@ -39,7 +39,7 @@ from smartgw.features.certificates.data.files import CERTIFICATE_EXPIRING
 from smartgw.features.certificates.data.records import CertificateRecord, certificate_key, root_key
 from smartgw.features.certificates.problems import CERTIFICATE_MISSING
 from smartgw.features.certificates.service import OrderedCertificates
-from smartgw.features.certificates.settings import CertsConfig
+from smartgw.features.certificates.settings import AcmeConfig
 from smartgw.features.dns.service import Nameserver
 from smartgw.state import jetstream
 from smartgw.state.buckets import BucketKind
@@ -187,10 +187,10 @@ class Fleet:
         keys: Sequence[str] = ("vault",),
     ) -> Gateway:
         """Start a gateway that orders from `cas`, or from its private CA if there are none."""
-        certs: dict[str, object] = {"authorities": [ca.directory for ca in cas] or ["local"]}
+        acme: dict[str, object] = {"directories": [ca.directory for ca in cas] or ["local"]}
         for ca in cas:
             if isinstance(ca, Pebble):
-                certs["authority_ca"] = ca.ca_file
+                acme["ca_file"] = ca.ca_file
         key_files = [seed_file(self._nats.folder / f"{key}.seed", key) for key in keys]
         host, port = self.resolver.address
         settings = Settings.model_validate(
@@ -199,11 +199,13 @@ class Fleet:
                 "gateway": name,
                 "base_domains": [BASE_DOMAIN],
                 "hostnames": hostnames,
-                "bus": {"servers": [self._nats.url]},
+                "nats": {"servers": [self._nats.url]},
                 "domains": {"resolvers": [f"{host}:{port}"]},
                 "host_networks": ["127.0.0.0/8"],
-                "vault": dict(zip(("key_file", "second_key_file"), key_files, strict=False)),
-                "certs": certs,
+                "encryption": dict(
+                    zip(("key_file", "secondary_key_file"), key_files, strict=False)
+                ),
+                "acme": acme,
             }
         )
         gateway = Gateway(settings)
@@ -261,10 +263,10 @@ async def test_a_reload_updates_the_contact_address(
     gateway = await fleet.start(pebble)
     await gateway.certificate()
     accounts = gateway.orders.authorities.urls()
-    certs = gateway.settings.section(CertsConfig).model_copy(update={"contact": "ops@example.com"})
-    gateway.settings = gateway.settings.model_copy(update={"certs": certs})
+    acme = gateway.settings.section(AcmeConfig).model_copy(update={"email": "ops@example.com"})
+    gateway.settings = gateway.settings.model_copy(update={"acme": acme})
     gateway.scheduler.configure()
-    await until(lambda: "sent certs.contact" in caplog.text)
+    await until(lambda: "sent acme.email" in caplog.text)
     assert gateway.orders.authorities.urls() == accounts
     updated = await gateway.orders.authorities.account(pebble.directory)
     assert not await asyncio.to_thread(updated.update_contact)

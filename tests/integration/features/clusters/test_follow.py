@@ -36,7 +36,7 @@ async def until(condition: Callable[[], bool]) -> None:
 async def following(
     told: list[ClusterView] | None = None, **settings: Any
 ) -> AsyncIterator[DirectoryFollower]:
-    values = {"interval": 0.05, "grace": 30.0} | settings
+    values = {"poll_interval": 0.05, "grace_period": 30.0} | settings
     views = [] if told is None else told
     follower = DirectoryFollower(
         "c1", cluster_key(1), PeersConfig.model_validate(values), views.append
@@ -200,7 +200,7 @@ async def test_a_receiver_that_fails_stops_nothing() -> None:
 
     async with validator() as running:
         running.says = answer(list_text("c1", "c2"))
-        peers = PeersConfig(validators=(running.url,), interval=0.05)
+        peers = PeersConfig(validators=(running.url,), poll_interval=0.05)
         follower = DirectoryFollower("c1", cluster_key(1), peers, receive)
         await follower.start()
         try:

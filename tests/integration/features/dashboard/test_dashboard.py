@@ -209,7 +209,7 @@ async def test_a_page_of_another_site_gets_nothing(
 
 
 async def test_a_proxy_in_front_may_offer_the_page(visitor: Visitor) -> None:
-    """17.20, 17.21: at one of `page.origins`, with a token that it adds."""
+    """17.20, 17.21: at one of `dashboard.origins`, with a token that it adds."""
     fields = {"Origin": "https://ops.example", "Host": "ops.example"}
     assert (await visitor.ask("GET", "/api/v3/hosts", visitor.operator, **fields))[0] == 200
 

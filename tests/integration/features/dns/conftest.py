@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from smartgw.base.settings.core import RatesConfig
+from smartgw.base.settings.core import RateLimitsConfig
 from smartgw.commands.main import main
 from tests.support.api import issuer as issuing
 from tests.support.api.fakes import FakeGateway, api_of
@@ -19,7 +19,7 @@ from tests.support.api.zone_stores import with_zones
 async def gateway(request: pytest.FixtureRequest) -> AsyncIterator[FakeGateway]:
     """A gateway that keeps zones, with the rates of the test's parameter."""
     store, dns = with_zones()
-    yield FakeGateway(durable=store, dns=dns, rates=getattr(request, "param", RatesConfig()))
+    yield FakeGateway(durable=store, dns=dns, rates=getattr(request, "param", RateLimitsConfig()))
     await dns.stop()
 
 

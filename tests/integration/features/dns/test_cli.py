@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from smartgw.base.settings.core import RatesConfig
+from smartgw.base.settings.core import RateLimitsConfig
 from smartgw.features.dns.api.zones import MOST_FILE
 from smartgw.features.dns.cli.zones import zone_of
 from tests.support.api.fakes import FakeGateway
@@ -181,7 +181,9 @@ async def test_a_file_that_cannot_be_taken_is_named(
     assert "(0 of 3 imported)" in err
 
 
-@pytest.mark.parametrize("gateway", [RatesConfig(services=3, window=1)], ids=["few"], indirect=True)
+@pytest.mark.parametrize(
+    "gateway", [RateLimitsConfig(service_requests=3, window=1)], ids=["few"], indirect=True
+)
 async def test_an_import_takes_no_more_than_its_service_may(
     run: Run, gateway: FakeGateway, tmp_path: Path
 ) -> None:

@@ -56,7 +56,9 @@ async def call(tmp_path: Path) -> AsyncIterator[Caller]:
     watcher = DomainWatcher(store, cast(ProofProber, dns), "east", "g1", lambda: 1)
     store.watchers = [watcher]
     await store.write(register(app_id="shop"))
-    settings = Settings.model_validate(SETTINGS.model_dump() | {"domains": {"sessions": True}})
+    settings = Settings.model_validate(
+        SETTINGS.model_dump() | {"domains": {"allow_sessions": True}}
+    )
     gateway = FakeGateway(durable=store, domains=watcher, settings=settings)
     api, credentials = api_of(gateway, issuing.auth(tmp_path))
     credentials.start()

@@ -197,7 +197,7 @@ async def test_tls_with_an_authority_of_its_own(tmp_path: Path) -> None:
         port = end.sockets[0].getsockname()[1]
         trusting = ssl.create_default_context(cafile=public)
         async with asking(
-            Places("server", (StoreAddress("localhost", port),), tls=trusting)
+            Places("standalone", (StoreAddress("localhost", port),), tls=trusting)
         ) as asker:
             asker.ask("app x 1")
             assert (await asker.answers(1))[0][0] == 0
@@ -207,7 +207,7 @@ async def test_tls_with_an_authority_of_its_own(tmp_path: Path) -> None:
         ):
             with pytest.raises(StoreError) as raised:
                 await redis_discovery.connect(
-                    Places("server", (StoreAddress(host, port),), tls=tls), "c1"
+                    Places("standalone", (StoreAddress(host, port),), tls=tls), "c1"
                 )
             assert raised.value.fault is StoreFault.TLS
         await stop_listening(end)
@@ -218,7 +218,7 @@ async def test_a_unix_socket_and_a_database(tmp_path: Path) -> None:
     """6.6: a store on the same machine needs no port; a numbered database is selected."""
     path = tmp_path / "v.sock"
     with Valkey("--unixsocket", str(path)) as server:
-        places = Places("server", (StoreAddress(path=str(path)),), database=3)
+        places = Places("standalone", (StoreAddress(path=str(path)),), database=3)
         async with asking(places) as asker:
             asker.ask("app x 1")
             assert (await asker.answers(1))[0][0] == 0
@@ -231,7 +231,7 @@ async def test_the_example_of_a_configuration_is_enough() -> None:
     digest = hashlib.sha256(b"secret").hexdigest()
     with Valkey(config=text.replace("#" + "0" * 64, f"#{digest}")) as server:
         address = StoreAddress("127.0.0.1", server.port)
-        places = Places("server", (address,), username="smartgw", password="secret")
+        places = Places("standalone", (address,), username="smartgw", password="secret")
         async with asking(places) as asker:
             asker.ask("app x 1")
             assert (await asker.answers(1))[0] == (0, [1, 60_000_000])

@@ -218,7 +218,7 @@ async def test_a_store_that_is_not_there() -> None:
         ("127.0.0.1", StoreFault.REFUSED),
         ("no-such-name.invalid", StoreFault.DNS),
     ):
-        places = Places("server", (StoreAddress(host, free_port()),))
+        places = Places("standalone", (StoreAddress(host, free_port()),))
         async with asking(places, up=False) as asker:
             await until(lambda: asker.shared.breaker.fault is not None)
             assert asker.shared.breaker.fault in (fault, StoreFault.TIMEOUT)

@@ -50,7 +50,7 @@ async def test_a_service_that_is_down_keeps_no_request() -> None:
         (
             b"HTTP/1.1 200 OK\r\n" + b"A: secret\r\n" * 200 + b"\r\n",
             False,
-            "sent more than 100 headers (limits.fields)",
+            "sent more than 100 headers (limits.headers)",
         ),
     ],
     ids=["closed", "garbage", "no-tls", "many-headers"],

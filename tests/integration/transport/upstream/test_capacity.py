@@ -32,7 +32,7 @@ SETTINGS = {
     "base_domains": ["smart-app.example"],
     "host_networks": ["127.0.0.0/8"],
     "upstream": {"verify": "periodic"},
-    "trust": {"mode": "first-use"},
+    "enrollment": {"mode": "first-use"},
 }
 
 
@@ -213,7 +213,7 @@ async def test_a_reload_reaches_hosts_that_are_known() -> None:
         await here.hold(host)
         waiting = []
         for most in (1, 2):
-            upstream = {"verify": "periodic", "connections_per_host": most}
+            upstream = {"verify": "periodic", "max_connections_per_host": most}
             here.pools.configure(Settings.model_validate(SETTINGS | {"upstream": upstream}))
             waiting.append(here.ask(host))
             assert bool(host.endpoints[0].dialing) is (most == 2)

@@ -51,7 +51,7 @@ async def server() -> AsyncIterator[Server]:
 
 @pytest.fixture
 async def gateway(server: Server, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[LocalPlane]:
-    upstream = {"url_check": 0.1, "url_out": 60.0, "challenge_timeout": 60.0}
+    upstream = {"url_check_interval": 0.1, "url_ejection_time": 60.0, "challenge_timeout": 60.0}
     async with local_plane(monkeypatch, upstream=upstream) as made:
         yield made
 

@@ -21,7 +21,7 @@ GOOD: dict[str, Any] = {
     "cluster": "eu-1",
     "base_domains": ["smart-app.example"],
     "host_networks": ["10.0.0.0/8", "fd00::/8"],
-    "trust": {"mode": "first-use"},
+    "enrollment": {"mode": "first-use"},
 }
 
 
@@ -65,7 +65,7 @@ def test_a_short_file_is_enough(tmp_path: Path) -> None:
     assert [str(network) for network in found.host_networks] == ["10.0.0.0/8", "fd00::/8"]
     assert found.listen.http == ("0.0.0.0:8080",)
     assert found.discovery == DiscoveryConfig()
-    assert found.deadlines.head == 10
+    assert found.timeouts.request_headers == 10
     assert found.gateway
 
 
@@ -80,14 +80,14 @@ def test_environment_overrides_the_file(tmp_path: Path) -> None:
             "SMARTGW_CLUSTER": "123",
             "SMARTGW_BASE_DOMAINS": "a.example, b.example",
             "SMARTGW_LISTEN__HTTP": '["127.0.0.1:80", "[::1]:80"]',
-            "SMARTGW_DEADLINES__HEAD": "2.5",
-            "SMARTGW_LIMITS__FIELDS": "7",
+            "SMARTGW_TIMEOUTS__REQUEST_HEADERS": "2.5",
+            "SMARTGW_LIMITS__HEADERS": "7",
         },
     )
     assert found.cluster == "123"
     assert found.base_domains == ("a.example", "b.example")
     assert found.listen.http == ("127.0.0.1:80", "[::1]:80")
-    assert (found.deadlines.head, found.limits.fields) == (2.5, 7)
+    assert (found.timeouts.request_headers, found.limits.headers) == (2.5, 7)
 
 
 def test_variables_set_every_kind_of_number(tmp_path: Path) -> None:
@@ -104,32 +104,36 @@ def test_settings_are_frozen(tmp_path: Path) -> None:
     with pytest.raises(ValidationError):
         found.cluster = "other"
     with pytest.raises(ValidationError):
-        found.deadlines.head = 1.0
+        found.timeouts.request_headers = 1.0
 
 
 def test_relative_paths_start_at_the_file(tmp_path: Path) -> None:
     """11.5: a path in the file means the same wherever the gateway is started."""
     (tmp_path / "hosts.toml").write_text("")
     file = tmp_path / "smartgw.toml"
-    file.write_text(toml(GOOD | {"trust": {"file": "hosts.toml"}}))
-    assert load_config(file, {}).trust.file == tmp_path / "hosts.toml"
+    file.write_text(toml(GOOD | {"enrollment": {"file": "hosts.toml"}}))
+    assert load_config(file, {}).enrollment.file == tmp_path / "hosts.toml"
 
 
 BROKEN: list[tuple[str, dict[str, Any], str, str, str]] = [
     ("unknown key", {"base_domain": "a.example"}, "base_domain", "is no setting", "base_domains?"),
-    ("unknown in table", {"deadlines": {"haed": 5}}, "deadlines.haed", "is no setting",
-     "deadlines.head?"),
-    ("wrong table", {"heartbeat": 5}, "heartbeat", "is no setting", "discovery.heartbeat?"),
+    ("unknown in table", {"timeouts": {"lingre": 5}}, "timeouts.lingre", "is no setting",
+     "timeouts.linger?"),
+    ("wrong table", {"heartbeat_interval": 5}, "heartbeat_interval", "is no setting",
+     "discovery.heartbeat_interval?"),
     ("text for list", {"base_domains": "a.example"}, "base_domains", "'a.example' is not a list",
      'base_domains = ["smart-app.example"]'),
     ("number for text", {"cluster": 5}, "cluster", "5 is not text", 'cluster = "eu-1"'),
-    ("text for number", {"deadlines": {"head": "5s"}}, "deadlines.head", "'5s' is not a number",
+    ("text for number", {"timeouts": {"request_headers": "5s"}},
+     "timeouts.request_headers", "'5s' is not a number",
      "without quotes"),
-    ("true for number", {"discovery": {"missed": True}}, "discovery.missed",
+    ("true for number", {"discovery": {"max_missed_heartbeats": True}},
+     "discovery.max_missed_heartbeats",
      "true is not a number", "without quotes"),
-    ("fraction", {"discovery": {"missed": 1.5}}, "discovery.missed", "1.5 is not a whole number",
-     "missed = 3"),
-    ("value for table", {"bus": 5}, "bus", "the value is not a table", "[bus]"),
+    ("fraction", {"discovery": {"max_missed_heartbeats": 1.5}},
+     "discovery.max_missed_heartbeats", "1.5 is not a whole number",
+     "max_missed_heartbeats = 3"),
+    ("value for table", {"nats": 5}, "nats", "the value is not a table", "[nats]"),
     ("host bits", {"host_networks": ["10.0.0.1/8"]}, "host_networks", "bits set beyond",
      '"10.0.0.0/8"'),
     ("bad CIDR", {"host_networks": ["10.0.0.0/33"]}, "host_networks", "not a network",
@@ -144,11 +148,11 @@ BROKEN: list[tuple[str, dict[str, Any], str, str, str]] = [
      "is not host:port", "65535"),
     ("same port", {"listen": {"http": ["0.0.0.0:80"], "internal": "127.0.0.1:80"}},
      "listen.internal", "taken by listen.http", "another port"),
-    ("same port as http", {"listen": {"http": ["0.0.0.0:80"], "links": "10.0.0.1:80"}},
-     "listen.links", "taken by listen.http", "8443"),
-    ("same port as links", {"listen": {"links": "[::]:9080"}},
-     "listen.internal", "taken by listen.links", "another port"),
-    ("links without a key", {"listen": {"links": "0.0.0.0:8443"}}, "identity", "needs seed_file",
+    ("same port as http", {"listen": {"http": ["0.0.0.0:80"], "peers": "10.0.0.1:80"}},
+     "listen.peers", "taken by listen.http", "8443"),
+    ("same port as links", {"listen": {"peers": "[::]:9080"}},
+     "listen.internal", "taken by listen.peers", "another port"),
+    ("links without a key", {"listen": {"peers": "0.0.0.0:8443"}}, "identity", "needs seed_file",
      "smartgw keypairs create"),
     ("twice", {"base_domains": ["a.example", "a.example"]}, "base_domains", "stands there twice",
      "write it once"),
@@ -167,36 +171,40 @@ BROKEN: list[tuple[str, dict[str, Any], str, str, str]] = [
      '"api.smart-app.example"'),
     ("base domain as hostname", {"hostnames": ["smart-app.example"]}, "hostnames",
      "is a base domain", '"api.smart-app.example"'),
-    ("zero", {"deadlines": {"head": 0}}, "deadlines.head", "0 is not above 0", "head = 10.0"),
-    ("negative", {"upstream": {"idle": -1.5}}, "upstream.idle", "-1.5 is not above 0",
-     "idle = 60.0"),
-    ("endless", {"deadlines": {"websocket": math.inf}}, "deadlines.websocket",
-     "inf is not a number", "websocket = 600.0"),
-    ("huge", {"limits": {"fields": 1 << 60}}, "limits.fields", "too large", "at most"),
-    ("above the head", {"limits": {"head_bytes": 100, "field_line_bytes": 99, "target_bytes": 101}},
-     "limits.target_bytes", "above limits.head_bytes", "at most 100"),
+    ("zero", {"timeouts": {"request_headers": 0}},
+     "timeouts.request_headers", "0 is not above 0", "request_headers = 10.0"),
+    ("negative", {"upstream": {"idle_timeout": -1.5}},
+     "upstream.idle_timeout", "-1.5 is not above 0",
+     "idle_timeout = 60.0"),
+    ("endless", {"timeouts": {"websocket_idle": math.inf}}, "timeouts.websocket_idle",
+     "inf is not a number", "websocket_idle = 600.0"),
+    ("huge", {"limits": {"headers": 1 << 60}}, "limits.headers", "too large", "at most"),
+    ("above the head", {"limits": {"header_bytes": 100, "header_line_bytes": 99, "uri_bytes": 101}},
+     "limits.uri_bytes", "above limits.header_bytes", "at most 100"),
     ("unknown choice", {"log": {"level": "loud"}}, "log.level", "'loud' is not known", '"debug"'),
     ("relative log", {"log": {"access": "a.log"}}, "log.access", "absolute path",
      "/var/log/smartgw"),
     (
         "trust without file",
-        {"trust": {}, "state": {"bucket": ""}},
-        *("trust.file", "is missing", "[trust]"),
+        {"enrollment": {}, "state": {"bucket": ""}},
+        *("enrollment.file", "is missing", "[enrollment]"),
     ),
-    ("first use with file", {"trust": {"mode": "first-use", "file": "smartgw.toml"}}, "trust.file",
-     "trusts any key", 'mode = "enrollment"'),
-    ("no such file", {"trust": {"file": "/nowhere/hosts.toml"}}, "trust.file",
+    ("first use with file", {"enrollment": {"mode": "first-use", "file": "smartgw.toml"}},
+     "enrollment.file",
+     "trusts any key", 'mode = "required"'),
+    ("no such file", {"enrollment": {"file": "/nowhere/hosts.toml"}}, "enrollment.file",
      "No such file", "create it, an empty one will do"),
     ("folder for file", {"upstream": {"tls_ca": "/"}}, "upstream.tls_ca", "is not a file",
      "existing file"),
-    ("NUL in path", {"bus": {"tls_ca": "a\0b"}}, "bus.tls_ca", "NUL", "/etc/smartgw"),
-    ("bus URL", {"bus": {"servers": ["http://h:4222"]}}, "bus.servers", "is not one",
+    ("NUL in path", {"nats": {"tls_ca": "a\0b"}}, "nats.tls_ca", "NUL", "/etc/smartgw"),
+    ("bus URL", {"nats": {"servers": ["http://h:4222"]}}, "nats.servers", "is not one",
      "nats://host:4222"),
     ("http/2", {"proxy": {"upgrades": ["HTTP/2.0"]}}, "proxy.upgrades", "past the", "remove it"),
     ("h2c", {"proxy": {"upgrades": ["h2c"]}}, "proxy.upgrades", "past the gateway", "remove it"),
-    ("field name", {"proxy": {"removed_fields": ["X Real"]}}, "proxy.removed_fields",
+    ("field name", {"proxy": {"removed_headers": ["X Real"]}}, "proxy.removed_headers",
      "not a header field name", "X-Real-IP"),
-    ("address as network", {"proxy": {"trusted": ["fe80::1%eth0/64"]}}, "proxy.trusted",
+    ("address as network", {"proxy": {"trusted_proxies": ["fe80::1%eth0/64"]}},
+     "proxy.trusted_proxies",
      "is not a network", "10.0.0.0/8"),
 ]  # fmt: skip
 
@@ -233,17 +241,20 @@ def test_every_fault_at_once_with_its_line(tmp_path: Path) -> None:
     file = tmp_path / "smartgw.toml"
     file.write_text(
         'cluster = "a b"\nbase_domains = ["a.example"]\nhost_networks = ["::/0"]\n\n'
-        '[trust]\nmode = "first-use"\n[deadlines]\n# soon\nhead = 0\nlinger=-1\n'
-        "[limits]\nfields = 1\nfeilds = 2\n"
+        '[enrollment]\nmode = "first-use"\n[timeouts]\n# soon\nrequest_headers = 0\nlinger=-1\n'
+        "[limits]\nheaders = 1\nfeilds = 2\n"
     )
     problems = refused(file)
     assert [(p.line, p.key) for p in problems] == [
         (1, "cluster"),
-        (9, "deadlines.head"),
-        (10, "deadlines.linger"),
+        (9, "timeouts.request_headers"),
+        (10, "timeouts.linger"),
         (13, "limits.feilds"),
     ]
-    assert str(problems[1]) == f"{file}:9: deadlines.head: 0 is not above 0; write head = 10.0"
+    assert (
+        str(problems[1])
+        == f"{file}:9: timeouts.request_headers: 0 is not above 0; write request_headers = 10.0"
+    )
 
 
 @pytest.mark.parametrize(
@@ -287,13 +298,13 @@ def test_no_file_there(tmp_path: Path) -> None:
 def test_faults_of_variables_name_the_variable(tmp_path: Path) -> None:
     """11.5: a fault that came from the environment is not blamed on the file."""
     file = tmp_path / "smartgw.toml"
-    file.write_text(toml(GOOD | {"deadlines": {"head": 5}}))
+    file.write_text(toml(GOOD | {"timeouts": {"request_headers": 5}}))
     problems = refused(
         file,
         {
-            "SMARTGW_DEADLINES__HEAD": "fast",
-            "SMARTGW_DEADLINES": "5",
-            "SMARTGW_BUS__SERVRS": "nats://h:1",
+            "SMARTGW_TIMEOUTS__REQUEST_HEADERS": "fast",
+            "SMARTGW_TIMEOUTS": "5",
+            "SMARTGW_NATS__SERVRS": "nats://h:1",
             "SMARTGW_XYZZY": "1",
             "SMARTGW_HOST_NETWORK": "10.0.0.0/8",
             "SMARTGW_HOST_NETWORKS": "10.0.0.0/8,here",
@@ -301,16 +312,16 @@ def test_faults_of_variables_name_the_variable(tmp_path: Path) -> None:
         },
     )
     assert {(p.source, p.key) for p in problems} == {
-        ("SMARTGW_DEADLINES__HEAD", "deadlines.head"),
-        ("SMARTGW_DEADLINES", ""),
-        ("SMARTGW_BUS__SERVRS", ""),
+        ("SMARTGW_TIMEOUTS__REQUEST_HEADERS", "timeouts.request_headers"),
+        ("SMARTGW_TIMEOUTS", ""),
+        ("SMARTGW_NATS__SERVRS", ""),
         ("SMARTGW_XYZZY", ""),
         ("SMARTGW_HOST_NETWORK", ""),
         ("SMARTGW_HOST_NETWORKS", "host_networks"),
         ("SMARTGW_BASE_DOMAINS", "base_domains"),
     }
     remedies = {p.source: p.remedy for p in problems}
-    assert remedies["SMARTGW_BUS__SERVRS"] == "did you mean SMARTGW_BUS__SERVERS? else unset it"
+    assert remedies["SMARTGW_NATS__SERVRS"] == "did you mean SMARTGW_NATS__SERVERS? else unset it"
 
 
 def test_nothing_at_all_says_what_is_needed() -> None:
@@ -334,13 +345,13 @@ def test_seed_file_must_be_private(tmp_path: Path) -> None:
     seed.write_text(f"{SEED}\n")
     seed.chmod(0o640)
     file = tmp_path / "smartgw.toml"
-    file.write_text(toml(GOOD | {"bus": {"nkey_seed_file": "bus seed"}}))
+    file.write_text(toml(GOOD | {"nats": {"nkey_seed_file": "bus seed"}}))
     [problem] = refused(file)
-    assert problem.key == "bus.nkey_seed_file"
+    assert problem.key == "nats.nkey_seed_file"
     assert "open to others" in problem.fault
     assert problem.remedy == f"run: chmod 600 '{seed}'"
     seed.chmod(0o600)
-    assert load_config(file, {}).bus.nkey_seed_file == seed
+    assert load_config(file, {}).nats.nkey_seed_file == seed
     seed.write_text(SEED[:-1])
     [problem] = refused(file)
     assert problem.fault.endswith("does not hold the seed of a NATS user")
@@ -369,7 +380,7 @@ def test_secrets_are_never_shown(tmp_path: Path, bus: dict[str, Any], through: s
     file = tmp_path / "smartgw.toml"
     env: dict[str, str] = {}
     if through == "file":
-        file.write_text(toml(GOOD | {"bus": bus}))
+        file.write_text(toml(GOOD | {"nats": bus}))
     else:
         file.write_text(toml(GOOD))
         [(key, value)] = bus.items()

@@ -42,7 +42,7 @@ def test_a_certificate_and_its_key(tmp_path: Path) -> None:
         ("[listen]\nhttps = ['0.0.0.0:443']", "certs.files: is missing, and without"),
         ("[listen]\nhttps = ['0.0.0.0:8080']", "is taken by listen.http; write another port"),
         ("[listen]\nhttps = ['1.2.3.4:9080']\ninternal = '0.0.0.0:9080'", "taken by listen.https"),
-        ("[certs]\nhsts = -1", "certs.hsts"),
+        ("[certs]\nhsts_max_age = -1", "certs.hsts_max_age"),
         ("[certs]\nredirect_port = 70000", "certs.redirect_port"),
     ],
 )

@@ -13,7 +13,7 @@ HEAD = """\
 cluster = "eu-1"
 base_domains = ["smart-app.example"]
 host_networks = ["10.0.0.0/8"]
-[trust]
+[enrollment]
 mode = "first-use"
 """
 JWKS = {

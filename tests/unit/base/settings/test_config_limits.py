@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 from pydantic import ValidationError
 
-from smartgw.base.settings.core import RatesConfig, StoreConfig
+from smartgw.base.settings.core import RateLimitsConfig, RedisConfig
 from smartgw.base.settings.load import ConfigError
 from smartgw.commands.config import load_config
 from smartgw.proxy.limits.redis_discovery import StoreAddress, store_places
@@ -32,44 +32,55 @@ ONE = "valkey://10.0.0.5:6379"
         ({"servers": ["unix:relative"]}, "is not one"),
         ({"servers": [ONE, ONE]}, "stands there twice"),
         ({"servers": [ONE, "valkey://10.0.0.6:6379"]}, "would count without the others"),
-        ({"kind": "cluster"}, "without servers"),
-        ({"servers": [ONE], "kind": "sentinel"}, "know servers by name"),
-        ({"servers": [ONE], "primary": "counters"}, "has no meaning"),
+        ({"mode": "cluster"}, "without servers"),
+        ({"servers": [ONE], "mode": "sentinel"}, "know servers by name"),
+        ({"servers": [ONE], "sentinel_primary": "counters"}, "has no meaning"),
         (
-            {"servers": [ONE, "valkeys://10.0.0.6:6379"], "kind": "cluster"},
+            {"servers": [ONE, "valkeys://10.0.0.6:6379"], "mode": "cluster"},
             "with TLS and without",
         ),
-        ({"servers": [f"{ONE}/2"], "kind": "cluster"}, "no numbered databases"),
+        ({"servers": [f"{ONE}/2"], "mode": "cluster"}, "no numbered databases"),
         ({"servers": [ONE], "username": "a b"}, "1 to 256"),
-        ({"servers": [ONE], "budget": 2}, "less than or equal"),
-        ({"servers": [ONE], "budget": 0}, "greater than"),
+        ({"servers": [ONE], "timeout": 2}, "less than or equal"),
+        ({"servers": [ONE], "timeout": 0}, "greater than"),
     ],
     ids=str,
 )
 def test_wrong_stores_are_refused(values: dict[str, Any], fault: str) -> None:
     """11.5: bad configuration is refused with what was wrong, and no password is shown."""
     with pytest.raises(ValidationError, match=fault) as raised:
-        StoreConfig.model_validate(values)
+        RedisConfig.model_validate(values)
     assert "secret" not in str(raised.value.errors(include_input=False))
 
 
 @pytest.mark.parametrize(
     "values",
-    [{"requests": 0}, {"unknown": -1}, {"window": 0.5}, {"window": 7200}, {"callers": 10}],
+    [
+        {"requests": 0},
+        {"unknown_hostname_requests": -1},
+        {"window": 0.5},
+        {"window": 7200},
+        {"callers": 10},
+    ],
     ids=str,
 )
 def test_wrong_rates_are_refused(values: dict[str, Any]) -> None:
     """11.5: a limit lets something through, and a window is between a second and an hour."""
     with pytest.raises(ValidationError):
-        RatesConfig.model_validate(values)
+        RateLimitsConfig.model_validate(values)
 
 
 def test_the_defaults_are_the_contracts() -> None:
     """6.1, 6.2, 6.4: 600 for an app and for our own hostnames, 100 for unknown names, in 60 s."""
-    rates = RatesConfig()
-    assert (rates.requests, rates.own, rates.unknown, rates.window) == (600, 600, 100, 60)
-    assert StoreConfig().servers == ()
-    assert StoreConfig().budget == 0.05
+    rates = RateLimitsConfig()
+    assert (rates.requests, rates.api_requests, rates.unknown_hostname_requests, rates.window) == (
+        600,
+        600,
+        100,
+        60,
+    )
+    assert RedisConfig().servers == ()
+    assert RedisConfig().timeout == 0.05
 
 
 def test_a_password_is_in_a_file_that_is_closed(tmp_path: Path) -> None:
@@ -79,13 +90,13 @@ def test_a_password_is_in_a_file_that_is_closed(tmp_path: Path) -> None:
     secret.chmod(0o644)
     path = tmp_path / "smartgw.toml"
     path.write_text(
-        f'{BASE}[store]\nservers = ["{ONE}/3"]\nusername = "smartgw"\n'
+        f'{BASE}[redis]\nservers = ["{ONE}/3"]\nusername = "smartgw"\n'
         'password_file = "store.password"\n'
     )
     with pytest.raises(ConfigError) as caught:
         load_config(path, {})
     (problem,) = caught.value.problems
-    assert (problem.key, problem.line) == ("store.password_file", 8)
+    assert (problem.key, problem.line) == ("redis.password_file", 8)
     assert "chmod 600" in problem.remedy
     secret.chmod(0o600)
     settings = load_config(path, {})
@@ -111,7 +122,7 @@ def test_what_a_server_becomes(
 ) -> None:
     """6.6: addresses of every form, with TLS and without."""
     path = tmp_path / "smartgw.toml"
-    path.write_text(f'{BASE}[store]\nservers = ["{server}"]\n')
+    path.write_text(f'{BASE}[redis]\nservers = ["{server}"]\n')
     places = store_places(load_config(path, {}))
     assert places is not None
     assert places.addresses == (address,)
@@ -128,11 +139,11 @@ def test_without_servers_there_is_no_store(tmp_path: Path) -> None:
 def test_a_wrong_url_is_not_shown(tmp_path: Path) -> None:
     """11.5: a URL that may hold a password is refused without being repeated."""
     path = tmp_path / "smartgw.toml"
-    path.write_text(f'{BASE}[store]\nservers = ["valkey://me:hunter2@10.0.0.5:6379"]\n')
+    path.write_text(f'{BASE}[redis]\nservers = ["valkey://me:hunter2@10.0.0.5:6379"]\n')
     with pytest.raises(ConfigError) as caught:
         load_config(path, {})
     assert "hunter2" not in str(caught.value)
-    path.write_text(f'{BASE}[store]\nservers = "valkey://me:hunter2@10.0.0.5:6379"\n')
+    path.write_text(f'{BASE}[redis]\nservers = "valkey://me:hunter2@10.0.0.5:6379"\n')
     with pytest.raises(ConfigError) as caught:
         load_config(path, {})
     assert "hunter2" not in str(caught.value)

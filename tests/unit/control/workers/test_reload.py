@@ -16,7 +16,7 @@ def settings(**changes: Any) -> Settings:
             "gateway": "g1",
             "base_domains": ["a.test"],
             "host_networks": ["10.0.0.0/8"],
-            "trust": {"mode": "first-use"},
+            "enrollment": {"mode": "first-use"},
             **changes,
         }
     )
@@ -26,13 +26,26 @@ def settings(**changes: Any) -> Settings:
     ("changes", "kept"),
     [
         ({}, ()),
-        ({"deadlines": {"head": 3}, "base_domains": ["b.test"], "log": {"level": "error"}}, ()),
-        ({"cluster": "eu-2", "deadlines": {"head": 3}}, ("cluster",)),
+        (
+            {
+                "timeouts": {"request_headers": 3},
+                "base_domains": ["b.test"],
+                "log": {"level": "error"},
+            },
+            (),
+        ),
+        ({"cluster": "eu-2", "timeouts": {"request_headers": 3}}, ("cluster",)),
         ({"listen": {"internal": "127.0.0.1:1"}}, ("listen.internal",)),
         ({"log": {"access": "off", "level": "debug"}}, ("log.access",)),
-        ({"processes": {"workers": 2, "drain": 3}}, ("processes.workers",)),
-        ({"discovery": {"heartbeat": 1, "missed": 9}}, ("discovery.heartbeat", "discovery.missed")),
-        ({"dns": {"rate": 1}, "tunnels": {"streams": 1}}, ("dns.rate",)),
+        ({"processes": {"workers": 2, "drain_timeout": 3}}, ("processes.workers",)),
+        (
+            {"discovery": {"heartbeat_interval": 1, "max_missed_heartbeats": 9}},
+            ("discovery.heartbeat_interval", "discovery.max_missed_heartbeats"),
+        ),
+        (
+            {"dns": {"response_rate_limit": 1}, "tunnels": {"max_streams": 1}},
+            ("dns.response_rate_limit",),
+        ),
     ],
 )
 def test_what_changes_and_what_is_named(changes: dict[str, Any], kept: tuple[str, ...]) -> None:
@@ -40,10 +53,10 @@ def test_what_changes_and_what_is_named(changes: dict[str, Any], kept: tuple[str
     current, wanted = settings(), settings(**changes)
     merged, found = merge(current, wanted)
     assert found == kept
-    assert merged.deadlines == wanted.deadlines
+    assert merged.timeouts == wanted.timeouts
     assert merged.base_domains == wanted.base_domains
     assert merged.log.level == wanted.log.level
-    assert merged.processes.drain == wanted.processes.drain
+    assert merged.processes.drain_timeout == wanted.processes.drain
     assert (merged.cluster, merged.listen, merged.log.access) == ("eu-1", current.listen, "stdout")
     assert merged.processes.workers == 1
     assert merged.discovery == current.discovery

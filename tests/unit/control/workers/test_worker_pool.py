@@ -23,8 +23,8 @@ from tests.support.servers import PATIENCE
 SETTINGS = {
     "cluster": "c1",
     "base_domains": ["smart-app.test"],
-    "bus": {"servers": ["nats://127.0.0.1:1"]},
-    "trust": {"mode": "first-use"},
+    "nats": {"servers": ["nats://127.0.0.1:1"]},
+    "enrollment": {"mode": "first-use"},
     "host_networks": ["127.0.0.0/8"],
     "processes": {"workers": 2},
 }

@@ -176,7 +176,7 @@ def test_more_hosts_than_fit(path: Path) -> None:
     """1.9: A bound that cannot hold the state is told; nothing beyond it is written."""
     session = Session(path, 600)
     session.beat()
-    wait_until(lambda: "raise discovery.record_bytes" in session.recording.fault)
+    wait_until(lambda: "raise discovery.record_max_bytes" in session.recording.fault)
     session.recording.stop()
     assert path.stat().st_size <= 300
 

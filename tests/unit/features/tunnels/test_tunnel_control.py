@@ -57,7 +57,7 @@ class Gateway:
 
     def __init__(self, folder: Path, mode: str) -> None:
         values = {"cluster": CLUSTER, "base_domains": ["a.test"], "host_networks": ["127.0.0.0/8"]}
-        parts = {"trust": {"mode": mode}, "state": {"dir": str(folder)}}
+        parts = {"enrollment": {"mode": mode}, "state": {"dir": str(folder)}}
         self.settings = Settings.model_validate({**values, **parts})
         self.shared = None
         self.view = ClusterView(Mode.NONE, CLUSTER)
@@ -104,7 +104,7 @@ class Gateway:
 
 
 async def test_in_development_the_first_key_counts(tmp_path: Path) -> None:
-    """1.4, 13.3: with `trust.mode = "first-use"`, and only that key."""
+    """1.4, 13.3: with `enrollment.mode = "first-use"`, and only that key."""
     gateway = Gateway(tmp_path, "first-use")
     assert isinstance(await gateway.open(), AdmittedTunnel)
     assert await gateway.open("another") is OpeningFault.NOT_ENROLLED
@@ -150,9 +150,9 @@ async def test_who_is_not_confirmed_learns_nothing_of_a_host(
         return ("shop",) if claim.key == identity_of(HOST).public_key else None
 
     monkeypatch.setattr(HostVerifier, "_answer", answer)
-    gateway = Gateway(tmp_path, "enrollment")
+    gateway = Gateway(tmp_path, "required")
     tunnels = gateway.settings.section(TunnelsConfig).model_copy(
-        update={"verifier": "https://platform.test/"}
+        update={"verifier_url": "https://platform.test/"}
     )
     gateway.settings = gateway.settings.model_copy(update={"tunnels": tunnels})
     assert isinstance(await gateway.open(), AdmittedTunnel)
@@ -176,7 +176,7 @@ async def test_an_ephemeral_enrollment_ends(
     monkeypatch.setattr(service, "EPHEMERAL_SECONDS", 0.0)
     monkeypatch.setattr(service, "REPORT_SECONDS", 0.0)
     monkeypatch.setattr(service, "LOOK_SECONDS", 0.01)
-    gateway = Gateway(tmp_path, "enrollment")
+    gateway = Gateway(tmp_path, "required")
     ends = time.time() + 60
     token = EnrollmentToken("join-1", digest_of("secret"), ("shop",), 1, ends, "", CLUSTER)
     token = replace(token, ephemeral=True)
@@ -220,7 +220,7 @@ async def test_one_host_takes_not_all_descriptors(tmp_path: Path) -> None:
 
 async def test_one_tenants_hosts_leave_connections_for_others(tmp_path: Path) -> None:
     """13.12: tunnels count as upstream connections, whichever apps a tenant spreads them over."""
-    gateway = Gateway(tmp_path, "enrollment")
+    gateway = Gateway(tmp_path, "required")
     tenants = {"a1": "acme", "a2": "acme", "a3": "acme", "b1": "other"}
     key = identity_of(HOST).public_key
     for app_id, tenant in tenants.items():
@@ -256,7 +256,7 @@ async def test_a_host_cannot_reconnect_without_end(tmp_path: Path) -> None:
 
 async def with_token(folder: Path, *, uses: int, ephemeral: bool = False) -> Gateway:
     """Return a gateway that accepts the token `join-1.secret` for all apps."""
-    gateway = Gateway(folder, "enrollment")
+    gateway = Gateway(folder, "required")
     token = EnrollmentToken(
         token_id="join-1",
         digest=digest_of("secret"),
@@ -278,7 +278,7 @@ async def join(gateway: Gateway, name: str, app_id: str = "shop") -> AdmittedTun
 async def test_concurrent_joins_at_two_gateways_use_a_token_exactly(tmp_path: Path) -> None:
     """13.5: write conflicts reject nobody, and a host's second tunnel takes no second use."""
     first = await with_token(tmp_path / "a", uses=100)
-    second = Gateway(tmp_path / "b", "enrollment")
+    second = Gateway(tmp_path / "b", "required")
     second.durable = first.durable
     second.tunnels.follow(first.durable.desired)
     names = [f"h{number}" for number in range(104)]
@@ -387,7 +387,7 @@ def test_a_token_of_another_cluster_gets_that_clusters_address(tmp_path: Path) -
     ]
     listed = [{**cluster, "state": "active"} for cluster in clusters]
     directory = parse(json.dumps({"clusters": listed}).encode(), by_hand=True)
-    gateway = Gateway(tmp_path, "enrollment")
+    gateway = Gateway(tmp_path, "required")
     gateway.view = ClusterView(Mode.FRESH, CLUSTER, directory)
     assert gateway.tunnels.address_of("north") == ("https://north.test:8443", (keys[0],))
     assert gateway.tunnels.address_of("near") == ("http://127.0.0.1:8081", ())

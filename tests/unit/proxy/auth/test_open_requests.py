@@ -35,7 +35,7 @@ def clock(monkeypatch: pytest.MonkeyPatch) -> Clock:
 
 @pytest.fixture
 async def proxy(clock: Clock) -> AsyncIterator[InProcessProxy]:
-    proxy = InProcessProxy(auth={"skew": 0, "issuer": [ISSUER]})
+    proxy = InProcessProxy(auth={"max_clock_skew": 0, "issuer": [ISSUER]})
     proxy.authenticator.source = KeySource()
     proxy.put_app("shop", callers=["keys", BUYERS])
     proxy.put_app("gpu")

@@ -47,7 +47,7 @@ def source() -> KeySource:
 
 @pytest.fixture
 async def proxy(source: KeySource, clock: Clock) -> AsyncIterator[InProcessProxy]:
-    proxy = InProcessProxy(auth={"skew": SKEW, "issuer": [ISSUER]})
+    proxy = InProcessProxy(auth={"max_clock_skew": SKEW, "issuer": [ISSUER]})
     proxy.authenticator.source = source
     proxy.put_app("shop", callers=[BUYERS])
     yield proxy
@@ -59,7 +59,9 @@ def token(**claims: Any) -> str:
 
 
 def reload(proxy: InProcessProxy, *issuers: object) -> None:
-    proxy.authenticator.configure(AuthConfig.model_validate({"skew": SKEW, "issuer": issuers}))
+    proxy.authenticator.configure(
+        AuthConfig.model_validate({"max_clock_skew": SKEW, "issuer": issuers})
+    )
 
 
 async def warm(proxy: InProcessProxy, headers: dict[str, str]) -> dict[str, str]:

@@ -29,8 +29,8 @@ def test_the_order_of_sigterm() -> None:
 
 
 def test_streams_never_have_less_than_requests() -> None:
-    """11.1: with `drain_streams = 0` all ends after `drain`."""
-    drain = Drain(ProcessesConfig(drain_streams=0))
+    """11.1: with `stream_drain_timeout = 0` all ends after `drain`."""
+    drain = Drain(ProcessesConfig(stream_drain_timeout=0))
     drain.begin(0.0, wait=False)
     assert drain.tick(19.9, 1) == [DrainStep.SEND_AWAY]
     assert drain.tick(20.0, 1) == [DrainStep.CUT]
@@ -38,7 +38,7 @@ def test_streams_never_have_less_than_requests() -> None:
 
 def test_nobody_is_waited_for() -> None:
     """11.1: a gateway whose last connection has ended is drained at once."""
-    drain = Drain(ProcessesConfig(unready_wait=0))
+    drain = Drain(ProcessesConfig(shutdown_delay=0))
     assert drain.begin(0.0) == [DrainStep.RETIRE, DrainStep.STOP]
     assert drain.tick(0.1, 0) == []
     assert drain.phase.value == "draining", "a connection may be taken and not yet counted"
@@ -69,7 +69,7 @@ def test_an_end_cannot_be_undone() -> None:
 
 def test_a_drain_becomes_final() -> None:
     """11.1: SIGTERM to a gateway that was drained before lets go of its sockets and ends."""
-    drain = Drain(ProcessesConfig(unready_wait=0))
+    drain = Drain(ProcessesConfig(shutdown_delay=0))
     drain.begin(0.0)
     assert drain.begin(1.0, final=True) == [DrainStep.RELEASE]
     assert drain.begin(2.0, final=True) == []

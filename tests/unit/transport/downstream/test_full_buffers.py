@@ -8,7 +8,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from smartgw.base.settings.core import DeadlinesConfig
+from smartgw.base.settings.core import TimeoutsConfig
 from smartgw.transport.downstream.http1_server import Http1Downstream
 from smartgw.transport.headers import request_names
 from smartgw.transport.upgrade import Relay
@@ -18,7 +18,7 @@ from smartgw_hosts.http.heads import Bounds
 @pytest.fixture
 def listening() -> Mock:
     """A listener whose handler does nothing."""
-    made = Mock(deadlines=DeadlinesConfig(), bounds=Bounds(), retiring=False)
+    made = Mock(deadlines=TimeoutsConfig(), bounds=Bounds(), retiring=False)
     made.loop.time.return_value = 0.0
     made.address.return_value = Mock(hsts=None, link=None, trusted=False)
     made.handler.request_names = request_names(())

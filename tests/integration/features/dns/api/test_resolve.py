@@ -12,7 +12,7 @@ import dns.rcode
 import pytest
 from aiohttp import ClientSession
 
-from smartgw.base.settings.core import RatesConfig
+from smartgw.base.settings.core import RateLimitsConfig
 from smartgw.features.dns.service import Nameserver
 from smartgw.features.dns.settings import DnsConfig
 from smartgw_dns.zones.catalog import Catalog
@@ -361,18 +361,18 @@ async def test_with_fifty_left_exactly_fifty_are_answered(api: Api) -> None:
 
 async def test_a_batch_that_does_not_fit_takes_nothing(api: Api) -> None:
     """8.5: a batch of 10 takes 10 of each budget or none."""
-    api.gateway.rates = RatesConfig(queries=25)
+    api.gateway.rates = RateLimitsConfig(dns_queries=25)
     answers = await asyncio.gather(*(api.batch(10) for _ in range(10)))
     assert sorted(status for status, _, _ in answers) == [200, 200] + [429] * 8
     assert await api.left() == (580, 5, 9_980)
     # By another session, of the same address.
-    api.gateway.rates = RatesConfig(own=595, queries=25)
+    api.gateway.rates = RateLimitsConfig(api_requests=595, dns_queries=25)
     assert await api.left(sid="s2") == (574, 25, 10_000)
 
 
 async def test_a_batch_that_can_never_fit_is_told_so(api: Api) -> None:
     """8.5: larger than what a window can ever hold is 400, and costs the one request."""
-    api.gateway.rates = RatesConfig(queries=9)
+    api.gateway.rates = RateLimitsConfig(dns_queries=9)
     status, body, fields = await api.batch(10)
     assert (status, body["error"]["reason"]) == (400, "too_many_queries")
     assert fields["X-RateLimit-Remaining"] == "599"
@@ -400,7 +400,7 @@ async def test_addresses_and_sessions_are_counted_apart(api: Api) -> None:
 
 async def test_services_have_windows_of_their_own(api: Api) -> None:
     """6.2, 8.5: a service pays by query from its own window, wherever it calls from."""
-    api.gateway.rates = RatesConfig(services=25)
+    api.gateway.rates = RateLimitsConfig(service_requests=25)
     answers = [await api.batch(10, role="service") for _ in range(3)]
     assert [status for status, _, _ in answers] == [200, 200, 429]
     assert answers[1][2]["X-RateLimit-Remaining"] == "5"
@@ -413,7 +413,7 @@ async def test_services_have_windows_of_their_own(api: Api) -> None:
 
 async def test_whose_address_has_used_all_up_is_refused_first(api: Api) -> None:
     """6.2: 401s and malformed questions share the window of the address."""
-    api.gateway.rates = RatesConfig(own=3)
+    api.gateway.rates = RateLimitsConfig(api_requests=3)
     for _ in range(3):
         assert (await api.call(RESOLVE, role=None))[0] == 401
     for options in ({"role": None}, {"role": "session"}):
