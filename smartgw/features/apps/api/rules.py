@@ -108,7 +108,9 @@ class ShownRoute(Model):
 
     name: str = Field(examples=["beta"])
     priority: int = Field(examples=[0])
-    match: str = Field(examples=["The requests that match."], description="Which requests.")
+    match: str = Field(
+        examples=["GET /api/* cookie:beta=1"], description="The requests that match."
+    )
     to: str = Field(examples=["hosts 95, v2 5"], description="The upstreams and their weights.")
     plugins: list[str] = Field(examples=[["basic_auth"]])
 
