@@ -53,7 +53,7 @@ def test_a_folder_that_cannot_be_made(
     (tmp_path / "file").touch()
     assert main.main(["keypairs", "create", f"{tmp_path}/file/{below}host.seed"]) == 1
     told = capsys.readouterr().err
-    assert "cannot be made a folder" in told
+    assert "cannot create the directory" in told
     assert told.count("\n") == 1
 
 
