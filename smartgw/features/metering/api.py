@@ -1,4 +1,4 @@
-"""The API's operation `usage`: what callers have used, day by day (contract 14.22)."""
+"""The `usage` API operation, which reports daily usage per caller (contract 14.22)."""
 
 import asyncio
 import contextlib
@@ -46,7 +46,7 @@ def _day(value: str) -> str:
                 return value
         except ValueError:
             pass
-        raise ValueError("must be a day (UTC): 2027-01-31")
+        raise ValueError("must be a UTC date, such as 2027-01-31")
     return value
 
 
@@ -56,20 +56,20 @@ def _group_by(value: str) -> str:
 
 
 Day = Annotated[str, AfterValidator(_day)]
-# `from` cannot be written as a member of a class.
+# `from` is a Python keyword, so the model is built with `create_model`.
 _FILTERS: Final[dict[str, Any]] = {
-    "app": (str, Field("", max_length=256, description="Of this app only.", examples=["chat"])),
+    "app": (str, Field("", max_length=256, description="Only this app.", examples=["chat"])),
     "caller": (
         str,
-        Field("", max_length=600, description="Of this caller only.", examples=["4f9k2m7q1x8z"]),
+        Field("", max_length=600, description="Only this caller.", examples=["4f9k2m7q1x8z"]),
     ),
     "model": (str, Field("", max_length=256, description="Only this model.", examples=[""])),
     "tenant": (str, Field("", max_length=256, description="Only this tenant.", examples=[""])),
     "from": (
         Day,
-        Field("", description="The first day (UTC), by default a week ago.", examples=[""]),
+        Field("", description="The first day (UTC). Defaults to a week ago.", examples=[""]),
     ),
-    "to": (Day, Field("", description="The last day (UTC), by default today.", examples=[""])),
+    "to": (Day, Field("", description="The last day (UTC). Defaults to today.", examples=[""])),
     "group_by": (
         Annotated[str, AfterValidator(_group_by)],
         Field(
@@ -89,7 +89,7 @@ UsageOf = create_model("UsageOf", __base__=Model, __doc__="Selects usage.", **_F
 
 
 class UsageAmounts(Model):
-    """Sums of calls, tokens and cost."""
+    """Totals of calls, tokens and cost."""
 
     calls: int = Field(examples=[120])
     refusals: int = Field(
@@ -106,7 +106,7 @@ class UsageAmounts(Model):
     )
     cost: float = Field(
         examples=[0.01497],
-        description="By `llm.prices` at the time of each call; 0 without prices.",
+        description="Based on `llm.prices` at the time of each call, or 0 if no prices are set.",
     )
 
 
@@ -123,8 +123,10 @@ class UsageRow(UsageAmounts):
     caller: str = Field(
         default="",
         examples=["4f9k2m7q1x8z"],
-        description="The id of a key, or issuer and subject of a token. `(anonymous)`: without a "
-        "credential. `(unknown)`: with a wrong one. `(other)`: what has no row of its own.",
+        description=(
+            "An API key ID, or a token's issuer and subject. `(anonymous)` means no credential, "
+            "`(unknown)` an invalid credential, and `(other)` the callers beyond the row limit."
+        ),
     )
     model: str = Field(
         default="",
@@ -139,12 +141,16 @@ class UsagePage(Model):
     usage: list[UsageRow]
     total: UsageAmounts = Field(description="The sum of all matching usage, even if it is cut off.")
     complete: bool = Field(
-        examples=[True], description=f"false: there are more than {MAX_ROWS:,} rows. Ask for fewer."
+        examples=[True],
+        description=(
+            f"False if the report was truncated at {MAX_ROWS:,} rows. Narrow the query to see all "
+            "rows."
+        ),
     )
 
 
 class UsageApi(Endpoints, tag="apps"):
-    """Usage reports. `ledger` returns the usage of this gateway's lifetime."""
+    """API operations for usage reports. `ledger` returns this gateway's usage ledger."""
 
     def __init__(self, ledger: Callable[[], UsageLedger]) -> None:
         self._ledger = ledger
@@ -155,7 +161,7 @@ class UsageApi(Endpoints, tag="apps"):
         "GET",
         "/api/v3/usage",
         ResponseSpec(200, "The usage.", UsagePage),
-        ResponseSpec(503, "The shared state cannot be read now.", Error),
+        ResponseSpec(503, "The shared state is temporarily unavailable.", Error),
         description="Covers all clusters, for apps that identify callers or have budgets. It is a "
         f"few seconds behind, and kept for {KEPT_DAYS} days. A tenant's token sees "
         "only that tenant's usage.",
@@ -163,7 +169,7 @@ class UsageApi(Endpoints, tag="apps"):
         about=About.TENANTS,
     )
     async def usage(self, call: Call) -> Reply | web.Response:
-        """Usage by day, app, caller and model."""
+        """Get usage by day, app, caller and model."""
         call.need()
         query: Any = call.query
         last = date.fromisoformat(query.to) if query.to else today()
@@ -171,7 +177,9 @@ class UsageApi(Endpoints, tag="apps"):
         earliest = max(1, last.toordinal() - DEFAULT_DAYS + 1)
         first = date.fromisoformat(named) if named else date.fromordinal(earliest)
         if not 0 <= (last - first).days < KEPT_DAYS:
-            message = f"from: must be a day before `to`, and at most {KEPT_DAYS} days before it"
+            message = (
+                f"from: must not be after `to`, and the range must not exceed {KEPT_DAYS} days"
+            )
             raise ApiError(400, "bad_parameter", message, parameter="from")
         as_csv = query.format == "csv"
         report = UsageReport(read_group_by(query.group_by), MAX_CSV_ROWS if as_csv else MAX_ROWS)
@@ -204,7 +212,7 @@ class UsageApi(Endpoints, tag="apps"):
             try:
                 days = await self._ledger().read(start, end, wanted)
             except UsageUnavailable as error:
-                message = f"the usage cannot be read now ({error}); ask again"
+                message = f"usage is temporarily unavailable ({error}); try again"
                 retry = {"Retry-After": "1"}
                 raise ApiError(503, "state_unavailable", message, fields=retry) from None
             for day, rows in days.items():
@@ -214,7 +222,7 @@ class UsageApi(Endpoints, tag="apps"):
 
 async def _csv_response(report: UsageReport, filename: str) -> web.Response:
     if not report.complete:
-        # CSV has no way to say that rows are missing.
+        # CSV cannot indicate truncation, so reject the request instead.
         message = (
             f"the report has more than {MAX_CSV_ROWS:,} rows; "
             "choose fewer days, add a filter or group by fewer fields"
@@ -228,7 +236,7 @@ async def _csv_response(report: UsageReport, filename: str) -> web.Response:
 
 
 async def _paced(items: Iterable[T]) -> AsyncIterator[T]:
-    """Yield the items, and let other tasks run in between."""
+    """Iterate over the items, yielding to the event loop after each batch."""
     for number, item in enumerate(items, 1):
         yield item
         if number % _ROWS_AT_ONCE == 0:

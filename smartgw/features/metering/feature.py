@@ -39,7 +39,7 @@ class MeteringFeature(Feature):
         return list(self.ledger.faults())
 
     def _record(self, traffic: TrafficCounts) -> None:
-        # Workers name the tenant only when there are several, but each row needs its owner.
+        # Workers report the tenant only when there are several tenants, but every row needs one.
         apps = self.context.feature(AppsFeature).lookup
         tenants = {
             app_id: traffic.tenants.get(app_id) or apps.tenant_of(app_id)

@@ -1,7 +1,7 @@
-"""Keeps the usage of all gateways in a JetStream bucket of its own (contract 14.22).
+"""Stores the usage of all gateways in a dedicated JetStream bucket (contract 14.22).
 
-Each process writes keys that nobody else writes: the day, its cluster and gateway, its start, and a
-number. So nothing is ever merged there, and a restart loses nothing.
+Each process writes its own keys, made of the day, cluster, gateway, start time and a sequence
+number. Writers therefore never conflict, and a restart overwrites nothing.
 """
 
 import asyncio
@@ -30,19 +30,20 @@ if TYPE_CHECKING:
 
 KEPT_DAYS: Final = BucketKind.USAGE.max_age // 86_400
 WRITE_SECONDS: Final = 10.0
-"""What a killed gateway loses."""
+"""Interval between writes, and therefore the most usage that a crash can lose."""
 _AT_ONCE: Final = 32
 _log = logging.getLogger(__name__)
 
 
 class UsageUnavailable(Exception):
-    """The bucket cannot be read now."""
+    """The usage bucket is temporarily unreadable."""
 
 
 class UsageLedger:
-    """Create it before `bus.start()`. `bus` is None without a shared state.
+    """Accumulates usage and writes it to NATS. Create it before the NATS client starts.
 
-    Then the usage is that of this gateway since its start, for `MAX_DAYS` at most.
+    Without shared state there is no NATS client, and reports cover only this gateway's usage since
+    it started, for at most `MAX_DAYS` days.
     """
 
     def __init__(self, settings: "Settings", bus: Bus | None) -> None:
@@ -64,11 +65,11 @@ class UsageLedger:
         self._task: asyncio.Task[None] | None = None
 
     def start(self) -> None:
-        """Start to write in the background."""
+        """Start the background writer."""
         self._task = asyncio.create_task(self._run(), name="usage")
 
     async def stop(self) -> None:
-        """Write what is left. Call it before the bus stops."""
+        """Flush the remaining usage. Call this before the NATS client stops."""
         if self._task is not None:
             await end(self._task)
             await self._write()
@@ -88,7 +89,9 @@ class UsageLedger:
     async def read(
         self, first: date, last: date, wanted: Callable[[UsageKey], bool] = lambda _: True
     ) -> Mapping[str, Mapping[UsageKey, UsageSums]]:
-        """Return the `wanted` rows of all gateways by day. Raises UsageUnavailable."""
+        """Return the usage of all gateways by day, filtered by `include`.
+        Raises UsageUnavailable.
+        """
         days = [first + timedelta(number) for number in range((last - first).days + 1)]
         names = [day.isoformat() for day in days]
         try:
@@ -107,7 +110,7 @@ class UsageLedger:
             own = f"{day}.{self._own}."
             async with self._asking:
                 keys = await self._kv.keys(f"{day}.>") or []
-            # This process's own records are older than what it still has in memory.
+            # This process's stored records are older than its in-memory totals, so skip them.
             keys = [key for key in keys if not (in_memory and key.startswith(own))]
             for entry in await asyncio.gather(*(self._get(self._kv, key) for key in keys)):
                 for row, numbers in read_document(entry.value) if entry and entry.value else ():
@@ -131,10 +134,10 @@ class UsageLedger:
             self._book.forget(today().isoformat())
 
     async def _check_for_loss(self) -> None:
-        """Recreate a lost bucket so that no more usage is lost, and mark it as incomplete.
+        """Recreate a lost bucket so that no more usage is lost, and flag it as incomplete.
 
-        The mark is in the bucket, so all gateways report the loss, even after a restart, until
-        `smartgw restore` removes the mark.
+        The flag is stored in the bucket, so all gateways report the loss, even after a restart,
+        until `smartgw restore` removes the flag.
         """
         if self._kv is None:
             return
@@ -147,7 +150,7 @@ class UsageLedger:
             bucket = await self._kv.create(self._replicas) or await self._kv.info()
         if seen is not None and bucket.identity != seen.identity:
             if bucket.revision < seen.revision:
-                # This has no effect after a restore, which leaves a deletion under the key.
+                # This has no effect after a restore, which leaves a delete marker under the key.
                 headers = jetstream.put_headers(of_key=0)
                 with contextlib.suppress(JetStreamError):
                     await self._kv.put(LOST_KEY, b"{}", headers)
@@ -157,7 +160,7 @@ class UsageLedger:
         self._lost = await self._kv.get(LOST_KEY) is not None
 
     async def _write(self) -> None:
-        """Write the days that have changed. What fails is written the next time."""
+        """Write the days that have changed. Failed writes are retried on the next call."""
         if self._kv is None:
             return
         for day in sorted(self._book.changed):
@@ -170,14 +173,14 @@ class UsageLedger:
                 for number, document in enumerate(self._book.documents(day)):
                     await self._kv.put(f"{day}.{self._own}.{number}", document)
                 if self._seen is None or not self._seen.revision:
-                    await self._check_for_loss()  # from now on there is something to lose
+                    await self._check_for_loss()  # remember the bucket now that it holds data
                 written = True
             except (BusAway, JetStreamError) as error:
                 self._there = False
-                _log.info("the usage of %s is not written yet: %s", day, error)
+                _log.info("could not store the usage for %s, will retry: %s", day, error)
                 return
             finally:
-                if not written:  # also when `stop` cancels it, which writes the rest itself
+                if not written:  # includes cancellation by `stop`, which then flushes again
                     self._book.changed.add(day)
 
     async def _get(self, kv: KeyValue, key: str) -> KeyValueEntry | None:
@@ -186,5 +189,5 @@ class UsageLedger:
 
 
 def today() -> date:
-    """Return the present day (UTC)."""
+    """Return the current date in UTC."""
     return datetime.now(UTC).date()

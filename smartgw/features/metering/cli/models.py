@@ -1,4 +1,4 @@
-"""`smartgw models`: the models of catalogs, and their deployments (contract 13.14, 12.4)."""
+"""`smartgw models`: manages the models in catalogs and their deployments (contract 13.14, 12.4)."""
 
 import argparse
 import json
@@ -69,7 +69,9 @@ def run(args: argparse.Namespace) -> int:
         if args.action == "delete":
             fallback_on.pop(args.model, None)
             if models.pop(args.model, None) is None:
-                raise CommandError(f"{args.app} has no model {args.model}; smartgw models")
+                raise CommandError(
+                    f"{args.app} has no model {args.model}; list the models with: smartgw models"
+                )
             if catalog["default"] == args.model:
                 catalog["default"] = None
             return {"catalog": catalog}
@@ -112,7 +114,7 @@ def _access_notes(
     catalog: Mapping[str, Any],
     deployments: Sequence[Mapping[str, Any]],
 ) -> Iterator[str]:
-    """Yield who can reach a model, through its catalog and around it."""
+    """Yield notes on who can reach a model, either through its catalog or directly."""
     catalog_id = catalog["app_id"]
     for app_id in sorted({one["app"] for one in deployments} - {catalog_id}):
         try:
@@ -121,7 +123,7 @@ def _access_notes(
             break  # The model has been saved, so the command has succeeded.
         if answer.status not in (200, 404):
             continue
-        # An app without a record cannot have been opened.
+        # An unregistered app cannot have been made public.
         if answer.status == 404 or answer.body.get("internal"):
             yield f'App "{app_id}" is internal: outside callers reach it only through a catalog.'
         else:
@@ -145,12 +147,12 @@ def _table(catalogs: Mapping[str, Any]) -> Iterator[str]:
                 shown.append(f"also falls back on {' and '.join(map(str, statuses))}")
             default = " (default)" if model == catalog["default"] else ""
             rows.append((app_id, model + default, ", ".join(shown) or "-"))
-    none = "no app is a catalog; smartgw models set APP MODEL ID=APP"
+    none = "no catalogs found; create one with: smartgw models set APP MODEL ID=APP"
     return listing(("CATALOG", "MODEL", "DEPLOYMENTS"), rows, none)
 
 
 def _format_deployment(deployment: Mapping[str, Any]) -> str:
-    """Return a deployment as `set` accepts it."""
+    """Format a deployment in the syntax that `set` accepts."""
     options = {"priority": deployment.get("priority") or None}
     for name, value in deployment.get("llm", {}).items():
         if name == "prices" and list(value) == [ANY_MODEL]:

@@ -52,7 +52,7 @@ def run(args: argparse.Namespace) -> int:
 
 
 def _table(report: Mapping[str, Any], *, grouped: bool) -> Iterator[str]:
-    """Yield the report as a table, without the columns that would say nothing."""
+    """Format the report as a table, omitting columns that carry no information."""
     rows = report["usage"]
     hidden = {name for name in ("refusals", "estimated", "cost") if not _is_used(rows, name)}
     hidden.add("cached")  # to fit 80 columns; CSV and JSON have it

@@ -1,7 +1,7 @@
-"""Reads the JSON body of a call while it arrives, and measures its prompt (contract 14.13).
+"""Parses a call's JSON body incrementally and estimates its prompt size (contract 14.13).
 
-It keeps nothing of the body but names of members, so its work and memory do not depend on how the
-body is cut into parts.
+Only field names are retained, so CPU and memory use do not depend on how the body is split into
+chunks.
 """
 
 import json
@@ -13,18 +13,18 @@ from smartgw.routing.access_policy import LlmTerms
 
 MAX_DEPTH: Final = 512
 MAX_NAMES: Final = 100_000
-"""Members of all objects that are open at once."""
+"""Maximum total number of fields in all currently open objects."""
 _NAME_BYTES: Final = 256
-"""Memory that a known name takes at most, beside its text."""
+"""Upper bound on the memory overhead of one stored field name."""
 MAX_TEXT: Final = 4_096
-"""Bytes of a name."""
+"""Maximum length of a field name in bytes."""
 MAX_SCALAR: Final = 1_000
-"""Digits of a number."""
+"""Maximum number of digits in a number."""
 TEMPLATE_TOKENS: Final = 64
 FILE_TOKENS: Final = 1_600
-"""Tokens of a picture, a sound, a film or a document."""
+"""Estimated tokens for one image, audio clip, video or document."""
 _LONG: Final = 256
-"""Characters from which on a string of a file may be base64 alone."""
+"""Minimum length at which a bare base64 string is treated as file data."""
 _FILES: Final = frozenset(
     (
         b"image",
@@ -41,11 +41,11 @@ _FILES: Final = frozenset(
         b"image_generation_call",
     )
 )
-"""Values of `type` that objects with a file have."""
+"""Values of `type` for objects that contain a file."""
 _ITEMS_WITH_CONTENT: Final = frozenset((b"", b"message", b"reasoning", b"compaction"))
 """Values of `type` for input items that are mere references unless they have content."""
 _LONGEST_NUMBER: Final = 24
-"""Characters of a 64-bit number. A longer one is measured as text."""
+"""Maximum length of a 64-bit number. Longer numbers are counted as text."""
 
 _BLANKS: Final = re.compile(rb"[ \t\n\r]++")
 _WORD: Final = re.compile(rb"[-+.0-9A-Za-z]++")
@@ -57,7 +57,7 @@ _ESCAPED: Final = re.compile(rb'(?:[^"\\\x00-\x1f]++|\\(?:["\\/bfnrt]|u[0-9A-Fa-
 _LONGEST_ESCAPE: Final = 6
 _BASE64: Final = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/="
 _OF_URLS: Final = b"!#$%&'()*,-.:;?@_~\r\n"
-"""What a `data:` URL has beside base64."""
+"""Characters allowed in a `data:` URL in addition to base64."""
 
 _QUOTE: Final = 0x22
 _COMMA: Final = 0x2C
@@ -68,7 +68,7 @@ _CLOSE_LIST: Final = 0x5D
 _OPEN_OBJECT: Final = 0x7B
 _CLOSE_OBJECT: Final = 0x7D
 
-# What may come next.
+# Parser states, named after the expected token.
 _VALUE: Final = 0
 _ITEM_OR_END: Final = 1
 _NAME_OR_END: Final = 2
@@ -79,7 +79,7 @@ _NOTHING: Final = 6
 
 
 class BadCall(ValueError):
-    """A call that the gateway cannot read. `pointer` is the JSON pointer of the member."""
+    """The request body is invalid. `pointer` is the JSON pointer of the offending field."""
 
     def __init__(self, detail: str, pointer: str = "") -> None:
         super().__init__(detail)
@@ -87,17 +87,17 @@ class BadCall(ValueError):
 
 
 class _Open:
-    """An object or a list that has not ended.
+    """An object or array that is still being parsed.
 
     Attributes:
-        names: the members of an object so far, None for a list.
-        layout: what the format has at this position.
-        name: the name of the field that is being read, empty in a list.
-        child: the layout of the value that is being read.
-        kind: the value of its `type` field.
-        is_file: it is or refers to a file.
-        has_id, has_content: an input item has these fields, with a value other than null.
-        data: bytes of file data within it, by field. None while there are none.
+        names: the object's field names so far, or None for an array.
+        layout: the expected layout at this position.
+        name: the name of the current field, or empty in an array.
+        child: the layout of the current value.
+        kind: the value of the object's `type` field.
+        is_file: whether the object is or refers to a file.
+        has_id, has_content: whether an input item has a non-null value for these fields.
+        data: bytes of file data by field, or None if there is no file data.
     """
 
     __slots__ = (
@@ -147,16 +147,16 @@ class _Open:
 
 
 class BodyReader:
-    """Reads strict JSON (RFC 8259): UTF-8, an object, each member once.
+    """A strict JSON parser (RFC 8259) that requires a UTF-8 object without duplicate fields.
 
     Attributes:
-        members: the place of the value of each member of the object itself: start and end.
-        end: the place of the object's closing brace.
-        text: bytes of names and strings. File data is subtracted when the body ends.
-        numbers: numbers in lists, which are token ids.
-        files: number of objects with a file.
-        has_item_reference: an input item refers to an item that the host has stored.
-        entries: for each top-level list, how many strings, lists and objects it has.
+        spans: the start and end offsets of each top-level field's value.
+        end: the offset of the object's closing brace.
+        text: total bytes of names and strings. File data is subtracted when the body ends.
+        numbers: the count of numbers in arrays, which are token IDs.
+        files: the number of objects that contain a file.
+        has_item_reference: whether an input item refers to an item stored on the host.
+        entries: the number of strings, arrays and objects in each top-level array.
     """
 
     __slots__ = (
@@ -196,14 +196,14 @@ class BodyReader:
         self.files = 0
         self.has_item_reference = False
         self._rest = b""
-        self._place = 0  # of the first byte that is read next
-        self._at = 0  # of that byte in the part that is read now
+        self._place = 0  # body offset of the current chunk
+        self._at = 0  # read position within the current chunk
         self._expects = _VALUE
         self._open: list[_Open] = []
         self._names = 0
-        self._member = b""  # the last name in the object itself
-        self._start = 0  # of its value
-        self._quoted = False  # within a string, of which follows:
+        self._member = b""  # the current top-level field name
+        self._start = 0  # offset of that field's value
+        self._quoted = False  # inside a string, which the next attributes describe
         self._is_name = False
         self._begun = b""
         self._length = 0
@@ -212,17 +212,17 @@ class BodyReader:
 
     @property
     def memory(self) -> int:
-        """The bytes that the known names take now, beside their text."""
+        """The current memory overhead of stored field names, in bytes."""
         return _NAME_BYTES * max(self._names, len(self.members))
 
     def prompt(self, terms: LlmTerms) -> int:
-        """Return the tokens that the prompt has at most, by its bytes."""
+        """Return an upper bound on the prompt's tokens, based on its size."""
         tokens = -(-self.text * 1_000 // terms.bytes_per_token)
         # Tool schemas reach the model as JSON, where even an empty value takes a token.
         return max(TEMPLATE_TOKENS + tokens + self.numbers + FILE_TOKENS * self.files, self._values)
 
     def feed(self, data: bytes) -> None:
-        """Read the next part of the body. Raises BadCall."""
+        """Parse the next chunk of the body. Raises BadCall."""
         if self._rest:
             data = self._rest + data
         whole = _whole_characters(data)
@@ -243,7 +243,7 @@ class BodyReader:
             else:
                 self._take(data)
             if self._at == before:
-                break  # the rest of a word or an escape is still to come
+                break  # a token or escape sequence continues in the next chunk
         self._rest = data[self._at :] + tail
         self._place += self._at
         self._at = 0
@@ -253,7 +253,7 @@ class BodyReader:
         if self._expects != _NOTHING or self._rest:
             raise BadCall("the body is not a complete JSON object")
 
-    # ---- one word after the other ----
+    # ---- tokens ----
 
     def _take(self, data: bytes) -> None:
         at = self._at
@@ -318,7 +318,7 @@ class BodyReader:
             self._start = self._place + self._at
 
     def _end_value(self) -> None:
-        """Handle the end of a value, which is the byte before the present place."""
+        """Handle the end of a value, just before the current position."""
         left = len(self._open)
         self._expects = _AFTER_VALUE if left else _NOTHING
         if left == 1:
@@ -349,7 +349,7 @@ class BodyReader:
         at = self._at
         in_list = len(self._open) > 0 and self._open[-1].names is None
         if in_list and (some := _NUMBERS.match(data, at)) is not None:
-            # Token ids come in thousands.
+            # Fast path, because a prompt may contain thousands of token IDs.
             if self._expects == _AFTER_VALUE:
                 raise self._no_json()
             self._at = some.end()
@@ -384,7 +384,7 @@ class BodyReader:
             end = len(data)
         text = data[at:end]
         if b"\\" in text:
-            # The quote may be one of the string's own.
+            # The quote that was found may be escaped.
             match = _ESCAPED.match(data, at)
             assert match is not None
             end = match.end()
@@ -415,7 +415,7 @@ class BodyReader:
                 self._url = not odd.translate(None, _OF_URLS)
 
     def _end_string(self) -> None:
-        """Handle the end of a string, whose quote is the byte before the present place."""
+        """Handle the end of a string, whose closing quote is just before the current position."""
         self._quoted = False
         text, inner = self._begun, self._open[-1] if self._open else None
         if inner is None:
@@ -447,7 +447,9 @@ class BodyReader:
         self._end_value()
 
     def _enter_field(self, inner: _Open, name: bytes) -> None:
-        """Begin a field. Raises BadCall if a host might take it for one that the gateway reads."""
+        """Begin a field. Raises BadCall if a host might mistake it for a field that the gateway
+        reads.
+        """
         layout = inner.layout
         child = layout.fields.get(name)
         if child is None and layout.spellings:
@@ -477,14 +479,14 @@ class BodyReader:
 
 
 def _pointer(name: bytes, depth: int) -> str:
-    """Return the JSON pointer of a member of the object itself, else nothing."""
+    """Return the JSON pointer of a top-level field, or an empty string for a nested field."""
     if depth > 1:
         return ""
     return "/" + name.decode().replace("~", "~0").replace("/", "~1")
 
 
 def _whole_characters(data: bytes) -> int:
-    """Return the length of data without a character in UTF-8 that is cut at its end."""
+    """Return the length of `data`, excluding an incomplete UTF-8 character at the end."""
     size = len(data)
     for back in range(1, min(4, size + 1)):
         octet = data[size - back]
@@ -501,9 +503,9 @@ def _has_control(text: bytes) -> bool:
 
 
 def _unescaped(text: bytes, *, closed: bool) -> tuple[bytes, int]:
-    """Return a part of a string without its escapes, and the bytes at its end that have to wait.
+    """Unescape part of a string. Return the text and the number of trailing bytes to defer.
 
-    Half of a character waits for its other half.
+    The first half of a surrogate pair is deferred until the second half arrives.
     """
     held = 0
     if b"\\" not in text:

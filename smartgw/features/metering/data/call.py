@@ -1,4 +1,4 @@
-"""The cost of one request, from its head to the end of its answer (contract 14.10 to 14.17)."""
+"""Tracks the cost of one request until its response is complete (contract 14.10 to 14.17)."""
 
 from typing import Final, cast
 
@@ -20,31 +20,31 @@ _NO_BUDGETS: Final = UnitBudgets()
 
 
 class MeteredCall(Call):
-    """What a request to an app costs whose record speaks of that.
+    """The metering state of one request to a metered app.
 
     Attributes:
-        terms: those of the app.
+        access: the app's access policy.
         llm: the settings that apply to the call, which its deployment may override.
         fallback: None unless the app serves models.
         format: None if the price is fixed.
-        budget: the capacities that count for this caller.
-        body: the body of a call of a model, until its answer begins.
-        room: the bytes that it has of the room for held bodies.
-        plan: what the host gets instead of the client's members.
-        renamed: the model that the host gets in a call with a fixed price, or None.
+        budget: the budget limits that apply to this caller.
+        body: the buffered body of a model call, until its response starts.
+        buffered_bytes: the call's share of the memory limit for buffered bodies.
+        plan: the reservation and the changes to the request body.
+        renamed: the model name sent to the host in a fixed-price call, or None.
         refits: how often the gateway's cap was lowered to fit the remaining budget.
-        corrections: how often the call was sent again because a host refused that cap.
-        cap_key: names the server limits that apply to that cap, None without such a cap.
-        refusal: the error response of a host while it is held back, or None.
-        asked: budgets are being charged.
+        corrections: how often the call was resent because a host rejected that cap.
+        cap_key: identifies the server limits that apply to that cap, or None without such a cap.
+        refusal: a host's error response while it is buffered, or None.
+        charge_started: whether charging of the budgets has started.
         charged: the budgets that were charged, or None.
-        taken: time of the charge, in microseconds of the clock that counts.
-        stored: the state of a call of the Responses API, None for other calls.
-        usage: reads the answer of a host.
-        model_list: filters the host's list of models for a key that may use only some.
+        charged_at: the time of the charge, in microseconds on the meter's clock.
+        stored: the state of a Responses API call, or None for other calls.
+        usage: extracts usage from the host's response.
+        model_list: filters the host's model list for a key that is restricted to some models.
         cache_salt: the salt for the body, or empty.
-        whole: the answer is complete.
-        settled: what it cost in the end.
+        complete: whether the response has been received completely.
+        settled: the final cost.
         model: the `model` field of the body as the client sent it, or empty.
     """
 
@@ -121,11 +121,11 @@ class MeteredCall(Call):
 
     @property
     def most(self) -> int | None:
-        """The units that this call may reserve, or None."""
+        """The maximum units that this call may reserve, or None if unlimited."""
         return self.units if self.refits else self.budget.smallest
 
     def passing(self, payload: bytes) -> bytes:
-        """Read a part of the answer. Return what the client gets now."""
+        """Process a chunk of the response, and return the bytes to forward to the client."""
         if self.whole:
             return payload
         if self.model_list is not None:
@@ -138,7 +138,7 @@ class MeteredCall(Call):
         return payload
 
     def ended(self) -> bytes:
-        """Handle the end of the answer. Return what the client gets still."""
+        """Handle the end of the response, and return the remaining bytes to forward."""
         self.whole = True
         if self.model_list is not None:
             return self.model_list.finish()
@@ -148,9 +148,9 @@ class MeteredCall(Call):
         return rest
 
     def settle(self, status: int) -> int:
-        """Decide what the request cost. Return the difference to what was reserved.
+        """Compute the final cost, and return its difference from the reservation.
 
-        `status` is that of the answer, 0 without one.
+        `status` is the response status, or 0 if there was no response.
         """
         if not self.attempts or self.paid:
             self.settled = Settled(0) if self.asked else None

@@ -19,12 +19,12 @@ _DESCRIPTIONS: Final = {
 
 
 class CallerBudgets:
-    """What is the same for each call of a caller, made once.
+    """A caller's budgets, built once and reused for all of its calls.
 
     Attributes:
-        limits: the capacities.
-        budgets: the charge of one unit.
-        policies: how responses tell each of these (14.19).
+        limits: the budget limits.
+        budgets: the budgets, each with a charge of one unit.
+        policies: how each budget is described in rate limit headers (14.19).
     """
 
     __slots__ = ("budgets", "limits", "policies")
@@ -32,10 +32,12 @@ class CallerBudgets:
     def __init__(
         self, limits: UnitBudgets, app_id: str, caller: str, model: str = "-", tenant: str = ""
     ) -> None:
-        """`caller`: a word without spaces that no other caller has.
+        """Build the budgets.
 
-        `model`: such a word for a model of a catalog. Each has a budget of its own.
-        `tenant`: see `Budget`.
+        Args:
+            caller: a key without spaces that uniquely identifies the caller.
+            model: the same kind of key for a catalog model, because each model has its own budget.
+            tenant: see `Budget`.
         """
         self.limits = limits
         budgets: list[Budget] = []
@@ -56,11 +58,11 @@ class CallerBudgets:
         self.budgets = tuple(budgets)
 
     def remaining(self, results: Sequence[int], *, refills: bool) -> int | None:
-        """Return the units left in the emptiest bucket, or of the day. None if there is none.
+        """Return the units left in the emptiest bucket or the daily budget, or None without one.
 
         Args:
             results: the results of a charge, two numbers for each budget.
-            refills: whether to look at the buckets rather than the day.
+            refills: whether to check the per-minute buckets rather than the daily budget.
         """
         left = [
             budget.limit - results[2 * index]
@@ -77,7 +79,7 @@ class CallerBudgets:
         return f"{_DESCRIPTIONS[policy.name]} has {left:,} of {policy.limit:,} left"
 
     def charge(self, units: int) -> tuple[Budget, ...]:
-        """Return the budgets for a call that costs so many units."""
+        """Return the budgets with a charge of `units`."""
         if units == 1:
             return self.budgets
         return tuple([budget.costing(units) for budget in self.budgets])

@@ -221,7 +221,8 @@ def fit_limits(
     elif reported.context and fingerprint is not None:
         cap = min(cap, _cautious_cap(reported.context, plan.prompt, has_history=has_history))
     elif reported.context and plan.prompt <= reported.context // 8:
-        # The estimate of a longer prompt wastes too much room, so the server's count is awaited.
+        # The estimate for a longer prompt would waste too much context, so rely on the server's
+        # count.
         cap = min(cap, reported.context - plan.prompt)
     return with_reserved_cap(plan, max(cap, plan.min_cap), weights)
 

@@ -1,4 +1,4 @@
-"""Reads server-sent events while they pass, and may keep some from the client (contract 14.17)."""
+"""Parses server-sent events as they are proxied, and can drop selected events (contract 14.17)."""
 
 import re
 from collections.abc import Callable, Mapping
@@ -7,9 +7,9 @@ from typing import Final
 from smartgw.features.metering.data.member_reader import MemberReader, Path
 
 MAX_HELD: Final = 32_768
-"""Bytes of an event that the client gets only once its end is known."""
+"""Maximum bytes of an event that are buffered until the event ends."""
 _MAX_WORD: Final = 16
-"""Bytes of an event that is no JSON."""
+"""Bytes kept from the start of an event's data, to recognize non-JSON data such as `[DONE]`."""
 _DATA: Final = b"data:"
 _LINE_END: Final = re.compile(rb"[\r\n]")
 _EVENT_END: Final = re.compile(rb"\n\r?\n|\n\r|\r\r")
@@ -20,14 +20,13 @@ _RETURN: Final = 0x0D
 _FEED: Final = 0x0A
 
 Read = Callable[[bytes, Mapping[Path, bytes]], bool]
-"""Gets the beginning of an event's data and the members in it. Returns whether to hide the event.
-"""
+"""Receives the start of an event's data and its JSON fields. Returns whether to hide the event."""
 
 
 class EventStream:
-    """The events of one answer.
+    """Parses the event stream of one response.
 
-    Most events have no usage. They pass after a search for some words.
+    Most events carry no usage, and are forwarded after a quick substring search.
     """
 
     __slots__ = (
@@ -49,23 +48,28 @@ class EventStream:
     def __init__(
         self, wanted: frozenset[Path], words: tuple[bytes, ...], read: Read, *, hides: bool
     ) -> None:
-        """`words`: what events have that end the stream. `hides`: `read` may hide events."""
+        """Create a parser.
+
+        Args:
+            end_markers: byte strings that identify the final event of a stream.
+            hides: whether the callback may hide events from the client.
+        """
         self._wanted = wanted
         self._words = words
         self._read = read
         self._hides = hides
-        self._mark = _BYTE_ORDER_MARK  # what may still come of it
-        self._line = b""  # the beginning of the present line
+        self._mark = _BYTE_ORDER_MARK  # the part of the BOM that may still arrive
+        self._line = b""  # the start of the current line
         self._in_data = False
-        self._members: MemberReader | None = None  # None before the first data of an event
+        self._members: MemberReader | None = None  # None until an event has data
         self._begun = b""
         self._returned = False  # the last byte was a carriage return
-        self._hidden = False  # the last event was
+        self._hidden = False  # the last event was hidden
         self._held: list[bytes] = []
         self._held_size = 0
 
     def feed(self, payload: bytes) -> bytes:
-        """Read the next part of the stream. Return what the client gets now."""
+        """Parse the next chunk, and return the bytes to forward to the client."""
         if self._mark:
             return self._feed_first(payload)
         new = self._members is None and not (self._line or self._held_size or self._returned)
@@ -77,7 +81,8 @@ class EventStream:
             if self._returned and payload[at] == _FEED:
                 self._returned = False
                 if self._hides and at == begin and not self._held_size:
-                    # It goes with the event that it ends, whatever becomes of the next.
+                    # This line feed belongs to the previous event, whatever happens to the next
+                    # one.
                     passing.append(b"" if self._hidden else b"\n")
                     begin += 1
                 at += 1
@@ -106,13 +111,13 @@ class EventStream:
         return b"".join(passing)
 
     def finish(self) -> bytes:
-        """Handle the end of the stream, which ends its last event. Return what the client gets."""
+        """End the stream and its last event, and return the remaining bytes to forward."""
         passing: list[bytes] = []
         self._end_event(passing, b"")
         return b"".join(passing) if self._hides else b""
 
     def _feed_first(self, payload: bytes) -> bytes:
-        """Read a part that may begin with the byte order mark, or with the rest of it."""
+        """Parse a chunk that may start with all or the rest of the byte order mark."""
         first = payload[: len(self._mark)]
         if not self._mark.startswith(first):
             self._mark = b""
@@ -121,7 +126,7 @@ class EventStream:
         return first if self._mark else first + self.feed(payload[len(first) :])
 
     def _behind_plain(self, payload: bytes, at: int) -> int:
-        """Return the end of the whole events from this place on that need not be read."""
+        """Skip complete events that need no parsing, and return the offset after them."""
         while (match := _EVENT_END.search(payload, at)) is not None:
             if self._tells(payload[at : match.end()]) or payload[match.end() - 1] == _RETURN:
                 break
@@ -129,7 +134,7 @@ class EventStream:
         return at
 
     def _tells(self, payload: bytes) -> bool:
-        """Return whether an event may have usage, or end the stream."""
+        """Return whether the payload may contain usage or the final event."""
         if _USAGE.search(payload) is not None:
             return True
         for word in self._words:  # noqa: SIM110 - `any` is slower
@@ -138,10 +143,10 @@ class EventStream:
         return False
 
     def _take(self, part: bytes) -> None:
-        """Take a part of a line."""
+        """Consume part of a line."""
         if not self._in_data:
             if len(self._line) >= len(_DATA):
-                return  # of another field
+                return  # not a data line
             before = len(self._line)
             self._line += part[: len(_DATA)]
             if self._line[: len(_DATA)] != _DATA:
@@ -165,7 +170,7 @@ class EventStream:
         return empty
 
     def _end_event(self, passing: list[bytes], last: bytes) -> None:
-        """Read the event that has ended. `last`: the part that the client has not got or lost."""
+        """Process a complete event. `last` is its final part, which is not yet buffered or sent."""
         members, self._members = self._members, None
         hides = members is not None and self._read(self._begun.strip(), members.found)
         self._begun = b""
@@ -176,7 +181,7 @@ class EventStream:
         self._held_size = 0
 
     def _hold(self, passing: list[bytes], part: bytes) -> None:
-        """Keep a part of an event until its end, unless the event is too long to be only usage."""
+        """Buffer part of an event, unless the event is too large to contain only usage."""
         self._held_size += len(part)
         if self._held_size <= MAX_HELD:
             self._held.append(part)

@@ -79,10 +79,10 @@ class Metering(Extension):
     async def _explain_budgets(
         self, recorder: Recorder, exchange: Exchange, call: MeteredCall
     ) -> None:
-        """Record what is left of the caller's budgets, by charging them zero units."""
+        """Record the caller's remaining budgets, which are read by charging zero units."""
         result = recorder.result
         if result["outcome"] == "forwarded":
-            recorder.step("budget", "the cluster that serves it charges it")
+            recorder.step("budget", "charged by the cluster that serves the request")
             return
         budgets = self._calls.budgets(exchange, call).charge(0)
         charged = await self._meter.charge(budgets, of_app=True) if budgets else Charged(())

@@ -1,4 +1,4 @@
-"""The state of fallback between model servers: per call, and cooldowns (contract 13.27, 13.28)."""
+"""Per-call fallback state and model server cooldowns (contract 13.27, 13.28)."""
 
 from datetime import UTC
 from email.utils import parsedate_to_datetime
@@ -11,7 +11,7 @@ from smartgw.routing.rules.routed import DeployedCall
 from smartgw_hosts.http.heads import ResponseHead
 
 DECLINED: Final = frozenset((429, 503, 529))
-"""Statuses by which a model server says that it has not run a call."""
+"""Statuses which indicate that a model server did not run the call."""
 MAX_ERROR_BODY: Final = 65_536
 """Bytes of an error response that are saved while other servers are tried."""
 _STATEFUL_FIELDS: Final = ("store", "background", "previous_response_id", "conversation")
@@ -20,9 +20,9 @@ DEFAULT_SECONDS: Final = 5.0
 MIN_SECONDS: Final = 1.0
 MAX_SECONDS: Final = 300.0
 MAX_DEPLOYMENTS: Final = 16_384
-"""Deployments with a cooldown that a process remembers."""
+"""Maximum number of deployments with cooldowns that a process tracks."""
 MAX_SERVERS: Final = 1_024
-"""Servers in cooldown that a process remembers for one deployment."""
+"""Maximum number of servers in cooldown that a process tracks per deployment."""
 _NONE: Final[frozenset[str]] = frozenset()
 
 
@@ -92,19 +92,19 @@ class SavedResponse:
 
 
 class Fallback:
-    """The fallback state of one call of a model.
+    """The fallback state of one model call.
 
     Attributes:
         statuses: the statuses after which another server is tried.
         count: how often the call has moved to another host, deployment or cluster.
-        left: the deployments that the call has moved away from.
-        revisits: the call has been given its one chance to return to servers that it has left.
+        abandoned: the deployments that the call has moved away from.
+        revisits: whether the call has used its one chance to retry earlier servers.
         failure: why the first deployment that had hosts could not be reached, or None.
         saved: the last error response of a model server, or None.
-        reading: `saved` while its body is still arriving, else None.
-        reset: the error to report if a server dropped the call and no other server gets it.
-        reset_locally: that server was behind a host of this cluster.
-        peer_declined: the last error response came from a peer that expects a fallback.
+        reading: `saved` while its body is still arriving, otherwise None.
+        reset: the error to report if a server dropped the call and no other server takes it.
+        reset_locally: whether that server was behind a host of this cluster.
+        peer_declined: whether the last error response came from a peer that expects a fallback.
     """
 
     __slots__ = (

@@ -1,7 +1,7 @@
-"""Holds the bodies of calls, and reserves and settles what they cost (contract 14.10 to 14.17).
+"""Buffers request bodies, and reserves and settles the cost of calls (contract 14.10 to 14.17).
 
-A call is charged before the first attempt at a host of this cluster, and settled once, however many
-hosts it took.
+A call is charged before its first attempt at a local host and settled once, regardless of how many
+hosts were tried.
 """
 
 import asyncio
@@ -80,20 +80,20 @@ from smartgw.transport.headers import first_value
 from smartgw_hosts.http.heads import CHUNKED, RequestHead, ResponseHead
 
 _MOST_KNOWN: Final = 16_384
-"""Callers whose budgets are kept, to be spared work."""
+"""Maximum number of callers whose budget objects are cached."""
 _HTTP: Final[AppProtocol] = AppProtocol.HTTP
 _CONTINUE: Final = 100
 _REDIRECT: Final = 300
 _EVENTS: Final = b"text/event-stream"
 _BODY_HEADERS: Final = frozenset((b"content-type", b"content-encoding"))
 _MAX_FIELDS: Final = 1_000
-"""Fields of a query. One with more could name anything."""
+"""Maximum number of query parameters. A longer query is assumed to name a model."""
 _MAX_REFITS: Final = 3
-"""Further charges of one call, while concurrent calls keep taking what is left."""
+"""Maximum charge retries for one call while concurrent calls keep using up the budget."""
 
 
 class CallMeter(CallHandler):
-    """Handles the calls of a process."""
+    """Meters the calls handled by one process."""
 
     def __init__(
         self,
@@ -117,7 +117,7 @@ class CallMeter(CallHandler):
         """Apply settings to new requests."""
         self._room.limit = settings.limits.buffered_body_bytes
 
-    # ---- a request comes ----
+    # ---- request ----
 
     def begin(self, exchange: Exchange) -> Reason | FilterAction | None:
         """The `price` filter: attach a call if the app or its caller may have budgets (14.10)."""
@@ -159,12 +159,12 @@ class CallMeter(CallHandler):
             return None
         coded = [line for line in request.lines if _name(line) == b"content-encoding"]
         if any(line.partition(b":")[2].strip().lower() != b"identity" for line in coded):
-            exchange.detail = "send it without Content-Encoding"
+            exchange.detail = "send the body without Content-Encoding"
             return Reason.COMPRESSED_BODY
         return self._hold(exchange, call)
 
     def foresee(self, exchange: Exchange) -> MeteredCall | Reason | None:
-        """Return the call that a request is, without its body. None: it is free."""
+        """Classify a request without reading its body. Return None if it is not metered."""
         assert exchange.vhost is not None
         terms, consumer = exchange.vhost.policy.terms or OPEN, exchange.consumer
         request = exchange.request
@@ -172,7 +172,7 @@ class CallMeter(CallHandler):
             return None
         if terms.protocol is _HTTP:
             return MeteredCall(terms, 1, consumer)
-        # A forward has the upstream's path, so its sender says which operation it is.
+        # A forwarded request has the upstream's path, so the sending peer specifies the operation.
         operation = forwarded_operation(exchange.routed)
         if operation is None:
             operation = find_operation(terms, request.method, request.target)
@@ -189,7 +189,7 @@ class CallMeter(CallHandler):
         return MeteredCall(terms, operation, consumer)
 
     def _hold(self, exchange: Exchange, call: MeteredCall) -> Reason | FilterAction | None:
-        """Begin to hold the body of a call."""
+        """Start buffering the body of a call."""
         media_type = content_type(exchange.request)
         is_json = call.format is not None or not is_form(media_type)
         layout = PLAIN if call.format is None else call.format.layout
@@ -233,7 +233,7 @@ class CallMeter(CallHandler):
             self._proxy.run(exchange, self._proxy.resume, reason)
 
     def _take(self, exchange: Exchange, call: MeteredCall, payload: bytes) -> Reason | None:
-        """Hold a part of a body. A large body is read in steps, with other requests between."""
+        """Buffer a chunk. Large bodies are parsed in steps, so that other requests can run."""
         body = call.body
         assert body is not None
         was_read = body.is_read
@@ -243,7 +243,7 @@ class CallMeter(CallHandler):
         if not body.is_read:
             if was_read:
                 self._read_soon(exchange, call)
-            # Not behind the last part: nobody would notice that the client leaves.
+            # Keep reading after the last chunk, or a client disconnect would go unnoticed.
             if exchange.received < exchange.request.length:
                 exchange.downstream.pause_reading()
         return self._take_room(exchange, call, body)
@@ -252,7 +252,7 @@ class CallMeter(CallHandler):
         asyncio.get_running_loop().call_soon(self._proxy.run, exchange, self._read_on, call)
 
     def _read_on(self, exchange: Exchange, call: MeteredCall) -> None:
-        """Do the next step of reading a large body."""
+        """Parse the next step of a large body."""
         body = call.body
         if body is None or exchange.stopped:
             return
@@ -284,7 +284,7 @@ class CallMeter(CallHandler):
         return None
 
     def _finish(self, exchange: Exchange, call: MeteredCall) -> Reason | None:
-        """Decide what a call reserves, now that all of it is known."""
+        """Validate the complete body and compute the call's reservation."""
         body, llm = call.body, call.terms.llm
         assert body is not None
         assert llm is not None
@@ -324,7 +324,7 @@ class CallMeter(CallHandler):
         return None
 
     def _choose(self, exchange: Exchange, catalog: Catalog, model: str) -> Reason | None:
-        """Choose the deployment of a call. For a stored response, only its home will do."""
+        """Choose a call's deployment. A stored response is pinned to the deployment that has it."""
         stored = call_of(exchange).stored
         home = None if stored is None else stored.home
         if home is None or exchange.mark is not None:
@@ -392,7 +392,7 @@ class CallMeter(CallHandler):
         call.corrections = 0
         self._plan(exchange, call, llm)
 
-    # ---- before the first host ----
+    # ---- before the first attempt ----
 
     def reserve(self, exchange: Exchange) -> bool:
         call = call_of(exchange)
@@ -426,7 +426,7 @@ class CallMeter(CallHandler):
         return told is not None and self._judge(exchange, call, told[0], told[1])
 
     def budgets(self, exchange: Exchange, call: MeteredCall) -> CallerBudgets:
-        """Return the budgets of a caller. They are those of the app that it has asked for."""
+        """Return a caller's budgets for the app that it called."""
         consumer, vhost = exchange.consumer, exchange.vhost
         assert vhost is not None
         deployed = exchange.deployed
@@ -449,7 +449,7 @@ class CallMeter(CallHandler):
         return known
 
     def _told(self, exchange: Exchange, wait: int, results: Sequence[int]) -> None:
-        """Continue a call whose charge took time."""
+        """Resume a call after an asynchronous charge has completed."""
         call = call_of(exchange)
         assert call.charged is not None
         if exchange.stopped:
@@ -461,7 +461,7 @@ class CallMeter(CallHandler):
     def _judge(
         self, exchange: Exchange, call: MeteredCall, wait: int, results: Sequence[int]
     ) -> bool:
-        """Return whether the call may go on, by the numbers of its charge. If not, refuse it."""
+        """Return whether a charge succeeded. If it did not, reject the call."""
         assert call.charged is not None
         if wait == BROKEN:
             self._proxy.give_up(exchange, Reason.REDIS_UNAVAILABLE)
@@ -513,7 +513,7 @@ class CallMeter(CallHandler):
                 head.length = size
         return head, pending
 
-    # ---- the host's answer ----
+    # ---- response ----
 
     def response(self, exchange: Exchange, head: ResponseHead, payload: bytes, done: bool) -> None:
         call = call_of(exchange)
@@ -569,7 +569,7 @@ class CallMeter(CallHandler):
         return True
 
     def sanitize(self, exchange: Exchange, head: ResponseHead) -> None:
-        """Remove what a model's host says about its account. A peer has done that already."""
+        """Remove provider account headers from a local host's response. Peers remove their own."""
         if call_of(exchange).is_model and exchange.forward is None:
             remove_provider_account(exchange, head)
 
@@ -633,7 +633,7 @@ class CallMeter(CallHandler):
         self._release(exchange, call)
         reached_peer = exchange.reason is None or exchange.sent is not Sent.NONE
         if exchange.forward is not None and reached_peer:
-            call.attempts = 0  # the cluster that has it now charges it
+            call.attempts = 0  # the peer cluster charges the call
         elif _sender_falls_back(exchange, call):
             call.attempts = 0  # only the attempt that answers is charged
         change = call.settle(exchange.status)
@@ -645,7 +645,7 @@ class CallMeter(CallHandler):
             )
 
     def _release(self, exchange: Exchange, call: MeteredCall) -> None:
-        """Forget the body of a call."""
+        """Release the buffered body of a call."""
         body, call.body = call.body, None
         if body is not None:
             self._room.give_back(holder_of(exchange.client), call.room, exchange.tenant)
@@ -715,7 +715,7 @@ def _renames(request: RequestHead, llm: LlmTerms) -> bool:
     if llm.model is None or request.length == 0:
         return False
     media_type = content_type(request).partition(b";")[0].strip().lower()
-    # curl sends JSON as a URL-encoded form unless it is told otherwise.
+    # curl labels JSON as a URL-encoded form by default.
     mislabeled = media_type in (b"", b"application/x-www-form-urlencoded")
     if mislabeled:
         return takes_model(request.target)
@@ -749,12 +749,12 @@ def _name(line: bytes) -> bytes:
 
 
 def _sized(line: bytes, size: int) -> bytes:
-    """Return a field line, with this number if it is Content-Length."""
+    """Return a header line, with its value replaced by `size` if it is Content-Length."""
     return b"Content-Length: %d" % size if _name(line) == b"content-length" else line
 
 
 def _bad(exchange: Exchange, error: BadCall) -> Reason:
-    """Leave what is wrong in a call for its error."""
+    """Record the details of an invalid body for the error response."""
     call_of(exchange).pointer = error.pointer
     exchange.detail = str(error)
     return Reason.INVALID_REQUEST_BODY
@@ -796,7 +796,7 @@ def _rewritten(exchange: Exchange) -> bytes | None:
 
 
 def _names_model(target: bytes) -> bool:
-    """Return whether a query has a field `model`, by any spelling."""
+    """Return whether the query has a `model` parameter in any spelling."""
     query = target.partition(b"?")[2]
     fields = query.replace(b";", b"&").split(b"&", _MAX_FIELDS)
     if len(fields) > _MAX_FIELDS:
@@ -805,13 +805,13 @@ def _names_model(target: bytes) -> bool:
 
 
 def _hides_model(exchange: Exchange) -> bool:
-    """Return whether a body with a fixed price has to be read for its model (14.9)."""
+    """Return whether a fixed-price call's body must be parsed to find its model (14.9)."""
     consumer = exchange.consumer
     return consumer is not None and consumer.is_limited and exchange.request.length != 0
 
 
 def _continue() -> ResponseHead:
-    """Return the response by which a client that waits for it sends its body."""
+    """Build a 100 Continue response."""
     head = ResponseHead()
     head.status = _CONTINUE
     head.phrase = b" Continue"

@@ -1,4 +1,4 @@
-"""Holds the body of a call, and changes members of it (contract 14.12, 14.14)."""
+"""Buffers the body of a call and edits its fields (contract 14.12, 14.14)."""
 
 import json
 import math
@@ -11,24 +11,24 @@ from smartgw.features.metering.data.layouts import PLAIN, Layout
 from smartgw.routing.access_policy import LlmTerms
 
 MISSING: Final = object()
-"""Stands for a member that a body does not have."""
+"""Sentinel for a field that is absent from the body."""
 STEP: Final = 16_384
-"""Bytes that are read at a time: about as much work as a few requests."""
+"""Bytes parsed per step, which takes about as long as handling a few requests."""
 _PART: Final = 4_096
-"""Bytes of a part at least. A million small ones would take much memory and time."""
+"""Minimum chunk size. Smaller chunks are merged to save memory and time."""
 _MAX_VALUE: Final = 65_536
-"""Bytes of a member that the gateway reads itself."""
+"""Maximum size of a field value that the gateway decodes."""
 _SPACE: Final = 0x20
 
 
 class HeldBody:
-    """The body of a call. Pass all of it to `feed`, then call `finish`.
+    """The buffered body of a call. Pass all chunks to `feed`, then call `finish`.
 
-    Only of a JSON body members are known. `read_on` does the work of `finish` in small steps.
+    Fields are available only for JSON bodies. `parse_step` does the work of `finish` incrementally.
 
     Attributes:
-        parts: the body.
-        size: its length in bytes.
+        parts: the chunks of the body.
+        size: the body's length in bytes.
         content_type: the header as the client sent it, before any plugin changed it.
     """
 
@@ -43,10 +43,10 @@ class HeldBody:
         self._is_json = is_json
         self._reader = BodyReader(layout)
         self._unread: deque[bytes] = deque()
-        self._at = 0  # in the first of these
+        self._at = 0  # offset in the first unread chunk
 
     def feed(self, data: bytes) -> None:
-        """Take the next part."""
+        """Append the next chunk."""
         _append(self.parts, data)
         self.size += len(data)
         if self._is_json:
@@ -54,16 +54,16 @@ class HeldBody:
 
     @property
     def type_as_read(self) -> bytes:
-        """The Content-Type with which a host reads the body as the gateway has."""
+        """The Content-Type that makes a host parse the body the same way as the gateway."""
         return b"application/json" if self._is_json else self.content_type.strip(b" \t")
 
     @property
     def is_read(self) -> bool:
-        """Whether all that has come is read."""
+        """Whether all received chunks have been parsed."""
         return not self._unread
 
     def read_on(self) -> None:
-        """Read up to STEP bytes more. Raises BadCall as soon as the body cannot be strict JSON."""
+        """Parse the next step of the body. Raises BadCall as soon as it is not strict JSON."""
         if self._unread:
             part, start = self._unread[0], self._at
             self._at += STEP
@@ -73,7 +73,7 @@ class HeldBody:
             self._reader.feed(part[start : start + STEP])
 
     def finish(self) -> None:
-        """Read the rest. Raises BadCall if the body is no complete, strict JSON."""
+        """Parse the rest of the body. Raises BadCall unless it is complete, strict JSON."""
         while self._unread:
             self.read_on()
         if self._is_json:
@@ -81,16 +81,16 @@ class HeldBody:
 
     @property
     def memory(self) -> int:
-        """The bytes that it takes. A body of many short names takes many times its size."""
+        """Memory use in bytes. A body with many short field names takes many times its size."""
         return self.size + self._reader.memory
 
     def prompt(self, terms: LlmTerms) -> int:
-        """Return the tokens that the prompt has at most, by its bytes (contract 14.13)."""
+        """Return an upper bound on the prompt's tokens, based on its size (contract 14.13)."""
         return self._reader.prompt(terms)
 
     @property
     def names(self) -> list[str]:
-        """The members of the body's object in order, without those of inner objects."""
+        """The top-level field names, in order."""
         return [name.decode() for name in self._reader.members]
 
     @property
@@ -99,7 +99,7 @@ class HeldBody:
         return self._reader.has_item_reference
 
     def present(self, names: frozenset[bytes]) -> list[str]:
-        """Return those of these top-level fields that the body has, sorted."""
+        """Return the given top-level fields that are present in the body, sorted."""
         members = self._reader.members
         return sorted([name.decode() for name in names if name in members])
 
@@ -114,7 +114,7 @@ class HeldBody:
         return end - start
 
     def value(self, name: str) -> object:
-        """Return the value of a member, or MISSING. Raises BadCall for a very long one."""
+        """Return the value of a top-level field, or MISSING. Raises BadCall if it is too large."""
         place = self._reader.members.get(name.encode())
         if place is None:
             return MISSING
@@ -123,13 +123,16 @@ class HeldBody:
         try:
             value: object = json.loads(b"".join(self._cut(*place)), parse_float=_finite)
         except (ValueError, RecursionError):
-            raise BadCall(f"{name} has a number or a depth out of range", f"/{name}") from None
+            raise BadCall(
+                f"{name} contains a number that is out of range, or is nested too deeply",
+                f"/{name}",
+            ) from None
         return value
 
     def changed(self, members: Mapping[str, object]) -> list[bytes]:
-        """Return the body with other values of some members. All else stays byte for byte.
+        """Return the body with new values for some fields, leaving all other bytes unchanged.
 
-        Members that the body does not have are added at its end.
+        Fields that are not in the body are appended at the end.
         """
         known = self._reader.members
         done = 0
@@ -176,7 +179,7 @@ class HeldBody:
             self.parts.append(bytes(data[at : at + _MAX_VALUE]))
 
     def _cut(self, start: int, end: int) -> list[bytes]:
-        """Return the parts of a range. Most of them are not copied."""
+        """Return the chunks that cover a byte range, copying only those at its edges."""
         found: list[bytes] = []
         at = 0
         for part in self.parts:
@@ -197,7 +200,7 @@ def _append(parts: MutableSequence[bytes], data: bytes) -> None:
 
 
 def _finite(text: str) -> float:
-    """Return a number that can be written as JSON again. Raises ValueError."""
+    """Parse a float, rejecting infinity because JSON cannot represent it. Raises ValueError."""
     number = float(text)
     if math.isinf(number):
         raise ValueError("out of range")

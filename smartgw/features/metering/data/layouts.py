@@ -1,4 +1,6 @@
-"""The fields that the gateway reads in a call, and where each format has files (contract 14.13)."""
+"""Describes the fields that the gateway reads, and where files appear, per format
+(contract 14.13).
+"""
 
 from collections.abc import Iterable, Mapping
 from typing import Final
@@ -12,7 +14,7 @@ OUTPUT_LIMITS: Final = (
     "max_new_tokens",  # SGLang, TGI
     "max_length",  # KoboldCpp
 )
-"""Fields by which some engine decides how many tokens it generates at most."""
+"""Fields that limit the number of generated tokens in at least one engine."""
 OUTPUT_MINIMUMS: Final = ("min_tokens", "min_new_tokens")
 """Fields that make an engine generate at least this many tokens."""
 ANSWER_COUNTS: Final = ("n", "best_of", "n_cmpl", "num_return_sequences", "num_beams")

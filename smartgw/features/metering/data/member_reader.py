@@ -1,16 +1,16 @@
-"""Finds members of a JSON object while it passes, in bounded memory (contract 14.17)."""
+"""Extracts selected fields from a streamed JSON object in bounded memory (contract 14.17)."""
 
 import json
 import re
 from typing import Final
 
 MAX_MEMBER: Final = 16_384
-"""Bytes of a name, and of a value that is kept."""
+"""Maximum size in bytes of a field name or a captured value."""
 TOO_LONG: Final = b""
-"""Stands for a longer value, of which nothing is known but that it is there."""
+"""Placeholder for a value that is present but too large to capture."""
 
 Path = tuple[bytes, ...]
-"""The names that lead to a member, the outermost first."""
+"""The field names that lead to a value, outermost first."""
 
 _BLANKS: Final = re.compile(rb"[ \t\n\r]++")
 _STRING: Final = re.compile(rb'[^"\\]*+(?:\\.[^"\\]*+)*+', re.DOTALL)
@@ -24,7 +24,7 @@ _BACKSLASH: Final = 0x5C
 _OPEN_OBJECT: Final = 0x7B
 _CLOSE_OBJECT: Final = 0x7D
 
-# What comes next.
+# Parser states.
 _BEFORE: Final = 0
 _NAME: Final = 1
 _AFTER_NAME: Final = 2
@@ -35,10 +35,10 @@ _BROKEN: Final = 6
 
 
 class MemberReader:
-    """Reads one object. It skips what it is not asked for, and does not check that.
+    """Parses one JSON object. Fields that were not requested are skipped without validation.
 
     Attributes:
-        found: the values by path, as they came, or TOO_LONG. Of several the last one.
+        found: the raw values by path, or TOO_LONG. If a field is repeated, the last value wins.
     """
 
     __slots__ = (
@@ -56,13 +56,13 @@ class MemberReader:
     )
 
     def __init__(self, wanted: frozenset[Path]) -> None:
-        """`wanted`: members of the object, and of objects in it."""
+        """`wanted` holds the paths of the fields to capture, which may be nested."""
         self.found: dict[Path, bytes] = {}
         self._wanted = wanted
         self._inner = frozenset([path[:size] for path in wanted for size in range(1, len(path))])
         self._expects = _BEFORE
         self._path: list[bytes] = []
-        # Of the name or value that is read now: how many lists and objects are open in it.
+        # Nesting depth within the current name or value.
         self._depth = 0
         self._quoted = self._escaped = self._scalar = False
         self._kept: list[bytes] | None = None
@@ -70,11 +70,11 @@ class MemberReader:
 
     @property
     def whole(self) -> bool:
-        """Whether the object has ended, with nothing behind it."""
+        """Whether the object is complete and has no trailing data."""
         return self._expects == _BEHIND
 
     def feed(self, data: bytes) -> None:
-        """Read the next part."""
+        """Parse the next chunk."""
         at, size = 0, len(data)
         while at < size and self._expects != _BROKEN:
             if self._quoted or self._scalar or self._depth:
@@ -98,7 +98,7 @@ class MemberReader:
                 at += 1
 
     def _take(self, octet: int) -> None:
-        """Take a byte between names and values."""
+        """Consume a structural byte between names and values."""
         expects = self._expects
         if expects == _BEFORE and octet == _OPEN_OBJECT:
             self._path.append(b"")
@@ -118,7 +118,7 @@ class MemberReader:
             self._expects = _BROKEN
 
     def _begin_value(self, octet: int) -> int:
-        """Begin a value. Return the number of bytes that are read of it."""
+        """Begin a value, and return the number of bytes consumed."""
         path = tuple(self._path)
         if octet == _OPEN_OBJECT and path in self._inner:
             self._path.append(b"")
@@ -136,7 +136,7 @@ class MemberReader:
         return 1
 
     def _skip(self, data: bytes, at: int) -> int:
-        """Return where the present name or value ends, or the end of the data."""
+        """Return the offset at which the current name or value ends, or the end of the data."""
         size = len(data)
         if self._scalar:
             scalar = _SCALAR.match(data, at)
@@ -152,7 +152,7 @@ class MemberReader:
                 assert string is not None
                 at = string.end()
                 if at < size:
-                    # Behind the last backslash the data ends.
+                    # If this is a backslash, its escape sequence continues in the next chunk.
                     self._escaped = data[at] == _BACKSLASH
                     self._quoted = self._escaped
                     at += 1
@@ -199,7 +199,7 @@ class MemberReader:
 
 
 def _name(text: bytes) -> bytes:
-    """Return a name without the quote behind it and without escapes."""
+    """Decode a field name, removing its closing quote and any escapes."""
     if b"\\" not in text:
         return text.removesuffix(b'"')
     try:

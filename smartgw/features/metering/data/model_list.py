@@ -1,4 +1,4 @@
-"""Filters a host's list of models by the rights of an API key (contract 14.9)."""
+"""Filters a host's model list by the permissions of an API key (contract 14.9)."""
 
 import json
 from typing import Final
@@ -7,7 +7,7 @@ from urllib.parse import unquote_to_bytes
 from smartgw.routing.consumer import Consumer, may_ask
 
 MAX_BYTES: Final = 1 << 20
-"""Size of the largest list that is read."""
+"""Maximum size of a model list that the gateway parses."""
 _PATH: Final = b"/v1/models"
 
 

@@ -213,7 +213,7 @@ class ModelRouter(ModelRouting):
         return len(tried) < MAX_HOSTS_TRIED and bool(self._router.untried(exchange, tried))
 
     def fall_back(self, exchange: Exchange) -> None:
-        """Leave the present model server, which is not charged for, and try the next one."""
+        """Abandon the current model server without charging for it, and try the next one."""
         router, pool, plan = self._router, exchange.link, exchange.plan
         assert pool is not None
         _fallback_of(exchange).reading = None

@@ -1,4 +1,4 @@
-"""Finds the deployment that serves a call of a catalog (contract 13.16 to 13.19)."""
+"""Selects the deployment that serves a call to a catalog (contract 13.16 to 13.19)."""
 
 import json
 import os
@@ -59,9 +59,9 @@ class Catalogs:
         self._salt_names = tuple(name.encode() for name in names)
 
     def answer(self, exchange: Exchange, catalog: Catalog) -> Reason | FilterAction | None:
-        """Answer a request for the models of a catalog. Return None for any other request.
+        """Serve a request for a catalog's models. Return None for any other request.
 
-        It makes no difference whether hosts are up.
+        Models are listed whether or not their hosts are up.
         """
         request, vhost = exchange.request, exchange.vhost
         assert vhost is not None
@@ -87,9 +87,9 @@ class Catalogs:
         return FilterAction.REPLY
 
     def choose(self, exchange: Exchange, catalog: Catalog, model: str) -> Reason | None:
-        """Choose the deployment for a call of a model. Return why there is none, or None."""
+        """Choose the deployment for a model call. Return the reason on failure, otherwise None."""
         routed = exchange.routed = exchange.routed or Routed(None, ())
-        if routed.deployed is not None:  # a peer has chosen
+        if routed.deployed is not None:  # already chosen by a peer
             routed.deployed.model = model
             return None
         deployments = catalog.models.get(model)
@@ -111,7 +111,7 @@ class Catalogs:
         return None
 
     def pin(self, exchange: Exchange, model: str, deployment: Deployment) -> Reason | None:
-        """Give a call to this deployment and no other. Return why that is impossible, or None."""
+        """Pin a call to a deployment. Return the reason on failure, otherwise None."""
         app = self._router.snapshot.app(deployment.app_id)
         if app is None or app.policy.state is not AppState.ACTIVE:
             return Reason.NO_UPSTREAM
@@ -157,16 +157,16 @@ class Catalogs:
         return frozenset(() if vhost is None else (host.host_id for host in vhost.hosts))
 
     def terms_for(self, exchange: Exchange, catalog: Catalog, terms: LlmTerms) -> LlmTerms:
-        """Return the settings for a call's present deployment, with the model name for its server.
+        """Return the settings for a call's current deployment, including the upstream model name.
 
-        That name comes from the deployment, else from its app, else from the catalog.
+        The name is taken from the deployment, its app or the catalog, in that order.
         """
         deployed = exchange.deployed
         assert deployed is not None
         app = self._router.snapshot.app(deployed.app_id)
         named = None if app is None or app.policy.terms is None else app.policy.terms.llm
         model = None if named is None else named.model
-        # A call for the default names none, and a host's own default may be another tenant's.
+        # Always send a model name, because a host's default model may belong to another tenant.
         terms = replace(terms, model=model or terms.model or deployed.model)
         for one in catalog.models.get(deployed.model, ()):
             if one.deployment_id == deployed.deployment_id and one.app_id == deployed.app_id:
@@ -174,9 +174,10 @@ class Catalogs:
         return terms
 
     def receive(self, exchange: Exchange, mark: ForwardToken, told: bytes) -> None:
-        """Take over the choice of the peer that has forwarded a call.
+        """Use the deployment chosen by the peer that forwarded a call.
 
-        `told` is the value of `x-smartgw-deployment`: its id, two salts and the catalog.
+        `header_value` is the value of `x-smartgw-deployment`: the deployment ID, two salts and the
+        catalog.
         """
         deployment_id, *words = told.decode("latin-1").split(" ")
         deployment = Deployment(check_id("deployment", deployment_id), mark.app_id)

@@ -1,4 +1,4 @@
-"""Finds the operation of a call, and how its cost is counted (contract 14.10)."""
+"""Identifies the operation of a call and how it is charged (contract 14.10)."""
 
 from dataclasses import dataclass
 from enum import Enum, auto
@@ -13,7 +13,7 @@ from smartgw.routing.rules.routed import Routed
 
 
 class EventStyle(Enum):
-    """How a stream of events tells its usage and its end (contract 14.17)."""
+    """How an event stream reports its usage and signals its end (contract 14.17)."""
 
     CHAT = auto()
     MESSAGES = auto()
@@ -22,20 +22,20 @@ class EventStyle(Enum):
 
 @dataclass(frozen=True, slots=True)
 class CallFormat:
-    """The format of calls whose cost is counted in tokens.
+    """A request format that is charged by tokens.
 
     Attributes:
-        name: the path below `/v1/`.
-        layout: the fields that the gateway reads, and where files may be.
-        caps: members of a call that cap its output.
-        cap: the one that the gateway sets. Empty: the app's record names it.
-        asks_usage: a stream tells its usage only on request.
-        input, output: members of `usage`. Without `output`, all tokens are input.
-        more: members of `usage` that are input too.
-        cached: where `usage` has the cached part of the input.
+        name: the path under `/v1/`.
+        layout: the fields that the gateway reads, and where files may appear.
+        caps: the request fields that limit the output.
+        cap: the cap field that the gateway sets. If empty, the app's settings name the field.
+        requests_usage: whether a stream reports usage only on request.
+        input, output: fields of `usage`. Without `output`, all tokens are input.
+        extra_inputs: other fields of `usage` that count as input.
+        cached: the path to the cached input tokens within `usage`.
         batch: fields that may list several inputs, each of which is processed separately.
         query: the field that is processed again with each of these inputs.
-        allows_zero_cap: a cap of 0 is valid, and only processes the prompt.
+        allows_zero_cap: whether a cap of 0 is valid, which processes only the prompt.
     """
 
     name: str
@@ -106,11 +106,11 @@ FORMATS: Final = {
         CallFormat("moderations", layouts.MODERATIONS, batch=("input",)),
     )
 }
-"""By path. All are POST."""
+"""Formats by request path. All use POST."""
 
 TOKEN_COUNTS: Final = (b"/v1/messages/count_tokens", b"/v1/tokenize", b"/v1/detokenize")
 _UNIT: Final = {(b"GET", b"/v1/models"), *((b"POST", path) for path in TOKEN_COUNTS)}
-"""Methods and paths that cost a unit."""
+"""Methods and paths that cost one unit."""
 LLM_PATHS: Final = (
     "GET /v1/models, /v1/models/{model}, /v1/responses/{id} and /v1/responses/{id}/input_items; "
     "DELETE /v1/responses/{id}; POST "
@@ -125,15 +125,15 @@ LLM_PATHS: Final = (
     )
 )
 _MAX_DIGITS: Final = 10
-"""Digits of the highest price."""
+"""Maximum number of digits in a price."""
 _MODELS: Final = [b"", b"v2", b"models"]
 V2_PATHS: Final = "GET /v2 and all below; POST /v2/models/{model}[/versions/{version}]/infer"
 
 
 def find_operation(terms: AppTerms, method: bytes, target: bytes) -> CallFormat | int | None:
-    """Return the format of a call whose tokens are counted, or the units that another call costs.
+    """Return the format of a token-based call, or the units that a fixed-price call costs.
 
-    None: the app has no such operation.
+    Returns None if the app does not support the operation.
     """
     if terms.protocol is AppProtocol.HTTP:
         return 1
@@ -151,7 +151,7 @@ def find_operation(terms: AppTerms, method: bytes, target: bytes) -> CallFormat 
 
 
 def forwarded_operation(routed: Routed | None) -> CallFormat | int | None:
-    """Return the format or the price that the sender of a forward gives, or None."""
+    """Return the format or price specified by the peer that forwarded the request, or None."""
     if routed is None or not routed.operation:
         return None
     if routed.operation.isdigit() and len(routed.operation) <= _MAX_DIGITS:
@@ -195,14 +195,14 @@ def model_in(terms: AppTerms, target: bytes) -> str | None:
 
 
 def paths_of(terms: AppTerms) -> str:
-    """Return the operations of an app, for the one who has asked for another."""
+    """Describe the operations that an app supports, for an error message."""
     if terms.llm is None:
         return V2_PATHS
     return "; ".join((LLM_PATHS, *(named for named, _ in terms.llm.paths)))
 
 
 def _is_of_v2(method: bytes, path: bytes) -> bool:
-    """Return whether the Open Inference Protocol has an operation."""
+    """Return whether a request is an Open Inference Protocol operation."""
     if is_odd(path):
         return False
     if method == b"GET":
@@ -214,7 +214,7 @@ def _is_of_v2(method: bytes, path: bytes) -> bool:
 
 
 def _has_id(method: bytes, path: bytes) -> bool:
-    """Return whether an operation of `llm` is about one model or one response."""
+    """Return whether an `llm` operation addresses a single model or response by ID."""
     parts = path.split(b"/")
     if len(parts) not in (4, 5) or parts[1] != b"v1" or not parts[3] or is_odd(path):
         return False

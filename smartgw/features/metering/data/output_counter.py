@@ -1,4 +1,4 @@
-"""Estimates the output tokens that have passed, for answers without usage (contract 14.16)."""
+"""Estimates the output tokens of responses that report no usage (contract 14.16)."""
 
 import re
 from collections.abc import Callable
@@ -9,13 +9,15 @@ from smartgw.features.metering.data.operations import EventStyle
 Clock = Callable[[], float]
 
 _BATCH: Final = 8_192
-"""Bytes that are collected before a scan. A shorter answer with usage is never scanned."""
+"""Bytes to buffer before scanning. A shorter response that reports usage is never scanned."""
 _MAX_KEY: Final = 64
 """Bytes to keep between scans, because they may be the start of a field name."""
 _MAX_TOKEN: Final = 16
 """Text up to this many bytes may be a single token."""
 _BYTES_PER_TOKEN: Final = 4
-"""Typical rather than pessimistic, so that an answer within its cap stays near its reservation."""
+"""A typical rather than worst-case ratio, so that a response within its cap costs about what was
+reserved.
+"""
 
 
 def _strings_of(names: bytes) -> re.Pattern[bytes]:
@@ -31,12 +33,12 @@ _DELTA: Final = _strings_of(b"delta")
 
 
 class OutputCounter:
-    """Counts the generated text in an answer, in bounded memory. Call `flush` before reading.
+    """Counts the generated text in a response, in bounded memory. Call `flush` before reading.
 
     Attributes:
-        pieces: the nonempty strings of generated text. Each is at least one token.
-        tokens: the estimated number of tokens in them.
-        first_token_at: the time of `clock` when a stream's first generated text arrived, or None.
+        pieces: the number of nonempty strings of generated text. Each is at least one token.
+        tokens: the estimated number of tokens in those strings.
+        first_token_at: the `clock` time at which a stream's first generated text arrived, or None.
     """
 
     __slots__ = (
@@ -63,7 +65,7 @@ class OutputCounter:
         self._last_text = b""
 
     def feed(self, payload: bytes) -> None:
-        """Take the next part of the answer."""
+        """Consume the next chunk of the response."""
         if self.first_token_at is None and self._clock is not None and self._has_text(payload):
             self.first_token_at = self._clock()
         self._buffer.extend(payload)
@@ -71,7 +73,7 @@ class OutputCounter:
             self._scan(final=False)
 
     def flush(self) -> None:
-        """Count everything that has passed."""
+        """Count the text that is still buffered."""
         self._scan(final=True)
 
     def _has_text(self, payload: bytes) -> bool:

@@ -1,4 +1,4 @@
-"""Decides what a call of a model reserves, and what the host is asked for (14.12 to 14.15)."""
+"""Computes a model call's reservation and the changes to its request (14.12 to 14.15)."""
 
 import json
 from collections.abc import Mapping
@@ -17,11 +17,11 @@ from smartgw.features.metering.data.operations import CallFormat
 from smartgw.routing.access_policy import CAPS, LlmTerms, TokenWeights
 
 ANSWERS: Final = range(1, 129)
-"""Answers that a call may ask for."""
+"""The allowed number of completions per call."""
 _COMPLETION: Final = 16
-"""Tokens of output that hosts give to `completions` without a cap."""
+"""Default output tokens that hosts use for `completions` without a cap."""
 _USEFUL_CAP: Final = 256
-"""Tokens below which a call waits for its budget to refill, instead of getting a shorter answer."""
+"""Below this cap, a call waits for its budget to refill instead of getting a shorter response."""
 _THOUSANDTHS: Final = 1_000
 _MAX_SHOWN: Final = 24
 _INPUT_TOKENS: Final = 3
@@ -37,17 +37,17 @@ _OUTPUT_FIELDS: Final = frozenset(name.encode() for name in (*_RANGES, *OPTION_G
 
 @dataclass(frozen=True, slots=True)
 class CallPlan:
-    """What a call reserves, and how it is changed for the host.
+    """The reservation for a call, and the changes made to its request.
 
     Attributes:
-        prompt: tokens of the prompt at most.
-        cap: tokens of each answer at most, None if the format has no output.
-        reserved: units.
-        changes: members that the host gets instead of the client's.
-        asks_cap: the cap is the gateway's.
-        hides_usage: the client has not asked for the usage that the host is asked for.
-        answers: how many answers the host generates, for all prompts together.
-        cap_field: the field that has the gateway's cap, empty if the cap is the client's.
+        prompt: an upper bound on the prompt's tokens.
+        cap: maximum tokens per completion, or None if the format has no output.
+        reserved: the reserved units.
+        changes: the fields that replace the client's values.
+        adds_cap: whether the gateway, rather than the client, set the cap.
+        hides_usage: whether the gateway requested usage that the client did not ask for.
+        answers: the number of completions that the host generates across all prompts.
+        cap_field: the field that holds the gateway's cap, or empty if the client set the cap.
         min_cap: the lowest value to which the gateway may reduce its cap.
     """
 
@@ -63,7 +63,7 @@ class CallPlan:
 
 
 def cost(weights: TokenWeights, prompt: int, cached: int, output: int) -> int:
-    """Return the units that tokens cost. `cached` is a part of `prompt`."""
+    """Return the cost of the tokens in units. `cached` is included in `prompt`."""
     thousandths = (
         (prompt - cached) * weights.input + cached * weights.cached + output * weights.output
     )
@@ -71,9 +71,9 @@ def cost(weights: TokenWeights, prompt: int, cached: int, output: int) -> int:
 
 
 def plan(call: CallFormat, body: HeldBody, terms: LlmTerms, most: int | None) -> CallPlan:
-    """Return the plan of a call. `most`: the units that any call may reserve, or None.
+    """Plan a call. `max_units` is the most that one call may reserve, or None if unlimited.
 
-    Raises BadCall. A call with a cap of its own may need more than `most`.
+    A call that sets its own cap may need more than `max_units`. Raises BadCall.
     """
     changes: dict[str, object] = {}
     weights = terms.weights
@@ -152,8 +152,8 @@ def fit_remaining(
     if day is not None:
         cap = _affordable(weights, planned.prompt, planned.answers, cap, day)
     if minute is not None:
-        # A bucket refills constantly. If any cap were good enough, a caller above its rate would
-        # get answers of a few tokens and never see a 429.
+        # A bucket refills continuously. Without a minimum cap, a caller above its rate would get
+        # responses of a few tokens and never see a 429.
         lower = _affordable(weights, planned.prompt, planned.answers, cap, minute)
         if lower >= max(planned.min_cap, min(_USEFUL_CAP, cap // 4)):
             cap = lower
@@ -191,7 +191,7 @@ def _output_fields(body: HeldBody) -> list[tuple[str, str, object]]:
 
 
 def _asks_usage(call: CallFormat, body: HeldBody, changes: dict[str, object]) -> bool:
-    """Have a stream tell its usage. Return whether the client has not asked for that."""
+    """Request usage in a stream. Return True if the client had not requested it already."""
     streams, options = body.value("stream"), body.value("stream_options")
     if streams is not MISSING and streams is not None and type(streams) is not bool:
         raise BadCall(f"`stream` must be true or false, but is {_described(streams)}", "/stream")

@@ -1,4 +1,4 @@
-"""Keeps the accounts of callers and model providers apart (contract 14.25)."""
+"""Strips account headers between callers and model providers (contract 14.25)."""
 
 from typing import Final
 
@@ -26,7 +26,7 @@ def remove_caller_account(exchange: Exchange) -> None:
 
 
 def request_uncompressed(exchange: Exchange) -> None:
-    """Ask the host for a response that the gateway can read."""
+    """Request an uncompressed response, so that the gateway can parse it."""
     _change(exchange, FieldChanges(_ACCEPT_ENCODING, [], [b"Accept-Encoding: identity"]))
 
 

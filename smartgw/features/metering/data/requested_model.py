@@ -1,7 +1,7 @@
-"""Reads which model a call asks for (contract 13.15).
+"""Determines which model a call requests (contract 13.15).
 
-All that two readers could read differently is refused. Otherwise a host might serve a model that
-the caller may not use.
+Any input that two parsers could interpret differently is rejected. Otherwise a host might serve a
+model that the caller is not allowed to use.
 """
 
 import re
@@ -13,13 +13,13 @@ from smartgw.features.metering.data.held_body import HeldBody
 from smartgw_hosts.protocol.ids import check_text
 
 MAX_PARTS: Final = 1_000
-"""Of a form."""
+"""Maximum number of parts in a multipart form."""
 _MAX_HEAD: Final = 8_192
-"""Bytes of the header fields of a part."""
+"""Maximum size of a part's headers in bytes."""
 _POINTER: Final = "/model"
 
 _UNCHANGED: Final = (b"7bit", b"8bit", b"binary")
-"""Transfer encodings that change no byte (RFC 2045 6.2)."""
+"""Transfer encodings that leave the content unchanged (RFC 2045 6.2)."""
 
 _OTHER_PARAMETERS = rb'(?:[ \t]*;[ \t]*[\w-]+=(?:[\w.+/-]+|"[\w.+/ -]*"))*'
 _BOUNDARY = rb"[0-9A-Za-z'()+_,./:=?*-]"
@@ -32,7 +32,7 @@ _BOUNDARY_NAME = re.compile(rb"boundary", re.IGNORECASE)
 _OTHER_CHARSET = re.compile(
     rb'charset="?+(?!(?:utf-?8|(?:us-)?ascii|iso-8859-1|latin-?1|windows-1252)\b)', re.IGNORECASE
 )
-"""In a character set such as UTF-16 or UTF-7, a host would read other names than the gateway."""
+"""With a charset such as UTF-16 or UTF-7, a host would see different names than the gateway."""
 _FIELD = re.compile(rb"([!-9;-~]+):[ \t]*([\t -~\x80-\xff]*)\Z")
 _PARAMETER = rb'[ \t]*;[ \t]*([!-:<>-~]+)=(?:"((?:[^"\\]|\\.)*)"|([^";\\ \t]+))'
 _PARAMETERS = re.compile(_PARAMETER)
@@ -54,15 +54,15 @@ def requested_model(call: HeldBody, content_type: bytes, default: str | None) ->
 
 
 def is_form(content_type: bytes) -> bool:
-    """Return whether a body with this Content-Type is a form with parts (RFC 7578)."""
+    """Return whether a Content-Type denotes a multipart form (RFC 7578)."""
     return content_type.partition(b";")[0].strip(b" \t").lower() == b"multipart/form-data"
 
 
 def with_model(call: HeldBody, model: str, *, add: bool) -> list[bytes]:
-    """Return a body that `requested_model` has accepted, with another model in it.
+    """Replace the model in a body that `requested_model` has accepted.
 
     Args:
-        add: add the field if the body does not have it.
+        add: whether to add the field if the body does not have it.
     """
     if not is_form(call.content_type):
         return call.changed({"model": model}) if add or "model" in call.names else call.parts
@@ -110,7 +110,7 @@ def _checked(name: object) -> str:
 
 
 class _Part(NamedTuple):
-    """A part of a form. `start` and `end` are the places of its value in the body."""
+    """A part of a multipart form. `start` and `end` are the offsets of its value in the body."""
 
     name: bytes
     is_file: bool
@@ -119,7 +119,7 @@ class _Part(NamedTuple):
 
 
 def _parts(body: bytes, delimiter: bytes) -> Iterator[_Part]:
-    """Yield the parts of a form (RFC 2046 5.1). `delimiter` may stand between them only."""
+    """Yield the parts of a form (RFC 2046 5.1). `delimiter` may appear only between parts."""
     # Some clients write a line break before every delimiter, including the first.
     at = 2 if body.startswith(b"\r\n") else 0
     if not body.startswith(delimiter, at):
@@ -142,7 +142,7 @@ def _parts(body: bytes, delimiter: bytes) -> Iterator[_Part]:
 
 
 def _described(head: bytes) -> tuple[bytes, bool] | None:
-    """Return the name of a part and whether it is a file (RFC 7578 4.2), or None if unclear."""
+    """Return a part's name and whether it is a file (RFC 7578 4.2), or None if ambiguous."""
     fields = [_FIELD.match(line) for line in head.split(b"\r\n")]
     values = {found[1].lower(): found[2] for found in fields if found is not None}
     found = _DISPOSITION.match(values.get(b"content-disposition", b""))

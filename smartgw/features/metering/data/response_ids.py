@@ -1,10 +1,11 @@
-"""Signed ids that bind a stored response to its owner and its home (contract 13.24).
+"""Signed IDs that bind a stored response to its owner and its home host (contract 13.24).
 
-An id is `resp_` followed by base64url of: the id of the signing key, the home, the model, the
-host's own id, and a MAC over all of these and the owner. Any gateway can read the home and route
-by it. Only the home's cluster has to verify the MAC, so clusters need no common key.
+An ID is `resp_` followed by the base64url encoding of the signing key's ID, the home host, the
+model, the host's own response ID, and a MAC over all of these and the owner. Any gateway can read
+the home host and route to it. Only that host's cluster has to verify the MAC, so clusters do not
+need a shared key.
 
-`IdRewriter` replaces the host's ids in a JSON body or an event stream while the response passes.
+`IdRewriter` replaces the host's IDs in a JSON body or an event stream as the response is proxied.
 """
 
 import hmac
@@ -231,7 +232,7 @@ class IdRewriter:
         self._between_events = True
 
     def feed(self, payload: bytes) -> bytes:
-        """Read the next part of the body. Return what the client gets now."""
+        """Rewrite the next chunk of the body, and return the bytes to forward to the client."""
         if not self._streamed:
             return self._document.feed(payload)
         # Nearly all events are deltas, which arrive complete and contain no response id.
@@ -241,7 +242,7 @@ class IdRewriter:
         return b"".join([self._read_line(line) for line in payload.splitlines(keepends=True)])
 
     def finish(self) -> bytes:
-        """Handle the end of the body. Return what the client still gets."""
+        """Handle the end of the body, and return the remaining bytes to forward."""
         return self._document.flush()
 
     def _read_line(self, line: bytes) -> bytes:

@@ -1,4 +1,6 @@
-"""Derives the salts that keep tenants' caches apart, and puts them into calls (contract 13.19)."""
+"""Derives the salts that isolate tenants' prompt caches, and adds them to calls
+(contract 13.19).
+"""
 
 import base64
 from functools import lru_cache
@@ -19,9 +21,9 @@ _FOLDED_NAME: Final = fold(b"cache_salt")
 
 @lru_cache(maxsize=1_024)
 def salts_of(identity: Identity, app_id: str) -> tuple[str, str]:
-    """Return the salts of a catalog for prompts and for media.
+    """Return a catalog's prompt salt and media salt.
 
-    `identity` is the cluster's, so nobody else can compute them.
+    They are derived from the cluster's secret key in `identity`, so nobody else can compute them.
     """
     key = identity.secret(_PURPOSE)
     return _salt(key, b"kv", app_id.encode()), _salt(key, b"media", app_id.encode())

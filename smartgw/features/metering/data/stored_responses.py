@@ -1,4 +1,4 @@
-"""Gives each stored response an owner and a home (contract 13.24 to 13.26).
+"""Binds each stored response to its owner and to the host that stores it (contract 13.24 to 13.26).
 
 The cluster whose host creates a response signs its id. A call with such an id is pinned to that
 host, and that cluster verifies the owner. A gateway that only forwards the call changes nothing.
@@ -184,7 +184,7 @@ def _previous_id(body: HeldBody) -> str | None:
 
 
 def _owner_of(exchange: Exchange) -> tuple[str, ...]:
-    """Return the app that was called and its caller. Addresses change, so they do not count."""
+    """Return the called app and the caller. The client address is omitted because it can change."""
     vhost = exchange.vhost
     assert vhost is not None
     consumer = exchange.consumer

@@ -1,4 +1,4 @@
-"""Reads what a call has cost in the host's answer while it passes (contract 14.16, 14.17)."""
+"""Extracts token usage from a host's response as it is proxied (contract 14.16, 14.17)."""
 
 import json
 from collections.abc import Mapping
@@ -27,13 +27,13 @@ _WORDS: Final = {
     EventStyle.MESSAGES: (b"message_stop",),
     EventStyle.RESPONSES: (b".completed", b".incomplete", b".failed"),
 }
-"""What events have that end a stream."""
+"""Byte strings that identify the final event of a stream."""
 _ENDS: Final = frozenset((b"response.completed", b"response.incomplete", b"response.failed"))
 
 
 @dataclass(frozen=True, slots=True)
 class TokenCounts:
-    """What a call has used. `cached` is a part of `input`."""
+    """The tokens used by a call. `cached` is included in `input`."""
 
     input: int
     cached: int
@@ -41,7 +41,7 @@ class TokenCounts:
 
 
 class Settled:
-    """What a call costs in the end. `tokens` is None if no valid usage tells that."""
+    """The final cost of a call. `tokens` is None if the host reported no valid usage."""
 
     __slots__ = ("tokens", "units")
 
@@ -51,7 +51,7 @@ class Settled:
 
 
 def tokens_of(call: CallFormat, usage: Mapping[str, object]) -> TokenCounts | None:
-    """Return the tokens of a `usage` object, or None if it is not valid."""
+    """Return the token counts in a `usage` object, or None if it is invalid."""
     total, prompt = usage.get("total_tokens"), usage.get(call.input)
     if prompt is None and not call.output:
         prompt = total
@@ -66,7 +66,7 @@ def tokens_of(call: CallFormat, usage: Mapping[str, object]) -> TokenCounts | No
         return None
     first, output, whole, cached, *more = known
     first += sum(more)
-    # Some hosts leave thinking out of the output.
+    # Some hosts exclude reasoning tokens from the output count.
     output = max(output, whole - first)
     if not first + output:
         return None
@@ -74,21 +74,23 @@ def tokens_of(call: CallFormat, usage: Mapping[str, object]) -> TokenCounts | No
 
 
 class UsageReader:
-    """Reads the answer to a call.
+    """Extracts usage from the response to a call.
 
     Attributes:
-        ended: the stream has told its end, so nothing that follows changes the cost.
-        told: the host has told a usage, valid or not.
-        known: the last valid one so far.
+        ended: whether the stream's final event has arrived, after which the cost cannot change.
+        reported: whether the host has reported any usage, valid or not.
+        known: the most recent valid usage.
         output: counts the generated text. None if the format has no output.
     """
 
     def __init__(
         self, call: CallFormat, *, streamed: bool, hides: bool = False, clock: Clock | None = None
     ) -> None:
-        """`hides`: keep the event from the client that has nothing but usage.
+        """Create a reader.
 
-        `clock` times the first token of a stream.
+        Args:
+            hides: whether to hide usage-only events from the client.
+            clock: used to time the first token of a stream.
         """
         self.ended = False
         self.told = False
@@ -110,11 +112,11 @@ class UsageReader:
 
     @property
     def tokens(self) -> TokenCounts | None:
-        """The usage of a whole answer, None if it is missing or not valid."""
+        """The usage of the complete response, or None if it is missing or invalid."""
         return self.known if self._valid else None
 
     def feed(self, payload: bytes) -> bytes:
-        """Read the next part of the body. Return what the client gets now."""
+        """Parse the next chunk of the body, and return the bytes to forward to the client."""
         if self.output is not None:
             self.output.feed(payload)
         if self._events is not None:
@@ -124,7 +126,7 @@ class UsageReader:
         return payload
 
     def finish(self) -> bytes:
-        """Handle the end of the body. Return what the client gets still."""
+        """Handle the end of the body, and return the remaining bytes to forward."""
         if self._events is not None:
             return self._events.finish()
         assert self._members is not None
@@ -133,7 +135,7 @@ class UsageReader:
         return b""
 
     def _event(self, data: bytes, found: Mapping[tuple[bytes, ...], bytes]) -> bool:
-        """Read an event, of which `data` is the beginning. Return whether it is only usage."""
+        """Process an event whose data starts with `data`. Return whether it contains only usage."""
         style = self._call.style
         if style is EventStyle.CHAT:
             self.ended = self.ended or data == b"[DONE]"
@@ -153,7 +155,7 @@ class UsageReader:
         return False
 
     def _merge(self, usage: object, *, last: bool) -> None:
-        """Read a part of the usage of `messages`, which repeats what it does not change."""
+        """Merge a partial usage update from a `messages` stream into the running totals."""
         if isinstance(usage, dict):
             new = {name: value for name, value in usage.items() if value is not None}
             call = self._call
@@ -172,7 +174,7 @@ class UsageReader:
 
 
 def _value(text: bytes | None) -> object:
-    """Return the value of a member. None: it has none that is JSON."""
+    """Parse a field's JSON value. Return None if it is missing or invalid."""
     if not text:
         return None
     try:
@@ -192,20 +194,20 @@ def settle(
     prompt: int = 0,
     answers: int = 1,
 ) -> Settled:
-    """Return what a call costs that a host has got.
+    """Return the final cost of a call that reached a host.
 
     Args:
-        usage: None for a call with a fixed price, or without an answer.
-        status: status of the answer, 0 without one.
-        whole: the answer is complete.
+        usage: None for a fixed-price call, or if there was no response.
+        status: the response status, or 0 if there was no response.
+        complete: whether the response was received completely.
         prompt: the tokens that were reserved for the prompt.
-        answers: how many answers the call requested.
+        answers: the number of completions that the call requested.
     """
     output = None if usage is None else usage.output
     tokens = usage.tokens if usage is not None and (whole or usage.ended) else None
     if tokens is not None:
         if answers > 1 and output is not None:
-            # llama.cpp reports the usage of only one of several answers.
+            # llama.cpp reports the usage of only one of several completions.
             output.flush()
             tokens = TokenCounts(tokens.input, tokens.cached, max(tokens.output, output.pieces))
         return Settled(cost(weights, tokens.input, tokens.cached, tokens.output), tokens)
