@@ -1,4 +1,4 @@
-"""A consumer is a caller that is known by a key, a token or a session (contract 14)."""
+"""Consumers: callers authenticated by an API key, a token or a session (contract 14)."""
 
 from dataclasses import dataclass, field
 from enum import StrEnum
@@ -13,7 +13,7 @@ _ALL_MODELS: Final = ("*",)
 
 
 class ConsumerKind(StrEnum):
-    """How a consumer is known."""
+    """How a consumer was authenticated."""
 
     KEY = "key"
     TOKEN = "token"
@@ -22,18 +22,18 @@ class ConsumerKind(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Consumer:
-    """Who calls, once a credential has shown it. The gateway that serves knows the same.
+    """An authenticated caller, whose identity is also passed to the serving gateway.
 
     Attributes:
-        name: the id of a key, the subject of a token, or the id of a session.
-        issuer: who vouches for a token or a session, empty for a key.
-        role: the role by which a token may call the app, or empty.
-        groups: the groups of a key, else the roles of a token. Only the gateway that the client
-            speaks to knows them.
-        models: patterns of the models that a key may ask for.
-        budget: the budgets of a key, which replace those of the app for each caller, or None.
-        line: the field line that tells the host (14.20).
-        text: the id of the consumer for logs and counters, which no other has.
+        name: the key id, token subject or session id.
+        issuer: the issuer of the token or session; empty for an API key.
+        role: the role that authorizes a token to call the app, or empty.
+        groups: the key's groups or the token's roles. Only the gateway that the client connects to
+            knows them.
+        models: patterns for the models that a key may request.
+        budget: the key's budgets, which override the app's per-caller budgets, or None.
+        line: the header line that identifies the caller to the host (14.20).
+        text: a unique consumer id for logs and counters.
     """
 
     kind: ConsumerKind
@@ -54,18 +54,18 @@ class Consumer:
 
     @property
     def is_limited(self) -> bool:
-        """Whether it may ask for some models only."""
+        """Whether the consumer is restricted to specific models."""
         return self.models != _ALL_MODELS
 
 
 class ValidCredential:
-    """What is needed to check later that a verified key or token is still valid.
+    """The data needed to check later that a verified key or token is still valid.
 
     Attributes:
-        ends: when it expires, in Unix seconds. None: never.
+        expires_at: the expiration time in Unix seconds, or None if there is none.
         digest: SHA-256 of an API key's text. Empty for tokens and forwarded requests.
         issuer: the issuer of a token, empty for an API key.
-        kid: the id of the issuer's key that signed the token, if the token names one.
+        kid: the id of the key that signed the token, if the token specifies it.
         signer: the `IssuerKey.material` of that key.
     """
 
@@ -89,13 +89,15 @@ class ValidCredential:
 
 @dataclass(frozen=True, slots=True)
 class CallerRefusal:
-    """Why a caller may not go on. Only `NOT_ALLOWED` has a detail."""
+    """Why a caller was rejected. Only `NOT_ALLOWED` has a detail message."""
 
     reason: Reason
     detail: str = ""
 
 
-WRONG_KIND: Final = CallerRefusal(Reason.NOT_ALLOWED, "the app is not for callers of this kind")
+WRONG_KIND: Final = CallerRefusal(
+    Reason.NOT_ALLOWED, "the app does not accept this type of credential"
+)
 NO_ROLE: Final = CallerRefusal(Reason.NOT_ALLOWED, "the token has no role that may call the app")
 
 
@@ -115,7 +117,7 @@ def may_ask(consumer: Consumer | None, model: str) -> bool:
 
 
 def is_for(terms: AppTerms, consumer: Consumer | None) -> bool:
-    """Return whether an app is for a consumer that another gateway has let pass."""
+    """Return whether an app accepts a consumer that another gateway has authenticated."""
     if terms.anyone or consumer is None:
         return terms.anyone
     if consumer.kind is ConsumerKind.KEY:
@@ -127,11 +129,11 @@ def is_for(terms: AppTerms, consumer: Consumer | None) -> bool:
 
 
 def _item(text: str) -> str:
-    """Return a string of a structured field (RFC 9651 3.3.3), or one for display (3.3.8)."""
+    """Encode text as a structured field String (RFC 9651 3.3.3) or Display String (3.3.8)."""
     if text.isascii() and text.isprintable():
         escaped = text.replace("\\", "\\\\").replace('"', '\\"')
         return f'"{escaped}"'
-    # Its form has the hexadecimal digits in lower case.
+    # Display Strings require lowercase hexadecimal digits.
     safe = "".join(chr(code) for code in range(32, 127) if chr(code) not in '%"')
     parts = (part if part in safe else quote(part, safe="").lower() for part in text)
     return f'%"{"".join(parts)}"'

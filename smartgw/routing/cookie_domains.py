@@ -8,7 +8,7 @@ from smartgw.base.rights import DEFAULT_TENANT
 class ParentDomains:
     """The number of hostnames below each domain, in total and by tenant.
 
-    An empty tenant stands for the default one.
+    An empty tenant name means the default tenant.
     """
 
     def __init__(self) -> None:

@@ -28,18 +28,19 @@ EXPOSED: Final = (
     b"X-RateLimit-Remaining-Tokens",
     b"X-RateLimit-Reset-Tokens",
 )
-"""The gateway's response fields that scripts may read."""
+"""The gateway's response headers that scripts may read."""
 
-# Whoever answers by origin says so, also to those who sent none: else a cache would give one
-# origin's answer to another (Fetch standard, "CORS protocol and HTTP caches").
+# Always send Vary, even when the request has no Origin. Otherwise a cache could serve one origin's
+# response to another (Fetch standard, "CORS protocol and HTTP caches").
 VARY: Final = b"Vary: Origin"
-# An app lists exactly whom it trusts, and a page without the user's cookies is of little use.
+# Credentials are always allowed, because apps list their trusted origins explicitly and most pages
+# need the user's cookies.
 _CREDENTIALS: Final = b"Access-Control-Allow-Credentials: true"
 _EXPOSED: Final = b"Access-Control-Expose-Headers: " + b", ".join(EXPOSED)
 _MAX_NAMES_BYTES = 4_096
-"""Maximum size of the requested names in a preflight."""
+"""Maximum size of the requested header names in a preflight."""
 _MAX_VARIED = 64
-"""Maximum number of fields in a Vary line that is extended. A longer one gets a second line."""
+"""Maximum header names in a Vary line that can be extended; otherwise a second line is added."""
 _NAMES = re.compile(rb"[!#$%&'*+.^_`|~0-9A-Za-z-]+(?:[ \t]*,[ \t]*[!#$%&'*+.^_`|~0-9A-Za-z-]+)*\Z")
 
 
@@ -49,27 +50,27 @@ def is_apps_own(policy: AppPolicy) -> bool:
 
 
 def allows(policy: AppPolicy, origin: bytes | None) -> bool:
-    """Return whether pages of this origin may read the app's responses.
+    """Return whether pages from this origin may read the app's responses.
 
-    `origin` is the value of the Origin field. `null` is never allowed, because any page can get it
-    with a sandboxed frame or a local file.
+    `origin` is the value of the Origin header. `null` is never allowed, because any page can obtain
+    it with a sandboxed frame or a local file.
     """
     return origin in policy.origins and origin != b"null"
 
 
 def preflight(policy: AppPolicy, origin: bytes, method: bytes, names: bytes) -> list[bytes]:
-    """Return the field lines of the 204 response to a preflight.
+    """Return the header lines of the 204 response to a preflight.
 
     Args:
         method: the value of Access-Control-Request-Method.
         names: the value of Access-Control-Request-Headers, or empty.
     """
-    # Nothing but Origin in Vary: answers to OPTIONS are never cached by others (RFC 9110 9.3.7).
+    # Vary only needs Origin, because responses to OPTIONS are not cacheable (RFC 9110 9.3.7).
     lines = [VARY, b"Access-Control-Max-Age: %d" % MAX_AGE]
     if allows(policy, origin) and is_token(method):
         lines.append(b"Access-Control-Allow-Origin: " + origin)
         lines.append(_CREDENTIALS)
-        # As asked: with credentials a browser takes `*` for a name (Fetch standard 4.9).
+        # Echo the request, because browsers treat `*` literally with credentials (Fetch 4.9).
         lines.append(b"Access-Control-Allow-Methods: " + method)
         if len(names) <= _MAX_NAMES_BYTES and _NAMES.match(names):
             lines.append(b"Access-Control-Allow-Headers: " + names)
@@ -77,7 +78,7 @@ def preflight(policy: AppPolicy, origin: bytes, method: bytes, names: bytes) -> 
 
 
 def of_ours(policy: AppPolicy, origin: bytes | None) -> list[bytes]:
-    """Return the CORS fields for an error response of the gateway.
+    """Return the CORS headers for a gateway error response.
 
     The policy's origins apply even if the app handles CORS itself, because the app does not see
     these responses.
@@ -88,11 +89,11 @@ def of_ours(policy: AppPolicy, origin: bytes | None) -> list[bytes]:
 def complete(
     policy: AppPolicy, origin: bytes | None, lines: list[bytes], marked: list[int]
 ) -> None:
-    """Replace the CORS fields of an app's response by those of its policy.
+    """Replace the CORS headers of an app's response with those from its policy.
 
     Args:
-        lines: the field lines of the response, which this function changes.
-        marked: ascending indexes that include all lines of Vary and Access-Control-*.
+        lines: the response's header lines, modified in place.
+        marked: ascending indexes that include all Vary and Access-Control-* lines.
     """
     if is_apps_own(policy):
         return
@@ -106,14 +107,14 @@ def complete(
 
 
 def _shared(policy: AppPolicy, origin: bytes | None, exposed: bytes = b"") -> list[bytes]:
-    """Return the fields that allow this origin to read a response, or none."""
+    """Return the headers that let this origin read a response, if it is allowed to."""
     if origin is None or not allows(policy, origin):
         return []
     return [b"Access-Control-Allow-Origin: " + origin, _CREDENTIALS, _EXPOSED + exposed]
 
 
 def _exposed(lines: list[bytes], marked: list[int]) -> bytes:
-    """Return the field names that the app itself exposes, each after a comma."""
+    """Return the header names that the app itself exposes, each preceded by a comma."""
     names = b""
     for place in marked:
         name, _, value = lines[place].partition(b":")
@@ -125,9 +126,9 @@ def _exposed(lines: list[bytes], marked: list[int]) -> bytes:
 
 
 def remove(policy: AppPolicy, lines: list[bytes], marked: list[int]) -> None:
-    """Remove the Access-Control-* fields of an app, unless it handles CORS itself.
+    """Remove an app's Access-Control-* headers, unless the app handles CORS itself.
 
-    `marked` is as in `complete`.
+    See `apply_policy` for `marked`.
     """
     if is_apps_own(policy):
         return
@@ -137,9 +138,9 @@ def remove(policy: AppPolicy, lines: list[bytes], marked: list[int]) -> None:
 
 
 def _extend_vary(lines: list[bytes], marked: list[int]) -> bool:
-    """Add Origin to the app's Vary field. Return False if there is no line to extend.
+    """Add Origin to the app's Vary header. Return False if there is no line to extend.
 
-    A line with `*` stays unchanged, because some caches recognize only a single `*`.
+    A line with `*` stays unchanged, because some caches recognize only a lone `*`.
     """
     last, extended = -1, None
     for place in marked:

@@ -1,4 +1,4 @@
-"""Finds the credential in the header fields of a request, and removes it (contract 14.6, 14.20)."""
+"""Extracts the credential from a request's headers and removes it (contract 14.6, 14.20)."""
 
 import re
 from collections.abc import Collection, Sequence
@@ -11,30 +11,30 @@ FIELDS: Final = frozenset((AUTHORIZATION, b"x-api-key", b"api-key"))
 SUBPROTOCOLS: Final = b"sec-websocket-protocol"
 COOKIE: Final = b"cookie"
 SUBPROTOCOL: Final = b"smartgw."
-"""What a subprotocol begins with that is a credential. Browsers can send no field."""
+"""Prefix of a subprotocol that carries a credential. Browser WebSockets cannot set headers."""
 _FIRST_LETTERS: Final = b"AaXxSsCc"
 _BEARER: Final = re.compile(rb"bearer ([0-9A-Za-z._~+/-]+=*)", re.IGNORECASE)
 _CREDENTIAL: Final = re.compile(rb"[0-9A-Za-z._~+/-]+=*")
 _OFFERED: Final = re.compile(rb"smartgw\.([0-9A-Za-z._~+/-]+=*)")
-# Also one with a typing error, which is as secret.
+# Also matches mistyped keys, which are just as sensitive.
 _KEY_TEXT: Final = re.compile(rb"sgw_[0-9a-z]{12}_", re.IGNORECASE)
 _SECRET: Final = re.compile(rb"(sgw_[0-9a-z]{12}_)[0-9A-Za-z]+")
 _SHORTEST_KEY: Final = 49
-"""Characters up to the end of a key's secret."""
+"""Minimum number of characters up to the end of a key's secret."""
 _MAX_SUBPROTOCOLS: Final = 64
 _MAX_COOKIES: Final = 256
 
 
 class ShownCredential:
-    """What a request shows of its caller.
+    """The credentials presented in a request.
 
     Attributes:
-        credential: None if it shows none.
-        valid: no field is repeated, empty or of another scheme, and all say the same.
-        subprotocol: the credential came as a subprotocol, which a browser wants to see again.
-        lines: the field lines for the host.
-        changed: these are not all that were sent.
-        cookie: the value of the issuers' cookie, empty for one that is no credential, or None.
+        credential: the credential, or None if the request has none.
+        valid: all credential headers agree, and none is repeated, empty or of another scheme.
+        subprotocol: the credential came as a subprotocol, which browsers expect to be echoed.
+        lines: the header lines to send to the host.
+        changed: whether `lines` differs from the lines received.
+        cookie: the issuer cookie's value; empty if it is malformed, None if it is absent.
     """
 
     __slots__ = ("changed", "cookie", "credential", "lines", "subprotocol", "valid")
@@ -48,17 +48,17 @@ class ShownCredential:
         self.cookie: bytes | None = None
 
     def add(self, credential: bytes | None) -> None:
-        """Take what one field shows. None: it shows nothing that could be a credential."""
+        """Record the credential from one header; None means the header was malformed."""
         known = self.credential
         self.valid = self.valid and credential is not None and known in (None, credential)
         self.credential = credential
 
 
 def shown(lines: Sequence[bytes], cookies: Collection[bytes] = ()) -> ShownCredential:
-    """Return what the fields of a request show, where they are the gateway's affair.
+    """Extract the credentials that the gateway handles from a request's headers.
 
-    `cookies`: names of the issuers' cookies. Apps cannot tell `X_Api_Key` from `X-Api-Key`, so both
-    count.
+    `cookies` contains the issuers' cookie names. Apps cannot distinguish `X_Api_Key` from
+    `X-Api-Key`, so both spellings are recognized.
     """
     found, names = ShownCredential(), set()
     for line in lines:
@@ -82,7 +82,7 @@ def shown(lines: Sequence[bytes], cookies: Collection[bytes] = ()) -> ShownCrede
 
 
 def without_keys(lines: Sequence[bytes]) -> list[bytes]:
-    """Return the field lines for the host of an open app: its own credentials, but no API key."""
+    """Return the header lines for a public app, keeping its credentials but not API keys."""
     kept = []
     for line in lines:
         if _KEY_TEXT.search(line) is not None:
@@ -97,21 +97,21 @@ def without_keys(lines: Sequence[bytes]) -> list[bytes]:
 
 
 def has_key(value: bytes) -> bool:
-    """Return whether a field value has the text of an API key."""
+    """Return whether a header value contains an API key."""
     return _KEY_TEXT.search(value) is not None
 
 
 def masked(target: bytes) -> bytes:
-    """Return a target without the secrets of API keys, which some callers put there by mistake."""
+    """Redact API key secrets that a caller put in the request target by mistake."""
     if len(target) < _SHORTEST_KEY or b"sgw_" not in target:
         return target
     return _SECRET.sub(rb"\1...", target)
 
 
 def _without_subprotocols(line: bytes, found: ShownCredential) -> bytes:
-    """Return the line without credentials, empty if nothing is left.
+    """Return the line without credentials, or empty bytes if nothing is left.
 
-    An API key is one, however it is offered. Of a long list only the first members pass.
+    An API key counts as a credential with or without the prefix. A long list is truncated.
     """
     name, _, value = line.partition(b":")
     offered = members(value, _MAX_SUBPROTOCOLS)
@@ -138,5 +138,5 @@ def _without_cookies(line: bytes, names: Collection[bytes], found: ShownCredenti
         value = ours[0].partition(b"=")[2]
         found.cookie = found.cookie or (value if _CREDENTIAL.fullmatch(value) else b"")
     others = [pair for pair in pairs if pair.partition(b"=")[0] not in names]
-    # It may be marked as one that is not compressed (http2_fields.py).
+    # Preserve the line's type, which may mark it as never indexed (http2_fields.py).
     return type(line)(b"%b: %b" % (name, b"; ".join(others))) if others else b""

@@ -8,31 +8,31 @@ from itertools import accumulate
 from typing import Any, Final, NamedTuple
 
 MAX_DEPLOYMENTS: Final = 16
-"""Of one model."""
+"""Maximum number of deployments per model."""
 MAX_WEIGHT: Final = 1_000_000
 ERROR_STATUSES: Final = (500, 502)
 """Statuses after which a model may opt in to fallback, although the call may have run."""
 
 
 class Standing(Enum):
-    """Whether the hosts of an app take requests now."""
+    """Whether an app's hosts can currently accept requests."""
 
     SERVING = auto()
     FULL = auto()
-    """All healthy hosts have as many requests as they allow."""
+    """All healthy hosts are at their concurrency limit."""
     AWAY = auto()
-    """It has no healthy host."""
+    """The app has no healthy host."""
 
 
 @dataclass(frozen=True, slots=True)
 class Deployment:
-    """One way to serve a model: the hosts of an app.
+    """A deployment of a model, served by the hosts of one app.
 
     Attributes:
-        weight: its share of the requests among deployments of the same priority. 0: none.
-        priority: deployments with a higher number get a call only if those with lower ones fail.
-        llm: the fields of the catalog's `llm` settings that differ for this deployment, as JSON.
-        overrides: the same settings as values for the attributes of `LlmTerms`.
+        weight: the share of requests among deployments of the same priority; 0 disables it.
+        priority: deployments with a higher number are used only if those with lower numbers fail.
+        llm: the catalog's `llm` settings that this deployment overrides, as JSON.
+        overrides: the same settings as `LlmPolicy` attribute values.
     """
 
     deployment_id: str
@@ -45,12 +45,12 @@ class Deployment:
 
 @dataclass(frozen=True, slots=True)
 class Catalog:
-    """The models of an app that is a catalog.
+    """The models that a catalog app offers.
 
     Attributes:
-        models: the deployments of each model, sorted by its name.
-        default: the model of calls that name none.
-        fallback_on: by model, the `ERROR_STATUSES` after which another server gets the call.
+        models: the deployments of each model, sorted by model name.
+        default: the model for requests that do not specify one.
+        fallback_on: per model, the `ERROR_STATUSES` that trigger a fallback to another server.
     """
 
     models: Mapping[str, tuple[Deployment, ...]]
@@ -59,7 +59,7 @@ class Catalog:
 
 
 class Candidate(NamedTuple):
-    """A deployment at the hosts of this cluster, or at those of peer clusters (`remote`)."""
+    """A deployment to try, either in this cluster or in peer clusters (`remote`)."""
 
     deployment: Deployment
     remote: bool
@@ -104,13 +104,13 @@ def candidates(
 
 
 def draw(deployments: Sequence[Deployment], number: float) -> Deployment:
-    """Return one of these deployments, by weight. At least one has a weight above 0."""
+    """Pick a deployment by weight. At least one weight must be positive."""
     shares = [*accumulate(one.weight for one in deployments)]
     return deployments[bisect_right(shares, number * shares[-1])]
 
 
 def draw_all(deployments: Sequence[Deployment], number: Callable[[], float]) -> list[Deployment]:
-    """Return these deployments in an order that is drawn by weight. All weights are above 0."""
+    """Return the deployments in weighted random order. All weights must be positive."""
     left, drawn = [*deployments], []
     while left:
         drawn.append(draw(left, number()))
@@ -119,12 +119,12 @@ def draw_all(deployments: Sequence[Deployment], number: Callable[[], float]) -> 
 
 
 def listed(app_id: str, model: str) -> dict[str, Any]:
-    """Return a model as OpenAI's API lists it. `app_id` is the catalog's."""
+    """Return a model in OpenAI's list format. `app_id` identifies the catalog."""
     return {"id": model, "object": "model", "created": 0, "owned_by": app_id}
 
 
 ANY_MODEL: Final = "*"
-"""The name of the price that applies to models without their own."""
+"""The name of the default price, for models that have no price entry."""
 COST_SCALE: Final = 10**12
 """Costs are integers in this fraction of the currency unit, so that sums are exact."""
 

@@ -1,5 +1,6 @@
-"""The routing policy of an app: state, origins, limits, deadlines and sticky sessions (contract
-3.4, 3.9, 6.1).
+"""An app's routing policy: state, origins, limits, timeouts and sticky sessions.
+
+See contract 3.4, 3.9 and 6.1.
 """
 
 from collections.abc import Mapping
@@ -15,7 +16,7 @@ from smartgw_hosts.http.syntax import is_token
 STICKY_COOKIE: Final = b"smartgw_host"
 """The gateway's cookie for sticky sessions."""
 CALLER_COOKIE: Final = b"smartgw_caller"
-"""The gateway's cookie that keeps a caller at its upstream of a route with weights (15.12)."""
+"""The gateway cookie that pins a caller to one upstream of a weighted route (15.12)."""
 MAX_NAME: Final = 100
 """Maximum length of the name of a cookie or header that identifies callers."""
 
@@ -27,7 +28,7 @@ class AppState(StrEnum):
     SUSPENDED = "suspended"
     RETIRED = "retired"
     UNREADABLE = "unreadable"
-    """This gateway cannot read the app's record, so it serves nobody (14.3). Never stored."""
+    """This gateway cannot read the app's record and rejects all calls (14.3). Never stored."""
 
 
 class StickyBy(StrEnum):
@@ -52,10 +53,10 @@ class Sticky:
 
 
 def read_sticky(value: object) -> Sticky | None:
-    """Parse the `sticky` member of a record.
+    """Parse the `sticky` field of a record.
 
-    It is "cookie", {"cookie": NAME}, {"header": NAME}, "address", or null for off. Raises
-    ValueError with the allowed values.
+    Valid values are "cookie", {"cookie": NAME}, {"header": NAME}, "address", and null to disable
+    it. Raises ValueError listing the allowed values.
     """
     if value is None:
         return None
@@ -65,11 +66,13 @@ def read_sticky(value: object) -> Sticky | None:
         by, name = next(iter(value.items()))
         if by in ("cookie", "header"):
             if not isinstance(name, str) or len(name) > MAX_NAME or not is_token(name.encode()):
-                raise ValueError(f"the {by}'s name must be 1 to {MAX_NAME} characters of a token")
+                raise ValueError(
+                    f"the {by} name must be a valid HTTP token of 1 to {MAX_NAME} characters"
+                )
             if by == "header":
                 return Sticky(StickyBy.HEADER, name.lower().encode())
             if name.encode() in (STICKY_COOKIE, CALLER_COOKIE):
-                raise ValueError(f'{name} is the gateway\'s own cookie; "cookie" stands for it')
+                raise ValueError(f'{name} is the gateway\'s own cookie; use "cookie" instead')
             return Sticky(StickyBy.COOKIE, name.encode())
     raise ValueError('must be "cookie", {"cookie": NAME}, {"header": NAME}, "address" or null')
 
@@ -87,17 +90,17 @@ class AppPolicy:
     """The routing policy of one app.
 
     Attributes:
-        origins: origins that may read its responses, compared exactly (contract 3.9).
-        cors_passthrough: the app answers preflights and sets its CORS fields itself.
-        limit: requests of one caller in 60 s, None for the gateway's default (contract 6.1).
-        head: seconds until the response head, None for the gateway's default (contract 5.1).
-        gap: maximum pause in a response in seconds, None for the gateway's default (3.11).
-        sticky: settings of sticky sessions, None without them (3.7).
+        origins: origins that may read the app's responses, compared exactly (contract 3.9).
+        cors_passthrough: the app answers preflights and sets its CORS headers itself.
+        limit: requests per caller in 60 s, None for the gateway's default (contract 6.1).
+        head: response header timeout in seconds, None for the gateway's default (contract 5.1).
+        gap: response idle timeout in seconds, None for the gateway's default (3.11).
+        sticky: sticky session settings, None if disabled (3.7).
         plain_http: the app is also served over plain HTTP, without a redirect to HTTPS (9.4).
-        rules: its routes and plugins, None without any (15).
-        terms: who may call it and what that costs, None if nothing is said (14.1).
-        networks: the networks that its URLs may reach besides public addresses (16.16). None for
-            the platform's own apps, which also reach `host_networks`.
+        rules: the app's routes and plugins, None without any (15).
+        access: the app's access policy, None if it has none (14.1).
+        networks: the non-public networks that the app's URL upstreams may reach (16.16). None for
+            the platform's apps, which can also reach `host_networks`.
         catalog_only: the app serves a deployment, so other apps' routes cannot reach it (13.14).
     """
 

@@ -21,7 +21,7 @@ from smartgw_hosts.protocol.ids import dns_label
 _MAX_PARTS: Final = 1_024
 _MAX_FOUND: Final = 1_024
 
-# Without slots, which the compiler gives its classes anyhow and cannot have made for it.
+# No slots=True, because mypyc does not support it and adds slots to native classes anyway.
 
 
 @dataclass(frozen=True, eq=False)
@@ -33,13 +33,13 @@ class HostEntry:
     Attributes:
         host_id, address, key: the host's identity, verified on each connection (contract 2.3).
         weight: share of traffic, 1 to 1000.
-        drained: the host gets requests only from callers that keep it by a cookie (contract 3.7).
+        drained: the host only gets requests from callers pinned to it by a cookie (contract 3.7).
         http2: the host's app speaks HTTP/2.
-        version, region: as the host announces them.
-        url, urls: the address of an upstream that is no host, and that upstream (15.9). `address`
-            then tells it from all others.
-        networks: what `url` may reach; see `AppPolicy`.
-        tenant: the tenant whose rules name `url`.
+        version, region: the values that the host announces.
+        url, urls: for a URL upstream, the URL and its upstream (15.9). `address` is then a unique
+            key for the entry.
+        networks: the networks that `url` may reach; see `AppPolicy`.
+        tenant: the tenant whose rules contain `url`.
     """
 
     host_id: str
@@ -60,18 +60,17 @@ class HostEntry:
 class VirtualHost:
     """An app with its hosts and its policy.
 
-    A request keeps its virtual host to the end (contract 3.8).
+    A request uses the same virtual host until it completes (contract 3.8).
 
     Attributes:
         shares: running sums of the hosts' weights; empty if all weights are equal.
         policy: the app's routing policy.
         drained: hosts that get no new callers.
-        name: its label below each base domain, or without one its first hostname, or empty.
-        tenant: whose app it is. Its routes lead to apps of the same tenant only.
-        upstream: what `hosts` are: some of the app's hosts, or addresses outside the clusters.
-            None: all of its hosts.
-        prefix: start of the hostnames from which a host can derive the app (see `guard.app_of`).
-        outside: `hosts` belong to no cluster.
+        name: the app's label under each base domain, else its first hostname, or empty.
+        tenant: the app's tenant. Routes can only target apps in the same tenant.
+        upstream: the host subset or URL upstream that `hosts` represents; None for all hosts.
+        prefix: the hostname prefix from which a host can derive the app (see `guard.app_of`).
+        external: whether `hosts` are external URLs that belong to no cluster.
     """
 
     app_id: str
@@ -90,7 +89,7 @@ class VirtualHost:
         object.__setattr__(self, "_parts", None)
         object.__setattr__(self, "outside", isinstance(self.upstream, OtherUrls))
         app = self.app_id
-        # The gateway's own API has no app id, and needs none; no hostname begins with a dot.
+        # The gateway's API has no app id and needs no prefix. No hostname begins with a dot.
         prefix = f"{app}." if app and dns_label(app) and app == app.lower() else app and "."
         object.__setattr__(self, "prefix", prefix.encode())
 
@@ -100,7 +99,7 @@ class VirtualHost:
         return b"%b.%b" % (name, base) if name and b"." not in name else name
 
     def part(self, upstream: SomeHosts | OtherUrls) -> "VirtualHost":
-        """Return the virtual host for an upstream of the app. It is made once for each change."""
+        """Return the virtual host for one of the app's upstreams, cached until the app changes."""
         parts = self._parts
         if parts is None:
             parts = {}
@@ -148,7 +147,7 @@ def _is_one(host: HostEntry, wanted: SomeHosts) -> bool:
 
 
 def entries_of(urls: OtherUrls, tenant: str, networks: Networks | None) -> tuple[HostEntry, ...]:
-    """Return the entries of a tenant's URL upstream. No other tenant's have the same `address`."""
+    """Return the entries of a tenant's URL upstream, with an `address` unique to the tenant."""
     pinned = "" if urls.key is None else urls.key.hex()
     # A connection is reused only where the same networks are allowed as when it was opened.
     scope = "" if networks is None else f" [{','.join([str(one) for one in networks])}]"
@@ -176,7 +175,7 @@ def entries_of(urls: OtherUrls, tenant: str, networks: Networks | None) -> tuple
 
 @dataclass(frozen=True, eq=False)
 class Placement:
-    """The entry of a host, None if it gets no requests, and the apps that it serves."""
+    """A host's entry (None if it gets no requests) and the apps that it serves."""
 
     entry: HostEntry | None
     apps: frozenset[str]
@@ -193,23 +192,23 @@ def routed_and_drained(
 
 @dataclass(frozen=True, eq=False)
 class Snapshot:
-    """The routing table at one moment.
+    """An immutable snapshot of the routing table.
 
     Attributes:
-        labels: app ids by their label below every base domain.
-        hostnames: app ids by exact hostname. `*.` at the start matches one more label.
-        apps: virtual hosts by app id, but for those of internal apps.
-        internal: virtual hosts of internal apps. Only who is inside the platform finds them by
-            their hostname (contract 14.3).
+        labels: app ids by their label under every base domain.
+        hostnames: app ids by exact hostname. A leading `*.` matches one label.
+        apps: virtual hosts by app id, excluding internal apps.
+        internal: virtual hosts of internal apps, which only callers inside the platform can reach
+            by hostname (contract 14.3).
         bases: the base domains.
         own: the gateway's own hostnames, which take precedence over apps (contract 3.3).
         complete: all hosts and registered apps are known, so other hostnames do not exist (11.2).
-        tenants: the app of each tenant that has a single one.
-        changing: hosts whose change has not reached all of `apps` and `internal` yet. The methods
-            apply it to what they return, so no request meets a former entry (1.4).
+        tenants: the app of each tenant that has exactly one app.
+        changing: hosts whose changes have not been applied to `apps` and `internal` yet. Lookups
+            apply these changes to their results, so that no request uses a stale entry (1.4).
         multi_tenant: the apps belong to several tenants. Apps without a tenant count as one.
-        parents: the domains above `hostnames`. All snapshots of a table share this object, so it
-            may be slightly ahead of this snapshot.
+        parents: the parent domains of `hostnames`. All snapshots of a table share this object, so
+            it may be slightly ahead of this snapshot.
     """
 
     labels: PersistentMap[bytes, str] = field(default_factory=PersistentMap)
@@ -238,7 +237,7 @@ class Snapshot:
         return found
 
     def lookup_inside(self, hostname: bytes) -> VirtualHost | None:
-        """Return the virtual host of a normalized hostname for who is inside the platform."""
+        """Return the virtual host of a normalized hostname, including internal apps."""
         app_id = self._named(hostname)
         return None if app_id is None else self.app(app_id)
 
@@ -261,9 +260,9 @@ class Snapshot:
         return self.parents.has_others(domain, tenant)
 
     def serves(self, hostname: bytes) -> bool:
-        """Return whether a hostname is the gateway's or an app's, or lies below a base domain.
+        """Return whether a hostname belongs to the gateway, an app or a base domain.
 
-        Those of internal apps count for nothing.
+        The hostnames of internal apps are ignored.
         """
         if hostname.partition(b".")[2] in self.bases or hostname in self.bases:
             return True
@@ -281,7 +280,7 @@ class Snapshot:
         return self._present(self.apps.get(app_id))
 
     def _present(self, vhost: VirtualHost | None) -> VirtualHost | None:
-        """Return a virtual host as it is after the changes of its hosts."""
+        """Return a virtual host with pending host changes applied."""
         if vhost is None or not self.changing:
             return vhost
         before = [*vhost.hosts, *vhost.drained]

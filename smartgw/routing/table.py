@@ -1,11 +1,11 @@
-"""Builds the next Snapshot of the routing table.
+"""Builds the next `Snapshot` of the routing table.
 
-The cost of a change depends on its size, not on that of the table. Hostnames come from the app's
-registration or id, never from an announcement (3.3).
+The cost of a change depends on the size of the change, not the size of the table. Hostnames come
+from the app's registration or id, never from an announcement (3.3).
 
-A change of hosts that concerns many apps takes several steps. What a host loses, it loses with the
-first Snapshot (`Snapshot.changing`). What it gains follows app by app, host after host.
-Small changes overtake large ones, so that hosts with many apps keep no other waiting.
+A host change that affects many apps takes several steps. Removals take effect in the first snapshot
+(`Snapshot.changing`), and additions follow incrementally. Small changes overtake large ones, so
+that hosts with many apps do not delay other hosts.
 """
 
 from bisect import bisect_left
@@ -24,7 +24,7 @@ from smartgw_hosts.protocol.enrollment import allows
 from smartgw_hosts.protocol.identity import PublicKey
 
 STEP: Final = 64
-"""Apps whose virtual hosts are built for one Snapshot. That takes about a millisecond."""
+"""Maximum number of virtual hosts built per snapshot, which takes about a millisecond."""
 _GONE: Final = Placement(None, frozenset())
 
 
@@ -33,15 +33,15 @@ class HostUpdate:
     """A new or changed host.
 
     Attributes:
-        apps: the apps that it serves. Their hostnames exist even if the host gets no requests.
+        apps: the apps that the host serves. Their hostnames exist even if it gets no requests.
         routed: the host gets new requests.
         cut: the host lost its enrollment, so its connections are aborted (1.4).
         resolved: known IP addresses of the name in `address`.
-        granted: the apps that it may serve, possibly as patterns. Requests for others are aborted.
+        granted: names or patterns of the apps that it may serve. Other requests are aborted.
         drained: the host is healthy, but an operator drained it.
         http2: the host's app speaks HTTP/2.
-        version, region: as the host announces them, for upstreams of some hosts (15.9).
-        unresponsive: the host reports that its app is frozen, so waiting reads move elsewhere.
+        version, region: the announced values, which host subset upstreams select by (15.9).
+        unresponsive: the host reports that its app is frozen, so pending reads move elsewhere.
     """
 
     host_id: str
@@ -69,12 +69,12 @@ class AppUpdate:
     """A registered app.
 
     Attributes:
-        label: its label below each base domain, or None.
-        hostnames: its other hostnames. No other app has any of these names.
-        policy: its routing policy.
-        tenant: whose app it is, empty if it is nobody's.
-        rules: its rules as JSON (contract 15.1), None without any. Empty: they cannot be read.
-        secrets: those that its rules name, still sealed.
+        label: the app's label under each base domain, or None.
+        hostnames: additional hostnames, which are unique across apps.
+        policy: the routing policy.
+        tenant: the app's tenant, or empty if it has none.
+        rules: the rules as JSON (contract 15.1); None if absent, empty if unreadable.
+        secrets: the secrets that the rules refer to, still encrypted.
         implicit: the app has no record, so it exists only while hosts announce it.
     """
 
@@ -90,7 +90,7 @@ class AppUpdate:
 
 @dataclass(frozen=True, slots=True)
 class PlatformUpdate:
-    """The platform's plugins, for all apps. Its members are as in `AppUpdate`."""
+    """The platform-wide plugins. See `AppUpdate` for the fields."""
 
     rules: bytes | None
     secrets: tuple[Secret, ...] = ()
@@ -108,9 +108,7 @@ _DOMAIN = "\n"
 
 
 def domain_id(domain: str) -> str:
-    """Return the id of a domain for `RoutingTable.register`, which takes ids of apps and
-    domains.
-    """
+    """Return a domain's id for `RoutingTable.register`, distinct from any app id."""
     return _DOMAIN + domain  # no app id has a control character
 
 
@@ -120,9 +118,10 @@ def domain_of(changed: str) -> str | None:
 
 
 class _Draft:
-    """The next Snapshot while it is built. `pending` holds the labels that are still undecided.
+    """A snapshot under construction.
 
-    `former` has the apps that it changes, as they are in the present Snapshot.
+    `pending` holds the labels that are still undecided, and `former` holds the current
+    registrations of the apps being changed.
     """
 
     __slots__ = ("apps", "former", "hostnames", "internal", "labels", "pending", "tenants")
@@ -138,12 +137,12 @@ class _Draft:
 
 
 class RoutingTable:
-    """Applies changes of hosts, apps and domains, and returns the next Snapshot.
+    """Applies changes to hosts, apps and domains, and returns the next `Snapshot`.
 
-    With `announced`, apps that are not registered also get a hostname. `replaced` holds the old
-    parts that the present Snapshot does not share; see `MapBuilder`. After a change, call `step`
-    while the table is `behind`. It is `filling` while it lacks apps of hosts that got no requests
-    before, or declared ones. So a host that only changes its apps cannot keep it so.
+    With `announced`, unregistered apps also get a hostname. `replaced` holds the old parts that the
+    current snapshot no longer shares; see `MapBuilder`. After a change, call `step` while `behind`
+    is true. `filling` is true while declared apps or the apps of newly routed hosts are missing, so
+    a host that only changes its apps cannot keep the table in that state.
     """
 
     def __init__(
@@ -157,8 +156,8 @@ class RoutingTable:
         self._reserved = Reserved()
         self._placed: dict[str, Placement] = {}
         self._waiting: OrderedDict[str, Placement] = OrderedDict()
-        self._small: OrderedDict[str, int] = OrderedDict()  # of these, with the number of apps
-        self._joining: set[str] = set()  # of these, the ones that get no requests yet
+        self._small: OrderedDict[str, int] = OrderedDict()  # small changes, with their app counts
+        self._joining: set[str] = set()  # waiting hosts that get no requests yet
         self._changing: dict[str, Placement] = {}
         self._building: list[str] = []  # the placed hosts to which `_due` belongs
         self._due: list[str] = []
@@ -219,12 +218,12 @@ class RoutingTable:
 
     @property
     def behind(self) -> bool:
-        """Whether steps are left."""
+        """Whether more calls to `step` are needed."""
         return bool(self._due or self._waiting)
 
     @property
     def waiting(self) -> int:
-        """The number of changed hosts that no step has begun with."""
+        """The number of changed hosts that have not been processed yet."""
         return len(self._waiting)
 
     def step(self) -> Snapshot:
@@ -242,9 +241,9 @@ class RoutingTable:
         return self._next(apps)
 
     def register(self, updates: Iterable[AppUpdate | DomainUpdate], gone: Iterable[str]) -> None:
-        """Apply new, changed and removed apps and domains. They take effect with `publish`.
+        """Stage new, changed and removed apps and domains until `publish` is called.
 
-        So a large change can be applied in several calls, with requests served between them.
+        This lets a large change be split across several calls, with requests served in between.
         """
         if self._draft is None:
             self._draft = _Draft(self.snapshot)
@@ -287,7 +286,7 @@ class RoutingTable:
         return registered or app_id in self._forced_suspended
 
     def variant(self, updates: Collection[AppUpdate], gone: Collection[str]) -> Snapshot:
-        """Return the present Snapshot as it would be with a change. The table stays as it is."""
+        """Return a preview of the snapshot with a change applied, without modifying the table."""
         draft = _Draft(self.snapshot)
         for app_id in (*gone, *(update.app_id for update in updates)):
             before = self._registered.get(app_id)
@@ -339,7 +338,7 @@ class RoutingTable:
         self.filling = self.filling or bool(apps)
 
     def _queue(self, host_id: str, placement: Placement) -> None:
-        """Note the latest change of a host. One that waits already keeps its turn."""
+        """Queue a host's latest change. A host that is already queued keeps its position."""
         before = self._placed.get(host_id, _GONE)
         self._waiting[host_id] = placement
         if (apps := len(_concerned(before, placement))) <= STEP:
@@ -353,7 +352,7 @@ class RoutingTable:
             self.filling = True
 
     def _place_some(self) -> None:
-        """Place small changes for one step, and the change that has waited longest."""
+        """Process one step's worth of small changes, plus the oldest queued change."""
         changed: set[str] = set()
         size = 0
         while self._small and size < STEP:
@@ -399,7 +398,7 @@ class RoutingTable:
         tenant = "" if update is None else update.tenant
         if was != tenant:
             self._move(draft, app_id, was, tenant)
-        labels = {app_id.encode()}  # that of before it was registered, or after
+        labels = {app_id.encode()}  # the default label, used while unregistered
         had = () if before is None else before.hostnames
         has = () if update is None else update.hostnames
         if had != has or was != tenant:
@@ -409,7 +408,7 @@ class RoutingTable:
         if had != has:
             kept = frozenset(has)
             for hostname in had:
-                # Whoever has it by now has it rightly.
+                # Leave the hostname alone if another app has already claimed it.
                 if hostname not in kept and draft.hostnames.get(hostname) == app_id:
                     draft.hostnames.drop(hostname)
             for hostname in has:
@@ -526,7 +525,7 @@ class RoutingTable:
         registered = self._registered.get(app_id)
         coming = self._draft
         if coming is not None and coming is not draft:
-            # A change of its hosts must not publish a part of the coming change (16.2).
+            # A host change must not publish part of a staged registration change (16.2).
             registered = coming.former.get(app_id, registered)
         self._build(draft, app_id, registered)
 
@@ -554,12 +553,12 @@ class RoutingTable:
 
 
 def _concerned(before: Placement, after: Placement) -> frozenset[str]:
-    """Return the apps whose virtual host changes with a host."""
+    """Return the apps whose virtual hosts are affected by a host change."""
     return before.apps ^ after.apps if after.entry is before.entry else before.apps | after.apps
 
 
 def _toggled(hosts: tuple[str, ...], host_id: str) -> tuple[str, ...]:
-    """Return sorted ids without this one if they have it, else with it."""
+    """Add `host_id` to the sorted ids, or remove it if it is already present."""
     at = bisect_left(hosts, host_id)
     if hosts[at : at + 1] == (host_id,):
         return hosts[:at] + hosts[at + 1 :]

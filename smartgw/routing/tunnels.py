@@ -1,4 +1,4 @@
-"""What the processes of a gateway tell each other about tunnels (contract 13)."""
+"""Tunnel messages exchanged between a gateway's processes (contract 13)."""
 
 from dataclasses import dataclass
 from typing import Final
@@ -8,18 +8,19 @@ from smartgw_hosts.protocol.identity import PublicKey
 from smartgw_hosts.tunnel.opening import OpeningFault, TunnelOpening
 
 TUNNEL: Final = "tunnel"
-"""The address of hosts that dial the gateway. Nobody can dial it."""
+"""The placeholder address of hosts that connect through a tunnel and cannot be dialed."""
 RETURN_SECONDS: Final = 2.0
-"""Time for which requests wait for a host without tunnels, before it counts as unhealthy."""
+"""How long requests wait for a host to reopen a tunnel before the host counts as unhealthy."""
 HANDOVER_SECONDS: Final = 15.0
-"""Time for which requests wait after a handover for the previous generation's tunnel hosts. A host
-has to find every worker of the new generation, which can take many dials."""
+"""How long requests wait for tunnel hosts to reconnect after a handover. A host has to reach every
+worker of the new generation, which can take many connection attempts.
+"""
 PING_SECONDS: Final = 5.0
 NONCE_SECONDS: Final = 10.0
 
 
 class OpeningNonce:
-    """The nonce of one connection. It serves for one opening. Times are monotonic seconds."""
+    """A single-use handshake nonce for one connection. Times are monotonic seconds."""
 
     __slots__ = ("_issued", "_value")
 
@@ -28,16 +29,16 @@ class OpeningNonce:
         self._issued = now
 
     def take(self, value: str, now: float) -> bool:
-        """Use the nonce. Return whether it is this value, unused and fresh."""
+        """Consume the nonce. Return whether it matches `value`, is unused and has not expired."""
         expected, self._value = self._value, None
         return value == expected and now - self._issued <= NONCE_SECONDS
 
 
 @dataclass(frozen=True, slots=True)
 class TunnelPlace:
-    """A process that needs tunnels of its own. `url` leads to its gateway alone, or is empty.
+    """A gateway process that needs its own tunnels. `url` is its direct URL, or empty.
 
-    An empty `place_id` stands for unknown processes, which hosts have to search for (13.13).
+    An empty id represents unknown processes, which hosts have to discover (13.13).
     """
 
     place_id: str
@@ -46,14 +47,14 @@ class TunnelPlace:
 
 @dataclass(frozen=True, slots=True)
 class AskedOpening:
-    """An opening that a process has received.
+    """A tunnel handshake that a process has received.
 
     Attributes:
-        number: of the tunnel in its process.
-        nonce: that of the connection, None if the host did not ask for one.
-        client: IP address of the caller.
-        local: the connection comes from this machine.
-        capacity: the process's limit of upstream connections, which tunnels count against.
+        number: the tunnel's sequence number within the process.
+        nonce: the connection's nonce, or None if the host did not request one.
+        client: the caller's IP address.
+        local: whether the connection comes from this machine.
+        capacity: the process's limit on upstream connections, which tunnels count against.
     """
 
     place_id: str
@@ -67,11 +68,11 @@ class AskedOpening:
 
 @dataclass(frozen=True, slots=True)
 class AdmittedTunnel:
-    """The answer to an opening that was accepted.
+    """The response to an accepted tunnel handshake.
 
     Attributes:
         http2: the host's app speaks HTTP/2.
-        holder: whose share of connections and flow control windows the tunnel uses.
+        holder: the account charged for the tunnel's connection and flow control window.
         app_url: the URL of the host's first app, or "" if that app has no hostname.
     """
 
@@ -87,7 +88,7 @@ class AdmittedTunnel:
 
 @dataclass(frozen=True, slots=True)
 class RefusedTunnel:
-    """The answer to an opening that was refused. `wait`: seconds until another may be accepted."""
+    """The response to a rejected handshake. `wait` is the retry delay in seconds."""
 
     fault: OpeningFault
     detail: str
@@ -96,7 +97,7 @@ class RefusedTunnel:
 
 @dataclass(frozen=True, slots=True)
 class EndedTunnel:
-    """The end of a tunnel that was accepted."""
+    """A notification that an accepted tunnel has closed."""
 
     place_id: str
     number: int

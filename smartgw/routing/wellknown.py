@@ -1,8 +1,8 @@
 """The paths on an app's hostname that are reserved for the gateway (contract 3.1).
 
-A client must not reach them at a host. It could have the host sign a challenge, or prove a domain
-that it does not own. Hosts parse paths differently, so every path is refused that some host could
-read as a reserved one. The check takes linear time.
+Clients must not reach these paths on a host, or they could make the host sign a challenge or verify
+a domain that they do not own. Hosts parse paths differently, so the gateway rejects every path that
+some host could interpret as reserved. The check takes linear time.
 """
 
 import re
@@ -14,45 +14,44 @@ from typing import Final
 _FOLDER = ".well-known"
 _RESERVED = frozenset(("smartgw", "smartgw-challenge"))
 _TELLING = frozenset(("", ".", "..", _FOLDER, *_RESERVED))
-# No chain of hosts decodes more often, and no path with both names in it is as deep or as long.
+# Limits that no legitimate path containing both reserved names exceeds.
 _MAX_DECODINGS = 4
 _MAX_SEGMENTS = 32
 _MAX_BYTES = 1_024
-# Nobody but an attacker writes as many characters in one of the next three ways.
+# Only an attacker would use this many characters in the unusual encodings below.
 _MAX_ODD = 256
-# Clients encode what is not ASCII (RFC 9112 3.2), which makes it three times as long.
+# Clients percent-encode non-ASCII bytes (RFC 9112 3.2), which triples their length.
 _MAX_UNENCODED = 8_192
 
-# `%u002e`, which old servers decode, for whatever is not _FOREIGN.
+# `%u002e` escapes, which old servers decode, for characters outside _FOREIGN.
 _UNICODE_ESCAPE = re.compile(
     rb"%u((?:0[0-3]|16|1[Dd]|2[014]|32|33|[Aa]7|[Ff][BbEeFf])[0-9A-Fa-f]{2}|3000)"
 )
 _OVERLONG = re.compile(
     rb"[\xc0\xc1][\x80-\xbf]|\xe0[\x80\x81][\x80-\xbf]|\xf0\x80[\x80\x81][\x80-\xbf]"
 )
-# Characters of which no host makes a name of ours: all but ASCII, white space, and what has such a
-# compatibility form (full width, say). Many of them would take Unicode's normalization very long.
+# Characters that cannot normalize to a reserved name: everything except ASCII, white space and
+# their compatibility forms (such as full width). Many would be very slow to normalize.
 _FOREIGN = re.compile(
     "[^\\x00-\\x7f\x85\xa0-\xba\u017f\u02b0-\u02b7\u02e1\u02e2\u037e\u1680\u1d2c-\u1d63"
     "\u1d9c\u2000-\u209c\u2100-\u2147\u216c-\u217f\u24b6-\u24e6\u3000\u3383\u33ca\ua7f2"
     "\ufe14-\ufe19\ufe30-\ufe68\uff03-\uff57\U0001d400-\U0001d6a3\U0001f12b-\U0001f146]+"
 )
-# All that reads as a full stop, without which no path has the first of the names. Overlong forms of
-# UTF-8 begin with one of the others.
+# Every encoding of a period, which `.well-known` requires, followed by the prefixes of overlong
+# UTF-8 sequences.
 _STOPS = tuple(stop.encode() for stop in ".\u2024\u2025\u2026\ufe19\ufe30\ufe52\uff0e")
 _OVERLONG_BEGINS = b"\xc0", b"\xc1", b"\xe0\x80", b"\xe0\x81", b"\xf0\x80"
 # A percent sign that begins no escape.
 _LONE_PERCENT = re.compile(rb"%(?![0-9A-Fa-f]{2})")
 
-# A byte is found ten times faster by its number.
+# Searching for a byte as an integer is ten times faster.
 _STOP: Final = 0x2E
 _PERCENT: Final = 0x25
 _ENDS = "\0?#"
 """Characters that end the path for some hosts."""
 
 Depths = tuple[int, int] | None
-"""The smallest and the largest possible depth of a position in the path, or None if it is
-impossible."""
+"""The minimum and maximum possible depth at a position in the path; None if unreachable."""
 
 State = tuple[Depths, Depths, Depths]
 """The possible depths: in general, below a first segment `.well-known`, and below a reserved
@@ -65,7 +64,7 @@ def is_reserved(target: bytes) -> bool:
     Hosts differ in decoding, separators, empty and dot segments, path parameters, the end of the
     path, and case.
     """
-    # The common cases first. Without a full stop in any spelling, neither folder is in it.
+    # Fast path: a reserved path always contains a period in some encoding.
     if _STOP not in target and _PERCENT not in target and target.isascii():
         return False
     path = target.partition(b"?")[0]
@@ -90,7 +89,7 @@ def _may_lead_to_ours(path: bytes) -> bool:
             return True
         readings.append(decoded)
         path = decoded
-    # No decoding takes a name of ours away, so the last reading has both if any has.
+    # Decoding never removes a reserved name, so only the fully decoded path needs checking.
     if not _has_one(path, _STOPS) and not _has_one(path, _OVERLONG_BEGINS):
         return False
     text = _folded(path)
@@ -106,7 +105,7 @@ def _decoded(path: bytes) -> bytes:
     if b"%u" in path:
         path = _replaced(_UNICODE_ESCAPE, _unescaped, path).replace(b"%u", b"%25u")
     path = _replaced(_LONE_PERCENT, b"%25", path)
-    # As quoted-printable, which is decoded a hundred times faster than by urllib.
+    # Decode as quoted-printable, which is a hundred times faster than urllib.
     return a2b_qp(path.replace(b"=", b"%3D").replace(b"%", b"="))
 
 
@@ -139,7 +138,7 @@ def _unescaped(match: re.Match[bytes]) -> bytes:
 
 
 def _shortest(match: re.Match[bytes]) -> bytes:
-    # UTF-8 that is longer than it need be, for an ASCII character.
+    # Convert an overlong UTF-8 sequence to its ASCII character.
     return bytes([((match[0][-2] & 3) << 6 | match[0][-1] & 63) & 127])
 
 
@@ -154,12 +153,12 @@ def _may_be_reserved(path: str) -> bool:
         return True
     state: State = ((0, 0), None, None)
     below: Depths = None
-    # `//name/` is a host to who takes the target for a URL reference.
+    # A host that parses the target as a URL reference treats `//name/` as an authority.
     authority = parts[0][:1] == "\\" or not parts[0]
     ends = _ENDS
     for place, part in enumerate(parts):
         for end in ends:
-            # To some hosts the path ends there.
+            # Some hosts end the path at this character.
             if end in part:
                 ends = ends.replace(end, "")
                 below, after = _behind(state, part.partition(end)[0])
@@ -187,13 +186,11 @@ def _behind(state: State, part: str) -> tuple[Depths, State]:
 
 
 def _segment(state: State, segment: str) -> State:
-    """Process a segment in all interpretations: with and without parameters, spaces and trailing
-    dots.
-    """
+    """Process a segment with and without its parameters, spaces and trailing dots."""
     bare = segment.partition(";")[0]
     trimmed = bare.strip()
     names = {segment, bare, trimmed, segment.strip(), trimmed.rstrip(" .") or trimmed}
-    # All names that mean nothing here lead to the same.
+    # All names without a special meaning are equivalent.
     told = {name if name in _TELLING else "x" for name in names}
     after, *others = (_step(state, name) for name in told)
     for other in others:
@@ -213,7 +210,7 @@ def _step(state: State, name: str) -> State:
     elif name in _RESERVED and state[1] is not None and state[1][0] == 1:
         reserved = _widest(reserved, (2, 2))
     after = (anywhere, folder, reserved)
-    # Some drop an empty segment, to others it is one.
+    # Some hosts drop empty segments and others count them.
     return after if name else _either(after, state)
 
 

@@ -1,7 +1,7 @@
-"""The handshake of a peer connection: each gateway proves its cluster's key (contract 4.5).
+"""The peer connection handshake, which authenticates both clusters (contract 4.5).
 
-The sender proves its key in its first request, the receiver in the response. The response also has
-the nonce for the forward tokens on this connection. This module does no I/O.
+The sender proves possession of its key in the first request, and the receiver in the response. The
+response also carries the nonce for forward tokens on this connection. This module does no I/O.
 """
 
 import binascii
@@ -22,9 +22,9 @@ PATH = b"/.well-known/smartgw/link"
 _VERSION = 1
 _OFFER = Struct(f">{KEY_ID_BYTES}s{TAG_BYTES}s")
 _MOST_OFFERS = 4
-"""Both sides may have two keys during a key change."""
+"""Each side may have two keys during a key rotation."""
 _QUESTION = Struct(f">B{NONCE_BYTES}s")
-# version, key id, link nonce, the receiver's time in ms, seconds it keeps an idle connection, tag
+# version, key id, connection nonce, receiver time in ms, idle timeout in seconds, tag
 _ANSWER = Struct(f">B{KEY_ID_BYTES}s{NONCE_BYTES}sQH{TAG_BYTES}s")
 _TOLD = Struct(f">{NONCE_BYTES}sQH")
 _MOST_KEPT = (1 << 16) - 1
@@ -37,8 +37,8 @@ class Handshake:
     Attributes:
         key: the shared secret for forward tokens.
         nonce: the receiver's nonce for this connection.
-        time_ms: the receiver's clock. Tokens use it, so neither wall clock has to be right.
-        kept: seconds before the receiver closes the idle connection.
+        time_ms: the receiver's clock. Tokens use it, so neither wall clock has to be accurate.
+        idle_timeout: seconds before the receiver closes the idle connection.
     """
 
     key: PairKey
@@ -50,8 +50,8 @@ class Handshake:
 def hello(ring: Keyring, peer: str, nonce: bytes) -> bytes | None:
     """Return the sender's first message in base64, or None without a key for this peer.
 
-    It has `nonce`, which is random, and a proof with each shared secret. The sender does not know
-    which of the peer's keys this gateway has.
+    The message contains the random `nonce` and a proof for each shared secret, because the sender
+    does not know which keys the peer has.
     """
     keys = [key for name in ring.offers(peer) if (key := ring.sent_under(peer, name))]
     if not keys:
@@ -63,14 +63,14 @@ def hello(ring: Keyring, peer: str, nonce: bytes) -> bytes | None:
 def accept(
     value: bytes, ring: Keyring, link_nonce: bytes, now_ms: int, kept: float
 ) -> tuple[str, bytes] | TokenFault:
-    """Verify the sender's message. Return its cluster and the response, or the fault.
+    """Verify the sender's message. Return its cluster and the response, or the error.
 
     Args:
         value: the message as received.
-        ring: the shared secrets with the present clusters.
+        ring: the secrets shared with the known clusters.
         link_nonce: `NONCE_BYTES` random bytes for this connection.
-        now_ms: our clock.
-        kept: seconds before we close an idle connection.
+        now_ms: this gateway's clock.
+        idle_timeout: seconds before this gateway closes an idle connection.
     """
     raw = _decoded(value)
     if raw is None or len(raw) < _QUESTION.size + _OFFER.size:
@@ -91,7 +91,7 @@ def accept(
 
 
 def finish(value: bytes, ring: Keyring, peer: str, nonce: bytes) -> Handshake | TokenFault:
-    """Verify the receiver's response. `nonce` and `peer` are those of the request."""
+    """Verify the receiver's response, using the `peer` and `nonce` of the request."""
     raw = _decoded(value)
     if raw is None or len(raw) != _ANSWER.size:
         return TokenFault.MALFORMED

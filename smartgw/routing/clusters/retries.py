@@ -15,7 +15,7 @@ MAX_TUNNEL_FAILURES: Final = 4
 
 
 class RequestKind(Enum):
-    """What a second delivery of a request would do."""
+    """Classifies a request by the effect of delivering it twice."""
 
     READ = auto()
     """GET, HEAD or OPTIONS, which change nothing."""
@@ -40,13 +40,13 @@ class Failure(Enum):
     UNPROCESSED = auto()
     """A host refused the stream, a sidecar could not reach its app, or a gateway had no host."""
     NOT_SERVED = auto()
-    """The upstream or cluster has no host that takes the request, or does not own the app."""
+    """The upstream or cluster has no available host, or does not own the app."""
     TUNNEL_REFUSED = auto()
     """A tunnel ended or refused the stream before the host began to process the request."""
     TUNNEL_LOST = auto()
     """A tunnel broke, or reset the stream, after the request was sent."""
     SILENT = auto()
-    """The host or peer got the request, and no longer responds to anything."""
+    """The host or peer received the request and then became unresponsive."""
     CLUSTER_FAILED = auto()
     """A cluster may have processed the request, but has no usable response."""
     MODEL_FAILED = auto()
@@ -119,7 +119,7 @@ OUTCOMES: Final = {
     Reason.APP_RETIRED: Outcome.SUSPENDED,
     Reason.INTERNAL_ERROR: Outcome.BROKEN,
 }
-"""The outcome of an attempt by reason. Other reasons are caused by the client."""
+"""Maps a failure reason to the attempt's outcome. Other reasons are caused by the client."""
 OF_A_PEER: Final = {
     Reason.UPSTREAM_REFUSED: Reason.PEER_UNREACHABLE,
     Reason.UPSTREAM_UNVERIFIED: Reason.PEER_UNREACHABLE,
@@ -131,7 +131,7 @@ OF_A_PEER: Final = {
 }
 """The reasons to report if the failure happened at a peer and not at a local host."""
 OURS: Final = frozenset((Reason.OVERLOADED, Reason.NO_UPSTREAM, Reason.SATURATED))
-"""Reasons on this side of a connection to a peer, unless the peer reports them."""
+"""Reasons that originate in this gateway, unless a peer reports them."""
 NOBODY: Final = frozenset(
     (
         Reason.NO_UPSTREAM,
@@ -141,10 +141,10 @@ NOBODY: Final = frozenset(
         Reason.UPSTREAM_UNVERIFIED,
     )
 )
-"""Reasons of a peer's gateway that mean that no host there takes the request."""
+"""Reasons reported by a peer that mean none of its hosts can accept the request."""
 NO_HOST: Final = NOBODY | {Reason.NOT_READY, Reason.FORWARD_REFUSED}
-"""Reasons of a peer's gateway that mean that no host there got the request. So a retry is cheap."""
+"""Reasons reported by a peer that mean no host received the request, so a retry is cheap."""
 UNREACHABLE: Final = frozenset(
     (Reason.UPSTREAM_REFUSED, Reason.UPSTREAM_UNVERIFIED, Reason.CONNECT_TIMEOUT)
 )
-"""Reasons for which no connection to a host or to its model server could be opened."""
+"""Reasons that mean a connection to the host or its model server could not be opened."""

@@ -1,7 +1,7 @@
-"""Decides which directory of clusters is in force, and its mode (contract 4.3, 4.4).
+"""Tracks the active cluster list and the directory mode (contract 4.3, 4.4).
 
-If no source can be read, the last good list stays in force for a grace period. An unreachable
-cluster stays on the list: only a new list removes it.
+If no source can be read, the last valid list stays active for a grace period. An unreachable
+cluster stays listed until a new list removes it.
 """
 
 from collections.abc import Mapping
@@ -24,11 +24,11 @@ class Mode(StrEnum):
     GRACE = "grace"
     """The directory cannot be read, and its last valid list applies."""
     UNKNOWN = "unknown"
-    """There is no list in force, or it is empty. Each cluster serves all requests itself."""
+    """There is no active list, or it is empty. Each cluster serves all requests itself."""
 
 
 class SourceFault(StrEnum):
-    """Why a source gave no list. `ClusterListFault` has the faults of the list itself."""
+    """Why a source returned no list. Errors in the list itself have a separate enum."""
 
     UNREACHABLE = "unreachable"
     TIMED_OUT = "timed_out"
@@ -37,18 +37,18 @@ class SourceFault(StrEnum):
 
 
 FAULTS: Final = (*SourceFault, *ClusterListFault)
-"""All reasons for which a source is refused."""
+"""All reasons for rejecting a source."""
 
 
 @dataclass(frozen=True, slots=True)
 class ClusterView:
-    """The clusters as one request sees them, from its start to its end (4.6).
+    """The view of the clusters that a request uses from start to finish (4.6).
 
     Attributes:
-        clusters: the list in force, or None.
-        keys: the peers' public keys by id. They stay known when the list expires.
-        peers: the other clusters on the list that are not gone.
-        epoch: the epoch of the list in force, or None.
+        clusters: the active list, or None.
+        keys: the peers' public keys by id, which are retained when the list expires.
+        peers: the other listed clusters, excluding those marked as gone.
+        epoch: the epoch of the active list, or None.
     """
 
     mode: Mode
@@ -65,10 +65,7 @@ class ClusterView:
         object.__setattr__(self, "epoch", None if self.clusters is None else self.clusters.epoch)
 
     def owner(self, app_id: str) -> str | None:
-        """Return the id of the app's owner, or None if it is unknown.
-
-        Then this cluster serves the app (4.4).
-        """
+        """Return the id of the app's owner, or None if this cluster must serve it (4.4)."""
         return None if self.clusters is None else self.clusters.owner(app_id)
 
     @property
@@ -78,12 +75,12 @@ class ClusterView:
 
     @property
     def failover(self) -> bool:
-        """Whether requests go to other clusters when no host is left here (4.2)."""
+        """Whether requests fail over to other clusters when no local host is left (4.2)."""
         return self.clusters is not None and self.clusters.failover
 
     @property
     def endpoints(self) -> frozenset[tuple[str, int]]:
-        """IP address and port of each gateway on the list. No host may be dialed there (2.5)."""
+        """The IP address and port of each listed gateway, which hosts must not use (2.5)."""
         listed = () if self.clusters is None else self.clusters.clusters
         return frozenset(
             (gateway.host, gateway.port)
@@ -94,23 +91,23 @@ class ClusterView:
 
     @property
     def own_keys(self) -> tuple[PublicKey, ...]:
-        """The keys that the list has for this cluster: two during a key rotation."""
+        """The keys listed for this cluster; there are two during a key rotation."""
         own = None if self.clusters is None else self.clusters.get(self.own_id)
         return () if own is None else own.keys
 
     @property
     def gateway_names(self) -> frozenset[str]:
-        """The names or addresses that the list has for the gateways of this cluster."""
+        """The names or addresses listed for this cluster's gateways."""
         listed = () if self.clusters is None else self.clusters.clusters
         own = (cluster.gateways for cluster in listed if cluster.id == self.own_id)
         return frozenset(gateway.host for gateways in own for gateway in gateways)
 
 
 class Directory:
-    """Keeps the list of clusters. `view` is for new requests.
+    """Maintains the cluster list. New requests use `view`.
 
-    Times are monotonic seconds. `grace` is how long a list stays in force after its source last
-    confirmed it, once the source cannot be read. `counters` counts refused lists by reason.
+    Times are monotonic seconds. `grace` is how long a list stays active after it was last
+    confirmed, when its source cannot be read. `counters` counts rejected lists by reason.
     """
 
     def __init__(self, own_id: str, grace: float) -> None:
@@ -125,7 +122,7 @@ class Directory:
 
     @property
     def due(self) -> float | None:
-        """The time of the next call of `tick`, or None."""
+        """When `tick` must next be called, or None."""
         if self.confirmed is None or self._clusters is None or not self._failing:
             return None
         return self.confirmed + self._grace
@@ -139,10 +136,10 @@ class Directory:
         return age >= self._grace
 
     def take(self, clusters: ClusterList, now: float, age: float = 0.0) -> None:
-        """Put a valid list in force.
+        """Activate a valid list.
 
-        `age` is the time in seconds since its source confirmed it. It prevents that gateways that
-        read each other's list keep it in force for ever.
+        `age` is the seconds since the source confirmed the list. It stops gateways that read each
+        other's lists from keeping a stale list active forever.
         """
         self.confirmed = now - age
         self._failing = False
@@ -156,12 +153,12 @@ class Directory:
         self.counters[reason] += 1
 
     def failed(self, now: float) -> None:
-        """Start the grace period, because no source gave a list."""
+        """Start the grace period after every source has failed."""
         self._failing = True
         self.tick(now)
 
     def tick(self, now: float) -> None:
-        """End the grace period when its time is over."""
+        """Drop the list if the grace period has expired."""
         due = self.due
         if due is not None and now >= due:
             self._clusters = None

@@ -1,4 +1,4 @@
-"""Tells the rules of an app in short texts, for operators."""
+"""Formats an app's rules as short descriptions for operators."""
 
 from collections.abc import Iterator
 
@@ -8,7 +8,7 @@ from smartgw.routing.rules.index import Row
 
 
 def match_text(row: Row) -> str:
-    """Return what a match asks for, such as `GET /api/* cookie:beta=1`."""
+    """Describe a match, for example `GET /api/* cookie:beta=1`."""
     return " ".join(_criteria(row))
 
 
@@ -38,7 +38,7 @@ def target_text(route: Route) -> str:
 
 
 def upstream_text(upstream: Upstream) -> str:
-    """Return where an upstream sends requests."""
+    """Describe where an upstream sends requests."""
     if isinstance(upstream, OtherApp):
         return f"the hosts of {upstream.app_id}"
     if isinstance(upstream, OtherUrls):

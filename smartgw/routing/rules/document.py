@@ -1,6 +1,6 @@
-"""The rules of an app as values: routes, upstreams and plugins (contract 15.1, 15.3, 15.9).
+"""The data model for an app's routes, upstreams and plugins (contract 15.1, 15.3, 15.9).
 
-`reader.py` makes them from JSON.
+`reader.py` builds these objects from JSON.
 """
 
 from collections.abc import Callable
@@ -11,21 +11,21 @@ from smartgw.routing.rules.paths import PathPattern
 from smartgw.routing.rules.plugin_entry import PluginEntry
 
 MAX_WITHOUT: Final = 4
-"""Upstreams that can be left out of another one, because forward tokens name them."""
+"""Maximum upstreams that another upstream can exclude, because forward tokens list them."""
 HOSTS: Final = "hosts"
-"""The upstream that each app has: all of its verified hosts."""
+"""The built-in upstream of every app, which contains all of its verified hosts."""
 
 Glob = tuple[bytes, ...]
-"""A text split at each `*`, which stands for any characters or none."""
+"""A glob pattern split at each `*`, which matches zero or more characters."""
 
 
 @dataclass(frozen=True)
 class RulesFault:
-    """What is wrong in a document.
+    """A validation error in a rules document.
 
     Attributes:
-        pointer: JSON pointer of the place (RFC 6901).
-        message: what is wrong there, and what to write instead.
+        pointer: JSON pointer to the invalid value (RFC 6901).
+        message: the problem and how to fix it.
     """
 
     pointer: str
@@ -33,7 +33,7 @@ class RulesFault:
 
 
 class RulesRefused(ValueError):
-    """Rules that cannot be read. `faults` has all that is wrong, at least one."""
+    """The rules are invalid. Carries every validation error that was found."""
 
     def __init__(self, *faults: RulesFault) -> None:
         super().__init__("; ".join(f"{fault.pointer}: {fault.message}" for fault in faults))
@@ -41,17 +41,18 @@ class RulesRefused(ValueError):
 
 
 ReadPlugin = Callable[[object, str, frozenset[str]], PluginEntry]
-"""Reads an entry of a list of plugins. It gets the JSON value, its pointer, and the variables that
-the paths of its route have. It raises RulesRefused."""
+"""Parses one entry of a plugin list, given the JSON value, its pointer and the path variables of
+its route. Raises `RulesRefused`.
+"""
 
 
 @dataclass(frozen=True)
 class Criterion:
-    """A header, cookie or query parameter that a match asks for.
+    """A condition on a header, cookie or query parameter.
 
     Attributes:
-        name: for a header, as apps read it, so that `X_User` is `X-User`.
-        value: what one of its values must be. None: there must be none of this name.
+        name: header names are normalized, so that `X_User` equals `X-User`.
+        value: the pattern that one of the values must match; None requires it to be absent.
     """
 
     name: bytes
@@ -60,12 +61,12 @@ class Criterion:
 
 @dataclass(frozen=True)
 class RouteMatch:
-    """One way to fit a route. All members must fit (15.3).
+    """A set of conditions that selects a route when all of them hold (15.3).
 
     Attributes:
-        path: the pattern of the path.
-        methods: empty for any. GET brings HEAD.
-        hosts, sni: names in lower case, empty for any. `.name` is any name below it.
+        path: the path pattern.
+        methods: empty for any. GET implies HEAD.
+        hosts, sni: lowercase names, empty for any. `.name` matches any subdomain.
         clients: networks that contain the client's address, empty for any.
     """
 
@@ -81,13 +82,13 @@ class RouteMatch:
 
 @dataclass(frozen=True)
 class Route:
-    """Where some requests of an app go.
+    """A route, which sends matching requests to one or more upstreams.
 
     Attributes:
-        matches: one of them must fit; there is at least one.
-        to: names of upstreams with their weights, as written (15.12).
-        strip_path: the matched segments are taken away (15.11).
-        preserve_host: None: as is usual for the upstream (15.11).
+        matches: a non-empty list of alternatives, any of which selects the route.
+        to: upstream names and weights, in document order (15.12).
+        strip_path: whether the matched segments are removed from the path (15.11).
+        preserve_host: None uses the default for the upstream type (15.11).
     """
 
     name: str
@@ -101,11 +102,11 @@ class Route:
 
 @dataclass(frozen=True)
 class SomeHosts:
-    """An upstream of some of the app's hosts.
+    """An upstream that selects a subset of the app's hosts.
 
     Attributes:
-        version, region: as the hosts announce them, None for any.
-        without: hosts that are left out, unless no others are healthy. They have no `without`.
+        version, region: patterns for the values that hosts announce, None for any.
+        without: hosts to exclude unless no others are healthy. Exclusions cannot be nested.
     """
 
     version: Glob | None = None
@@ -115,7 +116,7 @@ class SomeHosts:
 
 @dataclass(frozen=True)
 class OtherApp:
-    """An upstream of the hosts of another app of the same tenant."""
+    """An upstream that uses the hosts of another app in the same tenant."""
 
     app_id: str
 
@@ -136,7 +137,7 @@ class UpstreamUrl:
 
     @property
     def authority(self) -> str:
-        """The value of its Host field, without a default port."""
+        """The Host header value for this URL, without a default port."""
         host = f"[{self.host}]" if ":" in self.host else self.host
         return host if self.port == (443 if self.https else 80) else f"{host}:{self.port}"
 
@@ -146,12 +147,12 @@ class UpstreamUrl:
 
 @dataclass(frozen=True)
 class OtherUrls:
-    """An upstream of addresses that belong to no host.
+    """An upstream of external URLs instead of enrolled hosts.
 
     Attributes:
-        key: the SHA-256 hash of the server's public key (SPKI), which replaces the check of its
-            certificate. None: the certificate is checked.
-        check: path and query that is requested every 10 s (15.10), or None.
+        key: the SHA-256 hash of the server's public key (SPKI), which replaces certificate
+            verification. None verifies the certificate.
+        check: the health check path and query, requested every 10 s (15.10), or None.
         host_header: the Host header to send instead of the URL's, or None.
         ca: PEM certificates that replace the default CAs, or None.
     """
@@ -171,9 +172,9 @@ class Rules:
     """All rules of an app.
 
     Attributes:
-        upstreams: by name, without `HOSTS`.
-        plugins: those for all requests of the app, before those of the route.
-        literal_paths: the app's hosts read paths as 15.4 does.
+        upstreams: the named upstreams, excluding `HOSTS`.
+        plugins: app-wide plugins, which run before route plugins.
+        literal_paths: the app's hosts interpret paths exactly as specified in 15.4.
     """
 
     routes: tuple[Route, ...] = ()
@@ -183,12 +184,12 @@ class Rules:
 
 
 def glob_of(text: str) -> Glob:
-    """Return a text split at each `*`."""
+    """Parse a glob pattern by splitting it at each `*`."""
     return tuple(text.encode().split(b"*"))
 
 
 def fits(glob: Glob, value: bytes) -> bool:
-    """Return whether a value fits a text with `*`; O(n)."""
+    """Return whether a value matches a glob pattern; O(n)."""
     first, last = glob[0], glob[-1]
     if len(glob) == 1:
         return value == first

@@ -39,7 +39,7 @@ def tenant_refusal(
     fault: str | None = f"plain HTTP to {ip} is not allowed"
     if https:
         fault = outside(ip, port, networks=(), own=gateways, allowed=external_networks)
-    # Hosts can have public addresses too. A default route does not say where the hosts are.
+    # Hosts can have public addresses too. A /0 entry is ignored, because it matches everything.
     if fault is None and any(ip_address(ip) in one for one in host_networks if one.prefixlen):
         fault = f"{ip} is inside host_networks"
     if fault is None:

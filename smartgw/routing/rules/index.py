@@ -1,6 +1,6 @@
 """Finds the route of a request by path, headers, cookies and query (contract 15.3, 15.15).
 
-Work is counted in looks, before it is done. A look takes about as long as a search in a set.
+Work is charged to a budget before it is done. One work unit costs about as much as a set lookup.
 """
 
 from collections import Counter
@@ -14,29 +14,29 @@ from smartgw.routing.rules.paths import VARIABLE, Segments, decoded, folded
 from smartgw_hosts.http.syntax import name_as_read
 
 MAX_LOOKS: Final = 20_000
-"""Of one request: enough to try thousands of matches of one path. Usual are some ten."""
+"""Work units per request: enough for thousands of matches on one path. A few dozen is typical."""
 _AS_READ: Final = name_as_read(bytes(range(256)))
 _HEADER: Final = 0
 _COOKIE: Final = 1
 _QUERY: Final = 2
-# Looks for a pair of name and value, an escape, and a part of a text with `*`.
+# Work units for a name-value pair, an escape, and one part of a glob.
 _PAIR: Final = 12
 _ESCAPE: Final = 5
 _PART: Final = 4
 _LOOK_BYTES: Final = 8
-"""Bytes whose search takes as long as one look, at worst."""
+"""The number of bytes that can be searched per work unit in the worst case."""
 
 
 class TooManyLooksError(Exception):
-    """A request has more than can be compared."""
+    """Matching a request would exceed the work budget."""
 
 
 class Check:
-    """A criterion, ready for requests.
+    """A criterion compiled for matching.
 
     Attributes:
-        source: whether it is about a header, a cookie or the query.
-        piece: three bytes that all fitting values have, and few other criteria. 0 for none.
+        source: whether it applies to a header, a cookie or the query.
+        piece: a rare trigram that every matching value contains, or 0 for none.
         passes: how often a comparison may read each byte of a value.
     """
 
@@ -47,7 +47,7 @@ class Check:
         self.name = name
         self.glob = glob
         self.piece = 0
-        # A search begins again and again within a text that repeats itself.
+        # A search restarts repeatedly when the pattern is repetitive.
         inner = () if glob is None else glob[1:-1]
         self.passes: int = max([0, *[1 + part.count(part[:1]) // 4 for part in inner]])
 
@@ -59,7 +59,7 @@ def checks_of(match: RouteMatch) -> list[Check]:
 
 
 def choose_pieces(checks: Iterable[Check]) -> None:
-    """Give each text with `*` the piece that is the rarest among these."""
+    """Assign each glob the trigram that is rarest among all of these checks."""
     starred = {one: _pieces(one.glob) for one in checks if one.glob and len(one.glob) > 1}
     counts = Counter([piece for pieces in starred.values() for piece in pieces])
     for check, pieces in starred.items():
@@ -67,7 +67,7 @@ def choose_pieces(checks: Iterable[Check]) -> None:
 
 
 def _pieces(texts: Iterable[bytes]) -> set[int]:
-    """Return each three bytes in a row as a number. That takes a look a byte."""
+    """Return every trigram as an integer, at a cost of one work unit per byte."""
     found: set[int] = set()
     for text in texts:
         for start in range(len(text) - 2):
@@ -76,12 +76,12 @@ def _pieces(texts: Iterable[bytes]) -> set[int]:
 
 
 class _Given:
-    """The values of one name. Of several one is enough.
+    """A request's values for one name. A criterion only needs to match one of them.
 
     Attributes:
-        size: their bytes.
-        spent: the looks that texts with `*` have taken for them.
-        pieces: all that they have, once it pays to know them.
+        size: the total size of the values in bytes.
+        spent: the work units spent matching globs against the values.
+        pieces: the values' trigrams, computed only once that is worthwhile.
     """
 
     __slots__ = ("pieces", "size", "spent", "values")
@@ -97,10 +97,10 @@ _Values = dict[bytes, _Given]
 
 
 class AskedNames:
-    """The names that the matches of an app ask for.
+    """The header, cookie and query names that an app's matches refer to.
 
     Attributes:
-        begins: for each byte, whether a header with one of the names may begin with it.
+        begins: for each byte, whether a referenced header name can start with it.
     """
 
     __slots__ = ("all", "begins")
@@ -112,9 +112,9 @@ class AskedNames:
 
 
 class RequestValues:
-    """The values of a request, parsed when the first match asks for them.
+    """A request's headers, cookies and query parameters, parsed on first use.
 
-    All methods raise TooManyLooksError when `looks` are used up.
+    All methods raise `MatchBudgetExceededError` when the work budget is exhausted.
     """
 
     __slots__ = ("_cookies", "_headers", "_lines", "_names", "_query", "_text", "looks")
@@ -129,13 +129,13 @@ class RequestValues:
         self._query: _Values | None = None
 
     def spend(self, looks: int) -> None:
-        """Count work for this request."""
+        """Charge work units to this request's budget."""
         self.looks -= looks
         if self.looks < 0:
             raise TooManyLooksError
 
     def meets(self, checks: list[Check]) -> bool:
-        """Return whether the request meets all of these."""
+        """Return whether the request passes all of the checks."""
         for check in checks:
             self.spend(1)
             given, glob = self._values(check.source).get(check.name), check.glob
@@ -150,7 +150,7 @@ class RequestValues:
         return True
 
     def _search(self, check: Check, glob: Glob, given: _Given) -> bool:
-        """Return whether a value fits a text with `*`. Of many, most are ruled out by a piece."""
+        """Return whether any value matches a glob, using trigrams to rule out most globs."""
         if given.pieces is None and given.size < min(2 * given.spent, self.looks):
             self.spend(given.size)
             given.pieces = _pieces(given.values)
@@ -218,19 +218,19 @@ def _add(found: _Values, name: bytes, value: bytes) -> None:
 
 _ENDLESS: Final = 1 << 60
 _STEP_BYTES: Final = 128
-"""Bytes around a variable whose comparison takes as long as a step."""
+"""The number of bytes around a variable that can be compared in one step."""
 
 
 class Row:
-    """A match with one of its hosts and SNI names, which has a place in the order of all.
+    """A match paired with one hostname and one SNI name, ranked among all rows.
 
     Attributes:
-        place: its index in that order.
+        position: the row's index in precedence order.
         host, sni: as in `RouteMatch`, empty for any.
-        guards: the guards of its route.
-        checks: the criteria of its match.
-        methods: those of its match, None for any.
-        clients: the networks of its match, None for any.
+        guards: the route's guards.
+        checks: the match's criteria.
+        methods: the match's methods, None for any.
+        clients: the match's client networks, None for any.
     """
 
     __slots__ = ("checks", "clients", "guards", "host", "match", "methods", "place", "route", "sni")
@@ -257,7 +257,7 @@ class Row:
 
 
 class _Around:
-    """Branches by the bytes around a variable, which are as many `before` and `after` it in all."""
+    """Branches for variable segments that share the same prefix and suffix lengths."""
 
     __slots__ = ("after", "before", "branches")
 
@@ -268,13 +268,13 @@ class _Around:
 
 
 class _Branch:
-    """The matches whose paths begin with the same segments.
+    """A trie node for the matches whose paths begin with the same segments.
 
     Attributes:
-        literals: the next branches by segment.
-        bare: the next branch for a segment that is just a variable.
-        variables: those for other segments with one, by the lengths around it.
-        wholes, prefixes: by host, the matches whose path ends here.
+        literals: child branches by literal segment.
+        bare: the child for a segment that consists only of a variable.
+        variables: children for other variable segments, by prefix and suffix length.
+        exact, prefixes: the matches whose path ends here, by hostname.
     """
 
     __slots__ = ("bare", "literals", "prefixes", "variables", "wholes")
@@ -287,7 +287,7 @@ class _Branch:
         self.prefixes: dict[bytes, list[Row]] = {}
 
     def next(self, segment: bytes) -> "_Branch":
-        """Return the branch behind a segment of a pattern, a new one if there is none."""
+        """Return the child branch for a pattern segment, creating it if necessary."""
         before, variable, after = segment.partition(VARIABLE)
         if not variable:
             return self.literals.setdefault(segment, _Branch())
@@ -300,7 +300,7 @@ class _Branch:
 
 
 class RouteIndex:
-    """The rows of a table by path and host. With `fold`, case does not count."""
+    """Indexes route rows by path and hostname. With `fold`, paths are case-insensitive."""
 
     def __init__(self, rows: Iterable[Row], *, fold: bool) -> None:
         self._root = _Branch()
@@ -314,10 +314,10 @@ class RouteIndex:
     def ends(
         self, path: Segments, most: int = _ENDLESS
     ) -> tuple[list[dict[bytes, list[Row]]], int]:
-        """Return the rows whose paths fit, in lists that are sorted each, and the steps it took.
+        """Return sorted lists of the rows that match a path, and the number of steps taken.
 
-        `path` may be that of a pattern: then they fit whatever it fits, if it is a whole path.
-        After more than `most` steps it stops, and the rows are incomplete.
+        `path` may be an exact pattern, in which case the rows match every path that the pattern
+        does. The search stops after `max_steps` steps and then returns incomplete results.
         """
         found: list[dict[bytes, list[Row]]] = []
         branches, steps = [self._root], 0
@@ -356,7 +356,7 @@ class RouteIndex:
 
 
 def hosts_above(name: bytes) -> list[bytes]:
-    """Return the hosts of rows that fit a hostname, or all that a wildcard fits."""
+    """Return the index keys that match a hostname or cover a wildcard."""
     found = [b"", name]
     place = name.find(b".", 1)
     while place >= 0:
@@ -366,7 +366,7 @@ def hosts_above(name: bytes) -> list[bytes]:
 
 
 def in_order(routes: Iterable[Route]) -> list[Row]:
-    """Return all matches in their order, each host and SNI name for itself (15.5)."""
+    """Return one row per match, hostname and SNI name, in precedence order (15.5)."""
     rows = list(_rows(routes))
     rows.sort(key=_rank)
     for place, row in enumerate(rows):
@@ -398,7 +398,7 @@ _Rank = tuple[int, list[tuple[int, int]], tuple[int, int], tuple[int, int], bool
 
 
 def _rank(row: Row) -> _Rank:
-    """Return what decides the place of a row. The place in the document decides the rest."""
+    """Return a row's sort key. Document order breaks ties."""
     match = row.match
     path = [_segment_rank(segment) for segment in match.path.segments]
     path.append((2, 0) if match.path.whole else (3, 0))
@@ -416,7 +416,7 @@ def _rank(row: Row) -> _Rank:
 
 
 def _segment_rank(segment: bytes) -> tuple[int, int]:
-    # All that is written out ranks alike: two different segments never fit the same path.
+    # All literal segments rank equally, because two different literals never match the same path.
     return (1, 1 - len(segment)) if VARIABLE in segment else (0, 0)
 
 

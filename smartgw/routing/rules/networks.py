@@ -9,17 +9,17 @@ from smartgw.routing.rules.form import RulesForm
 
 MAX_NETWORKS: Final = 1_000
 _MAX_KNOWN: Final = 4_096
-"""Clients whose address is remembered for all plugins."""
+"""Number of parsed client addresses to cache, shared by all plugins."""
 
 
 class Networks:
-    """Networks, each allowed or not. The closest one of an address counts."""
+    """A set of allowed and denied networks. The longest matching prefix wins."""
 
     def __init__(self) -> None:
         self._by_length: dict[tuple[int, int], dict[int, bool]] = {}
 
     def read(self, settings: RulesForm, member: str, *, allowed: bool) -> bool:
-        """Add the networks of a member. Return whether there are any."""
+        """Add the networks listed in a field. Return whether there are any."""
         texts = settings.texts(member, MAX_NETWORKS)
         for pointer, text in texts:
             try:
@@ -50,7 +50,7 @@ class Networks:
         return len(self._by_length)
 
     def find(self, client: str) -> bool | None:
-        """Return whether the closest network of an address is allowed, None if there is none."""
+        """Return whether the longest matching prefix is allowed, or None if none matches."""
         version, number = _number_of(client)
         for (its_version, host_bits), numbers in self._by_length.items():
             if its_version == version:
@@ -62,6 +62,6 @@ class Networks:
 
 @lru_cache(_MAX_KNOWN)
 def _number_of(client: str) -> tuple[int, int]:
-    """Return the version and the number of an address, or zeros for what is none."""
+    """Return an address's IP version and integer value, or zeros if it is invalid."""
     ip = ip_of(client)
     return (0, 0) if ip is None else (ip.version, int(ip))

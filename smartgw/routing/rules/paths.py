@@ -1,4 +1,4 @@
-"""Splits paths into segments, and lists how lax hosts may read a path (contract 15.4, 15.7)."""
+"""Splits paths into segments and enumerates lenient interpretations (contract 15.4, 15.7)."""
 
 import re
 from dataclasses import dataclass
@@ -6,13 +6,13 @@ from string import hexdigits
 from typing import Final
 
 Segments = tuple[bytes, ...]
-"""The decoded segments of a path. Those of `/` are one empty segment."""
+"""The decoded segments of a path. The path `/` has one empty segment."""
 
 VARIABLE: Final = b"\0"
-"""Stands in a segment of a pattern for its variable."""
+"""The placeholder for a variable in a pattern segment."""
 MAX_WORK: Final = 15_000
-"""Of all readings of a path, in the looks of index.py. Usual are some hundred."""
-# Numbers, because Python searches bytes for bytes only after it has raised and caught an error.
+"""Work units (see index.py) for all interpretations of a path. A few hundred is typical."""
+# Integers, because `bytes in bytes` is slow: Python first raises and catches an error.
 _PERCENT: Final = 37
 _DOT: Final = 46
 _SLASH: Final = 47
@@ -23,7 +23,7 @@ _ODD: Final = bytes(
 )
 _ESCAPES: Final = {(a + b).encode(): bytes.fromhex(a + b) for a in hexdigits for b in hexdigits}
 _END: Final = re.compile(rb"[\0-\x1f\x7f?#]")
-"""What ends a decoded path for some hosts, and no name of a page has."""
+"""Characters that end a decoded path on some hosts and never occur in legitimate paths."""
 _SPACES: Final = b"\x85\xa0"
 """White space for hosts that read the request line as Latin-1."""
 _PARAMETERS: Final = re.compile(rb";[^/]*")
@@ -31,14 +31,14 @@ _PARAMETERS: Final = re.compile(rb";[^/]*")
 
 @dataclass(frozen=True)
 class PathPattern:
-    """The pattern of a path.
+    """A path pattern.
 
-    Patterns with the same segments fit the same paths, whatever the names of their variables.
+    Patterns with the same segments match the same paths, regardless of variable names.
 
     Attributes:
         segments: decoded, with at most one `VARIABLE` in each.
-        names: the names of the variables in order.
-        whole: the pattern is a whole path, not the start of one.
+        names: the variable names in order.
+        exact: whether the pattern matches the entire path instead of a prefix.
     """
 
     segments: Segments = ()
@@ -47,7 +47,7 @@ class PathPattern:
 
 
 def decoded(text: bytes) -> bytes:
-    """Decode percent escapes once. The same as urllib does, but several times as fast."""
+    """Decode percent escapes once, like urllib but several times faster."""
     if _PERCENT not in text:
         return text
     parts = text.split(b"%")
@@ -59,7 +59,7 @@ def decoded(text: bytes) -> bytes:
 
 
 def is_plain(path: bytes) -> bool:
-    """Return whether a raw path has one reading only, in lower case and without dot segments."""
+    """Return whether a raw path is unambiguous, lowercase and free of dot segments."""
     before = 0
     for place in range(len(path)):
         byte = path[place]
@@ -70,7 +70,7 @@ def is_plain(path: bytes) -> bool:
 
 
 def work_of(path: bytes) -> int:
-    """Return the looks that it takes to split and decode a raw path."""
+    """Return the work units needed to split and decode a raw path."""
     return 2 * path.count(_SLASH) + 4 * path.count(_PERCENT)
 
 
@@ -98,20 +98,20 @@ def has_dots(segments: Segments) -> bool:
 
 
 def folded(segments: Segments) -> Segments:
-    """Return the segments as hosts compare them that ignore case."""
+    """Case-fold segments the way that case-insensitive hosts do."""
     return tuple([_fold(segment) for segment in segments])
 
 
 def _fold(segment: bytes) -> bytes:
     if segment.isascii():
         return segment.lower()
-    # Some hosts compare capitals, where the Turkish i without a dot is a plain I.
+    # Some hosts compare in uppercase, where the Turkish dotless i becomes a plain I.
     text = segment.decode(errors="surrogateescape").upper().casefold()
     return text.encode(errors="surrogateescape")
 
 
 def may_have_dots(path: bytes) -> bool:
-    """Return whether a lax host could read a dot segment in a raw path."""
+    """Return whether a lenient host could find a dot segment in a raw path."""
     if b"/." not in path and _PERCENT not in path and _BACKSLASH not in path:
         return False
     ways, _ = readings(path, slashed=False)
@@ -119,13 +119,14 @@ def may_have_dots(path: bytes) -> bool:
 
 
 def readings(raw: bytes, *, slashed: bool) -> tuple[list[Segments] | None, int]:
-    """Return all ways to read a raw path, the exact one first, except for those that ignore case.
+    """Return all interpretations of a raw path and the work units spent.
 
-    A host may take any of the steps in any order and several times. None: there are too many, as
-    only an attack has. The second result is the looks that it took.
+    The exact interpretation comes first, and case folding is not included. A host may apply the
+    normalization steps repeatedly and in any order. The list is None if there are too many
+    interpretations, which indicates an attack.
 
     Args:
-        slashed: a slash at the end may be added too, because some pattern has one.
+        slashed: also try adding a trailing slash, because some pattern ends with one.
     """
     spellings = _before_decoding(raw)
     work = len(spellings) * work_of(raw)
@@ -147,7 +148,7 @@ def readings(raw: bytes, *, slashed: bool) -> tuple[list[Segments] | None, int]:
 
 
 def _before_decoding(raw: bytes) -> list[bytes]:
-    """Return a path, and what hosts make of it while `%5C` and `%3B` are still plain text."""
+    """Return a path and the variants that hosts derive before decoding `%5C` and `%3B`."""
     found = [raw]
     if raw[-1:] in _SPACES:
         found.append(raw.rstrip(_SPACES))
@@ -159,7 +160,7 @@ def _before_decoding(raw: bytes) -> list[bytes]:
 
 
 def _read_on(path: Segments, whole: bytes, slashed: bool) -> list[Segments]:
-    """Return the path after each step that a lax host may take next. `whole`: it, joined."""
+    """Return the result of each normalization step that a lenient host could apply next."""
     found: list[Segments] = []
     if _PERCENT in whole:
         found.append(tuple([decoded(segment) for segment in path]))
@@ -184,7 +185,7 @@ def _read_on(path: Segments, whole: bytes, slashed: bool) -> list[Segments]:
 
 
 def _ended(path: Segments) -> Segments:
-    """Return a path up to the first character that ends it for some hosts."""
+    """Truncate a path at the first character that some hosts treat as a terminator."""
     ends = [_END.search(segment) for segment in path]
     place = next(place for place, end in enumerate(ends) if end is not None)
     return (*path[:place], _END.split(path[place], maxsplit=1)[0])

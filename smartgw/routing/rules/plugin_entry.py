@@ -1,15 +1,15 @@
-"""The base class of plugins, as far as routes need to know them."""
+"""The plugin base class, with only the attributes that routing needs."""
 
 
 class PluginEntry:
-    """One entry of a list of plugins. Each plugin derives from it.
+    """One entry in a plugin list, and the base class of every plugin.
 
     Attributes:
-        name: the name of the plugin, such as `headers`.
+        name: the plugin name, such as `headers`.
         text: the entry as canonical JSON. Entries with equal text are the same guard (15.7).
-        guard: it may refuse a request.
-        rewrites: it may change the path of a request.
-        advice: a note about a setting that is valid but probably unintended, or empty.
+        guard: whether the plugin can reject a request.
+        rewrites: whether the plugin can change the request path.
+        advice: a warning about a setting that is valid but probably unintended, or empty.
     """
 
     guard: bool = False

@@ -33,11 +33,11 @@ from smartgw_hosts.protocol.ids import APP_ID_BYTES, check_app_id
 from smartgw_hosts.sidecar.options import read_check_path, read_host_header, read_pinned_key
 
 MAX_URLS: Final = 100
-"""Of one upstream."""
+"""Maximum number of URLs per upstream."""
 _MAX_TEXT = 2_048
 _MAX_CA = 8_192
 _MAX_PATTERN = 64
-"""Of a version or region, because forward tokens carry them."""
+"""Maximum length of a version or region pattern, which forward tokens have to carry."""
 
 _KINDS = ("hosts", "app", "urls")
 _URL = re.compile(
@@ -50,9 +50,9 @@ _T = TypeVar("_T")
 
 
 def read_upstream(form: RulesForm, label: Callable[[str], str]) -> Upstream | None:
-    """Return the upstream of an object, or None if it has none. Faults are left in the form.
+    """Parse an upstream, or return None if it is invalid. Errors are recorded in `form`.
 
-    `label` returns the label of a hostname in the form that requests have.
+    `label` normalizes one hostname label to the form used in requests.
     """
     found: Upstream | None = None
     if len([kind for kind in _KINDS if kind in form]) != 1:
@@ -68,7 +68,7 @@ def read_upstream(form: RulesForm, label: Callable[[str], str]) -> Upstream | No
         try:
             found = OtherApp(check_app_id(form.text("app", APP_ID_BYTES)))
         except ValueError as error:
-            form.refuse("app", f"{error}; write the id of an app")
+            form.refuse("app", f"{error}; expected an app id")
     else:
         found = _urls(form, label)
     form.end()
@@ -98,7 +98,7 @@ def _urls(form: RulesForm, label: Callable[[str], str]) -> OtherUrls:
 def _option(
     form: RulesForm, name: str, parse: Callable[[str], _T], max_length: int = _MAX_TEXT
 ) -> _T | None:
-    """Return the parsed value of an optional field. Errors are left in the form."""
+    """Parse an optional field, recording errors in `form`."""
     text = form.text(name, max_length, "")
     if name not in form:
         return None
@@ -122,16 +122,18 @@ def _read_ca(text: str) -> str:
 
 
 def _url(text: str, label: Callable[[str], str]) -> UpstreamUrl:
-    """Parse a URL. Raises ValueError with what is wrong and what to write."""
+    """Parse a URL. Raises ValueError describing the problem and how to fix it."""
     if "@" in text.partition("://")[2].partition("/")[0]:
-        raise ValueError("has a user or a password; send them by the plugin headers")
+        raise ValueError(
+            "must not contain a user name or password; send them with the headers plugin"
+        )
     found = _URL.match(text)
     plain = text.isascii() and text.isprintable()
     if found is None or not plain or has_dots(segments_of(found[4].encode())):
-        raise ValueError("must be scheme, name, port and path: https://legacy.example.com:8443/v1")
+        raise ValueError("must be a URL such as https://legacy.example.com:8443/v1")
     https, host, port = found[1] == "https", found[2], int(found[3] or 0)
     if found[3] and not 0 < port < 65_536:
-        raise ValueError(f"{port} is no port; write 1 to 65535")
+        raise ValueError(f"{port} is not a valid port; expected 1 to 65535")
     if host[0] == "[":
         host = host[1:-1].lower()
     else:
@@ -140,17 +142,17 @@ def _url(text: str, label: Callable[[str], str]) -> UpstreamUrl:
 
 
 MAX_BYTES: Final = 262_144
-"""Of a document in its stored form."""
+"""Maximum size of a stored rules document."""
 MAX_ROUTES: Final = 1_000
 MAX_MATCHES: Final = 16
-"""Of one route."""
+"""Maximum number of matches per route."""
 MAX_ROWS: Final = MAX_ROUTES * MAX_MATCHES
-"""Of all matches, with each host and SNI name for itself."""
+"""Maximum total number of matches, counting each hostname and SNI name separately."""
 MAX_METHODS: Final = 32
 MAX_NAMES: Final = 1_000
-"""Of one match."""
+"""Maximum number of hostnames or SNI names per match."""
 MAX_PLUGINS: Final = 50
-"""Of one list."""
+"""Maximum number of plugins per list."""
 MAX_PRIORITY: Final = 1_000
 MAX_WEIGHT: Final = 1_000_000
 
@@ -177,12 +179,12 @@ _FOREIGN_VALUE = re.compile(r"\^|\(\?|\.[*+]|~[ *^]|\{[A-Za-z_][\w.-]*\}\Z")
 
 @dataclass(frozen=True)
 class Readers:
-    """What other parts of the gateway know of a document.
+    """Callbacks and options that other parts of the gateway supply to the rules parser.
 
     Attributes:
-        plugin: reads an entry of a list of plugins.
-        passes: whether a request field, by its name, reaches apps as the client sent it (3.5).
-        label: returns a label of a hostname in the form that requests have. Raises ValueError.
+        plugin: parses one entry of a plugin list.
+        passes: returns whether the named request header reaches apps unchanged (3.5).
+        label: normalizes a hostname label to the form used in requests. Raises ValueError.
         strict: whether to reject matches that can never apply or that use unsupported syntax.
     """
 
@@ -193,7 +195,7 @@ class Readers:
 
 
 def read_rules(value: object, readers: Readers) -> Rules:
-    """Return the rules of a JSON value. Raises RulesRefused with all faults."""
+    """Parse rules from a JSON value. Raises `RulesRefused` with every error found."""
     faults: list[RulesFault] = []
     form = RulesForm(value, "", faults)
     members = form.form("upstreams")
@@ -204,7 +206,9 @@ def read_rules(value: object, readers: Readers) -> Rules:
         if upstream is not None:
             upstreams.append((name, upstream))
     if HOSTS in members:
-        members.refuse(HOSTS, "is always there, for all hosts of the app; write another name")
+        members.refuse(
+            HOSTS, "is the built-in upstream for all of the app's hosts; choose another name"
+        )
     reader = _RouteReader(readers, {HOSTS, *members})
     entries = form.entries("routes", MAX_ROUTES, 0)
     routes = [reader.route(RulesForm(entry, pointer, faults)) for pointer, entry in entries]
@@ -212,7 +216,7 @@ def read_rules(value: object, readers: Readers) -> Rules:
     literal = form.flag("literal_paths")
     form.end()
     if not faults:
-        # A pattern that could not be read would look like that of another route.
+        # Skipped after errors, because an invalid pattern could look like a duplicate.
         _refuse_twins(form, routes)
     if faults:
         raise RulesRefused(*faults)
@@ -222,7 +226,7 @@ def read_rules(value: object, readers: Readers) -> Rules:
 def read_plugins(
     form: RulesForm, read: ReadPlugin, variables: frozenset[str] = frozenset(), least: int = 0
 ) -> tuple[PluginEntry, ...]:
-    """Return the entries of the member `plugins`."""
+    """Parse the `plugins` field."""
     found: list[PluginEntry] = []
     for pointer, entry in form.entries("plugins", MAX_PLUGINS, least):
         try:
@@ -233,7 +237,7 @@ def read_plugins(
 
 
 class _RouteReader:
-    """Reads the routes of a document. `upstreams` are the names that they may have in `to`."""
+    """Parses the routes of a document. `upstreams` contains the names allowed in `to`."""
 
     def __init__(self, readers: Readers, upstreams: Collection[str]) -> None:
         self._readers = readers
@@ -244,7 +248,7 @@ class _RouteReader:
         if "name" in form:
             _check_name(form, form.pointer_of("name"), name)
         else:
-            form.refuse("", "has no name; write one, such as api")
+            form.refuse("", "has no name; add a name, such as api")
         entries = form.entries("match", MAX_MATCHES)
         matches = [self._match(RulesForm(entry, place, form.faults)) for place, entry in entries]
         variables = [frozenset(match.path.names) for match in matches] or [frozenset()]
@@ -269,27 +273,27 @@ class _RouteReader:
         value = form.value("to")
         if "to" not in form:
             return _OWN_HOSTS
-        wanted = 'write an upstream, or {"hosts": 95, "v2": 5}'
+        wanted = 'use an upstream name or weights such as {"hosts": 95, "v2": 5}'
         if not isinstance(value, str | dict):
-            form.refuse("to", f"{shown(value)} is no upstream; {wanted}")
+            form.refuse("to", f"{shown(value)} is not an upstream; {wanted}")
             return _OWN_HOSTS
         names = [value] if isinstance(value, str) else [*value]
         for name in names:
             if name not in self._upstreams:
                 known = ", ".join(sorted(self._upstreams)[:20])
-                form.refuse("to", f"there is no upstream {shown(name)}; write one of: {known}")
+                form.refuse("to", f"there is no upstream {shown(name)}; use one of: {known}")
         if isinstance(value, str):
             return ((value, 1),)
         shares = form.form("to")
         weights = [(name, shares.number(name, 0, MAX_WEIGHT)) for name in shares]
         if not any(value.values()):
-            form.refuse("to", f"nobody has a share; {wanted}")
+            form.refuse("to", f"needs at least one weight above 0; {wanted}")
         return tuple(weights)
 
     def _match(self, form: RulesForm) -> RouteMatch:
         path = PathPattern()
         if "path" in form and "prefix" in form:
-            form.refuse("", "has a path and a prefix; write one of them")
+            form.refuse("", "has both a path and a prefix; use only one")
         for kind in ("path", "prefix"):
             text = form.text(kind, MAX_BYTES, "")
             if text or form.value(kind) == "":
@@ -314,7 +318,9 @@ class _RouteReader:
             try:
                 labels = [self._readers.label(label) for label in name.removesuffix(".").split(".")]
             except ValueError as error:
-                form.fault(pointer, f"{error}; write shop.example.com, or *.example.com")
+                form.fault(
+                    pointer, f"{error}; use a hostname such as shop.example.com or *.example.com"
+                )
             else:
                 found[".".join(labels if name == text else ["", *labels]).encode()] = None
         return tuple(found)
@@ -325,7 +331,9 @@ class _RouteReader:
             if not self._readers.passes(criterion.name):
                 name = criterion.name.decode()
                 pointer = f"{form.pointer_of('headers')}/{name}"
-                form.fault(pointer, "is removed or replaced by the gateway; write another header")
+                form.fault(
+                    pointer, "is removed or replaced by the gateway; match on another header"
+                )
         found = tuple([replace(one, name=name_as_read(one.name)) for one in found])
         absent = {one.name for one in found if one.value is None}
         if self._readers.strict and any(one.value and one.name in absent for one in found):
@@ -337,12 +345,12 @@ def _criteria(form: RulesForm, member: str, strict: bool) -> tuple[Criterion, ..
     """Return the names and values of `headers`, `cookies` or `query`."""
     wanted = form.form(member)
     if form.value(member) == {}:
-        form.refuse(member, 'is empty; write {"beta": "1"}, or leave it out')
+        form.refuse(member, 'is empty; add an entry such as {"beta": "1"}, or remove it')
     found: list[Criterion] = []
     for name in wanted:
         value = wanted.value(name)
         if not is_text(name, MAX_BYTES) or (member != "query" and not is_token(name.encode())):
-            wanted.refuse(name, "is not a valid name; write letters, digits and hyphens")
+            wanted.refuse(name, "is not a valid name; use letters, digits and hyphens")
         elif strict and (mistake := _mistake_in(member, name, value)):
             wanted.refuse(name, mistake)
         elif value is None or value is False:  # TOML has no null
@@ -350,7 +358,10 @@ def _criteria(form: RulesForm, member: str, strict: bool) -> tuple[Criterion, ..
         elif isinstance(value, str) and is_text(value, MAX_BYTES):
             found.append(Criterion(name.encode(), glob_of(value)))
         else:
-            wanted.refuse(name, f"{shown(value)} is no text; write one, or null for none there")
+            wanted.refuse(
+                name,
+                f"{shown(value)} is not a string; use a string, or null to require its absence",
+            )
     return tuple(found)
 
 
@@ -397,19 +408,19 @@ def _methods(form: RulesForm) -> frozenset[bytes]:
         if name in ("CONNECT", "TRACE"):
             form.fault(pointer, f"{name} never reaches an app; leave it out")
         elif not _METHOD.match(name):
-            form.fault(pointer, f"{shown(name)} is no method in capitals; write GET")
+            form.fault(pointer, f"{shown(name)} is not an uppercase method name, such as GET")
         found.add(name.encode())
     return frozenset(found | {b"HEAD"}) if b"GET" in found else frozenset(found)
 
 
 def _check_name(form: RulesForm, pointer: str, name: object) -> None:
     if not isinstance(name, str) or not _NAME.match(name):
-        wanted = "1 to 63 of a-z, 0-9, - and _, such as api-v2"
-        form.fault(pointer, f"{shown(name)} is not a name; write {wanted}")
+        wanted = "1 to 63 characters from a-z, 0-9, - and _, such as api-v2"
+        form.fault(pointer, f"{shown(name)} is not a valid name; use {wanted}")
 
 
 def _refuse_twins(form: RulesForm, routes: Sequence[Route]) -> None:
-    """Refuse a name that two routes have, and a match that is there twice at one priority."""
+    """Reject duplicate route names, and duplicate matches with the same priority."""
     names: set[str] = set()
     seen: dict[object, str] = {}
     rows = 0
@@ -426,15 +437,17 @@ def _refuse_twins(form: RulesForm, routes: Sequence[Route]) -> None:
                 continue
             form.fault(
                 pointer if match is _ALL else f"{pointer}/match/{index}",
-                f"route {route.name} fits the same requests as a match of route {seen[key]}; "
-                "remove one of the two, or give one another priority",
+                (
+                    f"route {route.name} matches the same requests as route {seen[key]}; remove "
+                    "one of the matches, or give the routes different priorities"
+                ),
             )
     if rows > MAX_ROWS:
-        wanted = f"{MAX_ROWS} at most, where each host and SNI name counts for itself"
-        form.refuse("routes", f"have {rows} matches; write {wanted}")
+        wanted = f"{MAX_ROWS}, counting each hostname and SNI name separately"
+        form.refuse("routes", f"have {rows} matches; the maximum is {wanted}")
 
 
 def _plain(match: RouteMatch) -> object:
-    """Return what is equal for two matches that fit the same requests."""
+    """Return a key that is equal for matches that select the same requests."""
     lists = (match.hosts, match.sni, match.headers, match.cookies, match.query, match.clients)
     return (match.path.segments, match.path.whole, match.methods, *map(frozenset, lists))

@@ -1,4 +1,4 @@
-"""What the rules of an app have decided about one request."""
+"""The routing decisions and plugin state of one request."""
 
 from collections.abc import Container, Sequence
 from dataclasses import dataclass
@@ -12,7 +12,7 @@ from smartgw_hosts.http.heads import RequestHead, ResponseHead
 
 @dataclass(frozen=True)
 class PluginAnswer:
-    """A response of a plugin in place of the app's. `lines` has no Content-Length."""
+    """A response that a plugin sends instead of the app. `lines` has no Content-Length."""
 
     status: int
     lines: tuple[bytes, ...] = ()
@@ -20,33 +20,33 @@ class PluginAnswer:
 
 
 class Encoder(Protocol):
-    """Changes a body while it passes."""
+    """Transforms a body as it streams through the gateway."""
 
     def feed(self, payload: bytes) -> bytes:
-        """Return all that is known of the changed body by now."""
+        """Process a chunk and return the output that is available so far."""
 
     def end(self) -> bytes:
-        """Return the rest."""
+        """Finish the body and return the remaining output."""
 
 
 class PluginResponse:
-    """A response on its way back through the plugins.
+    """A response that is passing back through the plugins.
 
     Attributes:
-        status: the status, which stays.
-        lines: the field lines, with Content-Length if the length is known. A plugin that changes
+        status: the status code, which plugins cannot change.
+        lines: the header lines, with Content-Length if the length is known. A plugin that changes
             them replaces the list.
-        length: length of the body, CHUNKED or UNTIL_CLOSE.
-        reason: why the gateway made this response, None if it did not.
-        body: the whole body of a response of the gateway or a plugin, None for a host's.
-        encoder: what changes the body of a host's response.
-        head: the head of a host's response, else None.
-        close: the connection must be closed behind it.
-        left: number of plugins that have not seen it.
-        told: the result of the I/O that the next plugin has asked for, or None.
-        parts: what has come of the body while a plugin takes time.
-        done: the first part is the whole body.
-        end: the trailers and the nominated fields, once the whole body has come in parts.
+        length: the body length, CHUNKED or UNTIL_CLOSE.
+        reason: why the gateway generated this response, or None if it did not.
+        body: the complete body of a gateway or plugin response; None for a host's response.
+        encoder: transforms the body of a host's response.
+        head: the head of a host's response, or None.
+        close: whether the connection must be closed after the response.
+        remaining: the number of plugins that have not processed the response yet.
+        io_result: the result of the I/O that the next plugin requested, or None.
+        parts: body chunks buffered while a plugin is waiting.
+        done: whether the first chunk is the complete body.
+        end: the trailers and Connection-nominated headers, once the last chunk has arrived.
     """
 
     __slots__ = (
@@ -90,18 +90,18 @@ class PluginResponse:
 
 
 class DeployedCall:
-    """The deployment that serves a call of a catalog (contract 13.17).
+    """The deployment selected for a request to a model catalog (contract 13.17).
 
     Attributes:
-        catalog_id: the app that the client has called.
-        model: as the client has named it, empty until the body of a forward is read.
-        app_id: the app whose hosts serve it.
-        lines: the field lines for the host: the deployment and the salts.
-        link_line: the same for the gateway of a peer.
-        cache_salt: the salt for the body of the call.
-        others: the deployments to try in turn if this one is unreachable or declines the call.
-        local, remote: whether the hosts of this cluster, and peer clusters, are tried.
-        skipped: the ids of the hosts or peer clusters that another entry of the order covers.
+        catalog_id: the app that the client called.
+        model: the model that the client requested; empty until a forwarded body has been read.
+        app_id: the app whose hosts serve the request.
+        lines: the header lines for the host, with the deployment and the salts.
+        link_line: the same information for a peer gateway.
+        cache_salt: the salt for the request body.
+        others: the deployments to try next if this one is unreachable or declines the request.
+        local, remote: whether to try this cluster's hosts and peer clusters, respectively.
+        skipped: ids of the hosts or peer clusters that another candidate already covers.
     """
 
     __slots__ = (
@@ -141,37 +141,36 @@ class DeployedCall:
 
 
 class Routed:
-    """The route of a request, and what has changed on its way.
+    """The route of a request, and the changes that plugins have made to the request.
 
     Attributes:
-        found: None if the app has no routes.
-        plugins: the plugins that the request passes, in order: the platform's, the app's and the
-            route's.
-        allow: the methods that would have a route, if this one has none.
-        next_plugin: index of the next one.
-        upstream: name of the chosen upstream, empty before the choice.
-        left: the names of the upstreams that may serve after it, in order.
-        caller: the value of the cookie by which the caller stays at its upstream, if it is new.
-        target: the target for the host, None if it is the request's own. An address puts its own
-            path before it, so this may be empty.
+        found: the matched route, or None if the app has no routes.
+        plugins: the platform, app and route plugins, in execution order.
+        allow: the methods that would match a route, if the request's method does not.
+        next_plugin: the index of the next plugin to run.
+        upstream: the name of the selected upstream, empty before selection.
+        fallbacks: the names of the upstreams to try next, in order.
+        caller: a new value for the cookie that pins the caller to its upstream, if any.
+        target: the rewritten target, or None if it is unchanged. It may be empty, because a URL
+            upstream prepends its own path.
         received: the request head as the client sent it, None if no plugin has changed it.
-        seconds: timeout of the response head, None for the app's own.
-        most: maximum size of the request body, None without a limit.
-        added: field lines that plugins add to the response, whoever makes it.
-        answer: the response of a plugin, None if none has made one.
-        encoder: what changes the body of the host's response, or None.
-        told: the result of the I/O that the next plugin has asked for, or None.
-        held: the response that waits for a plugin, or None.
-        deployed: the deployment that serves a call of a catalog, else None.
+        timeout: the response header timeout in seconds, None for the app's setting.
+        max_body_bytes: the maximum size of the request body, None for no limit.
+        added: header lines that plugins add to the response, regardless of its source.
+        answer: the response generated by a plugin, or None.
+        encoder: transforms the body of the host's response, or None.
+        io_result: the result of the I/O that the next plugin requested, or None.
+        held: the response that is waiting for a plugin, or None.
+        deployed: the deployment selected for a catalog request, or None.
         guarded, guarded_in_response: the header names that each plugin has removed or replaced.
-            They do not pass as trailers either.
+            They are also removed from trailers.
         withheld: the original lines of the headers from which credentials were removed for a
             tenant's app, or None. Only the platform's login services get these credentials.
-        charged_app: for a forward, the app that the client called if its sender names it, else "".
-        operation: for a forward, the name of the format or the price that its sender gives.
+        charged_app: for a forwarded request, the app that the client called if known, else "".
+        operation: for a forwarded request, the format or price name that the sender supplied.
         user: the user name that `basic_auth` has verified, or empty.
         public_cors: a rule allows every origin to read the response, instead of the app's list.
-        login_failed: the response is a 5xx of the login service of `forward_auth`.
+        login_failed: the response is a 5xx from the `forward_auth` login service.
     """
 
     __slots__ = (

@@ -1,7 +1,7 @@
 """Finds the route of a request (contract 15.4 to 15.7).
 
-All matches of an app stand in one order, made when its rules change. A request meets only those
-whose path and host fit.
+An app's matches are sorted by precedence whenever its rules change. A request is checked only
+against the matches for its path and hostname.
 """
 
 from collections.abc import Iterable, Sequence
@@ -33,19 +33,19 @@ from smartgw.routing.rules.paths import (
 
 _ANY_HOST: Final = [b""]
 _Ends = dict[bytes, list[Row]]
-"""Rows whose paths fit, by host."""
+"""The rows that match a path, by hostname."""
 _STEP: Final = 4
-"""Looks for a step in the index."""
+"""Work units per step in the index."""
 
 
 @dataclass(frozen=True)
 class FoundRoute:
-    """The route of a request.
+    """The route that a request matched.
 
     Attributes:
-        match: the match of the route that fits.
-        variables: the decoded values of the variables in its path.
-        matched_segments: the number of segments that its path has matched.
+        match: the match that selected the route.
+        variables: the decoded values of the path variables.
+        matched_segments: the number of path segments that were matched.
     """
 
     route: Route
@@ -56,10 +56,10 @@ class FoundRoute:
 
 @dataclass(frozen=True)
 class Missing:
-    """Why a request has no route.
+    """Why a request matched no route.
 
     Attributes:
-        allow: the methods that would have one, sorted, if only the method is wrong.
+        allow: the sorted methods that would match, if only the method is wrong.
     """
 
     reason: Reason
@@ -67,11 +67,11 @@ class Missing:
 
 
 class _Asked:
-    """A request.
+    """The state of a route lookup for one request.
 
     Attributes:
-        hosts, snis: those of rows that fit its hostname, and the name of its connection.
-        allow: the methods of rows that fit but for their method, None without any.
+        hosts, snis: the index keys for the request's hostname and SNI name.
+        allow: the methods of rows that match except for the method, or None.
     """
 
     __slots__ = ("allow", "client", "hosts", "method", "snis", "values")
@@ -92,13 +92,13 @@ class _Asked:
         self.allow: set[bytes] | None = None
 
     def fitting(self, index: RouteIndex, path: Segments) -> list[_Ends]:
-        """Return the rows whose paths fit. With variables, thousands of patterns may."""
+        """Return the rows that match a path; with variables, there may be thousands."""
         found, steps = index.ends(path, self.values.looks // _STEP)
         self.values.spend(_STEP * steps + len(found) * (_STEP + len(self.hosts)))
         return found
 
     def first(self, fitting: list[_Ends]) -> Row | None:
-        """Return the first row in the order that fits, of those whose path does."""
+        """Return the highest-precedence candidate row that matches the request."""
         best: Row | None = None
         for ends in fitting:
             for host in self.hosts:
@@ -132,19 +132,19 @@ class _Asked:
 
 
 class RouteTable:
-    """The rules of an app, ready for requests. It does not change.
+    """An app's rules, compiled into an immutable lookup table.
 
     Attributes:
-        readable: without it no request may pass, because its guards are not known.
-        rows: all matches in their order, each host and SNI name for itself.
-        upstreams: by name, without `HOSTS`.
-        others: by route, what `HOSTS` means beside upstreams of some hosts: the others. So a new
-            version gets its share of the callers and no more (15.12).
-        index: these by path.
+        readable: if False, all requests must be rejected, because the guards are unknown.
+        rows: one row per match, hostname and SNI name, in precedence order.
+        upstreams: the named upstreams, excluding `HOSTS`.
+        others: per route, the hosts that `HOSTS` selects after excluding the route's host subsets.
+            This keeps a new version from getting more than its share of callers (15.12).
+        index: the rows indexed by path.
     """
 
     def __init__(self, app_id: str, rules: Rules | None) -> None:
-        """`rules`: None if this version cannot read them."""
+        """`rules` is None if this gateway version cannot parse them."""
         self.app_id = app_id
         self.readable = rules is not None
         self.rules = rules = rules or Rules()
@@ -156,7 +156,7 @@ class RouteTable:
             if some and HOSTS in dict(route.to):
                 self.others[route.name] = SomeHosts(without=tuple(some[:MAX_WITHOUT]))
         self.rows = tuple(in_order(rules.routes))
-        # What most requests find, made once.
+        # Precomputed results for routes without path variables.
         self._found = [
             FoundRoute(row.route, row.match, {}, len(row.match.path.segments)) for row in self.rows
         ]
@@ -174,7 +174,7 @@ class RouteTable:
         cased = any(folded(path.segments) != path.segments for path in paths)
         self._slashed = any(path.whole and path.segments[-1:] == (b"",) for path in paths)
         self._guards_differ = len({row.guards for row in self.rows}) > 1
-        # Whether a host might take a path for that of another route with another guard.
+        # Whether a host could interpret a path as belonging to a route with different guards.
         self._guarded = self._guards_differ and not rules.literal_paths
         self._folded = RouteIndex(self.rows, fold=True) if cased and self._guarded else self.index
         self._always_odd = cased or self._slashed
@@ -188,13 +188,13 @@ class RouteTable:
         lines: Sequence[bytes],
         client: str = "",
     ) -> FoundRoute | Missing:
-        """Return the route of a request, or why it has none: HEADERS_TOO_LARGE for too much work.
+        """Return the request's route, or why it has none (HEADERS_TOO_LARGE if over budget).
 
         Args:
-            hostname: in lower case, without a port.
-            sni: the name that the TLS connection is for, in lower case. Empty without one.
-            target: the target of the request, with its query.
-            lines: its field lines.
+            hostname: in lowercase, without a port.
+            sni: the lowercase TLS server name, or empty.
+            target: the request target, including the query.
+            lines: the request's header lines.
             client: the client's IP address, empty if it is unknown.
         """
         path, _, query = target.partition(b"?")
@@ -227,7 +227,7 @@ class RouteTable:
         if self._guarded and ways is not None and self._evades(row, ways, asked, fitting):
             return Missing(Reason.AMBIGUOUS_PATH)
         if self._guards_differ and not method.isupper():
-            # Many frameworks turn a method into capitals before they look at it.
+            # Many frameworks convert the method to uppercase before routing.
             asked.method = method.upper()
             if self._evades(row, ways or [segments], asked, []):
                 return Missing(Reason.BAD_REQUEST)
@@ -243,12 +243,12 @@ class RouteTable:
     def _evades(
         self, row: Row, ways: Iterable[Segments], asked: _Asked, tried: list[_Ends]
     ) -> bool:
-        """Return whether a host may read the path as one with a guard that this row lacks.
+        """Return whether a host could interpret the path as a route with additional guards.
 
-        `tried`: rows that are known to lead to no other one.
+        `tried` contains rows that are already known not to select another route.
         """
         seen = {tuple(map(id, tried))}
-        # Behind the longest pattern it only counts that a path goes on.
+        # Beyond the longest pattern, all that matters is that the path continues.
         depth = self._depth
         starts = {(*way[:depth], b"") if len(way) > depth else way: None for way in ways}
         for way in starts:

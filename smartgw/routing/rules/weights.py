@@ -1,4 +1,4 @@
-"""Shares callers among the upstreams of a route, so that each stays where it is (15.12)."""
+"""Splits callers among a route's upstreams, keeping each on the same upstream (15.12)."""
 
 from collections.abc import Sequence
 from hashlib import sha256
@@ -7,9 +7,9 @@ from hashlib import sha256
 def upstreams_of(
     to: Sequence[tuple[str, int]], app_id: str, route: str, caller: str
 ) -> tuple[str, ...]:
-    """Return the upstreams for a caller: its own first, then those that serve if it cannot.
+    """Return the caller's assigned upstream, followed by the fallback upstreams.
 
-    An upstream with the weight 0 gets nobody. All gateways agree, because nothing else counts.
+    Upstreams with weight 0 get no traffic. The result is deterministic, so all gateways agree.
     """
     serving = [(name, weight) for name, weight in to if weight]
     if len(serving) > 1:
