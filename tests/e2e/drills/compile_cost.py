@@ -40,7 +40,7 @@ sysconfig.get_config_vars()["platbase"] = {checkout!r}
 """Compiled modules then lie in the checkout, and the environment stays as it is."""
 _MEASURED = """
 import os, pathlib, resource, shutil
-from smartgw import native
+from smartgw.base.build import native
 os.sched_setaffinity(0, [{core}])
 work = pathlib.Path({work!r})
 {code}

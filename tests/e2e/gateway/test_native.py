@@ -63,7 +63,7 @@ def test_the_compiled_data_path_is_made_and_used() -> None:
     made = _run("-m", "smartgw", "compile")
     assert made.returncode == 0, made.stderr
     script = (
-        "from smartgw import native; assert native.install()\n"
+        "from smartgw.base.build import native; assert native.install()\n"
         "import importlib\n"
         "for name in native.MODULES: print(importlib.import_module(name).__file__)"
     )
@@ -74,7 +74,7 @@ def test_the_compiled_data_path_is_made_and_used() -> None:
 
 
 _TO_A_WORKER = """
-from smartgw import native; assert native.install()
+from smartgw.base.build import native; assert native.install()
 from smartgw.proxy.auth.api_keys import ApiKey
 
 from smartgw.features.apps.terms import read_terms

@@ -14,7 +14,7 @@ def test_every_row_is_tried() -> None:
     """6: the sequences are tried against the pure core, a real Valkey, or over real sockets."""
     rows = set(re.findall(r"^(R[0-9]+)\t", ROWS.read_text(), re.MULTILINE))
     named: set[str] = set()
-    for path in (*TESTS.glob("*/admission/*.py"), *TESTS.glob("*/proxy/test_*limit*")):
+    for path in (*TESTS.glob("*/proxy/limits/*.py"), *TESTS.glob("*/proxy/test_*limit*")):
         named.update(re.findall(r"\bR[0-9]{2}\b", path.read_text()))
     assert len(rows) == 16
     assert rows - OF_THE_DNS_API <= named
