@@ -1,7 +1,7 @@
-"""The life of a request, from its head to its line in the access log.
+"""The request lifecycle, from the request head to the access log entry.
 
-`accept` runs the filters, then hands the request to the router. `reply` and the methods after it
-return the response. `refuse` sends an error instead. Each exchange ends in `settle`.
+`accept` runs the filters and then hands the request to the router. `reply` and the methods after it
+relay the response, and `refuse` sends an error instead. Every exchange ends in `settle`.
 """
 
 from collections.abc import Callable
@@ -53,7 +53,7 @@ if TYPE_CHECKING:
     from smartgw.transport.upstream.pool import Pools
 
 _OF_PROBES: Final = frozenset((Reason.RESERVED_PATH, Reason.UNKNOWN_HOST, Reason.NOT_READY))
-"""What a probe would be refused with (16.18). An outdated gateway may not know its hostname."""
+"""Rejections that a probe could trigger (16.18). A stale gateway may not know its hostname."""
 _HOST_UNREACHABLE: Final = NO_HOST - {Reason.SATURATED} | {
     Reason.PEER_UNREACHABLE,
     Reason.OWNER_MISMATCH,
@@ -63,10 +63,10 @@ _PROBE_LINES: Final = (b"Content-Type: application/json", b"Cache-Control: no-st
 
 
 class Proxy(ExchangeHandler):
-    """Handles all requests of a process. `log` is None if the access log is off.
+    """Handles all requests in a process. `log` is None if the access log is off.
 
-    `open_tunnel` answers the hosts that dial this process. `answer_probe` returns the body for a
-    probe that a gateway waits for, or None.
+    `open_tunnel` handles tunnel handshakes from hosts. `answer_probe` returns the response body for
+    an expected probe, or None for other requests.
     """
 
     def __init__(
@@ -80,12 +80,12 @@ class Proxy(ExchangeHandler):
         issuers: "IssuerSource | None" = None,
         on_stale_clusters: Callable[[], None] | None = None,
     ) -> None:
-        """Create the proxy, and make it the handler of the events of `pools`.
+        """Create the proxy and register it as the event handler of `pools`.
 
         Args:
-            peers: The connections to the gateways of other clusters.
-            issuers: Knows the keys of the issuers of tokens.
-            on_stale_clusters: Called when a host knows a newer list of clusters (contract 4.8).
+            peers: The connections to other clusters' gateways.
+            issuers: Provides the signing keys of token issuers.
+            on_stale_clusters: Called when a host reports a newer cluster list (contract 4.8).
         """
         self.counters = counters
         self.flush_queue = FlushQueue(pools.loop)
@@ -120,7 +120,7 @@ class Proxy(ExchangeHandler):
         self._base_domains = tuple(domain.encode() for domain in settings.base_domains)
         self.router.base_domains = self._base_domains
 
-    # ---- a request comes ----
+    # ---- incoming requests ----
 
     def accept(self, exchange: Exchange) -> None:
         self.counters.requests_in_flight += 1
@@ -232,13 +232,13 @@ class Proxy(ExchangeHandler):
             exchange.sent = Sent.FULL
             exchange.upstream.send_end(trailers)
 
-    # ---- it is on its way: see router.py ----
+    # ---- upstream events (see router.py) ----
 
     def carry(self, exchange: Exchange, stream: UpstreamStream) -> None:
         self.router.carry(exchange, stream)
 
     def attempt_failed(self, exchange: Exchange, reason: Reason, *, moving: bool = False) -> None:
-        # What exactly was wrong is the host's status's to tell, not the client's to know.
+        # The exact cause is reported in the host's status, not to the client.
         self.run(exchange, self.router.not_connected, reason, moving)
 
     def unanswered(self, exchange: Exchange, now: float) -> None:
@@ -263,7 +263,7 @@ class Proxy(ExchangeHandler):
         else:
             self.router.failed(exchange, reason, detail)
 
-    # ---- an answer comes ----
+    # ---- responses ----
 
     def interim(self, exchange: Exchange, head: ResponseHead) -> None:
         """Pass on a 1xx response.
@@ -276,7 +276,7 @@ class Proxy(ExchangeHandler):
             exchange.request.expect = False
         old = exchange.request.version < HTTP_2 and not exchange.downstream.client_address.cluster
         if head.status == 103 and old:
-            # Many clients of HTTP/1.1 take it for the answer (RFC 8297 3).
+            # Many HTTP/1.1 clients mistake 103 for the final response (RFC 8297 3).
             return
         if exchange.call is not None:
             self.router.calls.sanitize(exchange, head)
@@ -294,18 +294,18 @@ class Proxy(ExchangeHandler):
             self.deliver(exchange, head, payload, done)
 
     def deliver(self, exchange: Exchange, head: ResponseHead, payload: bytes, done: bool) -> None:
-        """Pass a response that is not retried through the plugins, and on to the client."""
+        """Run the plugins on a final response and send it to the client."""
         if exchange.vhost is self.router.own_vhost:
             full = self.limits.api_answered(exchange, head.noted.get(headers.CALLER))
             if full is not None:
                 self.refuse(exchange, full)
                 return
         if exchange.request.upgrade and head.status < 300 and exchange.request.version == HTTP_2:
-            # The client would take it for an open WebSocket (RFC 8441 5).
+            # The client would mistake a 2xx for an open WebSocket (RFC 8441 5).
             self.give_up(exchange, Reason.UPGRADE_FAILED, f"{head.status} instead of 101")
             return
         if head.status >= 400 and lacks_http2(exchange, head):
-            # It stays the app's own status: any client can cause it, so it is no failure.
+            # Record the app's own status. Any client can trigger this, so it is not a failure.
             lines = grpc_errors.rejected_over_http1(head.status)
             self._send_own(exchange, head.status, lines, body=b"", close=False, grpc=True)
             return
@@ -327,7 +327,7 @@ class Proxy(ExchangeHandler):
         assert routed is not None
         self._plugins.apply(routed, response)
         if exchange.upstream is not None:
-            # First, for a client that does not read pauses it again.
+            # Resume first, because writing to a slow client may pause reading again.
             exchange.upstream.resume_reading()
         self._begin_reply(exchange, head, b"".join(response.parts), response.done)
         if response.end is not None and not exchange.over:
@@ -345,7 +345,7 @@ class Proxy(ExchangeHandler):
         if exchange.routed is not None and exchange.routed.encoder is not None:
             payload = self._encoded(exchange, exchange.routed.encoder, head, payload, done)
         if head.status == 426 and head.upgrade:
-            # Without it the client could not know what to upgrade to (RFC 9110 15.5.22).
+            # The client needs these headers to know what to upgrade to (RFC 9110 15.5.22).
             lines += [b"Connection: Upgrade", b"Upgrade: " + b", ".join(head.upgrade)]
         exchange.downstream.send_head(
             exchange, head.status, head.phrase, lines, head.length, payload, done
@@ -354,14 +354,14 @@ class Proxy(ExchangeHandler):
             self._replied(exchange)
 
     def _complete(self, exchange: Exchange, head: ResponseHead) -> None:
-        """Add the gateway's fields to a response head."""
+        """Add the gateway's headers to a response head."""
         exchange.status = head.status
         if head.marked:
             self._narrow_cookies(exchange, head)
         lines, vhost = head.lines, exchange.vhost
         assert vhost is not None
         if exchange.forward is None:
-            # A forwarded answer carries the serving cluster's numbers (6.2).
+            # A forwarded response already has the serving cluster's rate limit headers (6.2).
             if exchange.limits is not None:
                 exchange.limits.add_to(lines)
             if exchange.asked is not None and exchange.asked.policy.sticky is not None:
@@ -374,7 +374,7 @@ class Proxy(ExchangeHandler):
                 cors.complete(vhost.policy, origin, lines, head.marked)
             lines.append(b"X-Request-Id: " + exchange.request_id)
             return
-        # What else is ours, the gateway says that the client speaks with.
+        # The client-facing gateway adds the remaining headers.
         view = exchange.view or self.router.view
         if view.epoch != exchange.mark.epoch or exchange.call is not None:
             tell_sender(exchange, exchange.mark, view, lines)
@@ -395,7 +395,7 @@ class Proxy(ExchangeHandler):
     def _encoded(
         self, exchange: Exchange, encoder: Encoder, head: ResponseHead, payload: bytes, done: bool
     ) -> bytes:
-        """Return the first part of a body that a plugin changes. If it is all, add its length."""
+        """Encode the first chunk of a body, and set Content-Length if the body is complete."""
         if payload:
             payload = encoder.feed(payload)
         if done:
@@ -453,7 +453,7 @@ class Proxy(ExchangeHandler):
 
     def _replied(self, exchange: Exchange) -> None:
         if not exchange.request_done:
-            # The host has answered early: it does not get the rest (RFC 9112 9.5).
+            # The host responded early, so stop sending the request body (RFC 9112 9.5).
             self.router.drop(exchange)
         self.settle(exchange)
 
@@ -476,13 +476,13 @@ class Proxy(ExchangeHandler):
                 self._plugins.response(exchange, routed, head, b"", False)
             self._complete(exchange, head)
             if exchange.subprotocol and headers.first_value(head.lines, SUBPROTOCOLS) is None:
-                # Browsers take an answer that chooses none for a refusal.
+                # Browsers fail the connection if the response selects no subprotocol.
                 head.lines.append(b"Sec-WebSocket-Protocol: " + exchange.subprotocol)
             self.counters.websocket_upgrades += 1
             exchange.downstream.upgrade(exchange, head, stream)
             self.settle(exchange)
 
-    # ---- the end ----
+    # ---- completion and errors ----
 
     def downstream_lost(self, exchange: Exchange) -> None:
         """Cancel the request, without counting a failure of the host (3.6)."""
@@ -523,9 +523,10 @@ class Proxy(ExchangeHandler):
             self.refuse(exchange, reason, detail)
 
     def refuse(self, exchange: Exchange, reason: Reason, detail: str = "") -> None:
-        """Answer with an error of the gateway (3.10)."""
+        """Respond with a gateway error (3.10)."""
         if reason in _OF_PROBES and self.answer_probe is not None:
-            # Only here, so that no other request pays for it, and strangers are limited.
+            # Probes are checked only here, so they are rate limited and cost other requests
+            # nothing.
             told = self.answer_probe(exchange)
             if told is not None:
                 lines = [*_PROBE_LINES, b"Content-Length: %d" % len(told)]
@@ -543,7 +544,7 @@ class Proxy(ExchangeHandler):
         self.answer(exchange, answer.status, lines, body, answer.close)
 
     def _name_limit(self, exchange: Exchange, reason: Reason) -> str:
-        """Count the limit that rejects a request, and return the detail that names it (3.11)."""
+        """Count the capacity limit that rejected a request, and return its description (3.11)."""
         limit = exchange.reached
         if limit is None and reason is Reason.SATURATED and exchange.asked is None:
             # A model catalog has found all hosts full, without choosing one.
@@ -556,10 +557,10 @@ class Proxy(ExchangeHandler):
     def answer(
         self, exchange: Exchange, status: int, lines: list[bytes], body: bytes, close: bool
     ) -> None:
-        """Send a response of the gateway itself."""
+        """Send a gateway-generated response."""
         routed = exchange.routed
         if routed is None and (plugins := self.filters.common(exchange)):
-            # It was refused before its route was known.
+            # The request was rejected before it was matched to a route.
             routed = exchange.routed = Routed(None, plugins)
         if routed is not None and routed.plugins:
             response = self._plugins.own_response(exchange, routed, status, lines, body, close)
@@ -569,7 +570,7 @@ class Proxy(ExchangeHandler):
             self._send_own(exchange, status, lines, body, close)
 
     def _send_changed(self, exchange: Exchange, response: PluginResponse) -> None:
-        """Send a response of the gateway that has passed the plugins."""
+        """Send a gateway-generated response after the plugins have processed it."""
         body, lines = response.body or b"", []
         for line in response.lines:
             if line.startswith(b"Content-Length:"):
@@ -589,7 +590,7 @@ class Proxy(ExchangeHandler):
         *,
         grpc: bool = False,
     ) -> None:
-        # Before it was charged there is only what this process knows.
+        # If the request was never charged, fall back to the local counts.
         (exchange.limits or self.limits.fields(exchange)).add_to(lines)
         lines.append(self._date.line())
         lines.append(b"X-Request-Id: " + exchange.request_id)
@@ -615,7 +616,7 @@ class Proxy(ExchangeHandler):
         exchange.pending = None
         if exchange.routed is not None:
             exchange.routed.encoder = None
-        # First what would be lost for good if anything below failed.
+        # Release resources first, so that they do not leak if anything below fails.
         if exchange.link is not None:
             exchange.link.done(exchange)
         if exchange.credential is not None:
@@ -647,12 +648,12 @@ class Proxy(ExchangeHandler):
             counters.gateway_errors[exchange.reason] += 1
             counters.refused[exchange.status // 100] += 1
 
-    # ---- errors of our own code ----
+    # ---- internal errors ----
 
     def crashed(self, exchange: Exchange, error: Exception) -> None:
-        """Answer 502 after an internal error, or cut a response that has begun.
+        """Respond with 502 after an internal error, or abort a response that has started.
 
-        Release all resources.
+        All of the exchange's resources are released.
         """
         self._report(error)
         for last_resort in (self._fail, self._cut, self.settle):
@@ -664,11 +665,11 @@ class Proxy(ExchangeHandler):
                 self._report(another)
 
     def _report(self, error: Exception) -> None:
-        message = "a request met an error of the gateway's own code"
+        message = "internal gateway error while handling a request"
         self._loop.call_exception_handler({"message": message, "exception": error})
 
     def _fail(self, exchange: Exchange) -> None:
-        # The peer that has the request now is not to blame.
+        # Do not count this against the peer that is handling the request.
         self.router.end_attempt(exchange, None)
         self.give_up(exchange, Reason.INTERNAL_ERROR)
 

@@ -23,43 +23,43 @@ PLACEHOLDERS: Final = TAKEN | {
     "scheme",
     "user",
 }
-"""The values of a request that rules can use, in addition to the variables of its route."""
+"""The request values that rules can use, in addition to a route's path variables."""
 _IN_URLS: Final = PLACEHOLDERS - {"user"}
 _IN_BODY: Final = re.compile(rf"(?<![${{])\{{(?:{'|'.join(sorted(PLACEHOLDERS))})\}}".encode())
 _FOREIGN: Final = re.compile(r"\$(?:[0-9{]|(?:request_uri|uri|args|is_args|host|scheme)\b)")
 """Capture groups and variables in the syntax of other proxies."""
 _MAX_BYTES: Final = 2_048
 _MAX_PIECES: Final = 16
-"""Each may be as long as the request's target."""
+"""Maximum placeholders per template, because each may expand to a full URI."""
 _PIECE: Final = re.compile(r"\{([^{}]*)\}")
 _AUTHORITY: Final = (
     r"(?:\{authority\}|(?:\{host\}|[A-Za-z0-9.-]+|\[[0-9A-Fa-f:.]+\])(?::[0-9]{1,5})?)"
 )
-# What follows the authority must not be able to continue it.
+# The text after the authority must not be able to extend the hostname or port.
 _URL: Final = re.compile(
     rf"((?:https?|\{{scheme\}})://{_AUTHORITY})((?:[/?#]|\{{(?:path|prefix|rest|query)\}}).*)?",
     re.DOTALL,
 )
 _PATH: Final = re.compile(r"(?:/|\{path\}|\{prefix\}|\{rest\}).*", re.DOTALL)
 _SEGMENT: Final = "!$&'()*+,;=:@"
-"""What a path segment may have besides letters, digits and `-._~` (RFC 3986 3.3)."""
+"""Characters allowed in a path segment besides letters, digits and `-._~` (RFC 3986 3.3)."""
 _ANY: Final = _SEGMENT + "/?#[]%"
 
 
 class Template:
-    """The `to` of a plugin.
+    """The parsed `to` template of a `rewrite` or `redirect` plugin.
 
-    `{path}` is the path as sent, `{rest}` what follows the segments that the route has matched,
-    `{query}` the query with its `?`, `{host}` the hostname. See `PLACEHOLDERS` for the others.
-    A variable of the route takes precedence over a placeholder with the same name.
+    `{path}` is the path as sent, `{rest}` the remainder after the matched segments, `{query}` the
+    query including `?`, and `{host}` the hostname. See `PLACEHOLDERS` for the others. A path
+    variable takes precedence over a placeholder with the same name.
 
     Attributes:
-        has_query: it says itself what the query is.
-        copies_path: it contains `{path}` or `{rest}`.
+        has_query: whether the template specifies the query string.
+        copies_path: whether it contains `{path}` or `{rest}`.
     """
 
     def __init__(self, settings: PluginForm, *, url: bool) -> None:
-        """`url`: it may be a URL."""
+        """If `url` is true, the template may be an absolute URL instead of a path."""
         text = settings.text("to", _MAX_BYTES)
         found = _URL.fullmatch(text) if url else None
         origin, path = (found[1], found[2] or "") if found is not None else ("", text)
@@ -68,9 +68,9 @@ class Template:
             settings.refuse("to", f"must be {wanted}")
         elif re.search(r"[\0-\x20\x7f\\{}]", _PIECE.sub("", text)):
             wrong = "a space, a backslash, a single brace or a control character"
-            settings.refuse("to", f"has {wrong}: write %XX")
+            settings.refuse("to", f"contains {wrong}; percent-encode it as %XX")
         elif text.count("{") > _MAX_PIECES:
-            settings.refuse("to", f"has too many parts of the request: write {_MAX_PIECES} at most")
+            settings.refuse("to", f"has too many placeholders; use at most {_MAX_PIECES}")
         elif settings.strict and (foreign := _FOREIGN.search(text)):
             fix = "use {path}, {rest}, {query} or a path variable, or %24 for a literal $"
             settings.refuse("to", f"{foreign[0]} is not supported; {fix}")
@@ -83,12 +83,14 @@ class Template:
         for name in _PIECE.findall(text):
             if name not in known:
                 names = ", ".join(f"{{{each}}}" for each in sorted(known))
-                settings.refuse("to", f"there is no {{{name}}} here; there are {names}")
+                settings.refuse(
+                    "to", f"unknown placeholder {{{name}}}; the available placeholders are {names}"
+                )
         if has_dots(segments_of(path.partition("?")[0].encode(errors="replace"))):
-            settings.refuse("to", "has a dot segment: write the path without it")
+            settings.refuse("to", "contains a dot segment (. or ..); use a normalized path")
 
     def target(self, exchange: "Exchange", routed: Routed) -> bytes | None:
-        """Return path and query for the app, or None if a variable would make a dot segment."""
+        """Return the upstream path and query, or None if expansion creates a dot segment."""
         filled = _fill(self._path, self._variables, exchange, routed)
         path, mark, query = filled.partition(b"?")
         if path[:1] != b"/":
@@ -100,9 +102,9 @@ class Template:
         return path + (mark + query if self.has_query else query_of(exchange.request.target))
 
     def location(self, exchange: "Exchange", routed: Routed) -> bytes:
-        """Return the value of a Location field.
+        r"""Return the value of the Location header.
 
-        A path begins with one slash, because browsers take `//x` and `/\\x` for another site.
+        Leading slashes are collapsed, because browsers treat `//x` and `/\\x` as another site.
         """
         filled = _fill(self._path, self._variables, exchange, routed)
         if not self._origin:
@@ -113,13 +115,13 @@ class Template:
 
 
 def query_of(target: bytes) -> bytes:
-    """Return the query of a target with its `?`, or nothing."""
+    """Return a target's query string including `?`, or empty bytes."""
     place = target.find(b"?")
     return b"" if place < 0 else target[place:]
 
 
 def _pieces(text: str) -> tuple[bytes | str, ...]:
-    """Return literal parts as bytes, and names as text."""
+    """Split a template into literals (bytes) and placeholder names (str)."""
     parts = _PIECE.split(text)
     literals = [quote(part, safe=_ANY, errors="replace").encode() for part in parts[::2]]
     pieces: list[bytes | str] = [literals[0]]
@@ -131,7 +133,7 @@ def _pieces(text: str) -> tuple[bytes | str, ...]:
 def _fill(
     pieces: tuple[bytes | str, ...], variables: frozenset[str], exchange: "Exchange", routed: Routed
 ) -> bytes:
-    """Put the parts of a request in. Behind a written `?` they are values of parameters."""
+    """Expand the placeholders. After a literal `?`, values are encoded as query parameters."""
     filled, asks = [], False
     for piece in pieces:
         if isinstance(piece, bytes):
@@ -192,7 +194,7 @@ _REDIRECTS: Final = (301, 302, 303, 307, 308)
 
 
 class RewritePlugin(Plugin):
-    """Changes the path that the app gets. The query stays, unless `to` says another."""
+    """Rewrites the upstream path. The query is preserved unless `to` specifies one."""
 
     rewrites = True
 
@@ -208,7 +210,7 @@ class RewritePlugin(Plugin):
 
 
 class RedirectPlugin(Plugin):
-    """Sends the client elsewhere."""
+    """Redirects the client to another path or URL."""
 
     def __init__(self, settings: PluginForm) -> None:
         super().__init__(settings)

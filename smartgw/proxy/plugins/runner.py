@@ -1,4 +1,4 @@
-"""Runs the plugins of a request, and does the I/O that they ask for (contract 15.13)."""
+"""Runs a request's plugins and performs the I/O that they request (contract 15.13)."""
 
 import logging
 from collections.abc import Callable, Sequence
@@ -33,15 +33,15 @@ _LOG_SECONDS: Final = 10.0
 _log = RateLimitedLogger(_LOG_SECONDS, logging.getLogger(__name__))
 
 _MARKED = b"SsVvAa"
-"""The first letters of Set-Cookie, Vary and Access-Control-*, so that most names need no look."""
+"""First letters of Set-Cookie, Vary and Access-Control-*, to skip most name lookups."""
 _BODILESS = (204, 304)
 """Statuses whose responses have no Content-Length (RFC 9110 8.6)."""
 
 
 class PluginRunner:
-    """Runs plugins: in order for a request, in reverse order for its response.
+    """Runs plugins in order for a request, and in reverse order for its response.
 
-    A response passes all of them, also if one of the first has made it.
+    A response passes through every plugin, even if an early plugin generated it.
 
     Attributes:
         head_bounds: no plugin may grow a head beyond these limits.
@@ -65,7 +65,7 @@ class PluginRunner:
         self._files: PythonFiles | None = None
 
     def configure(self, settings: "PluginsConfig") -> None:
-        """Set where plugins in Python are, and what they may use."""
+        """Apply the Python plugin settings, restarting plugin processes if they changed."""
         if settings != self._settings:
             self._settings = settings
             if self._files is not None:
@@ -73,7 +73,7 @@ class PluginRunner:
                 self._files = None
 
     async def stop(self) -> None:
-        """Give up all that plugins have asked for."""
+        """Cancel all pending plugin operations."""
         self._limits.stop()
         if self._passwords is not None:
             self._passwords.stop()
@@ -85,7 +85,7 @@ class PluginRunner:
     # ---- requests ----
 
     def request(self, exchange: Exchange, routed: Routed) -> Reason | FilterAction | None:
-        """Run the plugins that have not seen the request. Returns as a filter does."""
+        """Run the request's remaining plugins. The return value is that of a filter."""
         plugins = cast("Sequence[Plugin]", routed.plugins)
         while routed.next_plugin < len(plugins):
             plugin, told = plugins[routed.next_plugin], routed.told
@@ -124,7 +124,7 @@ class PluginRunner:
         return None
 
     def _ask(self, exchange: Exchange, ask: Ask, then: Then) -> object:
-        """Return the result of some I/O, or None: then `then` gets it later."""
+        """Return an operation's result, or None if `callback` will get it later."""
         if isinstance(ask, Charge):
             return self._limits.charge(exchange, ask, then)
         if isinstance(ask, CheckPassword):
@@ -140,28 +140,28 @@ class PluginRunner:
             return self._files.call(exchange, ask, then)
         assert isinstance(ask, AskService)
         if self._logins is None:
-            # Late, for it takes memory that most gateways need not spend.
+            # Imported lazily to save memory when `forward_auth` is not used.
             from smartgw.proxy.plugins.login_services import LoginServices
 
             self._logins = LoginServices(self._dialer)
         return self._logins.ask(exchange, ask, then, self.head_bounds)
 
     def _tell(self, exchange: Exchange, result: object) -> None:
-        """Continue a request with the plugin that asked, unless an error has replaced it."""
+        """Resume the plugin that is waiting, unless the request has already failed."""
         if not exchange.stopped:
             self._handler.run(exchange, self._go_on, result)
 
     def _go_on(self, exchange: Exchange, result: object) -> None:
         assert exchange.routed is not None
         exchange.routed.told = result
-        # The filter that ran the plugins runs again, and begins where it stopped.
+        # Rerun the plugin filter, which resumes where it stopped.
         exchange.next_filter -= 1
         self._handler.resume(exchange, None)
 
     # ---- responses ----
 
     def answer(self, exchange: Exchange) -> tuple[int, list[bytes], bytes]:
-        """Return status, field lines and body of the response that a plugin has made."""
+        """Return the status, header lines and body of a plugin-generated response."""
         routed, vhost = exchange.routed, exchange.vhost
         assert routed is not None
         assert vhost is not None
@@ -170,7 +170,7 @@ class PluginRunner:
         origin = exchange.request.noted.get(headers.ORIGIN)
         lines = [*answer.lines, *cors.of_ours(vhost.policy, origin)]
         if answer.status in _BODILESS:
-            # Clients would take a body for the next response.
+            # Clients would misread a body as the start of the next response.
             return answer.status, lines, b""
         lines.append(b"Content-Length: %d" % len(answer.body))
         return answer.status, lines, answer.body
@@ -178,10 +178,10 @@ class PluginRunner:
     def response(
         self, exchange: Exchange, routed: Routed, head: ResponseHead, payload: bytes, done: bool
     ) -> bool:
-        """Run the plugins for the head of a host's response, which they change.
+        """Run the plugins on a host's response head, modifying it in place.
 
-        Return False if the response waits for a plugin, or is replaced by an error. A response that
-        waits is passed to `ExchangeHandler.release`.
+        Return False if the response is waiting for a plugin or was replaced by an error. A waiting
+        response is passed to `ExchangeHandler.release` later.
         """
         if not routed.added and not _respond(routed):
             return True
@@ -195,7 +195,7 @@ class PluginRunner:
         return True
 
     def apply(self, routed: Routed, response: PluginResponse) -> None:
-        """Write the changes of the plugins into the head of a host's response."""
+        """Write the plugins' changes into a host's response head."""
         head, lines = response.head, response.lines
         assert head is not None
         if lines is not head.lines:
@@ -218,7 +218,7 @@ class PluginRunner:
         body: bytes,
         close: bool,
     ) -> PluginResponse | None:
-        """Run the plugins for a response of the gateway. Returns it, or None as `response` does."""
+        """Run the plugins on a gateway response. Return None if it waits or is replaced."""
         left = len(routed.plugins)
         response = PluginResponse(status, lines, len(body), left, exchange.reason, body)
         response.close = close
@@ -240,7 +240,7 @@ class PluginRunner:
     def _pass_back(
         self, exchange: Exchange, routed: Routed, response: PluginResponse
     ) -> PluginRefusal | FilterAction | None:
-        """Run the plugins that have not seen a response. Return WAIT if one of them takes time."""
+        """Run the response's remaining plugins. Return WAIT if one needs asynchronous I/O."""
         plugins = cast("Sequence[Plugin]", routed.plugins)
         while response.left:
             plugin, told = plugins[response.left - 1], response.told
@@ -269,7 +269,7 @@ class PluginRunner:
         return None
 
     def _tell_back(self, response: PluginResponse, exchange: Exchange, result: object) -> None:
-        """Continue a response with the plugin that asked."""
+        """Resume the plugin that is waiting to process a response."""
         routed = exchange.routed
         if not exchange.over and routed is not None and routed.held is response:
             self._handler.run(exchange, self._go_back, routed, response, result)
@@ -292,7 +292,7 @@ class PluginRunner:
 
 
 def _respond(routed: Routed) -> bool:
-    """Return whether any of the plugins looks at responses."""
+    """Return whether any of the plugins processes responses."""
     for plugin in cast("Sequence[Plugin]", routed.plugins):  # noqa: SIM110 - `any` is slower
         if plugin.responds:
             return True
@@ -300,7 +300,7 @@ def _respond(routed: Routed) -> bool:
 
 
 def _excess(bounds: Bounds, lines: Sequence[bytes], target: bytes) -> str:
-    """Return the limit that a head exceeds as text, or an empty string."""
+    """Describe the limit that a head exceeds, or return an empty string."""
     if len(lines) > bounds.fields:
         return f"{bounds.fields} headers (limits.headers)"
     if len(target) > bounds.target:
@@ -324,7 +324,7 @@ def _too_large(plugin: Plugin, message: str, excess: str) -> PluginRefusal:
 
 
 def _told_clients(refusal: PluginRefusal) -> str:
-    """Return the detail of an error. What is wrong in a plugin is only for the log."""
+    """Return the error detail for clients. Plugin failure details are only logged."""
     if refusal.reason is not Reason.PLUGIN_FAILED:
         return refusal.detail
     _log(logging.WARNING, refusal.detail, f"the plugin {refusal.detail}")

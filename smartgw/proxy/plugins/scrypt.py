@@ -8,11 +8,11 @@ from collections.abc import Iterable
 from typing import Final
 
 _COST: Final = 14
-"""Base-2 logarithm of the cost: a hash takes some 40 ms and 16 MiB."""
+"""Base-2 logarithm of the cost. One hash takes about 40 ms and 16 MiB."""
 SALT_BYTES: Final = 16
 _HASH: Final = re.compile(r"\$scrypt\$ln=14,r=8,p=1\$([A-Za-z0-9+/]{22})\$([A-Za-z0-9+/]{43})\Z")
 NO_PASSWORD: Final = f"$scrypt$ln={_COST},r=8,p=1${'A' * 22}${'A' * 43}"
-"""A hash that no known password has."""
+"""A hash that matches no known password."""
 MAX_BCRYPT_COST: Final = 14
 """Caddy's default, which takes about a second. Each step doubles the time."""
 _MIN_BCRYPT_COST: Final = 4
@@ -29,13 +29,13 @@ def hash_password(password: bytes, salt: bytes) -> str:
 
 
 def is_hash(text: str) -> bool:
-    """Return whether a text is a hash of `hash_password`, or a bcrypt hash of bounded cost."""
+    """Return whether text is a `hash_password` hash or a bcrypt hash of bounded cost."""
     is_bcrypt = _MIN_BCRYPT_COST <= _bcrypt_cost(text) <= MAX_BCRYPT_COST
     return is_bcrypt or _HASH.match(text) is not None
 
 
 def decoy_hash(hashes: Iterable[str]) -> str:
-    """Return a hash that no known password has, with the highest bcrypt cost of these, if any."""
+    """Return a hash that matches no password, at the highest bcrypt cost in `hashes`."""
     cost = max(map(_bcrypt_cost, hashes), default=0)
     return f"$2b${cost:02}${'.' * 53}" if cost else NO_PASSWORD
 
@@ -46,7 +46,7 @@ def _bcrypt_cost(text: str) -> int:
 
 
 def matches(password: bytes, hashed: str) -> bool:
-    """Return whether a password has this hash. Takes as long as hashing."""
+    """Return whether a password matches a hash. This is as slow as hashing it."""
     found = _HASH.match(hashed)
     if found is None:
         import bcrypt  # Most gateways never need it.

@@ -83,7 +83,7 @@ class ClientListeners:
         self.server.configure(settings)
 
     async def accept(self) -> None:
-        """Start to accept clients."""
+        """Start accepting clients."""
         server = self.server
         if server.accepting:
             return
@@ -128,13 +128,13 @@ class ClientListeners:
         return lambda: protocol(server, scheme, None, False)
 
     def _from_edge(self) -> asyncio.Protocol:
-        """Return the protocol for a connection from an edge of the operator's own."""
+        """Return the protocol for a connection from the operator's edge proxy."""
         connection = Http1Downstream(self.server, b"http")
         connection.client_address.edge = self._settings.listen.edge_networks
         return connection
 
     def _from_inside(self) -> asyncio.Protocol:
-        """Return the protocol for a connection from a caller inside the platform."""
+        """Return the protocol for a connection on the private listener."""
         connection = Http1Downstream(self.server, b"http")
         connection.client_address.inside = True
         return connection
@@ -175,7 +175,7 @@ class Extension:
         """Apply reloaded settings."""
 
     def faults(self) -> Iterable[PartFault]:
-        """Return what is wrong now. Only the control process's extensions are asked."""
+        """Return current problems. Only called on extensions in the control process."""
         return ()
 
     async def stop(self) -> None:
@@ -183,14 +183,18 @@ class Extension:
 
 
 class LocalDataPlane:
-    """Create it in its event loop, `start` it, publish hosts and apps, then let `listeners` accept.
+    """The data plane of the current process.
+
+    Create it in its event loop, call `start`, publish hosts and apps, and then call
+    `listeners.accept`.
 
     The constructor calls `install(plane)` in each of `process.modules`. That function subscribes to
     topics with `handlers`, sets hooks and filters on `proxy` and `listeners`, and may add to
-    `extensions`. It imports only what the settings require, because every worker pays the memory.
+    `extensions`. It should import only what the settings require, because imports cost memory in
+    every worker.
 
     Args:
-        sockets: The sockets for clients, which a final drain closes.
+        sockets: The client sockets, which a final drain closes.
         control: Receives this process's events and calls.
         api: The path of the API's Unix socket, if the gateway's hostnames serve the API.
     """
@@ -309,7 +313,7 @@ class LocalDataPlane:
         await self.log.stop()
 
     def faults(self) -> Iterator[PartFault]:
-        """Yield the faults of the extensions."""
+        """Yield the problems reported by the extensions."""
         for extension in self.extensions:
             yield from extension.faults()
 
@@ -322,7 +326,7 @@ class LocalDataPlane:
         return await self.control.call(topics.ISSUER_KEYS, (issuer, kid))
 
     def _make_tracer(self) -> "Tracer":
-        # Imported late, because most gateways do not trace.
+        # Imported lazily, because most gateways do not use tracing.
         from smartgw.proxy.tracer import Tracer
 
         tracer = Tracer(self.settings)
@@ -365,7 +369,7 @@ def _pool_of(pools: Pools, host: HostEntry) -> HostPool:
         return TunnelPool(pools, host)
     if not host.http2:
         return HostPool(pools, host)
-    # Imported late, because most gateways have no such host.
+    # Imported lazily, because most gateways have no HTTP/2 hosts.
     from smartgw.transport.upstream.http2_client import Http2HostPool
 
     return Http2HostPool(pools, host)

@@ -1,4 +1,4 @@
-"""Decides the steps of a drain, so that no request is lost, and when each is due (contract 11.1).
+"""Schedules the steps of a graceful drain (contract 11.1).
 
 The order is: report not ready, stop accepting, finish requests, close WebSockets, finish streams.
 """
@@ -12,17 +12,20 @@ from smartgw.base.settings.core import ProcessesConfig
 from smartgw_hosts.tasks import end
 
 LEAVING_SECONDS = 2.0
-"""Of the time to drain, how much is left to those who are told to go away (at most a fifth)."""
+"""Time reserved for closing idle connections and WebSockets, capped at a fifth of the drain
+timeout.
+"""
 SETTLE_SECONDS = 0.2
-"""After the last accept a connection may be taken but not counted yet."""
+"""Time to wait after the last accept, because a connection may not be counted yet."""
 
 
 class DrainStep(StrEnum):
     """A step of a drain.
 
-    RETIRE: responses close their connection. STOP: accept no connections. RELEASE: close the
-    listening sockets. SEND_AWAY: close idle connections and WebSockets. CUT_SHORT: abort all but
-    streams and calls of models. CUT: abort the rest. RESUME: accept again.
+    RETIRE: close each connection after its response. STOP: stop accepting connections. RELEASE:
+    close the listening sockets. CLOSE_IDLE: close idle connections and WebSockets. ABORT_REQUESTS:
+    abort everything except streams and model calls. ABORT_ALL: abort the rest. RESUME: accept
+    connections again.
     """
 
     RETIRE = "retire"
@@ -40,13 +43,13 @@ class DrainStep(StrEnum):
 
 
 _TOLD = {
-    DrainStep.RETIRE: "not ready any more; each answer ends its connection",
-    DrainStep.STOP: "accepting no more connections; finishing what is in flight",
-    DrainStep.RELEASE: "the listening sockets are let go",
+    DrainStep.RETIRE: "reporting not ready; closing each connection after its response",
+    DrainStep.STOP: "no longer accepting connections; finishing requests in flight",
+    DrainStep.RELEASE: "closing the listening sockets",
     DrainStep.SEND_AWAY: "closing idle connections and WebSockets",
-    DrainStep.CUT_SHORT: "ending what is still open, but for streams and calls of models",
-    DrainStep.CUT: "ending what is still open",
-    DrainStep.RESUME: "in use again",
+    DrainStep.CUT_SHORT: "aborting remaining requests, except streams and model calls",
+    DrainStep.CUT: "aborting all remaining requests",
+    DrainStep.RESUME: "drain canceled; serving traffic again",
 }
 
 
@@ -54,8 +57,8 @@ class Drain:
     """The state of a drain. Times are monotonic seconds.
 
     Attributes:
-        phase: the present phase.
-        final: the process ends after the drain, which cannot be undone.
+        phase: the current phase.
+        final: whether the process exits after the drain, which then cannot be canceled.
     """
 
     __slots__ = ("_deadline", "_stopped_at", "_times", "final", "phase")
@@ -68,9 +71,9 @@ class Drain:
         self.final = False
 
     def begin(self, now: float, *, wait: bool = True, final: bool = False) -> list[DrainStep]:
-        """Start a drain. With `wait`, report not ready first, so that load balancers notice.
+        """Start a drain. With `wait`, report not ready first so that load balancers notice.
 
-        During a drain, this can only make it final or end the wait.
+        If a drain is already running, this can only make it final or skip the wait.
         """
         steps: list[DrainStep] = []
         if final and not self.final and self.phase not in (Phase.SERVING, Phase.UNREADY):
@@ -126,10 +129,10 @@ TICK_SECONDS = 0.1
 class DrainController:
     """Runs a drain.
 
-    `order` runs a step, `connections` returns the number of open client connections.
+    `run_step` executes a step, and `connections` returns the number of open client connections.
 
     Attributes:
-        ended: set after a final drain.
+        ended: set when a final drain completes.
     """
 
     def __init__(
@@ -147,7 +150,6 @@ class DrainController:
 
     @property
     def phase(self) -> Phase:
-        """The present phase."""
         return self._drain.phase
 
     @property
@@ -156,7 +158,7 @@ class DrainController:
         return self._drain.final
 
     def configure(self, times: ProcessesConfig) -> None:
-        """Change the times for the next drain."""
+        """Set the timeouts for the next drain."""
         if self.phase is Phase.SERVING:
             self._drain = Drain(times)
 

@@ -1,6 +1,6 @@
-"""A worker process, which carries traffic (contract 11.1).
+"""A worker process, which serves traffic (contract 11.1).
 
-It follows the messages of the control process, and ends with it.
+The worker applies messages from the control process and exits when that process does.
 """
 
 import asyncio
@@ -34,7 +34,7 @@ from smartgw.proxy.worker.topics import APPS, IN_FORCE
 
 REPORT_SECONDS = 1.0
 PAUSE_SECONDS = 0.001
-"""Between two parts of a change of registered apps, for requests."""
+"""Pause between parts of an app update, so that requests can be served."""
 
 _log = logging.getLogger(__name__)
 
@@ -48,13 +48,13 @@ def inherited(name: str, fd: int) -> ListeningSocket:
 
 
 class Worker:
-    """Passes the control process's messages to a data plane, until it is told to stop."""
+    """Passes the control process's messages to a data plane until it receives STOP."""
 
     def __init__(self, listeners: Sequence[ListeningSocket]) -> None:
         self._listeners = listeners
         self._channel = Channel(self._receive, self._stop)
         self._plane: LocalDataPlane | None = None
-        # Bounded by one read of the channel, which is not read while any messages wait.
+        # Bounded by a single read, because the channel is paused while messages are queued.
         self._messages: asyncio.Queue[Message] = asyncio.Queue()
         self._timer: asyncio.TimerHandle | None = None
         self._reported_filling = False
@@ -64,10 +64,11 @@ class Worker:
         self._deferring: asyncio.Task[None] | None = None
 
     async def run(self, end: socket.socket) -> None:
-        """Carry traffic. `end` is the worker's end of the channel."""
+        """Serve traffic. `sock` is the worker's end of the channel."""
         loop = asyncio.get_running_loop()
         for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
-            # These go to the control process; a terminal or a service sends them to all.
+            # The control process handles these, but terminals and service managers send them to the
+            # whole process group.
             loop.add_signal_handler(number, lambda: None)
         await self._channel.connect(end)
         try:
@@ -101,7 +102,7 @@ class Worker:
             self._configure(message)
             return
         plane = self._plane
-        assert plane is not None, "settings come first"
+        assert plane is not None, "the first message must be Configure"
         changes = plane.routes.changes
         match message:
             case Publication(name, value, deferred=True):
@@ -150,7 +151,7 @@ class Worker:
             self._deferring = asyncio.create_task(self._run_deferred(plane), name="deferred")
 
     async def _run_deferred(self, plane: LocalDataPlane) -> None:
-        """Handle what has to wait for rules to compile, without holding up later messages."""
+        """Handle messages that must wait for rules to compile, without blocking later ones."""
         try:
             while self._deferred or self._deferred_ack:
                 values, self._deferred = self._deferred, {}
@@ -168,7 +169,7 @@ class Worker:
             self._deferring = None
 
     async def _accept(self, plane: LocalDataPlane) -> None:
-        """Accept clients when the table has filled. Other workers serve, and changes go on."""
+        """Accept clients once the routing table is loaded, or after a timeout."""
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(FILL_SECONDS):
                 while plane.routes.table.filling:  # noqa: ASYNC110

@@ -31,7 +31,7 @@ if TYPE_CHECKING:
 
 
 class UrlUpstreams:
-    """Checks the URLs of the apps that are served."""
+    """Manages the pools and health checks for active apps' URL upstreams."""
 
     def __init__(self, pools: Pools, table: RoutingTable) -> None:
         self._host_pools = pools
@@ -91,7 +91,7 @@ POLL_SECONDS: Final = 0.005
 _FIRST_SLICE: Final = 0.01
 """Seconds of work on the first state between two iterations of the event loop."""
 _MANY_HOSTS: Final = 8
-"""While so many hosts wait, the garbage collector is kept off the table."""
+"""While at least this many hosts are pending, garbage collection skips the table."""
 
 AppLookup = Callable[[str], Update | None]
 """Returns the update for the id of an app or a domain in one version of the shared state."""
@@ -153,7 +153,7 @@ class TableUpdater:
         return self.changes.loaded and self._registering is None and self.changes.idle
 
     async def in_force(self) -> None:
-        """Wait until requests follow everything registered so far, but not for later changes."""
+        """Wait until everything registered so far is applied to requests."""
         changes = self.changes
         unsubmitted = (self._staging is not None) + (self._due is not None)
         sequence = changes.next_sequence - 1 + unsubmitted
@@ -172,13 +172,13 @@ class TableUpdater:
                 timer.cancel()
 
     def _update_hosts(self, changes: Mapping[str, HostUpdate | None]) -> None:
-        """Apply changed and removed hosts. They lose requests at once, and gain them in steps."""
+        """Apply host changes. Removals take effect immediately, and additions incrementally."""
         updates, removed = topics.partition(changes)
         pools = self._proxy.router.pools
         self._flush()
         self._publish(self.table.apply(updates, removed))
         for host_id in removed:
-            # There will be no more news of it, not even that it lost its enrollment (1.4).
+            # Close its connections now, because a later revocation would go unnoticed (1.4).
             pools.follow(host_id, None, cut=True)
         for host in updates:
             pools.dialer.learn(host)

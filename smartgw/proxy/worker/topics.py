@@ -1,4 +1,4 @@
-"""The typed interface between the control plane and the processes that carry traffic.
+"""The typed interface between the control plane and the processes that serve traffic.
 
 The control plane publishes to a `Topic`, and every data plane passes the value to its subscribers.
 A worker that starts later is sent the current value of each topic. An `Event` is not retained and
@@ -120,7 +120,7 @@ def partition(changes: Mapping[str, T | None]) -> tuple[list[T], list[str]]:
 
 
 class ControlLink(Protocol):
-    """A data plane's way to the control plane, which may be in the same process or in another."""
+    """A data plane's connection to the control plane, in this process or another."""
 
     def notify(self, event: Event[T], value: T) -> None:
         """Send an event."""
@@ -176,7 +176,7 @@ def _app_bytes(update: Update) -> int:
 # ---- from the control plane ----
 
 ACCESS_STALE: Final = Topic[bool]("access stale", Stage.IMMEDIATE)
-"""Whether the gateway's knowledge of who may call is too old to be used (contract 14.21)."""
+"""Whether the gateway's access policies are too stale to use (contract 14.21)."""
 CLUSTERS: Final = Topic[ClusterView]("clusters", Stage.FIRST, in_control_process=True)
 """The clusters for new requests (contract 4.6)."""
 HOSTS: Final = KeyedTopic[HostUpdate]("hosts", Stage.HOSTS, size=_host_bytes)
@@ -191,7 +191,7 @@ DECLARED_APPS: Final = KeyedTopic[bool]("declared apps", Stage.AFTER_APPS, size=
 COMPLETE: Final = Topic[bool]("complete", Stage.COMPLETE)
 """Whether the control plane knows all apps."""
 IN_FORCE: Final = Topic[None]("in force", Stage.LAST, acknowledged=True)
-"""A barrier: a worker acknowledges it when its requests follow everything published before."""
+"""A barrier that a worker acknowledges once everything published earlier is applied."""
 EXPLAIN: Final = Call[Question, dict[str, Any] | None]("explain")
 
 # ---- to the control plane ----
