@@ -29,7 +29,6 @@ from smartgw.base.settings.values import (
     SEED_FILE,
     Access,
     AuditSink,
-    BusServer,
     CollectorUrl,
     Count,
     DnsName,
@@ -40,6 +39,7 @@ from smartgw.base.settings.values import (
     HostPort,
     Id,
     KeysUrl,
+    NatsServer,
     NeedsRestart,
     Networks,
     Seconds,
@@ -62,7 +62,7 @@ FeatureSectionT = TypeVar("FeatureSectionT", bound=FeatureSection)
 Addresses = tuple[str, ...] | str | None
 
 
-def _all(addresses: Addresses) -> tuple[str, ...]:
+def _as_tuple(addresses: Addresses) -> tuple[str, ...]:
     return (addresses,) if isinstance(addresses, str) else addresses or ()
 
 
@@ -134,18 +134,18 @@ class ListenConfig(Section):
 
     @field_validator("https", "peers", "edge", "private", "internal")
     @classmethod
-    def _apart_from_others(cls, value: Addresses, info: ValidationInfo) -> Addresses:
-        usual = {"https": "443", "peers": "8443", "edge": "8081", "private": "8082"}
-        free = usual.get(info.field_name or "", "9080")
-        for address in _all(value):
+    def _check_address_conflicts(cls, value: Addresses, info: ValidationInfo) -> Addresses:
+        suggested_ports = {"https": "443", "peers": "8443", "edge": "8081", "private": "8082"}
+        suggested_port = suggested_ports.get(info.field_name or "", "9080")
+        for address in _as_tuple(value):
             host, port = split_host_port(address)
             for name in ("http", "https", "peers", "edge", "private"):
-                for other in _all(info.data.get(name)):
-                    there, same = split_host_port(other)
-                    if port == same != 0 and (host == there or {host, there} & ANY_ADDRESS):
+                for other in _as_tuple(info.data.get(name)):
+                    other_host, other_port = split_host_port(other)
+                    if port == other_port != 0 and (host == other_host or {host, other_host} & ANY_ADDRESS):
                         refuse(
-                            f"{address} is taken by listen.{name}",
-                            f"write another port, such as {free}",
+                            f"{address} is already used by listen.{name}",
+                            f"use another port, such as {suggested_port}",
                         )
         return value
 
@@ -155,7 +155,7 @@ def _check_nkey_seed(path: str, table: Mapping[str, Any]) -> None:
         if re.fullmatch(rb"SU[A-Z2-7]{56}", Path(path).read_bytes()[:200].strip()):
             return
     refuse(
-        f"{shown(path)} does not hold the seed of a NATS user",
+        f"{shown(path)} does not contain a NATS user seed",
         "write the one line that `nk -gen user` prints, beginning with SU",
     )
 
@@ -166,7 +166,7 @@ _NKEY_SEED_FILE = FileRule(mode=0o600, check=_check_nkey_seed)
 class NatsConfig(Section):
     """The connection to NATS, where hosts announce themselves."""
 
-    servers: Annotated[tuple[BusServer, ...], AfterValidator(unique)] = Field(
+    servers: Annotated[tuple[NatsServer, ...], AfterValidator(unique)] = Field(
         default=("nats://127.0.0.1:4222",),
         min_length=1,
         description=(
@@ -345,7 +345,7 @@ def _check_key_set(path: str, table: Mapping[str, Any]) -> None:
         with open(path, "rb") as file:
             parse_keys(file.read(MAX_JWKS_BYTES + 1))
     except KeysRefused as error:
-        refuse(f"{name} {error}", "write the path of a JWK set with Ed25519 public keys")
+        refuse(f"{name} {error}", "use the path of a JWK set with Ed25519 public keys")
     except OSError as error:
         refuse(f"{name}: {error.strerror}", "make it readable for this user")
 
@@ -418,16 +418,16 @@ class IssuerConfig(Section):
 
     @field_validator("jwks_url")
     @classmethod
-    def _one_source(cls, value: str | None, info: ValidationInfo) -> str | None:
+    def _check_single_source(cls, value: str | None, info: ValidationInfo) -> str | None:
         file, issuer = info.data.get("jwks_file"), info.data.get("issuer", "")
         if value is not None and file is not None:
             refuse(
-                "stands beside jwks_file",
+                "cannot be combined with jwks_file",
                 'write one of the two: jwks_file = "/etc/smartgw/issuer.jwks.json"',
             )
         if value is None and file is None and not is_keys_url(issuer):
             refuse(
-                "and jwks_file are both missing, and issuer is no https URL that could name them",
+                "is required unless jwks_file is set or issuer is an https URL that supports discovery",
                 'write jwks_file = "/etc/smartgw/issuer.jwks.json"',
             )
         return value
@@ -471,7 +471,7 @@ class AuthConfig(Section):
 
     @field_validator("issuer")
     @classmethod
-    def _named_once(cls, value: tuple[IssuerConfig, ...]) -> tuple[IssuerConfig, ...]:
+    def _check_unique_issuers(cls, value: tuple[IssuerConfig, ...]) -> tuple[IssuerConfig, ...]:
         unique(tuple(each.issuer for each in value))
         return value
 
@@ -480,7 +480,7 @@ def _origin(value: str) -> str:
     try:
         return canonical_origin(value)
     except ValueError:
-        refuse(f"{shown(value)} is no origin", "write https:// and a hostname, without a path")
+        refuse(f"{shown(value)} is not a valid origin", "write https:// and a hostname, without a path")
 
 
 class DashboardConfig(Section):
@@ -615,10 +615,10 @@ class LimitsConfig(Section):
 
     @field_validator("header_line_bytes", "uri_bytes")
     @classmethod
-    def _within_the_head(cls, value: int, info: ValidationInfo) -> int:
+    def _check_within_header_limit(cls, value: int, info: ValidationInfo) -> int:
         head = info.data.get("header_bytes", value)
         if value > head:
-            refuse(f"{value} is above limits.header_bytes, {head}", f"write at most {head}")
+            refuse(f"{value} is above limits.header_bytes, {head}", f"use at most {head}")
         return value
 
 
@@ -673,21 +673,21 @@ class ProxyConfig(Section):
 
     @field_validator("upgrades")
     @classmethod
-    def _never_another_http(cls, value: tuple[str, ...]) -> tuple[str, ...]:
+    def _check_upgrade_protocols(cls, value: tuple[str, ...]) -> tuple[str, ...]:
         for name in value:
             if not re.fullmatch(r"[A-Za-z0-9._+-]{1,64}(/[A-Za-z0-9._+-]{1,64})?", name):
                 refuse(
-                    f"{shown(name)} is not a protocol", 'write one like "websocket" or "SPDY/3.1"'
+                    f"{shown(name)} is not a protocol", 'use a value like "websocket" or "SPDY/3.1"'
                 )
             protocol = name.lower().partition("/")[0]
             if protocol in ("h2c", "h2", "http") or protocol.startswith("tls"):
-                refuse(f"{shown(name)} would carry requests past the gateway", "remove it")
+                refuse(f"{shown(name)} would let requests bypass the gateway", "remove it")
         return value
 
 
 Bucket = Annotated[str, StringConstraints(pattern=r"^([A-Za-z0-9][A-Za-z0-9_-]{0,63})?$")]
 _ENROLLMENT_FILE = FileRule(
-    missing_remedy="create it, an empty one will do; add what `smartgw keypairs create` prints"
+    missing_remedy="create it (it may be empty) and add the entry that `smartgw keypairs create` prints"
 )
 
 
@@ -725,11 +725,11 @@ class EnrollmentConfig(Section):
 
     @field_validator("file")
     @classmethod
-    def _as_the_mode_says(cls, value: Path | None, info: ValidationInfo) -> Path | None:
+    def _check_file_matches_mode(cls, value: Path | None, info: ValidationInfo) -> Path | None:
         mode = info.data.get("mode")
         if mode == "first-use" and value is not None:
             refuse(
-                'has no meaning with mode = "first-use", which trusts any key',
+                'is not allowed with mode = "first-use", which trusts any key',
                 'write mode = "required", or remove enrollment.file',
             )
         return value
@@ -832,20 +832,20 @@ class StateConfig(Section):
 
     @field_validator("sources")
     @classmethod
-    def _has_a_state(cls, value: tuple[str, ...], info: ValidationInfo) -> tuple[str, ...]:
+    def _check_state_enabled(cls, value: tuple[str, ...], info: ValidationInfo) -> tuple[str, ...]:
         if value and info.data.get("bucket") == "":
-            refuse('stands beside bucket = "", which turns the state off', "remove state.bucket")
+            refuse('cannot be combined with bucket = "", which turns the state off', "remove state.bucket")
         return value
 
     @field_validator("public_keys", "token_file")
     @classmethod
-    def _as_sources_need(cls, value: object, info: ValidationInfo) -> object:
+    def _check_remote_credentials(cls, value: object, info: ValidationInfo) -> object:
         sources = info.data.get("sources")
         if sources and not value:
             remedy = "write the settings that `smartgw remote-gateways create` prints"
             refuse("is missing, and state.sources needs it", remedy)
         if value and sources == ():
-            refuse("is for a gateway apart", "write from under [state], or remove this")
+            refuse("applies only to a remote gateway", "set state.sources, or remove this setting")
         return value
 
     @property
@@ -936,18 +936,18 @@ class PeersConfig(Section):
 
     @field_validator("validators")
     @classmethod
-    def _one_source(cls, value: tuple[str, ...], info: ValidationInfo) -> tuple[str, ...]:
+    def _check_single_source(cls, value: tuple[str, ...], info: ValidationInfo) -> tuple[str, ...]:
         if value and info.data.get("file") is not None:
-            refuse("stands beside peers.file", "keep one of the two: lists are never merged")
+            refuse("cannot be combined with peers.file", "set only one of them")
         return value
 
     @field_validator("grace_period")
     @classmethod
-    def _longer_than_a_pause(cls, value: float, info: ValidationInfo) -> float:
+    def _check_exceeds_poll_interval(cls, value: float, info: ValidationInfo) -> float:
         interval = info.data.get("poll_interval", 0.0)
         if value <= interval:
             refuse(
-                f"{value:g} is not above peers.poll_interval, {interval:g}",
+                f"{value:g} is not greater than peers.poll_interval, {interval:g}",
                 "write several times the interval, such as 30",
             )
         return value
@@ -957,12 +957,12 @@ Requests = Annotated[Count, Field(le=1_000_000_000)]
 _SCHEMES = "valkey://host:6379, valkeys://host:6379 for TLS, or unix:///run/valkey.sock"
 
 
-def _store_server(value: str) -> str:
-    # The value may hold a password: it is never shown.
+def _redis_server(value: str) -> str:
+    # Never show the value, because it may contain a password.
     if "@" in value:
         refuse(
-            "a URL of the store carries a user or password, which would show in logs",
-            "name a file in redis.password_file, and redis.username if it has one",
+            "the Redis URL contains a username or password, which would appear in logs",
+            "use redis.password_file and redis.username instead",
         )
     match = re.fullmatch(r"(?:valkey|redis)s?://([^/?#]+)(?:/[0-9]{0,4})?", value)
     if match is None and re.fullmatch(r"unix:///[^\0?#]{1,106}", value):
@@ -970,18 +970,18 @@ def _store_server(value: str) -> str:
     try:
         split_host_port(match[1] if match else "")
     except ValueError:
-        refuse("a URL of the store is not one", f"write {_SCHEMES}")
+        refuse("invalid Redis URL", f"write {_SCHEMES}")
     return value
 
 
-def _store_name(value: str) -> str:
+def _redis_name(value: str) -> str:
     if not re.fullmatch(r"[!-~]{1,256}", value):
-        refuse("it is not 1 to 256 letters, digits or signs of ASCII", 'write one like "smartgw"')
+        refuse("must be 1 to 256 printable ASCII characters without spaces", 'use a value like "smartgw"')
     return value
 
 
-StoreServer = Annotated[str, AfterValidator(_store_server)]
-StoreName = Annotated[str, AfterValidator(_store_name)]
+RedisServer = Annotated[str, AfterValidator(_redis_server)]
+RedisName = Annotated[str, AfterValidator(_redis_name)]
 
 
 class RateLimitsConfig(Section):
@@ -1042,7 +1042,7 @@ class RateLimitsConfig(Section):
 class RedisConfig(Section):
     """Redis (6.2 or later) or Valkey, for sharing rate limits between processes."""
 
-    servers: Annotated[tuple[StoreServer, ...], AfterValidator(unique)] = Field(
+    servers: Annotated[tuple[RedisServer, ...], AfterValidator(unique)] = Field(
         default=(),
         max_length=16,
         examples=[["valkey://10.0.0.5:6379"]],
@@ -1060,7 +1060,7 @@ class RedisConfig(Section):
             'nodes of a Redis "cluster". In a Redis Cluster, all counters are stored on one node.'
         ),
     )
-    sentinel_primary: StoreName | None = Field(
+    sentinel_primary: RedisName | None = Field(
         default=None,
         validate_default=True,
         examples=["counters"],
@@ -1069,7 +1069,7 @@ class RedisConfig(Section):
             "allowed otherwise."
         ),
     )
-    username: StoreName | None = Field(
+    username: RedisName | None = Field(
         default=None,
         examples=["smartgw"],
         description="Redis username. If only a password is set, the default user is used.",
@@ -1106,31 +1106,31 @@ class RedisConfig(Section):
 
     @field_validator("mode")
     @classmethod
-    def _as_many_as_it_takes(cls, value: str, info: ValidationInfo) -> str:
+    def _check_servers_match_mode(cls, value: str, info: ValidationInfo) -> str:
         servers = info.data.get("servers", ())
         if value == "standalone" and len(servers) > 1:
             refuse(
-                "one of several servers would count without the others",
-                'write kind = "sentinel" or "cluster", or name one server',
+                "standalone mode supports only one server",
+                'set mode = "sentinel" or "cluster", or name one server',
             )
         if value != "standalone" and not servers:
-            refuse(f'"{value}" without servers', "name them in redis.servers")
+            refuse(f'"{value}" without servers', "list them in redis.servers")
         if len({server.startswith(("valkeys:", "rediss:")) for server in servers}) > 1:
-            refuse("redis.servers are with TLS and without", "write all the same way")
+            refuse("redis.servers mixes TLS and plaintext URLs", "use the same scheme for all servers")
         if value == "cluster" and any(re.search(r":\d+/[1-9]", server) for server in servers):
             refuse("a Redis Cluster has no numbered databases", "write the servers without /N")
         return value
 
     @field_validator("sentinel_primary")
     @classmethod
-    def _with_sentinels(cls, value: str | None, info: ValidationInfo) -> str | None:
+    def _check_sentinel_primary(cls, value: str | None, info: ValidationInfo) -> str | None:
         kind = info.data.get("mode", "standalone")
         if (value is not None) != (kind == "sentinel"):
             refuse(
-                "is missing, and the Sentinels know servers by name"
+                "is required in sentinel mode"
                 if value is None
-                else f'has no meaning with kind = "{kind}"',
-                'write primary = "counters"' if value is None else "remove redis.sentinel_primary",
+                else f'is not allowed with mode = "{kind}"',
+                'set sentinel_primary = "counters"' if value is None else "remove redis.sentinel_primary",
             )
         return value
 
@@ -1258,7 +1258,7 @@ class TracesConfig(Section):
     )
 
 
-def _own_name() -> str:
+def _default_gateway_id() -> str:
     name = re.sub(r"[^A-Za-z0-9_-]+", "-", os.uname().nodename.partition(".")[0])
     return name.lstrip("-_")[:64] or "gateway"
 
@@ -1277,7 +1277,7 @@ class Settings(Section):
         description="ID of this cluster, used in its hosts' NATS subjects.",
     )
     gateway: NeedsRestart[Id] = Field(
-        default_factory=_own_name,
+        default_factory=_default_gateway_id,
         examples=["gw-1"],
         description=(
             "ID of this gateway, used in the Via header, logs and challenges. Derived from the "
@@ -1395,18 +1395,18 @@ class Settings(Section):
             )
         if value == "registered":
             refuse(
-                'is "registered", and without state.bucket no app is',
+                'is "registered", which requires state.bucket',
                 'write bucket = "smartgw" under [state], or apps = "announced"',
             )
         return value
 
     @field_validator("identity")
     @classmethod
-    def _certified(cls, value: IdentityConfig, info: ValidationInfo) -> IdentityConfig:
+    def _check_peer_listener_key(cls, value: IdentityConfig, info: ValidationInfo) -> IdentityConfig:
         listen = info.data.get("listen")
         if listen and listen.peers is not None and value.seed_file is None:
             refuse(
-                "needs seed_file, since listen.peers speaks TLS by the cluster's key",
+                "needs seed_file, because listen.peers uses the cluster key for TLS",
                 (
                     "run `smartgw keypairs create cluster.seed` and name the file here, or "
                     "remove listen.peers"
@@ -1416,11 +1416,11 @@ class Settings(Section):
 
     @field_validator("peers")
     @classmethod
-    def _known_by_a_key(cls, value: PeersConfig, info: ValidationInfo) -> PeersConfig:
+    def _check_cluster_key(cls, value: PeersConfig, info: ValidationInfo) -> PeersConfig:
         identity = info.data.get("identity")
         if (value.file or value.validators) and identity and identity.seed_file is None:
             refuse(
-                "needs identity.seed_file, by which the other clusters know this one",
+                "needs identity.seed_file, which identifies this cluster to its peers",
                 "run `smartgw keypairs create cluster.seed`, name the file under [identity], and "
                 "list its "
                 "public key in the directory",
@@ -1434,10 +1434,10 @@ class Settings(Section):
             for base in info.data.get("base_domains", ()):
                 if name == base or f".{name}".endswith(f".verify.{base}"):
                     refuse(
-                        f"{shown(name)} is reserved: apps' domains are proven there"
+                        f"{shown(name)} is reserved: it is used for domain verification"
                         if name != base
-                        else f"{shown(name)} is a base domain, not one hostname below it",
-                        f'write another label: "api.{base}"',
+                        else f"{shown(name)} is a base domain, not a hostname under one",
+                        f'use another label: "api.{base}"',
                     )
         return value
 

@@ -1,6 +1,6 @@
 """Loads settings from a TOML file and the environment, and reports all errors (contract 11.5).
 
-Each error has its place, its reason and its remedy. Possible secrets are never shown.
+Each error has its location, cause and suggested fix. Possible secrets are never shown.
 """
 
 import difflib
@@ -32,12 +32,12 @@ OTHER_VARIABLES = re.compile(
     r"SMARTGW_(CONFIG|ENDPOINT|TOKEN(_FILE)?|NATIVE|NATS_SERVER|VALKEY_SERVER|CHROMIUM|HOST_(?!NET)[A-Z0-9_]+)"
 )
 MAX_FILE_BYTES = 1 << 20
-LISTED = "docs/configuration.md lists the settings"
+DOCS_HINT = "docs/configuration.md lists the settings"
 
 
 @dataclass(frozen=True, slots=True)
 class ConfigProblem:
-    """An error in the configuration: its place, its reason and its remedy.
+    """An error in the configuration: its location, cause and suggested fix.
 
     `source` is the file or the environment variable. `key` is dotted. `line` counts from 1.
     """
@@ -53,7 +53,7 @@ class ConfigProblem:
         place = self.source if self.line is None else f"{self.source}:{self.line}"
         key = f" {self.key}:" if self.key else ""
         text = f"{place}:{key} {self.fault}; {self.remedy}"
-        # A key or a file name may hold what a terminal would obey.
+        # A key or file name may contain terminal control characters.
         return text if text.isprintable() else text.encode("unicode_escape").decode("ascii")
 
 
@@ -129,13 +129,13 @@ def load(
         member = item.get("ctx", {}).get("member") if item["type"] == REFUSED else None
         place = _place((*item["loc"], *((member,) if member else ())))
         problems.append(problem(place, *_explain(fields, _names(place), item)))
-    for place, fault, remedy in _file_faults(fields, values, thorough=thorough):
+    for place, fault, remedy in _file_errors(fields, values, thorough=thorough):
         problems.append(problem(place, fault, remedy))
     if problems or settings is None:
         problems.sort(key=lambda p: (p.line is None, p.line or 0))
         if path is None and not origins:
             fault = f"no --config FILE given, and {FILE_VARIABLE} is not set"
-            remedy = "name the file, or set what follows by variables"
+            remedy = "pass a configuration file, or set the following with environment variables"
             problems.insert(
                 0,
                 ConfigProblem(
@@ -160,12 +160,12 @@ def _text(path: Path) -> str:
         with path.open("rb") as file:
             data = file.read(MAX_FILE_BYTES + 1)
     except FileNotFoundError:
-        raise refused("does not exist", "name an existing file with --config") from None
+        raise refused("does not exist", "pass an existing file to --config") from None
     except (OSError, ValueError) as error:
-        reason = error.strerror if isinstance(error, OSError) else "its name holds a NUL"
+        reason = error.strerror if isinstance(error, OSError) else "its name contains a NUL byte"
         raise refused(f"cannot be read: {reason}", "make it readable for this user") from None
     if len(data) > MAX_FILE_BYTES:
-        raise refused("is larger than 1 MiB", "name the configuration file, not another")
+        raise refused("is larger than 1 MiB", "check that this is the configuration file")
     try:
         return data.decode("utf-8")
     except UnicodeDecodeError as error:
@@ -190,11 +190,11 @@ def _parsed(path: Path, text: str) -> dict[str, Any]:
         fault, line = "is nested too deeply", None
     except ValueError as error:
         match = re.search(r" \(at (?:line (\d+), column \d+|end of document)\)$", str(error))
-        fault = str(error)[: match.start()] if match else "holds a number that is too long"
+        fault = str(error)[: match.start()] if match else "contains a number that is too long"
         line = int(match[1]) if match and match[1] else None
         if match and line is None:
             line = text.count("\n") + 1
-        # The parser's words name a kind of character or a key, never a value.
+        # Parser errors mention character types and keys, but never values.
         fault = f"is not TOML: {fault}"
     remedy = 'write [section] and key = value lines, text in "quotes", each key once'
     raise ConfigError(
@@ -203,7 +203,7 @@ def _parsed(path: Path, text: str) -> dict[str, Any]:
 
 
 def _anchor_paths(fields: Fields, values: dict[str, Any], folder: Path) -> None:
-    """Make the relative paths of the file start at its folder."""
+    """Resolve relative paths against the configuration file's directory."""
     for place, table in _paths(fields, values):
         name = str(place[-1])
         if table[name] and not _is_seed(table[name]):
@@ -228,9 +228,9 @@ def _override(
         key = known.get(name.upper())
         if key is None:
             near = difflib.get_close_matches(name.upper(), known, 1, 0.7)
-            remedy = f"did you mean {near[0]}? else unset it" if near else f"unset it; {LISTED}"
+            remedy = f"did you mean {near[0]}? Otherwise, unset it" if near else f"unset it; {DOCS_HINT}"
             yield ConfigProblem(
-                source=name, key="", line=None, fault="is no setting", remedy=remedy
+                source=name, key="", line=None, fault="is not a known setting", remedy=remedy
             )
             continue
         table = values
@@ -251,7 +251,7 @@ def _from_variable(fields: Fields, key: Key, text: str) -> object:
             except (ValueError, RecursionError):
                 return text
         return [part.strip() for part in text.split(",") if part.strip()]
-    while inner := get_args(kind):  # of what is optional, or one of some values
+    while inner := get_args(kind):  # unwrap Optional and Literal
         kind = inner[0]
     if kind in (int, float) or isinstance(kind, int):
         try:
@@ -261,7 +261,7 @@ def _from_variable(fields: Fields, key: Key, text: str) -> object:
     return text
 
 
-def _file_faults(
+def _file_errors(
     fields: Fields, values: dict[str, Any], *, thorough: bool
 ) -> Iterator[tuple[Place, str, str]]:
     """Yield the errors of the files that the settings name, even if other settings are invalid."""
@@ -285,7 +285,7 @@ def _file_faults(
 def _check_path(path: str, rule: FileRule) -> None:
     """Call `refuse` unless the path exists with the type and the permissions of its rule."""
     if _is_seed(path):
-        refuse("holds a seed itself", "put the seed into a file and write the file's path")
+        refuse("contains a seed instead of a path", "put the seed into a file and write the file's path")
     if rule.may_be_missing:
         _check_optional_path(Path(path), rule.may_be_missing)
         return
@@ -294,11 +294,11 @@ def _check_path(path: str, rule: FileRule) -> None:
     except FileNotFoundError as error:
         refuse(f"{shown(path)}: {error.strerror}", rule.missing_remedy)
     except OSError as error:
-        refuse(f"{shown(path)}: {error.strerror}", "write the path of an existing file")
+        refuse(f"{shown(path)}: {error.strerror}", "use the path of an existing file")
     if not stat.S_ISREG(mode):
-        refuse(f"{shown(path)} is not a file", "write the path of an existing file")
+        refuse(f"{shown(path)} is not a file", "use the path of an existing file")
     if mode & 0o077 & ~rule.mode:
-        refuse(f"{shown(path)} is open to others", f"run: chmod {rule.mode:o} {shlex.quote(path)}")
+        refuse(f"{shown(path)} is accessible to other users", f"run: chmod {rule.mode:o} {shlex.quote(path)}")
 
 
 def _check_optional_path(path: Path, kind: str) -> None:
@@ -307,14 +307,14 @@ def _check_optional_path(path: Path, kind: str) -> None:
     try:
         if not is_kind(path.stat().st_mode):
             refuse(
-                f"{shown(str(path))} is not a {kind}", f"write the path of a {kind}, or a new one"
+                f"{shown(str(path))} is not a {kind}", f"use the path of a {kind}, or a new one"
             )
     except FileNotFoundError:
         if not path.parent.is_dir():
             parent = str(path.parent)
             refuse(f"{shown(parent)}: no such folder", f"run: mkdir -p {shlex.quote(parent)}")
     except OSError as error:
-        refuse(f"{shown(str(path))}: {error.strerror}", f"write the path of a {kind} of ours")
+        refuse(f"{shown(str(path))}: {error.strerror}", f"use the path of a {kind} that this user can access")
 
 
 def _is_seed(value: str) -> bool:
@@ -395,7 +395,7 @@ def _split(dotted: str) -> Key:
     return tuple(part.strip(" \t\"'") for part in dotted.split("."))
 
 
-# Sentences.
+# Error messages.
 
 # What pydantic expected, by the beginning of its error type.
 EXPECTED = {
@@ -410,50 +410,50 @@ EXPECTED = {
 
 
 def _explain(fields: Fields, key: Key, error: ErrorDetails) -> tuple[str, str]:
-    """Return reason and remedy for an error of pydantic."""
+    """Return the message and suggested fix for a pydantic error."""
     kind, value, context = error["type"], error["input"], error.get("ctx", {})
     if kind == REFUSED:
         return context["fault"], context["remedy"]
     if kind == "extra_forbidden":
-        return "is no setting", _nearest(fields, key)
-    right = f"write {_example(fields, key)}"
+        return "is not a known setting", _nearest(fields, key)
+    suggestion = f"write {_example(fields, key)}"
     hidden = key[0] in ("nats", "redis")  # a URL may hold a password
     value_shown = "the value" if hidden else shown(value)
     if kind == "missing":
-        return "is missing", right
+        return "is missing", suggestion
     if kind == "too_short":
-        return "is empty", right
+        return "is empty", suggestion
     if kind == "literal_error":
         return (
-            f"{value_shown} is not known",
+            f"{value_shown} is not an allowed value",
             f"write {context['expected'].replace(chr(39), chr(34))}",
         )
     if kind == "greater_than":
-        return f"{value_shown} is not above {context['gt']:g}", right
+        return f"{value_shown} is not greater than {context['gt']:g}", suggestion
     if kind == "greater_than_equal":
-        return f"{value_shown} is below {context['ge']:g}", right
+        return f"{value_shown} is below {context['ge']:g}", suggestion
     if kind == "less_than_equal":
-        return f"{value_shown} is too large", f"write at most {context['le']}"
-    expected = EXPECTED.get(kind.partition("_")[0], "a value of the right kind")
-    return f"{value_shown} is not {expected}", right
+        return f"{value_shown} is too large", f"use at most {context['le']}"
+    expected = EXPECTED.get(kind.partition("_")[0], "a valid value")
+    return f"{value_shown} is not {expected}", suggestion
 
 
 def _nearest(fields: Fields, key: Key) -> str:
-    """Return the remedy for an unknown key: the most similar known one."""
+    """Suggest the known key that is most similar to an unknown key."""
     siblings = [k[-1] for k in fields if k[:-1] == key[:-1]]
     near = [(*key[:-1], name) for name in difflib.get_close_matches(key[-1], siblings, 1, 0.6)]
-    # Else the right name in the wrong table.
+    # Otherwise, look for the same key in another table.
     near = near or [k for k in fields if k[-1] == key[-1]]
     if not near:
-        return f"remove it; {LISTED}"
-    return f"did you mean {'.'.join(near[0])}? else remove it"
+        return f"remove it; {DOCS_HINT}"
+    return f"did you mean {'.'.join(near[0])}? Otherwise, remove it"
 
 
 def _example(fields: Fields, key: Key) -> str:
     """Return a valid line of TOML for a key."""
     field = fields.get(key)
     if field is None:
-        return f"another value; {LISTED}"
+        return f"another value; {DOCS_HINT}"
     if model := _model(field):
         if model is field.annotation:
             return f"[{key[-1]}] with its keys below it"

@@ -1,4 +1,4 @@
-"""The request fields that apps trust from a proxy (contract 3.5).
+"""Request headers that apps trust from a proxy (contract 3.5).
 
 Any client can send them, so they pass from trusted proxies only. Each group names the programs that
 read them.

@@ -72,11 +72,11 @@ class FileRule:
     check: Callable[[str, Mapping[str, Any]], None] | None = None
     check_limit: int | None = None
     may_be_missing: Literal["file", "folder"] | None = None
-    missing_remedy: str = "write the path of an existing file"
+    missing_remedy: str = "use the path of an existing file"
 
 
 def refuse(fault: str, remedy: str, member: str | None = None) -> NoReturn:
-    """Refuse a value in a validator, with the reason and the remedy.
+    """Reject a value from a validator, giving the reason and a suggested fix.
 
     `member` is the wrong key if the value is a table.
     """
@@ -103,7 +103,7 @@ def _id(value: str) -> str:
         return check_id("id", value)
     except ValueError:
         refuse(
-            f"{shown(value)} is not an id",
+            f"{shown(value)} is not a valid ID",
             "write 1 to 64 letters, digits, '-' or '_', the first a letter or digit",
         )
 
@@ -111,7 +111,7 @@ def _id(value: str) -> str:
 def _dns_name(value: str) -> str:
     """Return a lower-case A-label name with at least two labels.
 
-    The refusal suggests the right one.
+    The error suggests the canonical form.
     """
     name = value.lower().removeprefix("*.").strip(".")
     try:
@@ -121,18 +121,18 @@ def _dns_name(value: str) -> str:
     else:
         refuse(f"{shown(value)} is an IP address", "write a DNS name: smart-app.example")
     if len(name) > 253 - 64:
-        refuse(f"{shown(value)} leaves no room for labels", "keep it under 190 bytes")
+        refuse(f"{shown(value)} is too long to add app labels to", "keep it under 190 bytes")
     try:
-        right = idna.encode(name, uts46=True).decode("ascii")
+        suggestion = idna.encode(name, uts46=True).decode("ascii")
     except UnicodeError:
-        refuse(f"{shown(value)} is not a DNS name", "write one like smart-app.example")
-    if "." not in right:
+        refuse(f"{shown(value)} is not a DNS name", "use a value like smart-app.example")
+    if "." not in suggestion:
         refuse(
-            f"{shown(value)} is a single label, under which anyone may own names",
-            f"write a name of your own below it: smart-app.{right}",
+            f"{shown(value)} is a single label, but at least two are required",
+            f"use a domain that you own, such as: smart-app.{suggestion}",
         )
-    if right != value:
-        refuse(f"{shown(value)} is not written as on the wire", f'write "{right}"')
+    if suggestion != value:
+        refuse(f"{shown(value)} is not in canonical form", f'write "{suggestion}"')
     return value
 
 
@@ -161,7 +161,7 @@ def _address(value: str) -> str:
     try:
         ip_address(split_host_port(value)[0])
     except ValueError:
-        refuse(f"{shown(value)} is no IP address with a port", 'write "10.0.0.53:53"')
+        refuse(f"{shown(value)} is not an IP address with a port", 'write "10.0.0.53:53"')
     return value
 
 
@@ -175,23 +175,23 @@ def _network(value: object) -> object:
     except ValueError:
         refuse(f"{shown(value)} is not a network", 'write a CIDR: "10.0.0.0/8", "fd00::/8"')
     if str(network.network_address) != value.partition("/")[0].lower():
-        refuse(f"{shown(value)} has bits set beyond its prefix", f'write "{network}"')
+        refuse(f"{shown(value)} has host bits set beyond its prefix", f'write "{network}"')
     return network
 
 
-def _bus_server(value: str) -> str:
-    # The value may hold a password: it is never shown.
-    right = "write nats://host:4222 or tls://host:4222"
+def _nats_server(value: str) -> str:
+    # Never show the value, because it may contain a password.
+    suggestion = "write nats://host:4222 or tls://host:4222"
     if "@" in value:
         refuse(
-            "a URL of the bus carries a user or password, which would show in logs",
-            f"{right} and name a seed in nats.nkey_seed_file",
+            "the NATS URL contains a username or password, which would appear in logs",
+            f"{suggestion} and set nats.nkey_seed_file",
         )
     match = re.fullmatch(r"(nats|tls)://([^/?#]+)/?", value)
     try:
         split_host_port(match[2] if match else "")
     except ValueError:
-        refuse("a URL of the bus is not one", right)
+        refuse("invalid NATS URL", suggestion)
     return value
 
 
@@ -206,19 +206,19 @@ def unique(values: tuple[T, ...]) -> tuple[T, ...]:
     """Return the values, or refuse duplicates."""
     for index, value in enumerate(values):
         if value in values[:index]:
-            refuse(f"{shown(str(value))} stands there twice", "write it once")
+            refuse(f"{shown(str(value))} is listed twice", "remove the duplicate")
     return values
 
 
-def _field_name(value: str) -> str:
+def _header_name(value: str) -> str:
     if not re.fullmatch(r"[A-Za-z0-9!#$%&'*+.^_`|~-]{1,100}", value):
-        refuse(f"{shown(value)} is not a header field name", 'write one like "X-Real-IP"')
+        refuse(f"{shown(value)} is not a valid header name", 'use a value like "X-Real-IP"')
     return value
 
 
 def _path(value: object) -> object:
     if isinstance(value, str) and (not value or "\0" in value):
-        refuse("the path is empty or holds a NUL", 'write a path like "/etc/smartgw/bus.seed"')
+        refuse("the path is empty or contains a NUL byte", 'write a path like "/etc/smartgw/bus.seed"')
     return value
 
 
@@ -239,7 +239,7 @@ def _audit_sink(value: str) -> str:
 
 def _text(value: str) -> str:
     if not 1 <= len(value) <= 256 or not value.isprintable():
-        refuse(f"{shown(value)} is not 1 to 256 printable characters", "write it as the tokens do")
+        refuse(f"{shown(value)} is not 1 to 256 printable characters", "use a short, single-line value")
     return value
 
 
@@ -268,11 +268,11 @@ def _keys_url(value: str) -> str:
     match = re.fullmatch(r"(https?)://([^/?#\s@]+)(/[!-~]*)?", value)
     host = match[2].partition(":")[0] if match and not match[2].startswith("[") else ""
     if match is None or len(value) > 2000:
-        refuse(f"{shown(value)} is not a URL", 'write one like "https://id.example/jwks.json"')
-    # Whoever can answer in the issuer's place makes services.
+        refuse(f"{shown(value)} is not a URL", 'use a value like "https://id.example/jwks.json"')
+    # An attacker who can spoof this URL could issue service tokens.
     local = host in ("localhost", "127.0.0.1") or match[2].startswith("[::1]")
     if match[1] == "http" and not local:
-        refuse(f"{shown(value)} is not protected on its way", f'write "https{value[4:]}"')
+        refuse(f"{shown(value)} uses unencrypted HTTP", f'write "https{value[4:]}"')
     return value
 
 
@@ -282,7 +282,7 @@ _URL = re.compile(r"(https?)://(\[[0-9A-Fa-f:.]+\]|[A-Za-z0-9.-]+)(?::[0-9]{1,5}
 def _url(value: str, example: str) -> re.Match[str]:
     match = _URL.fullmatch(value)
     if match is None or len(value) > 2000:
-        refuse(f"{shown(value)} is not a URL", f'write one like "{example}"')
+        refuse(f"{shown(value)} is not a URL", f'use a value like "{example}"')
     return match
 
 
@@ -297,10 +297,10 @@ def _validator_url(value: str) -> str:
         near = ip_address(match[2].strip("[]")).is_private
     except ValueError:
         near = match[2] == "localhost"
-    # Whoever can answer in a validator's place says which clusters there are, and their keys.
+    # An attacker who can spoof a validator controls the cluster list and its keys.
     if match[1] == "http" and not near:
         remedy = f'write "https{value[4:]}"; http is for addresses of private networks'
-        refuse(f"{shown(value)} is not protected on its way", remedy)
+        refuse(f"{shown(value)} uses unencrypted HTTP", remedy)
     return value
 
 
@@ -309,7 +309,7 @@ def _socket_path(value: str) -> str:
     if not value.startswith("/") or "\0" in value or len(value.encode()) > 100:
         refuse(
             f"{shown(value)} is not an absolute path of at most 100 bytes",
-            'write one like "/run/smartgw/handover.sock"',
+            'use a value like "/run/smartgw/handover.sock"',
         )
     return value
 
@@ -318,7 +318,7 @@ def _check_seed(path: str, table: Mapping[str, Any]) -> None:
     try:
         keyfile.load(path)
     except keyfile.KeyFileError as error:
-        refuse(str(error), "write the path of a file that `smartgw keypairs create` made")
+        refuse(str(error), "use the path of a file that `smartgw keypairs create` made")
 
 
 SECRET_FILE = FileRule(mode=0o600)
@@ -330,8 +330,8 @@ HostPort = Annotated[str, AfterValidator(_host_port)]
 AddressPort = Annotated[HostPort, AfterValidator(_address)]
 Network = Annotated[IPv4Network | IPv6Network, BeforeValidator(_network)]
 Networks = Annotated[tuple[Network, ...], AfterValidator(unique)]
-BusServer = Annotated[str, AfterValidator(_bus_server)]
-FieldName = Annotated[str, AfterValidator(_field_name)]
+NatsServer = Annotated[str, AfterValidator(_nats_server)]
+FieldName = Annotated[str, AfterValidator(_header_name)]
 Access = Annotated[str, AfterValidator(_access)]
 AuditSink = Annotated[str, AfterValidator(_audit_sink)]
 SocketPath = Annotated[str, AfterValidator(_socket_path)]

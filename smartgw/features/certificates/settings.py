@@ -1,4 +1,4 @@
-"""The settings of certificates (contract 9.4)."""
+"""Certificate and ACME settings (contract 9.4)."""
 
 from collections.abc import Mapping
 from pathlib import Path

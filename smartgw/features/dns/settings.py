@@ -1,4 +1,4 @@
-"""The settings of DNS (8.2, 8.4, 8.7)."""
+"""DNS server settings (8.2, 8.4, 8.7)."""
 
 import base64
 import re
@@ -20,9 +20,9 @@ from smartgw.base.settings.values import (
 )
 
 _NAME = re.compile(r"[a-z0-9_/-]{1,63}(\.[a-z0-9_/-]{1,63})*")
-_LONGEST_NAME = 200
+_MAX_NAME_LENGTH = 200
 """A catalog zone needs room for the labels of its members."""
-_SHORTEST_SECRET = 16
+_MIN_SECRET_BYTES = 16
 
 
 def _rate(value: object) -> object:
@@ -33,7 +33,7 @@ def _rate(value: object) -> object:
 
 def _name(value: str) -> str:
     name = value.lower().removesuffix(".")
-    if not _NAME.fullmatch(name) or len(name) > _LONGEST_NAME:
+    if not _NAME.fullmatch(name) or len(name) > _MAX_NAME_LENGTH:
         refuse(f"{shown(value)} is not a DNS name", "write ASCII labels with dots between them")
     return name
 
@@ -45,7 +45,7 @@ def _zones(value: str) -> str:
 def tsig_secret(text: bytes) -> bytes:
     """Return the secret in the file of a TSIG key. Raises ValueError."""
     secret = base64.b64decode(b"".join(text.split()), validate=True)
-    if len(secret) < _SHORTEST_SECRET:
+    if len(secret) < _MIN_SECRET_BYTES:
         raise ValueError("too short")
     return secret
 
@@ -99,9 +99,9 @@ class SecondaryConfig(Section):
     )
 
 
-def _own_keys(secondaries: tuple[SecondaryConfig, ...]) -> tuple[SecondaryConfig, ...]:
+def _check_unique_key_names(secondaries: tuple[SecondaryConfig, ...]) -> tuple[SecondaryConfig, ...]:
     if len({one.key_name for one in secondaries}) < len(secondaries):
-        refuse("has two tables with one key_name", "list all addresses of a key in one table")
+        refuse("has two tables with the same key_name", "list all addresses of a key in one table")
     return secondaries
 
 
@@ -137,7 +137,7 @@ class DnsConfig(FeatureSection):
         "zones. None by default: then such queries are refused. Sessions and the DNS server never "
         "use them.",
     )
-    secondary: Annotated[tuple[SecondaryConfig, ...], AfterValidator(_own_keys)] = Field(
+    secondary: Annotated[tuple[SecondaryConfig, ...], AfterValidator(_check_unique_key_names)] = Field(
         default=(),
         max_length=64,
         description="Secondary name servers, each as a table `[[dns.secondary]]`. Give all "
@@ -146,18 +146,18 @@ class DnsConfig(FeatureSection):
 
     @classmethod
     def check(cls, name: str, valid: Mapping[str, Any]) -> None:
-        """Refuse a DNS server on a gateway that has no zones."""
+        """Reject a DNS listener on a gateway that has no zones."""
         state = valid.get("state")
         if name != cls.name or not state or not valid[name].listen:
             return
         if not state.bucket:
             refuse(
-                "is named, and without state.bucket there is no zone",
+                "requires state.bucket, where zones are stored",
                 'write bucket = "smartgw" under [state], or remove dns.listen',
                 "listen",
             )
         if state.sources:
-            refuse("is named, and a gateway apart has no zones", "remove it", "listen")
+            refuse("is not supported on a remote gateway, which has no zones", "remove it", "listen")
 
 
 SECTIONS = (DnsConfig,)

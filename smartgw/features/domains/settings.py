@@ -1,5 +1,4 @@
-"""The settings of custom domains: how their proofs are looked at, and who may ask for them
-(contract 7.1, 7.6).
+"""Custom domain verification settings (contract 7.1, 7.6).
 """
 
 from typing import Annotated

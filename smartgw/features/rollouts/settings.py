@@ -1,4 +1,4 @@
-"""The settings of review for changes (16.15)."""
+"""Change review settings (16.15)."""
 
 from typing import Literal
 

@@ -1,4 +1,4 @@
-"""The settings of tunnels, which hosts open (13)."""
+"""Reverse tunnel settings (13)."""
 
 from typing import Annotated
 
@@ -18,21 +18,21 @@ from smartgw_hosts.protocol.addresses import AddressRefused, parse_address
 
 
 def _name(value: str) -> str:
-    """Return the host of a URL as openings are judged by it."""
+    """Normalize a hostname or IP address for comparison with tunnel handshakes."""
     host = f"[{value}]" if value.count(":") > 1 else value
     try:
         if ":" not in host or host != value:
             return parse_address(f"https://{host}").host
     except AddressRefused:
         pass
-    refuse(f"{shown(value)} is no name or IP address", 'write one like "gw.example"')
+    refuse(f"{shown(value)} is not a hostname or IP address", 'use a value like "gw.example"')
 
 
 def _url(value: str) -> str:
     try:
         return str(parse_address(value))
     except AddressRefused as error:
-        refuse(f"{shown(value)} {error}", 'write one like "https://gw-1.example:8443"')
+        refuse(f"{shown(value)} {error}", 'use a value like "https://gw-1.example:8443"')
 
 
 Names = Annotated[tuple[Annotated[str, AfterValidator(_name)], ...], AfterValidator(unique)]

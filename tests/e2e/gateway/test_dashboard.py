@@ -92,7 +92,7 @@ async def test_the_page_shows_what_is_wrong(
         async with signed_in(chromium, gateway) as page:
             assert "#code=" not in await page.evaluate("location.href")
             problem = await page.until("document.querySelector('.warning')?.innerText")
-            assert "nonsense: is no setting" in problem
+            assert "nonsense: is not a known setting" in problem
             assert "Next: Fix the file" in problem
             # 17.17: a sign and a word, not only a color (Kubernetes dashboard 7132).
             assert problem.split()[:2] == ["▲", "warning"]
@@ -227,7 +227,7 @@ async def test_more_windows_than_the_browser_has_connections(
             gateway.config.write_text(f"{gateway.config.read_text()}\n[nonsense]\n")
             gateway.signal(signal.SIGHUP)
             for page in pages:
-                await page.until(f"{MAIN}.innerText.includes('nonsense: is no setting')")
+                await page.until(f"{MAIN}.innerText.includes('nonsense: is not a known setting')")
                 await page.command("Page.navigate", url="about:blank")
 
 

@@ -68,7 +68,7 @@ def test_units_are_closed(unit: Path) -> None:
 
 
 def test_the_charts_schema_is_that_of_the_settings() -> None:
-    """17.28: the chart refuses what is no setting; generate_docs.py writes its schema."""
+    """17.28: the chart refuses what is not a known setting; generate_docs.py writes its schema."""
     assert chart.SCHEMA.read_text() == chart.schema()
 
 

@@ -77,8 +77,8 @@ def test_bad(file: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert main.main(["check", "--config", str(file)]) == 1
     captured = capsys.readouterr()
     assert captured.out.splitlines() == [
-        f"{file}:7: timeouts.request_headers: 0 is not above 0; write head = 10.0",
-        f"{file}:9: limits.feilds: is no setting; did you mean limits.headers? else remove it",
+        f"{file}:7: timeouts.request_headers: 0 is not greater than 0; write request_headers = 10.0",
+        f"{file}:9: limits.feilds: is not a known setting; did you mean limits.headers? Otherwise, remove it",
     ]
     assert captured.err == "2 problems\n"
 
@@ -109,7 +109,7 @@ def test_serve_refuses_what_check_refuses(file: Path, capsys: pytest.CaptureFixt
     """11.5: bad configuration is refused at start."""
     file.write_text(GOOD.replace("eu-1", "eu.1"))
     assert main.main(["serve", "--config", str(file)]) == 1
-    assert f"{file}:1: cluster: 'eu.1' is not an id" in capsys.readouterr().err
+    assert f"{file}:1: cluster: 'eu.1' is not a valid ID" in capsys.readouterr().err
 
 
 def test_the_list_of_clusters(file: Path, capsys: pytest.CaptureFixture[str]) -> None:

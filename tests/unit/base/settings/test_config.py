@@ -116,10 +116,11 @@ def test_relative_paths_start_at_the_file(tmp_path: Path) -> None:
 
 
 BROKEN: list[tuple[str, dict[str, Any], str, str, str]] = [
-    ("unknown key", {"base_domain": "a.example"}, "base_domain", "is no setting", "base_domains?"),
-    ("unknown in table", {"timeouts": {"lingre": 5}}, "timeouts.lingre", "is no setting",
+    ("unknown key", {"base_domain": "a.example"}, "base_domain", "is not a known setting",
+     "base_domains?"),
+    ("unknown in table", {"timeouts": {"lingre": 5}}, "timeouts.lingre", "is not a known setting",
      "timeouts.linger?"),
-    ("wrong table", {"heartbeat_interval": 5}, "heartbeat_interval", "is no setting",
+    ("wrong table", {"heartbeat_interval": 5}, "heartbeat_interval", "is not a known setting",
      "discovery.heartbeat_interval?"),
     ("text for list", {"base_domains": "a.example"}, "base_domains", "'a.example' is not a list",
      'base_domains = ["smart-app.example"]'),
@@ -140,28 +141,28 @@ BROKEN: list[tuple[str, dict[str, Any], str, str, str]] = [
      '"10.0.0.0/8"'),
     ("no networks", {"host_networks": []}, "host_networks", "is empty",
      'host_networks = ["10.0.0.0/8"]'),
-    ("bad id", {"cluster": "eu.1"}, "cluster", "'eu.1' is not an id", "1 to 64 letters"),
-    ("long id", {"gateway": "g" * 65}, "gateway", "is not an id", "1 to 64 letters"),
+    ("bad id", {"cluster": "eu.1"}, "cluster", "'eu.1' is not a valid ID", "1 to 64 letters"),
+    ("long id", {"gateway": "g" * 65}, "gateway", "is not a valid ID", "1 to 64 letters"),
     ("bad listen", {"listen": {"http": ["8080"]}}, "listen.http", "'8080' is not host:port",
      '"0.0.0.0:8080"'),
     ("bad port", {"listen": {"internal": "127.0.0.1:99999"}}, "listen.internal",
      "is not host:port", "65535"),
     ("same port", {"listen": {"http": ["0.0.0.0:80"], "internal": "127.0.0.1:80"}},
-     "listen.internal", "taken by listen.http", "another port"),
+     "listen.internal", "already used by listen.http", "another port"),
     ("same port as http", {"listen": {"http": ["0.0.0.0:80"], "peers": "10.0.0.1:80"}},
-     "listen.peers", "taken by listen.http", "8443"),
+     "listen.peers", "already used by listen.http", "8443"),
     ("same port as links", {"listen": {"peers": "[::]:9080"}},
-     "listen.internal", "taken by listen.peers", "another port"),
+     "listen.internal", "already used by listen.peers", "another port"),
     ("links without a key", {"listen": {"peers": "0.0.0.0:8443"}}, "identity", "needs seed_file",
      "smartgw keypairs create"),
-    ("twice", {"base_domains": ["a.example", "a.example"]}, "base_domains", "stands there twice",
-     "write it once"),
+    ("twice", {"base_domains": ["a.example", "a.example"]}, "base_domains", "is listed twice",
+     "remove the duplicate"),
     ("single label", {"base_domains": ["com"]}, "base_domains", "single label", "smart-app.com"),
-    ("upper case", {"base_domains": ["A.Example"]}, "base_domains", "not written as on the wire",
+    ("upper case", {"base_domains": ["A.Example"]}, "base_domains", "not in canonical form",
      '"a.example"'),
-    ("unicode", {"base_domains": ["faß.example"]}, "base_domains", "not written as on the wire",
+    ("unicode", {"base_domains": ["faß.example"]}, "base_domains", "not in canonical form",
      '"xn--fa-hia.example"'),
-    ("wildcard", {"base_domains": ["*.a.example"]}, "base_domains", "not written as on the wire",
+    ("wildcard", {"base_domains": ["*.a.example"]}, "base_domains", "not in canonical form",
      '"a.example"'),
     ("IP address", {"base_domains": ["10.0.0.1"]}, "base_domains", "is an IP address",
      "smart-app.example"),
@@ -172,16 +173,16 @@ BROKEN: list[tuple[str, dict[str, Any], str, str, str]] = [
     ("base domain as hostname", {"hostnames": ["smart-app.example"]}, "hostnames",
      "is a base domain", '"api.smart-app.example"'),
     ("zero", {"timeouts": {"request_headers": 0}},
-     "timeouts.request_headers", "0 is not above 0", "request_headers = 10.0"),
+     "timeouts.request_headers", "0 is not greater than 0", "request_headers = 10.0"),
     ("negative", {"upstream": {"idle_timeout": -1.5}},
-     "upstream.idle_timeout", "-1.5 is not above 0",
+     "upstream.idle_timeout", "-1.5 is not greater than 0",
      "idle_timeout = 60.0"),
     ("endless", {"timeouts": {"websocket_idle": math.inf}}, "timeouts.websocket_idle",
      "inf is not a number", "websocket_idle = 600.0"),
     ("huge", {"limits": {"headers": 1 << 60}}, "limits.headers", "too large", "at most"),
     ("above the head", {"limits": {"header_bytes": 100, "header_line_bytes": 99, "uri_bytes": 101}},
      "limits.uri_bytes", "above limits.header_bytes", "at most 100"),
-    ("unknown choice", {"log": {"level": "loud"}}, "log.level", "'loud' is not known", '"debug"'),
+    ("unknown choice", {"log": {"level": "loud"}}, "log.level", "'loud' is not an allowed value", '"debug"'),
     ("relative log", {"log": {"access": "a.log"}}, "log.access", "absolute path",
      "/var/log/smartgw"),
     (
@@ -193,16 +194,16 @@ BROKEN: list[tuple[str, dict[str, Any], str, str, str]] = [
      "enrollment.file",
      "trusts any key", 'mode = "required"'),
     ("no such file", {"enrollment": {"file": "/nowhere/hosts.toml"}}, "enrollment.file",
-     "No such file", "create it, an empty one will do"),
+     "No such file", "create it (it may be empty)"),
     ("folder for file", {"upstream": {"tls_ca": "/"}}, "upstream.tls_ca", "is not a file",
      "existing file"),
     ("NUL in path", {"nats": {"tls_ca": "a\0b"}}, "nats.tls_ca", "NUL", "/etc/smartgw"),
-    ("bus URL", {"nats": {"servers": ["http://h:4222"]}}, "nats.servers", "is not one",
+    ("bus URL", {"nats": {"servers": ["http://h:4222"]}}, "nats.servers", "invalid NATS URL",
      "nats://host:4222"),
-    ("http/2", {"proxy": {"upgrades": ["HTTP/2.0"]}}, "proxy.upgrades", "past the", "remove it"),
-    ("h2c", {"proxy": {"upgrades": ["h2c"]}}, "proxy.upgrades", "past the gateway", "remove it"),
+    ("http/2", {"proxy": {"upgrades": ["HTTP/2.0"]}}, "proxy.upgrades", "bypass the", "remove it"),
+    ("h2c", {"proxy": {"upgrades": ["h2c"]}}, "proxy.upgrades", "bypass the gateway", "remove it"),
     ("field name", {"proxy": {"removed_headers": ["X Real"]}}, "proxy.removed_headers",
-     "not a header field name", "X-Real-IP"),
+     "not a valid header name", "X-Real-IP"),
     ("address as network", {"proxy": {"trusted_proxies": ["fe80::1%eth0/64"]}},
      "proxy.trusted_proxies",
      "is not a network", "10.0.0.0/8"),
@@ -253,7 +254,7 @@ def test_every_fault_at_once_with_its_line(tmp_path: Path) -> None:
     ]
     assert (
         str(problems[1])
-        == f"{file}:9: timeouts.request_headers: 0 is not above 0; write request_headers = 10.0"
+        == f"{file}:9: timeouts.request_headers: 0 is not greater than 0; write request_headers = 10.0"
     )
 
 
@@ -321,7 +322,7 @@ def test_faults_of_variables_name_the_variable(tmp_path: Path) -> None:
         ("SMARTGW_BASE_DOMAINS", "base_domains"),
     }
     remedies = {p.source: p.remedy for p in problems}
-    assert remedies["SMARTGW_NATS__SERVRS"] == "did you mean SMARTGW_NATS__SERVERS? else unset it"
+    assert remedies["SMARTGW_NATS__SERVRS"] == "did you mean SMARTGW_NATS__SERVERS? Otherwise, unset it"
 
 
 def test_nothing_at_all_says_what_is_needed() -> None:
@@ -348,13 +349,13 @@ def test_seed_file_must_be_private(tmp_path: Path) -> None:
     file.write_text(toml(GOOD | {"nats": {"nkey_seed_file": "bus seed"}}))
     [problem] = refused(file)
     assert problem.key == "nats.nkey_seed_file"
-    assert "open to others" in problem.fault
+    assert "accessible to other users" in problem.fault
     assert problem.remedy == f"run: chmod 600 '{seed}'"
     seed.chmod(0o600)
     assert load_config(file, {}).nats.nkey_seed_file == seed
     seed.write_text(SEED[:-1])
     [problem] = refused(file)
-    assert problem.fault.endswith("does not hold the seed of a NATS user")
+    assert problem.fault.endswith("does not contain a NATS user seed")
     assert SEED[:-1] not in str(problem)
     assert "nk -gen user" in problem.remedy
 

@@ -14,17 +14,17 @@ BASE = """\
 cluster = "eu"
 base_domains = ["smart-app.example"]
 host_networks = ["10.0.0.0/8"]
-trust = { mode = "first-use" }
+enrollment = { mode = "first-use" }
 """
 
 
 @pytest.mark.parametrize(
     ("values", "fault"),
     [
-        ({"listen": ["ns1.example:53"]}, "is no IP address with a port"),
+        ({"listen": ["ns1.example:53"]}, "is not an IP address with a port"),
         ({"listen": ["192.0.2.1"]}, "is not host:port"),
-        ({"listen": ["192.0.2.1:53"] * 2}, "stands there twice"),
-        ({"resolvers": ["dns.example:53"]}, "is no IP address with a port"),
+        ({"listen": ["192.0.2.1:53"] * 2}, "is listed twice"),
+        ({"resolvers": ["dns.example:53"]}, "is not an IP address with a port"),
         ({"response_rate_limit": -1}, "greater than or equal to 0"),
         ({"response_rate_limit": True}, "is not a whole number"),
         ({"response_rate_limit": 1.5}, "is not a whole number"),
@@ -48,7 +48,7 @@ def test_zones_are_served_where_they_are_kept(tmp_path: Path) -> None:
     path = tmp_path / "smartgw.toml"
     served = '[dns]\nlisten = ["127.0.0.1:53"]\n'
     path.write_text(f'{BASE}[state]\nbucket = ""\n{served}')
-    with pytest.raises(ConfigError, match=r"without state\.bucket there is no zone"):
+    with pytest.raises(ConfigError, match=r"requires state\.bucket"):
         load_config(path, {})
     path.write_text(BASE + served)
     assert load_config(path, {}).section(DnsConfig).listen == ("127.0.0.1:53",)

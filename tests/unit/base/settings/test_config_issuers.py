@@ -74,10 +74,10 @@ def test_an_issuer_of_the_environment(tmp_path: Path) -> None:
         ('jwks_url = "ftp://id.example/"', "11: auth.issuer.jwks_url: 'ftp://id.example/' is not"),
         ('jwks_url = "http://id.example/"', 'write "https://id.example/"'),
         ('jwks_url = "https://u:p@id.example/"', "is not a URL"),
-        ('roles = ["admin"]', "11: auth.issuer.roles: 'admin' is not known"),
+        ('roles = ["admin"]', "11: auth.issuer.roles: 'admin' is not an allowed value"),
         ("roles = []", "11: auth.issuer.roles: is empty"),
         ('jwk_url = "https://id.example/"', "did you mean auth.issuer.jwks_url"),
-        ("", "9: auth.issuer.jwks_url: and jwks_file are both missing"),
+        ("", "9: auth.issuer.jwks_url: is required unless jwks_file is set"),
     ],
 )
 def test_a_fault_stands_at_the_table_that_has_it(tmp_path: Path, line: str, said: str) -> None:
@@ -92,6 +92,6 @@ def test_a_fault_stands_at_the_table_that_has_it(tmp_path: Path, line: str, said
 def test_an_issuer_stands_there_once_and_has_its_keys_from_one_place(tmp_path: Path) -> None:
     """11.5: two answers to one question are refused."""
     table = '[[auth.issuer]]\nissuer = "a"\njwks_file = "keys.json"\n'
-    assert "stands there twice" in faults(tmp_path, table + table)[0]
+    assert "is listed twice" in faults(tmp_path, table + table)[0]
     both = table + 'jwks_url = "https://id.example/"\n'
-    assert "stands beside jwks_file" in faults(tmp_path, both)[0]
+    assert "cannot be combined with jwks_file" in faults(tmp_path, both)[0]

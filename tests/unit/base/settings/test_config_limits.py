@@ -15,7 +15,7 @@ BASE = """\
 cluster = "eu"
 base_domains = ["smart-app.example"]
 host_networks = ["10.0.0.0/8"]
-trust = { mode = "first-use" }
+enrollment = { mode = "first-use" }
 """
 ONE = "valkey://10.0.0.5:6379"
 
@@ -23,21 +23,21 @@ ONE = "valkey://10.0.0.5:6379"
 @pytest.mark.parametrize(
     ("values", "fault"),
     [
-        ({"servers": ["valkey://user:secret@10.0.0.5:6379"]}, "carries a user or password"),
-        ({"servers": ["10.0.0.5:6379"]}, "is not one"),
-        ({"servers": ["http://10.0.0.5:6379"]}, "is not one"),
-        ({"servers": ["valkey://10.0.0.5"]}, "is not one"),
-        ({"servers": ["valkey://10.0.0.5:99999"]}, "is not one"),
-        ({"servers": ["valkey://10.0.0.5:6379/x"]}, "is not one"),
-        ({"servers": ["unix:relative"]}, "is not one"),
-        ({"servers": [ONE, ONE]}, "stands there twice"),
-        ({"servers": [ONE, "valkey://10.0.0.6:6379"]}, "would count without the others"),
+        ({"servers": ["valkey://user:secret@10.0.0.5:6379"]}, "contains a username or password"),
+        ({"servers": ["10.0.0.5:6379"]}, "invalid Redis URL"),
+        ({"servers": ["http://10.0.0.5:6379"]}, "invalid Redis URL"),
+        ({"servers": ["valkey://10.0.0.5"]}, "invalid Redis URL"),
+        ({"servers": ["valkey://10.0.0.5:99999"]}, "invalid Redis URL"),
+        ({"servers": ["valkey://10.0.0.5:6379/x"]}, "invalid Redis URL"),
+        ({"servers": ["unix:relative"]}, "invalid Redis URL"),
+        ({"servers": [ONE, ONE]}, "is listed twice"),
+        ({"servers": [ONE, "valkey://10.0.0.6:6379"]}, "supports only one server"),
         ({"mode": "cluster"}, "without servers"),
-        ({"servers": [ONE], "mode": "sentinel"}, "know servers by name"),
-        ({"servers": [ONE], "sentinel_primary": "counters"}, "has no meaning"),
+        ({"servers": [ONE], "mode": "sentinel"}, "required in sentinel mode"),
+        ({"servers": [ONE], "sentinel_primary": "counters"}, "is not allowed with"),
         (
             {"servers": [ONE, "valkeys://10.0.0.6:6379"], "mode": "cluster"},
-            "with TLS and without",
+            "mixes TLS and plaintext",
         ),
         ({"servers": [f"{ONE}/2"], "mode": "cluster"}, "no numbered databases"),
         ({"servers": [ONE], "username": "a b"}, "1 to 256"),
@@ -120,7 +120,7 @@ def test_a_password_is_in_a_file_that_is_closed(tmp_path: Path) -> None:
 def test_what_a_server_becomes(
     tmp_path: Path, server: str, address: StoreAddress, tls: bool
 ) -> None:
-    """6.6: addresses of every form, with TLS and without."""
+    """6.6: addresses of every form, mixes TLS and plaintext."""
     path = tmp_path / "smartgw.toml"
     path.write_text(f'{BASE}[redis]\nservers = ["{server}"]\n')
     places = store_places(load_config(path, {}))

@@ -15,7 +15,7 @@ BASE = """\
 cluster = "eu"
 base_domains = ["smart-app.example"]
 host_networks = ["10.0.0.0/8"]
-trust = { mode = "first-use" }
+enrollment = { mode = "first-use" }
 """
 
 
@@ -38,16 +38,16 @@ def test_validators_are_urls(url: str) -> None:
 @pytest.mark.parametrize(
     ("values", "fault"),
     [
-        ({"validators": ["http://api.smart-app.example"]}, "not protected on its way"),
-        ({"validators": ["http://8.8.8.8"]}, "not protected on its way"),
+        ({"validators": ["http://api.smart-app.example"]}, "uses unencrypted HTTP"),
+        ({"validators": ["http://8.8.8.8"]}, "uses unencrypted HTTP"),
         ({"validators": ["ftp://10.0.0.1"]}, "is not a URL"),
         ({"validators": ["https://user:pass@a.example"]}, "is not a URL"),
         ({"validators": ["https://a.example/ b"]}, "is not a URL"),
         ({"validators": ["https://a.example/\n"]}, "is not a URL"),
-        ({"validators": ["https://a.example"] * 2}, "stands there twice"),
-        ({"file": "c.json", "validators": ["https://a.example"]}, "beside peers.file"),
-        ({"grace_period": 5}, "not above peers.poll_interval"),
-        ({"poll_interval": 60}, "not above peers.poll_interval"),
+        ({"validators": ["https://a.example"] * 2}, "is listed twice"),
+        ({"file": "c.json", "validators": ["https://a.example"]}, "combined with peers.file"),
+        ({"grace_period": 5}, "not greater than peers.poll_interval"),
+        ({"poll_interval": 60}, "not greater than peers.poll_interval"),
         ({"poll_interval": 0}, "greater than 0"),
         ({"url": "x"}, "not permitted"),
     ],

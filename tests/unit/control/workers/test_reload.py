@@ -56,7 +56,7 @@ def test_what_changes_and_what_is_named(changes: dict[str, Any], kept: tuple[str
     assert merged.timeouts == wanted.timeouts
     assert merged.base_domains == wanted.base_domains
     assert merged.log.level == wanted.log.level
-    assert merged.processes.drain_timeout == wanted.processes.drain
+    assert merged.processes.drain_timeout == wanted.processes.drain_timeout
     assert (merged.cluster, merged.listen, merged.log.access) == ("eu-1", current.listen, "stdout")
     assert merged.processes.workers == 1
     assert merged.discovery == current.discovery
