@@ -142,7 +142,9 @@ class ListenConfig(Section):
             for name in ("http", "https", "peers", "edge", "private"):
                 for other in _as_tuple(info.data.get(name)):
                     other_host, other_port = split_host_port(other)
-                    if port == other_port != 0 and (host == other_host or {host, other_host} & ANY_ADDRESS):
+                    if port == other_port != 0 and (
+                        host == other_host or {host, other_host} & ANY_ADDRESS
+                    ):
                         refuse(
                             f"{address} is already used by listen.{name}",
                             f"use another port, such as {suggested_port}",
@@ -427,7 +429,10 @@ class IssuerConfig(Section):
             )
         if value is None and file is None and not is_keys_url(issuer):
             refuse(
-                "is required unless jwks_file is set or issuer is an https URL that supports discovery",
+                (
+                    "is required unless jwks_file is set or issuer is an https URL that supports "
+                    "discovery"
+                ),
                 'write jwks_file = "/etc/smartgw/issuer.jwks.json"',
             )
         return value
@@ -480,7 +485,9 @@ def _origin(value: str) -> str:
     try:
         return canonical_origin(value)
     except ValueError:
-        refuse(f"{shown(value)} is not a valid origin", "write https:// and a hostname, without a path")
+        refuse(
+            f"{shown(value)} is not a valid origin", "write https:// and a hostname, without a path"
+        )
 
 
 class DashboardConfig(Section):
@@ -687,7 +694,9 @@ class ProxyConfig(Section):
 
 Bucket = Annotated[str, StringConstraints(pattern=r"^([A-Za-z0-9][A-Za-z0-9_-]{0,63})?$")]
 _ENROLLMENT_FILE = FileRule(
-    missing_remedy="create it (it may be empty) and add the entry that `smartgw keypairs create` prints"
+    missing_remedy=(
+        "create it (it may be empty) and add the entry that `smartgw keypairs create` prints"
+    )
 )
 
 
@@ -834,7 +843,10 @@ class StateConfig(Section):
     @classmethod
     def _check_state_enabled(cls, value: tuple[str, ...], info: ValidationInfo) -> tuple[str, ...]:
         if value and info.data.get("bucket") == "":
-            refuse('cannot be combined with bucket = "", which turns the state off', "remove state.bucket")
+            refuse(
+                'cannot be combined with bucket = "", which turns the state off',
+                "remove state.bucket",
+            )
         return value
 
     @field_validator("public_keys", "token_file")
@@ -976,7 +988,10 @@ def _redis_server(value: str) -> str:
 
 def _redis_name(value: str) -> str:
     if not re.fullmatch(r"[!-~]{1,256}", value):
-        refuse("must be 1 to 256 printable ASCII characters without spaces", 'use a value like "smartgw"')
+        refuse(
+            "must be 1 to 256 printable ASCII characters without spaces",
+            'use a value like "smartgw"',
+        )
     return value
 
 
@@ -1116,7 +1131,9 @@ class RedisConfig(Section):
         if value != "standalone" and not servers:
             refuse(f'"{value}" without servers', "list them in redis.servers")
         if len({server.startswith(("valkeys:", "rediss:")) for server in servers}) > 1:
-            refuse("redis.servers mixes TLS and plaintext URLs", "use the same scheme for all servers")
+            refuse(
+                "redis.servers mixes TLS and plaintext URLs", "use the same scheme for all servers"
+            )
         if value == "cluster" and any(re.search(r":\d+/[1-9]", server) for server in servers):
             refuse("a Redis Cluster has no numbered databases", "write the servers without /N")
         return value
@@ -1130,7 +1147,9 @@ class RedisConfig(Section):
                 "is required in sentinel mode"
                 if value is None
                 else f'is not allowed with mode = "{kind}"',
-                'set sentinel_primary = "counters"' if value is None else "remove redis.sentinel_primary",
+                'set sentinel_primary = "counters"'
+                if value is None
+                else "remove redis.sentinel_primary",
             )
         return value
 
@@ -1402,7 +1421,9 @@ class Settings(Section):
 
     @field_validator("identity")
     @classmethod
-    def _check_peer_listener_key(cls, value: IdentityConfig, info: ValidationInfo) -> IdentityConfig:
+    def _check_peer_listener_key(
+        cls, value: IdentityConfig, info: ValidationInfo
+    ) -> IdentityConfig:
         listen = info.data.get("listen")
         if listen and listen.peers is not None and value.seed_file is None:
             refuse(

@@ -228,7 +228,9 @@ def _override(
         key = known.get(name.upper())
         if key is None:
             near = difflib.get_close_matches(name.upper(), known, 1, 0.7)
-            remedy = f"did you mean {near[0]}? Otherwise, unset it" if near else f"unset it; {DOCS_HINT}"
+            remedy = (
+                f"did you mean {near[0]}? Otherwise, unset it" if near else f"unset it; {DOCS_HINT}"
+            )
             yield ConfigProblem(
                 source=name, key="", line=None, fault="is not a known setting", remedy=remedy
             )
@@ -285,7 +287,10 @@ def _file_errors(
 def _check_path(path: str, rule: FileRule) -> None:
     """Call `refuse` unless the path exists with the type and the permissions of its rule."""
     if _is_seed(path):
-        refuse("contains a seed instead of a path", "put the seed into a file and write the file's path")
+        refuse(
+            "contains a seed instead of a path",
+            "put the seed into a file and write the file's path",
+        )
     if rule.may_be_missing:
         _check_optional_path(Path(path), rule.may_be_missing)
         return
@@ -298,7 +303,10 @@ def _check_path(path: str, rule: FileRule) -> None:
     if not stat.S_ISREG(mode):
         refuse(f"{shown(path)} is not a file", "use the path of an existing file")
     if mode & 0o077 & ~rule.mode:
-        refuse(f"{shown(path)} is accessible to other users", f"run: chmod {rule.mode:o} {shlex.quote(path)}")
+        refuse(
+            f"{shown(path)} is accessible to other users",
+            f"run: chmod {rule.mode:o} {shlex.quote(path)}",
+        )
 
 
 def _check_optional_path(path: Path, kind: str) -> None:
@@ -306,15 +314,16 @@ def _check_optional_path(path: Path, kind: str) -> None:
     is_kind = stat.S_ISDIR if kind == "folder" else stat.S_ISREG
     try:
         if not is_kind(path.stat().st_mode):
-            refuse(
-                f"{shown(str(path))} is not a {kind}", f"use the path of a {kind}, or a new one"
-            )
+            refuse(f"{shown(str(path))} is not a {kind}", f"use the path of a {kind}, or a new one")
     except FileNotFoundError:
         if not path.parent.is_dir():
             parent = str(path.parent)
             refuse(f"{shown(parent)}: no such folder", f"run: mkdir -p {shlex.quote(parent)}")
     except OSError as error:
-        refuse(f"{shown(str(path))}: {error.strerror}", f"use the path of a {kind} that this user can access")
+        refuse(
+            f"{shown(str(path))}: {error.strerror}",
+            f"use the path of a {kind} that this user can access",
+        )
 
 
 def _is_seed(value: str) -> bool:

@@ -218,7 +218,9 @@ def _header_name(value: str) -> str:
 
 def _path(value: object) -> object:
     if isinstance(value, str) and (not value or "\0" in value):
-        refuse("the path is empty or contains a NUL byte", 'write a path like "/etc/smartgw/bus.seed"')
+        refuse(
+            "the path is empty or contains a NUL byte", 'write a path like "/etc/smartgw/bus.seed"'
+        )
     return value
 
 
@@ -239,7 +241,9 @@ def _audit_sink(value: str) -> str:
 
 def _text(value: str) -> str:
     if not 1 <= len(value) <= 256 or not value.isprintable():
-        refuse(f"{shown(value)} is not 1 to 256 printable characters", "use a short, single-line value")
+        refuse(
+            f"{shown(value)} is not 1 to 256 printable characters", "use a short, single-line value"
+        )
     return value
 
 

@@ -99,7 +99,9 @@ class SecondaryConfig(Section):
     )
 
 
-def _check_unique_key_names(secondaries: tuple[SecondaryConfig, ...]) -> tuple[SecondaryConfig, ...]:
+def _check_unique_key_names(
+    secondaries: tuple[SecondaryConfig, ...],
+) -> tuple[SecondaryConfig, ...]:
     if len({one.key_name for one in secondaries}) < len(secondaries):
         refuse("has two tables with the same key_name", "list all addresses of a key in one table")
     return secondaries
@@ -137,11 +139,13 @@ class DnsConfig(FeatureSection):
         "zones. None by default: then such queries are refused. Sessions and the DNS server never "
         "use them.",
     )
-    secondary: Annotated[tuple[SecondaryConfig, ...], AfterValidator(_check_unique_key_names)] = Field(
-        default=(),
-        max_length=64,
-        description="Secondary name servers, each as a table `[[dns.secondary]]`. Give all "
-        "gateways the same tables.",
+    secondary: Annotated[tuple[SecondaryConfig, ...], AfterValidator(_check_unique_key_names)] = (
+        Field(
+            default=(),
+            max_length=64,
+            description="Secondary name servers, each as a table `[[dns.secondary]]`. Give all "
+            "gateways the same tables.",
+        )
     )
 
     @classmethod
@@ -157,7 +161,9 @@ class DnsConfig(FeatureSection):
                 "listen",
             )
         if state.sources:
-            refuse("is not supported on a remote gateway, which has no zones", "remove it", "listen")
+            refuse(
+                "is not supported on a remote gateway, which has no zones", "remove it", "listen"
+            )
 
 
 SECTIONS = (DnsConfig,)

@@ -1,5 +1,4 @@
-"""Custom domain verification settings (contract 7.1, 7.6).
-"""
+"""Custom domain verification settings (contract 7.1, 7.6)."""
 
 from typing import Annotated
 

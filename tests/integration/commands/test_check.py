@@ -77,8 +77,14 @@ def test_bad(file: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert main.main(["check", "--config", str(file)]) == 1
     captured = capsys.readouterr()
     assert captured.out.splitlines() == [
-        f"{file}:7: timeouts.request_headers: 0 is not greater than 0; write request_headers = 10.0",
-        f"{file}:9: limits.feilds: is not a known setting; did you mean limits.headers? Otherwise, remove it",
+        (
+            f"{file}:7: timeouts.request_headers: 0 is not greater than 0; write request_headers "
+            "= 10.0"
+        ),
+        (
+            f"{file}:9: limits.feilds: is not a known setting; did you mean limits.headers? "
+            "Otherwise, remove it"
+        ),
     ]
     assert captured.err == "2 problems\n"
 

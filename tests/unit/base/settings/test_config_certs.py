@@ -28,7 +28,9 @@ def test_a_certificate_and_its_key(tmp_path: Path) -> None:
     text = "[listen]\nhttps = ['0.0.0.0:443']\n[[certs.files]]\ncertificate = {!r}\nkey = {!r}\n"
     assert faults(tmp_path, text.format(*files.values())) == ""
     Path(files["key"]).chmod(0o644)
-    assert "is accessible to other users; run: chmod 640" in faults(tmp_path, text.format(*files.values()))
+    assert "is accessible to other users; run: chmod 640" in faults(
+        tmp_path, text.format(*files.values())
+    )
     Path(files["key"]).chmod(0o600)
     other = write_certificate(tmp_path, "other")
     wrong = faults(tmp_path, text.format(files["certificate"], other["key"]))
@@ -41,7 +43,10 @@ def test_a_certificate_and_its_key(tmp_path: Path) -> None:
     [
         ("[listen]\nhttps = ['0.0.0.0:443']", "certs.files: is missing, and without"),
         ("[listen]\nhttps = ['0.0.0.0:8080']", "is already used by listen.http; use another port"),
-        ("[listen]\nhttps = ['1.2.3.4:9080']\ninternal = '0.0.0.0:9080'", "already used by listen.https"),
+        (
+            "[listen]\nhttps = ['1.2.3.4:9080']\ninternal = '0.0.0.0:9080'",
+            "already used by listen.https",
+        ),
         ("[certs]\nhsts_max_age = -1", "certs.hsts_max_age"),
         ("[certs]\nredirect_port = 70000", "certs.redirect_port"),
     ],
