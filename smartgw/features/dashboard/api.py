@@ -205,7 +205,7 @@ class GatewayRow(models.Model):
     )
     forwards: dict[str, int] = Field(
         examples=[{"us-1": 12}],
-        description="Requests forwarded to each other cluster in the last minute.",
+        description="Requests forwarded in the last minute, by target cluster.",
     )
 
 
@@ -473,9 +473,13 @@ class LiveStreams(Endpoints, tag="gateway"):
             message = f"paths: a stream can subscribe to at most {MAX_FOLLOWED} paths"
             raise ApiError(400, "bad_parameter", message, parameter="paths")
         if self._open >= MAX_STREAMS or self._ending.is_set():
-            why = "the gateway ends" if self._ending.is_set() else "the gateway is shutting down"
+            why = (
+                "the gateway is shutting down"
+                if self._ending.is_set()
+                else f"{MAX_STREAMS} streams are already open"
+            )
             raise ApiError(
-                503, "stream_unavailable", f"{why}; ask again", fields={"Retry-After": "5"}
+                503, "stream_unavailable", f"{why}; try again", fields={"Retry-After": "5"}
             )
         # Prevent a proxy in front of the gateway from buffering the events.
         fields = {"Content-Type": "text/event-stream", "X-Accel-Buffering": "no"}

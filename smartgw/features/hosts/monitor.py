@@ -323,7 +323,7 @@ class HostWatch:
         facts = {
             "app": named(apps),
             "cluster": self._cluster,
-            "why": "none has joined this cluster" + (", the owner" if peers else ""),
+            "why": "no host has joined this cluster" + (", which is the owner" if peers else ""),
             "effect": without_host(apps, True),
             "next": (
                 f"Start a host in {self._cluster}. If a host is already running, add --check to "

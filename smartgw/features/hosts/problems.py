@@ -6,7 +6,7 @@ from smartgw.state.problems import NATS_DOWN
 APP_DOWN = ProblemType(
     id="app_down",
     severity=Severity.CRITICAL,
-    message="App {app} has no healthy hosts in {cluster}: {why}.",
+    message="No healthy hosts in {cluster} for {app}: {why}.",
     effect="{effect}",
     next="{next}",
     symptom=True,

@@ -267,7 +267,7 @@ def test_a_host_in_another_language_serves(place: Place, tmp_path: Path) -> None
     ("argv", "wanted"),
     [
         (["--tunnel", "https://gw.example"], "--tunnel also requires: --app, --id, --key"),
-        (["--join", "smartgw-join:bm90aGluZw"], "it is no join string"),
+        (["--join", "smartgw-join:bm90aGluZw"], "invalid join string"),
         (
             *(["--tunnel", "https://a.example", "--app", "a", "--id", "a", "--key", "a", "--raw"],),
             "--raw cannot be used with --tunnel, because tunnels carry HTTP/2",

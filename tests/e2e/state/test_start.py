@@ -55,7 +55,7 @@ def test_without_a_bus(cluster: Cluster, tmp_path: Path) -> None:
     gateway.start()
     readiness = gateway.readiness()
     assert readiness["missing"] == []
-    assert gateway.says("hosts_from_cache: The hosts are those from ")
+    assert gateway.says("hosts_from_cache: The host list was restored from a cache saved ")
     assert gateway.ask(good.hostname).status == 200
     assert gateway.hosts()[good.host_id]["apps"] == list(good.apps)
     wait_until(lambda: gateway.state(gone.host_id) == "unhealthy", what="gone: unhealthy")

@@ -76,7 +76,7 @@ def test_a_join_string_holds_all_that_a_host_needs() -> None:
     """13.5: one string with address, pin and secret; an error shows nothing of it."""
     joining = JoinString(URL, IDENTITY.public_key, "join-1.secret", ("shop",), "edge-")
     assert read_join(joining.encode()) == joining
-    with pytest.raises(ValueError, match="no join string") as refused:
+    with pytest.raises(ValueError, match="invalid join string") as refused:
         read_join(joining.encode()[:-4])
     assert refused.value.__cause__ is None
 

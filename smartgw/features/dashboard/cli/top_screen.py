@@ -121,7 +121,7 @@ class Top(App[None]):
         yield Static(id="state")
         yield Static(id="views")
         yield Static(id="missing")
-        yield Input(id="filter", placeholder="words", compact=True)
+        yield Input(id="filter", placeholder="filter", compact=True)
         yield Rows(cursor_type="row")
         yield Static(id="about")
 
@@ -262,7 +262,7 @@ class Top(App[None]):
             change = f"\nTo change it: {clean(row.change)}" if row.change else ""
             text = "\n".join(map(clean, row.text.split("\n"))) + change
         else:
-            text = "Loading ..." if self._shown is None else "There are none."
+            text = "Loading ..." if self._shown is None else "No rows to show."
         self.query_one("#about", Static).update(Text(text))
 
 

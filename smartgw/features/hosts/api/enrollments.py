@@ -68,13 +68,16 @@ ENROLLMENTS_API = Resource(
     page=Enrollments,
     docs={
         "list": (
-            "Enrollments",
+            "List enrollments",
             (
                 "Returns the stored enrollments of all clusters. Entries in enrollment files are "
                 "not included."
             ),
         ),
-        "read": ("One enrollment", "Returns the enrollment as currently applied on this gateway."),
+        "read": (
+            "Get an enrollment",
+            "Returns the enrollment as currently applied on this gateway.",
+        ),
         "put": (
             "Create or replace an enrollment",
             (

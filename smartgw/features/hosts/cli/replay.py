@@ -64,9 +64,13 @@ def run(args: argparse.Namespace) -> int:
             f"{args.file}: {error}; use --until LINE to replay the lines before it"
         ) from None
     if last is None:
-        where = "begins later" if args.at is not None else "holds no whole line"
+        where = (
+            "the recording starts after that time"
+            if args.at is not None
+            else "contains no complete line"
+        )
         older = args.file.with_name(f"{args.file.name}.1")
-        raise CommandError(f"{args.file}: {where}" + f"; look into {older}" * older.exists())
+        raise CommandError(f"{args.file}: {where}" + f"; try {older}" * older.exists())
     if args.history:
         # A recording starts with a snapshot of the hosts known at that time.
         seen.update(record.host_id for record in player.pool.records())

@@ -346,7 +346,7 @@ async def test_what_serves_nobody_is_seen_at_once(visitor: Visitor) -> None:
     for now in (1.0, 2.0):
         gateway.monitor.history.follow(problems(host_monitor), now)
     _, found = await visitor.ask("GET", "/api/v3/problems", visitor.operator)
-    assert "1 of 2 hosts of east are lost: bank-1" in found["problems"][0]["message"]
+    assert "1 of 2 hosts in east are unreachable: bank-1" in found["problems"][0]["message"]
     _, found = await visitor.ask("GET", "/api/v3/overview/apps", visitor.operator)
     assert [(app["app_id"], app["healthy"]) for app in found["apps"]] == [("bank", 0), ("shop", 1)]
     _, found = await visitor.ask("GET", "/api/v3/overview/hosts?match=unhealthy", visitor.operator)

@@ -27,7 +27,9 @@ def test_a_host_with_two_processes() -> None:
         duplicates=[("h1", "http://10.0.0.6:9000")],
     )
     (problem,) = judge(filter(None, faults), GATEWAY)
-    assert problem.message == "Two processes are h1: an older one still runs at 10.0.0.6:9000."
+    assert (
+        problem.message == "Two processes are running as h1; the older process is at 10.0.0.6:9000."
+    )
 
 
 @pytest.mark.parametrize(
@@ -38,28 +40,48 @@ def test_a_host_with_two_processes() -> None:
         (
             ["verified", "lease_expired"],
             True,
-            ["warning 1 of 2 hosts of east are lost: h1 (lease_expired). Nothing fails yet: "],
+            [
+                (
+                    "warning 1 of 2 hosts in east are unreachable: h1 (lease_expired). No "
+                    "requests are failing yet: "
+                )
+            ],
         ),
         # Hosts that fail for one reason are one problem, and explain that the app is down.
         (
             ["verification: unreachable", "lease_expired"],
             True,
-            ["critical 2 of 2 hosts of east are lost: h0, h1 (lease_expired, unreachable). Writes"],
+            [
+                (
+                    "critical 2 of 2 hosts in east are unreachable: h0, h1 (lease_expired, "
+                    "unreachable). Writes"
+                )
+            ],
         ),
         (
             ["lease_expired", "lease_expired"],
             False,
-            ["warning 2 of 2 hosts of east are lost: h0, h1 (lease_expired). Nothing fails"],
+            [
+                (
+                    "warning 2 of 2 hosts in east are unreachable: h0, h1 (lease_expired). No "
+                    "requests fail"
+                )
+            ],
         ),
         (
             ["verified", "verification: bad_status"],
             True,
-            ["warning h1 did not prove its key: 10.0.0.6:9000 is not the host (it answered with s"],
+            [
+                (
+                    "warning h1 failed verification: another program is listening at "
+                    "10.0.0.6:9000 (it responded with s"
+                )
+            ],
         ),
         (
             ["verified", "key_changed"],
             True,
-            ["warning The announcement of h1 is not trusted: key_changed."],
+            ["warning Announcements from h1 are not trusted: key_changed."],
         ),
     ],
 )
@@ -82,7 +104,7 @@ def test_an_app_without_hosts_is_down_until_it_has_one() -> None:
     watch.follow([host("h0", "left")], [], 10.0)
     assert problems(watch, 10.0 + RESTART_SECONDS - 1) == []
     (problem,) = problems(watch, 10.0 + RESTART_SECONDS)
-    last = "No host of east serves shop: the last one was h0 at 10.0.0.6:9000."
+    last = "No healthy hosts in east for shop: the last host was h0 at 10.0.0.6:9000."
     assert problem.message == last
     assert (
         problem.next
@@ -104,7 +126,10 @@ def test_an_app_without_hosts_is_down_until_it_has_one() -> None:
             "On its machine: start smartgw host again. With systemd: "
             "systemctl start smartgw-host@h0",
         ),
-        ("app_unreachable", "On their machines: start the app; the host itself runs."),
+        (
+            "app_unreachable",
+            "On their machines: start the app. The host process is already running.",
+        ),
         (
             "tunnels_lost",
             "On their machines: check that smartgw host is running. With systemd: "
@@ -141,12 +166,15 @@ def test_an_app_whose_owner_never_had_a_host() -> None:
 
     assert told(0.0) == []
     assert told(RESTART_SECONDS) == [
-        "critical No host of east serves shop: none has joined this cluster, the owner."
+        (
+            "critical No healthy hosts in east for shop: no host has joined this cluster, which "
+            "is the owner."
+        )
     ]
     assert told(RESTART_SECONDS, owner=False) == []
     watch.follow([replace(host("h0", "app_unreachable"), verified_at=None)], [], RESTART_SECONDS)
     assert told(RESTART_SECONDS) == [
-        "critical No host of east serves shop: h0 joined, but cannot reach the app."
+        "critical No healthy hosts in east for shop: h0 joined, but cannot reach the app."
     ]
     watch.follow([host("h0")], [], RESTART_SECONDS)
     assert told(RESTART_SECONDS) == []
@@ -159,7 +187,9 @@ def test_apps_that_lose_their_last_host_are_one_problem() -> None:
     watch.follow([both], [], 0.0)
     watch.follow([replace(both, state=HostState.UNHEALTHY, reason="left")], [], 10.0)
     (problem,) = problems(watch, 10.0 + RESTART_SECONDS)
-    assert problem.message.startswith("No host of east serves blog, shop: the last one was h0")
+    assert problem.message.startswith(
+        "No healthy hosts in east for blog, shop: the last host was h0"
+    )
     assert str(problem.subject) == "host h0"
 
 

@@ -176,7 +176,7 @@ def test_more_hosts_than_fit(path: Path) -> None:
     """1.9: A bound that cannot hold the state is told; nothing beyond it is written."""
     session = Session(path, 600)
     session.beat()
-    wait_until(lambda: "raise discovery.record_max_bytes" in session.recording.fault)
+    wait_until(lambda: "increase discovery.record_max_bytes" in session.recording.fault)
     session.recording.stop()
     assert path.stat().st_size <= 300
 
@@ -187,7 +187,7 @@ def test_one_process_writes(path: Path, monkeypatch: pytest.MonkeyPatch) -> None
     old = Session(path)
     old.written()
     new = Session(path)
-    wait_until(lambda: "another process writes it" in new.recording.fault)
+    wait_until(lambda: "another process is writing to it" in new.recording.fault)
     old.beat()
     old.recording.stop()
     time.sleep(0.15)

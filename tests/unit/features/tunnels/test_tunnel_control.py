@@ -134,7 +134,7 @@ async def test_a_gateway_waits_for_as_many_hosts_as_before_a_restart(tmp_path: P
     await before.state.stop()
     after = Gateway(tmp_path, "first-use")
     await after.state.load(CachingResolver())
-    assert after.tunnels.waits() == ("tunnels: 0 of 1 hosts have dialed",)
+    assert after.tunnels.waits() == ("tunnels: 0 of 1 hosts have connected",)
     assert isinstance(await after.open(), AdmittedTunnel)
     assert after.tunnels.waits() == ()
     await after.tunnels.stop()
