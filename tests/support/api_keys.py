@@ -1,4 +1,4 @@
-"""Apps that are not for everybody, and the keys that open them, by the real API."""
+"""Creates protected apps and their API keys through the real API."""
 
 from __future__ import annotations
 
@@ -9,13 +9,13 @@ from tests.support.gateway import Gateway
 
 
 def register(gateway: Gateway, app: str, **members: Any) -> None:
-    """Write the record of an app."""
+    """Create or replace an app."""
     status, body = gateway.internal(f"/api/v3/apps/{app}", "PUT", members)
     assert status in (200, 201), body
 
 
 def make_key(gateway: Gateway, *apps: str, **members: Any) -> tuple[str, str]:
-    """Make an API key. Return its id and its text."""
+    """Create an API key and return its ID and text."""
     status, body = gateway.internal("/api/v3/keys", "POST", {"apps": apps, **members})
     assert status == 201, body
     made = json.loads(body)

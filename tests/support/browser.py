@@ -1,7 +1,7 @@
-"""Real headless browsers, each driven over its own WebSocket: Chromium and Firefox.
+"""Drives headless Chromium and Firefox over WebSocket.
 
-Decides how a browser is started and asked; what a page must show is the test's. Needs nothing but
-aiohttp and the browser (`SMARTGW_CHROMIUM` and `SMARTGW_FIREFOX` name others than those in PATH).
+Only aiohttp and the browser are required. Set `SMARTGW_CHROMIUM` or `SMARTGW_FIREFOX` to use a
+binary that is not in PATH.
 """
 
 from __future__ import annotations
@@ -36,10 +36,10 @@ FLAGS = (
 
 
 class Browser(Server):
-    """One browser of any maker."""
+    """Base class for browsers."""
 
     def kill(self) -> None:
-        """End the browser with all its processes, which are a group of their own."""
+        """Kill the browser's entire process group."""
         if self.running:
             with contextlib.suppress(ProcessLookupError):
                 os.killpg(self.pid, signal.SIGKILL)
@@ -51,9 +51,7 @@ class Browser(Server):
 
 
 class Chromium(Browser):
-    """One browser with an empty profile and these flags, too. Raises FileNotFoundError when none is
-    installed.
-    """
+    """Chromium with an empty profile. Raises FileNotFoundError if it is not installed."""
 
     def __init__(self, *flags: str) -> None:
         super().__init__()
@@ -65,7 +63,7 @@ class Chromium(Browser):
         return [self.binary, *flags, f"--user-data-dir={self.folder / 'profile'}", "about:blank"]
 
     def ready(self) -> bool:
-        # The file is there a moment before its lines are.
+        # The file is created shortly before it is written.
         with contextlib.suppress(FileNotFoundError, ValueError, IndexError):
             lines = (self.folder / "profile" / "DevToolsActivePort").read_text().splitlines()
             self.port = int(lines[0])
@@ -74,7 +72,7 @@ class Chromium(Browser):
 
     @contextlib.asynccontextmanager
     async def page(self, url: str) -> AsyncIterator[Page]:
-        """Open a page in a tab of its own."""
+        """Open a page in a new tab."""
         async with ClientSession() as session:
             tabs = f"http://127.0.0.1:{self.port}/json"
             async with session.put(f"{tabs}/new?{url}") as response:
@@ -84,11 +82,11 @@ class Chromium(Browser):
 
 
 KEYS = {"Enter": (13, "\r"), "Tab": (9, ""), "Escape": (27, "")}
-"""Virtual key code and text."""
+"""The virtual key code and text of each special key."""
 
 
 class Page:
-    """One tab. Expressions run in the page itself."""
+    """A browser tab. Expressions are evaluated in the page."""
 
     def __init__(self, link: ClientWebSocketResponse) -> None:
         self._link = link
@@ -96,13 +94,13 @@ class Page:
         self._entries: list[dict[str, Any]] = []
 
     async def errors(self) -> list[str]:
-        """What the browser has complained about so far: policies, scripts, failed requests."""
+        """Return the errors logged so far, such as policy violations and failed requests."""
         await self.command("Log.enable")
-        await self.evaluate("0")  # whose answer comes after the entries
+        await self.evaluate("0")  # The reply arrives after all pending log entries.
         return [entry["text"] for entry in self._entries if entry["level"] == "error"]
 
     async def command(self, method: str, **parameters: Any) -> dict[str, Any]:
-        """Send one DevTools command; its result. Raises RuntimeError for an error."""
+        """Send a DevTools command and return its result. Raises RuntimeError on failure."""
         number = next(self._numbers)
         await self._link.send_json({"id": number, "method": method, "params": parameters})
         while True:
@@ -117,7 +115,7 @@ class Page:
             return result
 
     async def press(self, *keys: str) -> None:
-        """Press these keys of Chromium one after another: characters, or those of `KEYS`."""
+        """Press keys in order (Chromium only). Each is a character or a name from `KEYS`."""
         for key in keys:
             code, text = KEYS.get(key, (0, key))
             facts = {"key": key, "windowsVirtualKeyCode": code}
@@ -125,7 +123,7 @@ class Page:
             await self.command("Input.dispatchKeyEvent", type="keyUp", **facts)
 
     async def evaluate(self, expression: str) -> Any:
-        """The value of a JavaScript expression. Raises RuntimeError when it throws."""
+        """Evaluate a JavaScript expression. Raises RuntimeError if it throws."""
         result = await self.command(
             "Runtime.evaluate", expression=expression, returnByValue=True, awaitPromise=True
         )
@@ -134,7 +132,7 @@ class Page:
         return result["result"].get("value")
 
     async def until(self, expression: str, within: float = PATIENCE) -> Any:
-        """The value of an expression once it is true. Raises TimeoutError with the page's text."""
+        """Wait for an expression to be truthy and return it. Raises TimeoutError otherwise."""
         end = time.monotonic() + within
         while True:
             with contextlib.suppress(RuntimeError):
@@ -153,13 +151,13 @@ PREFERENCES = {
     "network.captive-portal-service.enabled": False,
     "network.connectivity-service.enabled": False,
 }
-"""Of Firefox, so that it asks nobody but the tests' servers."""
+"""Firefox preferences that prevent requests to anything but the test servers."""
 
 
 class Firefox(Browser):
-    """A headless Firefox, driven by WebDriver BiDi. Its certificates are those of any authority.
+    """Headless Firefox, driven by WebDriver BiDi. It accepts any certificate.
 
-    Raises FileNotFoundError when none is installed.
+    Raises FileNotFoundError if Firefox is not installed.
     """
 
     def __init__(self) -> None:
@@ -198,10 +196,10 @@ class Firefox(Browser):
 
 
 class FirefoxPage(Page):
-    """One tab of Firefox.
+    """A Firefox tab.
 
     Attributes:
-        tab: its id.
+        tab: The browsing context ID.
     """
 
     tab: str

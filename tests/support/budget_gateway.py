@@ -1,4 +1,4 @@
-"""A gateway whose apps have budgets, with the demo's model behind them."""
+"""A gateway whose apps have budgets and are served by the demo model."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ CHAT = "/v1/chat/completions"
 
 
 def model(connection: Connection, request: Request) -> None:
-    """Answer a call as the demo's model does, a stream event by event."""
+    """Respond like the demo model, sending a stream one event at a time."""
     connection.read_body(request)
     if request.method == "GET":
         connection.reply(json.dumps(MODELS).encode(), "200 OK", "Content-Type: application/json")
@@ -31,7 +31,7 @@ def model(connection: Connection, request: Request) -> None:
 
 
 def stream(connection: Connection, events: Iterable[bytes], *, whole: bool = True) -> None:
-    """Send events as chunks, each in a write of its own."""
+    """Send events as chunks, one write per event."""
     connection.send(
         b"HTTP/1.1 200 OK\r\nContent-Type: text/event-stream\r\nTransfer-Encoding: chunked\r\n\r\n"
     )
@@ -42,7 +42,7 @@ def stream(connection: Connection, events: Iterable[bytes], *, whole: bool = Tru
 
 
 class Metered:
-    """A gateway with a shared state, and an access log that can be read."""
+    """A gateway with shared state and a readable access log."""
 
     def __init__(self, folder: Path, changes: Config | None = None) -> None:
         self.nats = Nats(jetstream=True).start()
@@ -60,13 +60,13 @@ class Metered:
         self.nats.stop()
 
     def app(self, script: Script | None = None, **record: Any) -> Host:
-        """Return a host of a new app with this record, by default one of models."""
+        """Create an app (an LLM app by default) and return its host."""
         host = self.cluster.host(each(model) if script is None else script)
         self.put(host.app, **{"protocol": "llm", **record})
         return host
 
     def put(self, app: str, **record: Any) -> None:
-        """Write the record of an app, and wait until the gateway goes by it."""
+        """Write an app's record and wait until the gateway has applied it."""
         mark = self.cluster.new_app("mark")
         members = {**record, "hostnames": [f"{mark}.example"]}
         status, body = self.gateway.internal(f"/api/v3/apps/{app}", "PUT", members)
@@ -81,12 +81,12 @@ class Metered:
     def call(
         self, host: Host, body: object, path: str = CHAT, *fields: str, method: str = "POST"
     ) -> Answer:
-        """Send a call. `body` is JSON, or bytes."""
+        """Send a model call. `body` is bytes or a value to encode as JSON."""
         data = body if isinstance(body, bytes) else json.dumps(body).encode()
         return self.gateway.ask(host.hostname, path, method, *fields, body=data)
 
     def logged(self, *answers: Answer) -> list[dict[str, Any]]:
-        """Return the lines of the access log for these answers, once they are there."""
+        """Wait for the access log entries of these responses and return them."""
         ids = [each.one("x-request-id") for each in answers]
         found: dict[str, dict[str, Any]] = {}
 
@@ -99,7 +99,7 @@ class Metered:
         return [found[name] for name in ids]
 
     def entries(self, app: str, count: int) -> list[dict[str, Any]]:
-        """Return the lines of the access log for an app, once there are so many."""
+        """Wait for `count` access log entries of an app and return them."""
         found: list[dict[str, Any]] = []
 
         def written() -> bool:
@@ -111,21 +111,21 @@ class Metered:
         return found
 
     def left(self, host: Host, name: str = "caller-units") -> int:
-        """Return what remains of a budget, as `smartgw explain` tells it."""
+        """Return the remaining budget as reported by `smartgw explain`."""
         query = f"host={host.hostname}&method=POST&path={CHAT}&client=127.0.0.1"
         found = json.loads(self.gateway.internal(f"/api/v3/explain?{query}")[1])
         budgets = {budget["name"]: budget["remaining"] for budget in found["cost"]["budgets"]}
         return int(budgets[name])
 
     def begin(self, host: Host, body: object, client: Downstream) -> None:
-        """Send a call on a connection of its own."""
+        """Send a call on the given connection without reading the response."""
         data = json.dumps(body).encode()
         head = f"POST {CHAT} HTTP/1.1\r\nHost: {host.app}.{BASE_DOMAIN}\r\n"
         client.send(head.encode(), b"Content-Length: %d\r\n\r\n" % len(data), data)
 
 
 def left_of(told: Answer, name: str) -> int:
-    """Return what remains of a budget by the RateLimit field of an answer."""
+    """Return the remaining budget from a response's RateLimit header."""
     for each_one in told.one("ratelimit").split(", "):
         named, rest, _ = each_one.split(";")
         if named == f'"{name}"':

@@ -8,7 +8,7 @@ from tests.support.gateway import Gateway, Host
 
 
 def at_once(gateways: list[Gateway], host: Host, caller: str, callers: int, each: int) -> list[int]:
-    """Have so many clients ask at once, each on a connection of its own; returns the statuses."""
+    """Send requests from concurrent clients, one connection each, and return the statuses."""
     found: list[int] = []
     lock = threading.Lock()
     request = f"GET / HTTP/1.1\r\nHost: {host.hostname}\r\n{caller}\r\n\r\n".encode()

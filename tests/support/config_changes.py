@@ -1,4 +1,4 @@
-"""Gateways of one shared state, and changes whose effect a client can see."""
+"""Gateways with shared state, and configuration changes that are visible to clients."""
 
 import json
 from collections.abc import Iterator
@@ -29,7 +29,7 @@ def sharing(folder: Path, *settings: Config, nats: Nats | None = None) -> Iterat
 
 
 def own(folder: Path, name: str, settings: Config) -> Config:
-    """The settings of a gateway whose files are in `folder / name`."""
+    """Return settings for a gateway whose files are in `folder / name`."""
     (folder / name / "plugins").mkdir(parents=True)
     state: Any = settings.get("state", {})
     processes: Any = settings.get("processes", {})
@@ -44,7 +44,7 @@ def own(folder: Path, name: str, settings: Config) -> Config:
 
 
 def call(gateway: Gateway, method: str, path: str, body: object = None, status: int = 200) -> Any:
-    """The answer of the API, or its error, which must have this status."""
+    """Call the API, assert the status, and return the response body or its error."""
     found, text = gateway.internal(path, method, body)
     assert found == status, text
     answer = json.loads(text or "{}")
@@ -57,16 +57,16 @@ def apply(gateway: Gateway, status: int = 200, **change: object) -> Any:
 
 
 def reported(gateway: Gateway) -> dict[str, Any]:
-    """The reports that a gateway has, by the id of their gateway."""
+    """Return the reports that a gateway has received, by gateway ID."""
     return {one["gateway"]: one for one in call(gateway, "GET", "/api/v3/gateways")["gateways"]}
 
 
 def saying(text: object, *before: object) -> dict[str, Any]:
-    """Rules by which the gateway itself answers with a text, after some plugins."""
+    """Return rules that run some plugins and then respond with a fixed text."""
     return {"plugins": [*before, {"respond": {"status": 200, "body": str(text)}}]}
 
 
 def said(gateway: Gateway, app: str) -> str:
-    """What a client gets from an app: that text, or the status."""
+    """Return the text that an app responds with, or the status of an error."""
     answer = gateway.ask(f"{app}.{BASE_DOMAIN}")
     return answer.body.decode().strip() if answer.status == 200 else str(answer.status)

@@ -1,7 +1,4 @@
-"""The real demo, for tests: `smartgw demo` in a folder of its own, and what must end with it.
-
-Owns how it is started and killed, and how its apps are asked. Asserts nothing.
-"""
+"""Starts, queries and stops a real `smartgw demo` in its own directory."""
 
 import http.client
 import json
@@ -16,7 +13,7 @@ from tests.support.servers import PATIENCE, alive, command
 
 
 class Demo:
-    """One `smartgw demo` in a folder, on free ports; killed at the end of the block."""
+    """A `smartgw demo` process on free ports, which is killed at the end of the block."""
 
     def __init__(self, folder: Path, *options: str) -> None:
         self.folder = folder
@@ -62,7 +59,7 @@ def is_open(address: str) -> bool:
 
 
 def left_by(facts: dict[str, Any]) -> list[str]:
-    """The processes and ports that a demo has left behind; what is left, is left for ever."""
+    """Return the processes and ports that a stopped demo has leaked."""
     addresses = [c[key] for c in facts["clusters"] for key in ("http", "internal", "nats")]
     deadline = time.monotonic() + PATIENCE
     while True:
@@ -82,7 +79,7 @@ def ask(
     body: bytes = b"",
     by: int = 0,
 ) -> tuple[int, bytes]:
-    """Status and body of the answer of an app; `by`: the number of the cluster that is asked."""
+    """Send a request to an app through the given cluster, and return the status and body."""
     status, content, _ = ask_fully(facts, path, method, app=app, body=body, by=by)
     return status, content
 
@@ -96,7 +93,7 @@ def ask_fully(
     body: bytes = b"",
     by: int = 0,
 ) -> tuple[int, bytes, http.client.HTTPMessage]:
-    """Status, body and header of the answer of an app."""
+    """Send a request to an app and return the status, body and headers."""
     connection = http.client.HTTPConnection(facts["clusters"][by]["http"], timeout=PATIENCE)
     try:
         headers = {"Host": f"{app}.{facts['base_domain']}"}

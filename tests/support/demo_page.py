@@ -10,7 +10,7 @@ from tests.support.servers import Server
 
 
 class DemoHost(Server):
-    """One host of the demo: its app with the SDK in it."""
+    """A demo host, which is the demo app with the embedded SDK."""
 
     def __init__(self, cluster: Cluster, host_id: str, app: str, gateway: Gateway) -> None:
         super().__init__()
@@ -38,7 +38,7 @@ class DemoHost(Server):
 
 
 async def use(page: Page, host: DemoHost) -> None:
-    """Do all that the demo page offers."""
+    """Exercise every feature of the demo page."""
     facts = await page.until("document.querySelector('dl')?.innerText")
     assert host.host_id in facts
     assert "127.0.0.1" in facts
@@ -50,6 +50,6 @@ async def use(page: Page, host: DemoHost) -> None:
     assert await page.until("document.querySelector('#ws li')?.textContent == 'echo: grüße'")
     await page.evaluate("document.getElementById('add').requestSubmit()")
     assert await page.until("document.getElementById('count').textContent == '1'")
-    # chunked streaming up and down, and that nothing failed on the way
+    # Check chunked streaming in both directions, and that no errors occurred.
     fetched = "fetch('/bytes/3000000').then(r => r.arrayBuffer()).then(b => b.byteLength)"
     assert await page.evaluate(fetched) == 3_000_000

@@ -1,7 +1,6 @@
-"""A validator for tests: answers `GET /api/v3/discovery/clusters` with whatever it is told.
+"""A fake validator that serves scripted responses to `GET /api/v3/discovery/clusters`.
 
-Owns the ways in which a validator fails. It is a plain TCP server, so that it can also answer
-with what no HTTP library would.
+It is a plain TCP server, so it can also send responses that no HTTP library would produce.
 """
 
 import asyncio
@@ -16,12 +15,12 @@ from tests.support.tcp_servers import stop_listening
 
 
 def cluster_key(number: int) -> PublicKey:
-    """The public key of the cluster of this number in lists of tests."""
+    """Return the public key of the test cluster with this number."""
     return Identity.from_seed(number.to_bytes(32, "big")).public_key
 
 
 def entry(cluster_id: str, number: int, **members: Any) -> dict[str, Any]:
-    """One cluster of a list, with a gateway and a key of its own."""
+    """Return a cluster list entry with its own gateway and key."""
     return {
         "id": cluster_id,
         "gateways": [f"http://10.0.0.{number}:80"],
@@ -31,7 +30,7 @@ def entry(cluster_id: str, number: int, **members: Any) -> dict[str, Any]:
 
 
 def list_text(*entries: dict[str, Any] | str, **members: Any) -> bytes:
-    """A list as a validator gives it; a text stands for an active cluster of that id."""
+    """Serialize a cluster list. A string is shorthand for an active cluster with that ID."""
     whole = [
         entry(each, number) if isinstance(each, str) else each
         for number, each in enumerate(entries, 1)
@@ -40,21 +39,24 @@ def list_text(*entries: dict[str, Any] | str, **members: Any) -> bytes:
 
 
 def answer(body: bytes, status: int = 200, *fields: str) -> bytes:
-    """A whole HTTP response."""
+    """Build a complete HTTP response."""
     lines = [f"HTTP/1.1 {status} Whatever", f"Content-Length: {len(body)}", *fields, "", ""]
     return "\r\n".join(lines).encode() + body
 
 
 def chunked(size: int) -> list[bytes]:
-    """A response of so many bytes whose length is not told."""
+    """Build a chunked response of `size` bytes."""
     part = b"10000\r\n" + b" " * 65_536 + b"\r\n"
     head = b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n"
     return [head, *[part] * (size // 65_536), b"0\r\n\r\n"]
 
 
 class ScriptedValidator:
-    """`says` is the bytes of each answer, a list for pieces with a pause between them, None for
-    silence. `asked` are the heads of the requests that came.
+    """A validator with a scripted response.
+
+    Attributes:
+        response: The bytes to send, a list of pieces with pauses in between, or None for silence.
+        requests: The request heads received so far.
     """
 
     def __init__(self) -> None:
@@ -66,7 +68,7 @@ class ScriptedValidator:
         self._server: asyncio.Server | None = None
 
     async def start(self) -> None:
-        """Listen, on the same port as before if there was one."""
+        """Start listening, reusing the previous port after a restart."""
         self._server = await asyncio.start_server(self._serve, "127.0.0.1", self.port)
         self.port = self._server.sockets[0].getsockname()[1]
         self.url = f"http://127.0.0.1:{self.port}"
@@ -95,7 +97,7 @@ class ScriptedValidator:
 
 @asynccontextmanager
 async def validator() -> AsyncIterator[ScriptedValidator]:
-    """A validator that listens."""
+    """Run a scripted validator."""
     running = ScriptedValidator()
     await running.start()
     try:
@@ -105,7 +107,7 @@ async def validator() -> AsyncIterator[ScriptedValidator]:
 
 
 class LiveValidator(ScriptedValidator):
-    """A validator with an event loop and a thread of its own, for tests that block."""
+    """A validator with its own thread and event loop, for blocking tests."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -115,7 +117,7 @@ class LiveValidator(ScriptedValidator):
         self.listen()
 
     def listen(self) -> None:
-        """Listen (again)."""
+        """Start or resume listening."""
         asyncio.run_coroutine_threadsafe(self.start(), self._loop).result(10)
 
     def refuse(self) -> None:
@@ -123,7 +125,7 @@ class LiveValidator(ScriptedValidator):
         asyncio.run_coroutine_threadsafe(self.stop(), self._loop).result(10)
 
     def close(self) -> None:
-        """End it."""
+        """Stop the server and its thread."""
         asyncio.run_coroutine_threadsafe(self._end(), self._loop).result(10)
         self._loop.call_soon_threadsafe(self._loop.stop)
         self._thread.join(10)

@@ -1,9 +1,8 @@
-"""A cluster for black-box tests: a real nats-server, real `smartgw serve` processes and hosts
-that prove their keys.
+"""A cluster for black-box tests, with a real nats-server and real gateway processes.
 
-Hosts are in-process: scripted upstreams (tests/support/upstreams.py) with the SDK's own Responder,
-announced with the SDK's own wire format; `Sidecar` is the real `smartgw host --raw`. Everything
-listens on loopback and dies with the test process.
+Hosts run in the test process as scripted upstreams (tests/support/upstreams.py) that use the SDK's
+challenge responder and wire format. `Sidecar` runs the real `smartgw host --raw`. Everything
+listens on loopback and exits with the test process.
 """
 
 from __future__ import annotations
@@ -37,10 +36,10 @@ BASE_DOMAIN = "smart-app.test"
 # Browsers resolve names under .localhost by themselves.
 BROWSER_DOMAIN = "smart-app.localhost"
 MakeHost = Callable[..., "Host"]
-# What is verified is routed so much later, for changes of the table are gathered; and a little.
+# Routing table updates are batched, so a verified host is routed after this delay (plus a margin).
 TABLE_SECONDS = 0.025
 Config = Mapping[str, Mapping[str, object] | object]
-# A busy machine is not a host or a store that fails.
+# Longer timeouts, so that a busy machine is not mistaken for a host or Redis failure.
 _PATIENT = {
     "upstream": {"connect_timeout": 10.0, "challenge_timeout": 10.0},
     "redis": {"timeout": 1.0},
@@ -49,14 +48,16 @@ USUAL: Config = {
     section: {name: getattr(shipped, name) for name in _PATIENT[section]}
     for section, shipped in (("upstream", fields.UpstreamConfig()), ("redis", fields.RedisConfig()))
 }
-"""The product's own defaults where tests have more patience, for what measures these waits."""
+"""The production defaults of the timeouts that tests extend, for tests that measure them."""
 
 
 def wait_until(
     condition: Callable[[], object], within: float = PATIENCE, what: str | Callable[[], object] = ""
 ) -> None:
-    """Poll until `condition()` is true. Raises TimeoutError that says `what` was awaited, or what
-    that call returns then.
+    """Poll until `condition()` is true.
+
+    Raises:
+        TimeoutError: with `description`, or with its result if it is callable.
     """
     began = time.monotonic()
     while not condition():
@@ -67,7 +68,7 @@ def wait_until(
 
 
 def toml(value: object) -> str:
-    """A TOML value of a str, bool, number, list or table."""
+    """Serialize a string, bool, number, list or table as TOML."""
     if isinstance(value, Mapping):
         return "{" + ", ".join(f"{key} = {toml(item)}" for key, item in value.items()) + "}"
     if isinstance(value, (list, tuple)):
@@ -76,12 +77,12 @@ def toml(value: object) -> str:
 
 
 def identity_of(name: str) -> Identity:
-    """The same key for the same name, so that failures can be looked at again."""
+    """Derive a key from a name, so that failures are reproducible."""
     return Identity.from_seed(hashlib.sha256(f"test host {name}".encode()).digest())
 
 
 def seed_file(path: Path, name: str) -> Path:
-    """Write the seed of `identity_of(name)` where the command line reads it."""
+    """Write the seed of `identity_of(name)` to a key file for the CLI."""
     seed = hashlib.sha256(f"test host {name}".encode()).digest()
     text = base64.urlsafe_b64encode(seed).decode().rstrip("=")
     path.touch(mode=0o600)
@@ -90,13 +91,13 @@ def seed_file(path: Path, name: str) -> Path:
 
 
 def operator_token(endpoint: ApiEndpoint) -> str | None:
-    """The token that a command gets for a gateway of this machine, if any."""
+    """Return the operator token that the CLI would use for a local gateway, if any."""
     _, proven = _ask(ApiEndpoint(endpoint.address), "GET", "/api/v3/status", None, {})
     return None if proven is None else proven.token
 
 
 class Publisher:
-    """Publishes on the bus over a plain socket: no event loop, no retries, no surprises."""
+    """Publishes to NATS over a blocking socket, without an event loop or retries."""
 
     def __init__(self, port: int) -> None:
         self._socket = socket.create_connection(("127.0.0.1", port), timeout=PATIENCE)
@@ -107,7 +108,7 @@ class Publisher:
         threading.Thread(target=self._answer_pings, daemon=True).start()
 
     def publish(self, subject: str, payload: bytes, headers: bytes = b"") -> None:
-        """Publish one message; lost silently when the bus is away, as UDP would be."""
+        """Publish a message. It is silently dropped if NATS is unavailable."""
         name, sizes = subject.encode(), (len(headers), len(headers) + len(payload))
         if headers:
             self._send(b"HPUB %s %d %d\r\n%s%s\r\n" % (name, *sizes, headers, payload))
@@ -115,12 +116,12 @@ class Publisher:
             self._send(b"PUB %s %d\r\n%s\r\n" % (name, len(payload), payload))
 
     def flush(self) -> None:
-        """Return when the server has taken what was published: what others send now is later."""
+        """Wait until the server has processed all messages published so far."""
         self._send(b"PING\r\n")
         assert self._taken.acquire(timeout=PATIENCE), "no answer from the bus"
 
     def close(self) -> None:
-        """Leave the bus."""
+        """Disconnect from NATS."""
         with contextlib.suppress(OSError):
             self._socket.shutdown(socket.SHUT_RDWR)
         self._socket.close()
@@ -139,10 +140,10 @@ class Publisher:
 
 
 class Host:
-    """One announced host with a scripted upstream.
+    """An announced host with a scripted upstream.
 
-    `apps` and `address` may be changed between announcements. `responder` makes one that lies;
-    with `responds=False` challenges come to the script as requests.
+    `apps` and `address` may be changed between announcements. Pass `responder` to send invalid
+    challenge responses. With `responds=False`, challenges reach the script as ordinary requests.
     """
 
     def __init__(
@@ -178,13 +179,13 @@ class Host:
             self.upstream.responder = self.responder
 
     def honest(self) -> ChallengeResponder:
-        """The SDK's own responder for this host."""
+        """Return the SDK's standard challenge responder for this host."""
         cluster_id = self.cluster.cluster_id
         return ChallengeResponder(self.identity, self.host_id, cluster_id, lambda: {self.address})
 
     @property
     def app(self) -> str:
-        """The first app."""
+        """The host's first app."""
         return self.apps[0]
 
     @property
@@ -193,7 +194,7 @@ class Host:
         return f"{self.app}.{BASE_DOMAIN}"
 
     def message(self, kind: MessageKind) -> tuple[str, bytes]:
-        """The next signed message of this host: subject and payload."""
+        """Return the subject and payload of this host's next signed message."""
         self.sequence += 1
         description = Description(
             address=self.address,
@@ -222,16 +223,14 @@ class Host:
         self.cluster.bus.publish(*self.message(kind))
 
     def stop(self) -> None:
-        """Leave the bus and close everything."""
+        """Publish a leave message and stop the upstream."""
         self.cluster.beating.discard(self)
         self.publish(MessageKind.LEAVE)
         self.upstream.close()
 
 
 class Gateway(Server):
-    """One `smartgw serve` process. `changes` are laid over the test configuration, section by
-    section.
-    """
+    """A `smartgw serve` process. `changes` overrides the test configuration by section."""
 
     def __init__(self, cluster: Cluster, changes: Config | None = None) -> None:
         super().__init__()
@@ -244,7 +243,7 @@ class Gateway(Server):
 
     @property
     def public(self) -> tuple[str, int]:
-        """Where clients connect."""
+        """The address of the public listener."""
         return ("127.0.0.1", self.port)
 
     def command(self) -> list[str]:
@@ -261,13 +260,13 @@ class Gateway(Server):
         return False
 
     def stop(self) -> None:
-        # No host of the cluster waits for one that is gone.
+        # Keep the cluster from waiting for its hosts to be healthy on a stopped gateway.
         with contextlib.suppress(ValueError):
             self.cluster.gateways.remove(self)
         super().stop()
 
     def internal(self, path: str, method: str = "GET", body: object = None) -> tuple[int, bytes]:
-        """Status and body of a request at the internal listener, by the machine's operator."""
+        """Send an operator request to the internal listener and return the status and body."""
         connection = http.client.HTTPConnection("127.0.0.1", self.internal_port, timeout=PATIENCE)
         fields = {"Authorization": f"Bearer {self.operator_token()}"}
         if body is not None:
@@ -285,7 +284,7 @@ class Gateway(Server):
             connection.close()
 
     def operator_token(self) -> str:
-        """What commands of this machine show the gateway; it changes with the process."""
+        """Return the token that local commands use. It changes when the process restarts."""
         if self._operator is None or self._operator[0] != self.pid:
             endpoint = ApiEndpoint(f"127.0.0.1:{self.internal_port}")
             try:
@@ -295,40 +294,40 @@ class Gateway(Server):
         return self._operator[1]
 
     def hosts(self) -> dict[str, dict[str, Any]]:
-        """Every host that the gateway knows, by id."""
+        """Return all hosts that the gateway knows, by ID."""
         status, body = self.internal("/api/v3/hosts?limit=1000")
         assert status == 200, body
         return {host["host_id"]: host for host in json.loads(body)["hosts"]}
 
     def problems(self) -> dict[str, dict[str, Any]]:
-        """The present problems by id."""
+        """Return the unresolved problems by ID."""
         found = json.loads(self.internal("/api/v3/problems")[1])["problems"]
         return {one["id"]: one for one in found if one["resolved_at"] is None}
 
     def known(self, host_id: str) -> dict[str, Any]:
-        """What the gateway knows of a host, nothing when it is unknown."""
+        """Return the gateway's record of a host, or an empty dict if the host is unknown."""
         status, body = self.internal(f"/api/v3/hosts/{host_id}")
         assert status in (200, 404), body
         found: dict[str, Any] = json.loads(body) if status == 200 else {}
         return found
 
     def state(self, host_id: str) -> str:
-        """State of a host, "" when it is unknown."""
+        """Return the state of a host, or "" if the host is unknown."""
         return str(self.known(host_id).get("state", ""))
 
     def reason(self, host_id: str) -> str:
-        """Why a host is not routed to, "" when it is or when it is unknown."""
+        """Return the reason for a host's state, or "" if the host is unknown."""
         return str(self.known(host_id).get("reason", ""))
 
     def in_table(self, changes: int = 1) -> None:
-        """Wait until requests meet what status shows, after so many hosts have changed."""
+        """Wait until the routing table reflects the given number of host changes."""
         time.sleep(TABLE_SECONDS)
-        # An answer shows that its loop has gone round; each time it takes a few changes in.
+        # Each response implies a loop iteration, and each iteration applies a few changes.
         for _ in range(2 + changes // 2):
             self.internal("/healthz")
 
     def rss(self) -> int:
-        """Resident bytes of the process."""
+        """Return the resident set size of the process in bytes."""
         text = Path(f"/proc/{self.pid}/smaps_rollup").read_text()
         match = re.search(r"^Rss:\s+(\d+) kB", text, re.MULTILINE)
         assert match is not None
@@ -337,7 +336,7 @@ class Gateway(Server):
     def downstream(
         self, *, timeout: float = PATIENCE, receive_buffer: int | None = None
     ) -> Downstream:
-        """A new client connection."""
+        """Open a client connection."""
         return Downstream(self.public, timeout=timeout, receive_buffer=receive_buffer)
 
     def ask(
@@ -350,9 +349,10 @@ class Gateway(Server):
         timeout: float = PATIENCE,
         begun: threading.Event | None = None,
     ) -> Answer:
-        """One request on a connection of its own; a Content-Length is added for a body.
+        """Send a request on a new connection, adding Content-Length if there is a body.
 
-        `begun` is set once something of the answer is here: a reset would take what was not read.
+        `response_started` is set when the first response bytes arrive, because a reset would
+        discard unread data.
         """
         lines = [f"{method} {raw_target} HTTP/1.1", f"Host: {hostname}", *fields]
         if body or method in ("POST", "PUT", "PATCH"):
@@ -376,7 +376,7 @@ class Gateway(Server):
             },
             "nats": {"servers": [self.cluster.nats.url]},
             "enrollment": {"mode": "required", "file": str(self.cluster.enrollment)},
-            # A gateway is ready when it has listened for a heartbeat; a lease is as long as usual.
+            # A gateway is ready after one heartbeat interval. The lease keeps its default length.
             "discovery": {
                 "heartbeat_interval": 0.25,
                 "max_missed_heartbeats": 60,
@@ -384,7 +384,7 @@ class Gateway(Server):
             },
             **_PATIENT,
             "log": {"access": "off"},
-            # All tests come from a few addresses; those of the limits set their own.
+            # All tests share a few source addresses. Rate limit tests set their own limits.
             "rate_limits": dict.fromkeys(
                 ("requests", "unknown_hostname_requests", "api_requests", "service_requests"),
                 500_000_000,
@@ -403,8 +403,9 @@ class Gateway(Server):
 
 
 class Sidecar(Server):
-    """`smartgw host --raw`: proves `host_id` at its own port and relays bytes to `to_port`
-    unparsed; without `raw` it understands them. `http2`: they are HTTP/2.
+    """A `smartgw host` process that answers challenges and relays traffic to `to_port`.
+
+    With `raw`, bytes are relayed without parsing. With `http2`, the upstream speaks HTTP/2.
     """
 
     def __init__(
@@ -444,9 +445,9 @@ class Sidecar(Server):
 
 
 class Cluster:
-    """One bus, one enrollment file, any number of gateways and hosts.
+    """A NATS server, an enrollment file, and any number of gateways and hosts.
 
-    `enrolled`: the hosts that every gateway reads of at its start; more are enrolled when needed.
+    `enrolled` is the number of hosts enrolled at startup. More are enrolled on demand.
     """
 
     def __init__(
@@ -471,7 +472,7 @@ class Cluster:
         self._heart.start()
 
     def entry(self, host_id: str, apps: Iterable[str], expires: str = "") -> str:
-        """One entry of the enrollment file."""
+        """Format an entry for the enrollment file."""
         lines = [
             "[[host]]",
             f"id = {toml(host_id)}",
@@ -482,13 +483,13 @@ class Cluster:
         return "\n".join([*lines, f"expires = {expires}" if expires else "", ""])
 
     def unenroll(self, *hosts: Host) -> None:
-        """Take hosts off the enrollment list."""
+        """Remove hosts from the enrollment list."""
         gone = {f"id = {toml(host.host_id)}" for host in hosts}
         self.entries = [text for text in self.entries if text.split("\n")[1] not in gone]
         self.write_enrollment()
 
     def grant(self, host: Host, *apps: str) -> None:
-        """Have a host's entry on the enrollment list allow these apps and no others."""
+        """Restrict a host's enrollment to these apps."""
         name = f"id = {toml(host.host_id)}"
         self.entries = [
             self.entry(host.host_id, apps) if text.split("\n")[1] == name else text
@@ -497,8 +498,8 @@ class Cluster:
         self.write_enrollment()
 
     def write_enrollment(self) -> None:
-        """Swap the enrollment file; the gateways see it a moment later."""
-        # An app that is named in a list has a hostname, so it shows which list is in force.
+        """Replace the enrollment file. The gateways reload it shortly afterward."""
+        # An enrolled app gets a hostname, so a marker app reveals which list is active.
         self._lists += 1
         marked = [*self.entries, self.entry("marker", [f"list-{self._lists}"])]
         fresh = self.enrollment.with_suffix(".new")
@@ -507,7 +508,7 @@ class Cluster:
         self.stir()
 
     def enroll(self, *entries: str) -> None:
-        """Add entries to the enrollment file, and wait until every gateway goes by it."""
+        """Add entries to the enrollment file and wait until every gateway has applied them."""
         self.entries += entries
         self.write_enrollment()
         marker = f"list-{self._lists}.{BASE_DOMAIN}"
@@ -515,7 +516,7 @@ class Cluster:
             wait_until(partial(_has_app, gateway, marker), what="the enrollments in force")
 
     def gateway(self, changes: Config | None = None) -> Gateway:
-        """Start one more gateway of this cluster and wait until it is ready."""
+        """Start another gateway in this cluster and wait until it is ready."""
         return self.start(Gateway(self, changes))[0]
 
     def start(self, *made: Gateway) -> list[Gateway]:
@@ -533,7 +534,7 @@ class Cluster:
         return [*made]
 
     def new_host_id(self) -> str:
-        """The id of an enrolled host that no other test uses."""
+        """Return the ID of an enrolled host that no other test uses."""
         if self._used == len(self._ids):
             more = [f"host-{self._used + n}" for n in range(60)]
             self._ids += more
@@ -542,7 +543,7 @@ class Cluster:
         return self._ids[self._used - 1]
 
     def new_app(self, prefix: str = "app") -> str:
-        """An app id that no other test uses."""
+        """Return an app ID that no other test uses."""
         self._apps += 1
         return f"{prefix}-{self._apps}"
 
@@ -554,7 +555,7 @@ class Cluster:
         wait: bool = True,
         **options: Any,
     ) -> Host:
-        """An enrolled host, by default for a new app of its own and healthy at every gateway."""
+        """Start an enrolled host. By default, create a new app and wait until it is healthy."""
         apps = (app or self.new_app(),) if app is None or isinstance(app, str) else tuple(app)
         host_id = options.pop("host_id", None) or self.new_host_id()
         host = Host(self, host_id, apps, script, **options)
@@ -577,7 +578,7 @@ class Cluster:
             gateway.in_table(len(hosts))
 
     def stop(self) -> None:
-        """End everything."""
+        """Stop all hosts, gateways and servers."""
         self._stop.set()
         self._heart.join()
         for host in self.hosts:
@@ -589,11 +590,11 @@ class Cluster:
             self.nats.stop()
 
     def stir(self) -> None:
-        """Have the hosts speak often for a while: somebody may not have heard them yet."""
+        """Send heartbeats more often for a while, so that new gateways find the hosts quickly."""
         self._stirred = time.monotonic()
 
     def _beat(self) -> None:
-        # What every gateway hears of a hundred hosts twice a second costs it a tenth of a core.
+        # Heartbeats from 100 hosts twice a second cost each gateway a tenth of a core.
         last = 0.0
         while not self._stop.wait(0.5):
             now = time.monotonic()

@@ -1,10 +1,8 @@
-"""The parts of docs/ that code makes.
+"""Generates parts of docs/. Run `python -m tests.support.generate_docs` to update them.
 
-`python -m tests.support.generate_docs` writes them into the pages.
-
-Owns the worked examples of the wire, the table of metrics, and the settings of apps. A
-part stands between `<!-- made: NAME -->` and `<!-- end -->`; tests/e2e/project/test_docs.py says
-when one is out of date. All else in the pages is written by hand.
+This covers the wire format examples, the metrics table and the app settings. Each generated section
+is between `<!-- made: NAME -->` and `<!-- end -->`, and tests/e2e/project/test_docs.py fails when a
+section is out of date. Everything else is written by hand.
 """
 
 import json
@@ -47,7 +45,7 @@ TIME_MS = 1_800_000_000_000
 
 @dataclass(frozen=True, slots=True)
 class Exposed:
-    """One metric as a scrape shows it."""
+    """A metric as it appears in a scrape."""
 
     name: str
     kind: str
@@ -55,11 +53,11 @@ class Exposed:
     labels: frozenset[str]
 
 
-# ---- the wire ----
+# ---- wire format ----
 
 
 def key() -> str:
-    """The key file and the enrollment entry of the examples."""
+    """Render the key file and enrollment entry that the examples use."""
     entry = (
         f'[[host]]\nid = "shop-1"\nkey = "{IDENTITY.public_key.text}"\n'
         'cluster = "eu-1"\napps = ["shop", "shop-*"]\nexpires = 2027-01-01T00:00:00Z'
@@ -78,7 +76,7 @@ def key() -> str:
 
 
 def announcement() -> str:
-    """One announcement: subject, payload, and what the signature is over."""
+    """Render an announcement with its subject, payload and signed bytes."""
     described = Description(
         ADDRESS, ("shop",), IDENTITY.public_key, weight=100, region="fra", version="1.4.2"
     )
@@ -105,7 +103,7 @@ def announcement() -> str:
 
 
 def challenge() -> str:
-    """One challenge and its answer."""
+    """Render a challenge and its response."""
     asked = Challenge(
         bytes(range(100, 132)), "gw-1", "eu-1", "shop-1", ADDRESS, IDENTITY.public_key, TIME_MS
     )
@@ -139,8 +137,10 @@ def challenge() -> str:
 
 @cache
 def exposition() -> tuple[Exposed, ...]:
-    """Every metric there is, in the order of a scrape; from a gateway of two workers that shares a
-    state, serves zones and orders certificates.
+    """Return every metric in scrape order.
+
+    The scraped gateway has two workers, uses shared state, serves DNS zones and orders
+    certificates.
     """
     nats = Nats(jetstream=True).start()
     cluster = Cluster(nats=nats)
@@ -155,11 +155,11 @@ def exposition() -> tuple[Exposed, ...]:
     }
     try:
         gateway = cluster.gateway(settings)
-        # One metric is of certificates, the first of which is ordered a moment after the start.
+        # One metric needs a certificate, and the first is ordered shortly after startup.
         wait_until(lambda: b"_certificate_expiry_seconds " in gateway.internal("/metrics")[1])
         text = gateway.internal("/metrics")[1].decode()
         gateway.internal("/metrics/apps")
-        # Apps are counted from then on. That of an enrollment without a host has an error.
+        # App metrics start with the first scrape. An enrolled app without a host yields an error.
         gateway.ask(f"list-1.{BASE_DOMAIN}")
         wait_until(lambda: b'reason="' in gateway.internal("/metrics/apps")[1])
         _call_a_model(cluster, gateway)
@@ -196,7 +196,7 @@ def _has_app_metric(gateway: Gateway, text: bytes) -> bool:
 
 
 def metrics() -> str:
-    """The table of metrics."""
+    """Render the metrics table."""
     rows = ["| metric | kind | labels | what it is |", "|---|---|---|---|"]
     for metric in sorted(exposition(), key=lambda metric: metric.name):
         labels = ", ".join(f"`{label}`" for label in sorted(metric.labels))
@@ -208,7 +208,7 @@ def metrics() -> str:
 
 
 def tracked(root: Path, end: str) -> list[Path]:
-    """The files below `root` that are in the repository; without git all that are there."""
+    """Return the tracked files under `root`, or all files if git is unavailable."""
     listed = ""
     if shutil.which("git"):
         argv = ["git", "ls-files", str(root)]
@@ -221,7 +221,7 @@ def tracked(root: Path, end: str) -> list[Path]:
 
 
 def app(name: str, file: str) -> Callable[[], str]:
-    """Return what makes the settings of an app and its start, of the files that are tried."""
+    """Return a function that renders an app's settings and start command from tested files."""
 
     def make() -> str:
         shown = _block(settings(file), LANGUAGES[Path(file).suffix])
@@ -231,7 +231,7 @@ def app(name: str, file: str) -> Callable[[], str]:
 
 
 def settings(file: str) -> str:
-    """The part of an app's file that is of use to others."""
+    """Extract the reusable part of an app's example file."""
     return re.split(r"\n *(?:#|//) ---- ", (FOLDER / file).read_text())[0].strip()
 
 
@@ -255,7 +255,7 @@ PARTS: dict[str, dict[str, Callable[[], str]]] = {
 
 
 def renewed(page: str, text: str) -> str:
-    """`text` of a page with its parts made anew. Raises ValueError when one has no place."""
+    """Regenerate the sections of a page. Raises ValueError if a marker is missing."""
     for name, make in PARTS[page].items():
         place = re.compile(rf"(<!-- made: {name} -->\n).*?(<!-- end -->)", re.DOTALL)
         if not place.search(text):
@@ -266,7 +266,7 @@ def renewed(page: str, text: str) -> str:
 
 
 def main() -> int:
-    """Write all parts into the pages, and the schema of the chart."""
+    """Regenerate all pages and the chart's schema."""
     chart.SCHEMA.write_text(chart.schema())
     for page in PARTS:
         path = DOCS / page

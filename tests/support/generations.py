@@ -1,7 +1,7 @@
-"""Generations of one gateway for black-box tests: who follows whom on the same addresses.
+"""Successive generations of a gateway on the same addresses, for black-box tests.
 
-Owns how the next `smartgw serve` with the same configuration is started, and how one is ended and
-asked about its processes. What is proven is the tests' own.
+These helpers start the next `smartgw serve` with the same configuration, stop a generation, and
+inspect its processes.
 """
 
 from __future__ import annotations
@@ -24,11 +24,11 @@ from tests.support.servers import PATIENCE, Server, alive, die_with
 from tests.support.state_stores import BUCKET
 
 QUICK: Config = {"processes": {"shutdown_delay": 0, "drain_timeout": 2.0}}
-"""A gateway that ends soon, for there is no load balancer in front of it."""
+"""Settings for a fast shutdown, since there is no load balancer to wait for."""
 
 
 class Successor(Gateway):
-    """The generation after `before`: the same file, addresses and cluster."""
+    """The generation that replaces a gateway, with the same config, addresses and cluster."""
 
     def __init__(self, before: Gateway) -> None:
         super().__init__(before.cluster)
@@ -41,7 +41,7 @@ class Successor(Gateway):
 
 
 def handing_over(cluster: Cluster, changes: Config | None = None) -> Gateway:
-    """A gateway that hands over to a `Successor`; it is not one that the cluster waits for."""
+    """Create a gateway that can hand over to a `Successor`. The cluster does not wait for it."""
     gateway = Gateway(cluster, changes)
     path = gateway.folder / "handover.sock"
     text = gateway.config.read_text()
@@ -59,14 +59,14 @@ def end(server: Server, number: signal.Signals = signal.SIGTERM, within: float =
 
 
 def exit_code(server: Server, within: float = PATIENCE) -> int:
-    """Wait until the process has ended by itself."""
+    """Wait for the process to exit and return its exit code."""
     process = server._process
     assert process is not None
     return process.wait(within)
 
 
 def status(gateway: Gateway) -> dict[str, Any]:
-    """The gateway's own status."""
+    """Return the gateway's status."""
     code, body = gateway.internal("/api/v3/status")
     assert code == 200, body
     found: dict[str, Any] = json.loads(body)
@@ -74,7 +74,7 @@ def status(gateway: Gateway) -> dict[str, Any]:
 
 
 def metric(gateway: Gateway, name: str) -> float:
-    """The value of one sample of /metrics, by its whole name with labels."""
+    """Return the value of a sample in /metrics, given its full name with labels."""
     code, body = gateway.internal("/metrics")
     assert code == 200, body
     for line in body.decode().splitlines():
@@ -84,12 +84,12 @@ def metric(gateway: Gateway, name: str) -> float:
 
 
 def workers(gateway: Gateway) -> list[dict[str, Any]]:
-    """The workers that status shows."""
+    """Return the workers listed in the gateway's status."""
     return list(status(gateway)["workers"])
 
 
 def drain(gateway: Gateway, *words: str, undo: bool = False) -> tuple[int, str]:
-    """`smartgw drain` for this gateway: exit code and what it said."""
+    """Run `smartgw drain` for this gateway and return the exit code and output."""
     code, output, errors = run(
         "undrain" if undo else "drain", "--endpoint", f"127.0.0.1:{gateway.internal_port}", *words
     )
@@ -97,7 +97,7 @@ def drain(gateway: Gateway, *words: str, undo: bool = False) -> tuple[int, str]:
 
 
 def restore(gateways: Sequence[Gateway], app: str) -> None:
-    """Change the app at this path of the API, and wait until a restored backup has undone that."""
+    """Modify the app at this API path, then restore a backup and wait for the change to revert."""
 
     def limits() -> set[int]:
         return {json.loads(gateway.internal(app)[1])["limit"] for gateway in gateways}
@@ -110,18 +110,18 @@ def restore(gateways: Sequence[Gateway], app: str) -> None:
 
 
 class Activated(Gateway):
-    """A gateway whose sockets are passed to it as systemd does; they outlive it."""
+    """A gateway with systemd-style socket activation. The sockets outlive the process."""
 
     def __init__(self, cluster: Cluster, changes: Config | None = None) -> None:
         super().__init__(cluster, changes)
         self.sockets = [_listening(self.port), _listening(self.internal_port)]
-        # What the file says is not what is listened on.
+        # The addresses in the config file differ from those of the inherited sockets.
         text = self.config.read_text().replace(f"127.0.0.1:{self.port}", "127.0.0.1:1")
         self.config.write_text(text.replace(f"127.0.0.1:{self.internal_port}", "127.0.0.1:2"))
 
     def command(self) -> list[str]:
         first, second = (sock.fileno() for sock in self.sockets)
-        # The descriptors become 3 and 4, and the process id is known after the fork only.
+        # The descriptors must become 3 and 4, and the PID is only known after the fork.
         script = (
             f"exec 3<&{first} 4<&{second}; "
             'export LISTEN_FDS=2 LISTEN_FDNAMES=http:internal LISTEN_PID=$$; exec "$@"'
@@ -157,7 +157,7 @@ def _listening(port: int) -> socket.socket:
 
 
 def children(pid: int) -> set[int]:
-    """The process ids of the children of a process."""
+    """Return the PIDs of a process's children."""
     text = ""
     with contextlib.suppress(OSError):
         text = Path(f"/proc/{pid}/task/{pid}/children").read_text()
@@ -165,12 +165,12 @@ def children(pid: int) -> set[int]:
 
 
 def gone(pids: Sequence[int], within: float = PATIENCE) -> None:
-    """Wait until none of the processes is left."""
+    """Wait until all of the processes have exited."""
     wait_until(lambda: not any(map(alive, pids)), within, f"{pids} to end")
 
 
 def clean(*gateways: Gateway) -> None:
-    """End gateways and remove their files."""
+    """Stop gateways and remove their files."""
     for gateway in gateways:
         with contextlib.suppress(ProcessLookupError, OSError):
             gateway.stop()
@@ -178,5 +178,5 @@ def clean(*gateways: Gateway) -> None:
 
 
 def file_descriptors(pid: int) -> int:
-    """How many descriptors a process has open."""
+    """Return the number of file descriptors that a process has open."""
     return len(os.listdir(f"/proc/{pid}/fd"))

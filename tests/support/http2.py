@@ -1,4 +1,4 @@
-"""An HTTP/2 client for black-box tests, on the library `h2`: no code of it is the gateway's."""
+"""An HTTP/2 client for black-box tests. It uses `h2` and shares no code with the gateway."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ _GOAWAY = 7
 
 @dataclass(slots=True)
 class Stream:
-    """What came on a stream: `reset` is the error code of a RST_STREAM, `parts` counts DATA."""
+    """Data received on a stream. `reset` is the RST_STREAM error code, if any."""
 
     fields: Fields = field(default_factory=list)
     body: bytearray = field(default_factory=bytearray)
@@ -33,25 +33,25 @@ class Stream:
 
     @property
     def status(self) -> int:
-        """The answer's status, 0 before it came."""
+        """The response status, or 0 until the headers arrive."""
         return int(self.one(":status") or 0)
 
     def one(self, name: str) -> str:
-        """The value of a field, "" when there is none."""
+        """Return the value of a header, or "" if it is absent."""
         return dict(self.fields).get(name.encode(), b"").decode()
 
 
 class Reached(Protocol):
-    """What a client connects to."""
+    """A server that a client can connect to."""
 
     def downstream(self) -> Downstream:
-        """A connection without TLS."""
+        """Open a plaintext connection."""
 
 
 class Http2Client:
-    """A connection; `port` is one that speaks TLS, None for prior knowledge on the plain one.
+    """An HTTP/2 connection, over TLS to `port` or with prior knowledge if `port` is None.
 
-    Windows open as bodies are read, unless `reads` is false.
+    Flow control windows are replenished as bodies arrive, unless `reads` is false.
     """
 
     def __init__(
@@ -77,7 +77,7 @@ class Http2Client:
         self.streams: defaultdict[int, Stream] = defaultdict(Stream)
         self.goaway: int | None = None
         self.h2 = h2.connection.H2Connection(
-            # Tests send what a client must not.
+            # Tests deliberately send invalid requests.
             h2.config.H2Configuration(
                 validate_outbound_headers=False,
                 normalize_outbound_headers=False,
@@ -95,7 +95,7 @@ class Http2Client:
         self.connection.close()
 
     def flush(self) -> None:
-        """Send what is to be sent."""
+        """Send all pending frames."""
         if data := self.h2.data_to_send():
             self.connection.send(data)
 
@@ -108,7 +108,7 @@ class Http2Client:
         hostname: str = "",
         end: bool = True,
     ) -> int:
-        """Send a request, its body as the windows allow; returns its stream."""
+        """Send a request, respecting flow control, and return its stream ID."""
         number = self.h2.get_next_available_stream_id()
         head = [
             (":method", method),
@@ -124,7 +124,7 @@ class Http2Client:
         return number
 
     def send(self, number: int, body: bytes, *, end: bool = True) -> None:
-        """Send more of a body; stops early when the stream has ended."""
+        """Send more body data, stopping early if the stream has ended."""
         view = memoryview(body)
         while view:
             size = min(self.h2.local_flow_control_window(number), self.h2.max_outbound_frame_size)
@@ -139,7 +139,7 @@ class Http2Client:
             self.flush()
 
     def receive(self) -> bool:
-        """Take what comes next; False when the connection has ended."""
+        """Process the next incoming data. Return False if the connection has closed."""
         if not self.connection.receive():
             return False
         buffer = self.connection.buffer
@@ -148,7 +148,7 @@ class Http2Client:
             frame = bytes(buffer[:size])
             del buffer[:size]
             if frame[3] == _GOAWAY:
-                # The library would take nothing more, though answers are still to come.
+                # After GOAWAY, `h2` would reject the responses that are still in flight.
                 self.goaway = int.from_bytes(frame[13:17])
                 continue
             for event in self.h2.receive_data(frame):
@@ -157,12 +157,12 @@ class Http2Client:
         return True
 
     def until(self, condition: Callable[[], object]) -> None:
-        """Take what comes until a condition holds, or the connection has ended."""
+        """Process incoming data until a condition holds or the connection closes."""
         while not condition() and self.receive():
             pass
 
     def answer(self, number: int) -> Stream:
-        """The whole answer on a stream."""
+        """Read the complete response on a stream."""
         stream = self.streams[number]
         self.until(lambda: stream.ended)
         return stream

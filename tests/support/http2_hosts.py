@@ -1,4 +1,4 @@
-"""A host's end of an HTTP/2 connection, on the library `h2`: no code of it is the gateway's."""
+"""The host end of an HTTP/2 connection. It uses `h2` and shares no code with the gateway."""
 
 from __future__ import annotations
 
@@ -29,12 +29,12 @@ class HostSide:
         self.flush()
 
     def flush(self) -> None:
-        """Send what is to be sent."""
+        """Send all pending frames."""
         if data := self.h2.data_to_send():
             self.connection.send(data)
 
     def events(self) -> list[h2.events.Event]:
-        """What comes next. Raises EOFError when the gateway has closed."""
+        """Return the next events. Raises EOFError if the gateway has closed the connection."""
         if not self.connection.buffer:
             self.connection.more()
         data = bytes(self.connection.buffer)
@@ -46,7 +46,7 @@ class HostSide:
     def answer(
         self, number: int, body: bytes = b"ok", *, status: str = "200", fields: Sequence[Field] = ()
     ) -> None:
-        """Send a whole answer; its body must fit into the windows."""
+        """Send a complete response. The body must fit in the flow control windows."""
         self.h2.send_headers(number, [(":status", status), *fields])
         self.h2.send_data(number, body, end_stream=True)
         self.flush()
@@ -56,7 +56,7 @@ def speaking(
     behavior: Callable[[HostSide, h2.events.Event], object],
     settings: Settings | None = None,
 ) -> Script:
-    """A script that calls `behavior` with each event."""
+    """Return a script that calls `behavior` for each event."""
 
     def script(connection: Connection) -> None:
         connection.prove()

@@ -1,4 +1,4 @@
-"""The real request path without sockets, for tests of who is admitted and who is refused."""
+"""The real request path without sockets, for admission tests."""
 
 import asyncio
 import json

@@ -1,6 +1,6 @@
-"""JetStream's own API, asked from tests that have no event loop.
+"""Calls the JetStream API from tests that have no event loop.
 
-Owns backup and restore as `nats stream backup` and `restore` do them. Decides nothing.
+Backup and restore work like `nats stream backup` and `nats stream restore`.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ Backup = tuple[Any, list[bytes]]
 
 
 def ask(server: Nats, subject: str, question: bytes = b"") -> Any:
-    """One question, on a connection of its own."""
+    """Send an API request on a new connection."""
 
     async def asked() -> Any:
         client = await nats.connect(server.url, allow_reconnect=False)
@@ -35,7 +35,7 @@ def ask(server: Nats, subject: str, question: bytes = b"") -> Any:
 
 
 def messages(server: Nats) -> int:
-    """How many messages the bucket has, deleted keys and earlier versions included."""
+    """Count the bucket's messages, including deleted keys and earlier revisions."""
     return int(ask(server, jetstream.bucket_question(BUCKET))["state"]["messages"])
 
 
@@ -70,7 +70,7 @@ async def put_back(client: Client, bucket: str, backup: Backup) -> None:
 
 @contextlib.contextmanager
 def restored_from_backup(server: Nats, bucket: str) -> Iterator[None]:
-    """Take a backup now, and put it back at the end."""
+    """Take a backup on entry and restore it on exit."""
 
     async def taking() -> Backup:
         client = await nats.connect(server.url, allow_reconnect=False)

@@ -18,7 +18,7 @@ BLOCK = bytes(256 << 10)
 
 
 class Peak:
-    """The highest resident size of a gateway while the block runs, above a baseline."""
+    """Tracks a gateway's peak resident memory above a baseline during a `with` block."""
 
     def __init__(self, gateway: Gateway) -> None:
         self._gateway = gateway
@@ -41,10 +41,10 @@ class Peak:
 
 
 def settled_growth(transfer: Callable[[], None], *gateways: Gateway) -> float:
-    """MiB by which the memory of one of the gateways grows at most while `transfer` runs.
+    """Return the largest memory growth of any gateway during `transfer`, in MiB.
 
-    The least of three: what a process keeps after doing something for the first time, whenever
-    that is, has nothing to do with what it passes. It is a few MiB then, and never what was passed.
+    This is the minimum over three runs, because a process allocates a few MiB the first time it
+    runs a code path, regardless of the body size.
     """
     least = float("inf")
     for _ in range(3):
@@ -60,8 +60,9 @@ def settled_growth(transfer: Callable[[], None], *gateways: Gateway) -> float:
 
 
 def sink_and_source(hold: threading.Event) -> Script:
-    """`GET /<n>` gives n bytes; a POST's body is read once `hold` is set, its length is
-    answered.
+    """Return a script where `GET /<n>` sends n bytes and POST responds with the body length.
+
+    A POST body is not read until `hold` is set.
     """
 
     def behavior(connection: Connection, request: Request) -> None:
@@ -86,7 +87,7 @@ def sink_and_source(hold: threading.Event) -> Script:
 
 
 def download(gateway: Gateway, host: Host, size: int, stall: float) -> None:
-    """Ask for `size` bytes, read none for `stall` seconds, then all."""
+    """Request `size` bytes, pause for `stall` seconds, then read them all."""
     with gateway.downstream(receive_buffer=64 << 10) as client:
         client.send(f"GET /{size} HTTP/1.1\r\nHost: {host.hostname}\r\n\r\n".encode())
         time.sleep(stall)
@@ -100,7 +101,7 @@ def download(gateway: Gateway, host: Host, size: int, stall: float) -> None:
 
 
 def upload(gateway: Gateway, host: Host, size: int) -> None:
-    """Send `size` bytes as fast as they are taken."""
+    """Upload `size` bytes as fast as the gateway accepts them."""
     with gateway.downstream() as client:
         client.send(
             f"POST /up HTTP/1.1\r\nHost: {host.hostname}\r\nContent-Length: {size}\r\n\r\n".encode()
@@ -113,7 +114,7 @@ def upload(gateway: Gateway, host: Host, size: int) -> None:
 def upload_held(
     gateway: Gateway, host: Host, size: int, hold: threading.Event, stall: float
 ) -> None:
-    """Send `size` bytes to a host of `sink_and_source` that reads none for `stall` seconds."""
+    """Upload `size` bytes to a `sink_and_source` host that first pauses for `stall` seconds."""
     hold.clear()
     threading.Timer(stall, hold.set).start()
     upload(gateway, host, size)

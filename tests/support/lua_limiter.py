@@ -30,15 +30,15 @@ FAKE_CLOCK = SCRIPT.replace(CLOCK, "local now = tonumber(ARGV[#ARGV])")
 MINUTE = Span.of(60)
 START = 1_700_000_000_123_457
 BUCKET = 61.0
-"""Stands for a bucket among the lengths of windows."""
+"""A sentinel in the list of window lengths that selects a token bucket."""
 
 
 def nobody(context: object, wait: int, results: Sequence[int]) -> None:
-    """No callback is called here."""
+    """A callback that is never called."""
 
 
 class Script:
-    """The script in a Valkey, over a blocking socket."""
+    """Runs the Lua script in Valkey over a blocking socket."""
 
     def __init__(self, server: Valkey) -> None:
         self._socket = socket.create_connection(("127.0.0.1", server.port))
@@ -46,7 +46,7 @@ class Script:
         self.digest = str(self.ask(pack(["SCRIPT", "LOAD", FAKE_CLOCK]))[0].decode())
 
     def ask(self, *commands: bytes) -> list[Any]:
-        """Send commands in one piece, return their answers."""
+        """Send commands in a single write and return their replies."""
         self._socket.sendall(b"".join(commands))
         answers: list[Any] = []
         while len(answers) < len(commands):
@@ -67,7 +67,7 @@ Expected = tuple[list[Budget], Charged | Refused | Unavailable]
 
 
 class History:
-    """One random history: charges of several budgets, and refunds, at times that only rise."""
+    """A random sequence of charges and refunds against several budgets, in time order."""
 
     def __init__(self, number: int) -> None:
         self.dice = dice = random.Random(number)
@@ -78,7 +78,7 @@ class History:
         self.charged: list[tuple[list[Budget], int]] = []
 
     def step(self) -> tuple[list[Check], int, Expected | None]:
-        """Return what to ask the script, when, and what it has to say."""
+        """Return the next checks, their time, and the expected result."""
         dice = self.dice
         self.now += dice.choice(
             [0, 1, dice.randrange(1_000), dice.randrange(300_000), dice.randrange(70 * SECOND)]
@@ -87,7 +87,7 @@ class History:
         if self.charged and dice.random() < 0.1:
             budgets, at = self.charged.pop(dice.randrange(len(self.charged)))
             self.refund(budgets, at)
-            # Looked at afterwards, by the next charge of the same keys.
+            # A refund is verified by the next charge to the same keys.
             checks = [(" ".join(b.key), b.limit, b.span, -b.units, at) for b in budgets]
             return checks, self.now, None
         kinds = dice.sample([60.0, 10.0, None, BUCKET], dice.choice([1, 1, 2, 3, 4]))
@@ -108,7 +108,7 @@ class History:
         return checks, self.now, (budgets, answer)
 
     def refund(self, budgets: list[Budget], at: int) -> None:
-        """Give back what was charged then, as the script does."""
+        """Refund an earlier charge the way the script does."""
         for budget in budgets:
             if budget.refills or budget.window is None:
                 self.memory.settle([replace(budget, units=-budget.units)], at, self.now, self.now)
@@ -118,7 +118,7 @@ class History:
 
 
 def compare(script: Script, histories: range) -> int:
-    """Play histories in both; returns how many charges were refused."""
+    """Run histories through both limiters and return the number of rejected charges."""
     refused = 0
     for number in histories:
         history = History(number)

@@ -5,7 +5,7 @@ from pathlib import Path
 
 
 def blocks(path: Path, language: str) -> list[str]:
-    """The fenced blocks of a page in one language, without the indentation of a list."""
+    """Return a page's fenced code blocks in one language, with list indentation removed."""
     found = re.findall(
         rf"^( *)```{language}\n(.*?)^ *```$", path.read_text(), re.MULTILINE | re.DOTALL
     )

@@ -1,4 +1,4 @@
-"""Follows docs/models-quickstart.md beside a running demo."""
+"""Runs the steps of docs/models-quickstart.md against a running demo."""
 
 import http.client
 import json
@@ -26,7 +26,7 @@ def _model(connection: Connection) -> None:
 
 
 def follow_model_quickstart(demo: Demo, use_key: Callable[[str], None] = lambda _: None) -> None:
-    """Type the page's commands, and check what it says is served and rejected.
+    """Run the page's commands, and check that requests are served and rejected as documented.
 
     Args:
         use_key: Called with the API key while its budget is still available.

@@ -8,7 +8,7 @@ from tests.support.paths import REPO
 
 
 def make_key(path: Path) -> str:
-    """Run nkey.py; returns the public key."""
+    """Run nkey.py and return the public key."""
     script = str(REPO / "infra/nats/nkey.py")
     argv = [sys.executable, script, str(path)]
     return subprocess.run(argv, capture_output=True, text=True, check=True).stdout.strip()

@@ -1,6 +1,6 @@
-"""Starts programs for tests: our own as forks of a process that has imported them.
+"""A fork server that starts test programs with the gateway's modules already imported.
 
-A gateway takes a second of CPU to import what it needs, and the suite starts hundreds of programs.
+Importing the gateway takes a second of CPU, and the suite starts hundreds of programs.
 """
 
 from __future__ import annotations
@@ -22,8 +22,9 @@ from typing import Any
 from tests.support.paths import REPO
 
 _BEFORE_IMPORTS = ("PYTHON", "LD_", "SMARTGW_NATIVE")
-"""How the names begin of variables that an interpreter or an import reads: who changes one of them
-needs an interpreter of its own."""
+"""Prefixes of environment variables that are read at interpreter startup or import time. A program
+that changes any of them needs a new interpreter.
+"""
 
 
 def _decisive() -> dict[str, str]:
@@ -40,13 +41,13 @@ def measuring_coverage() -> bool:
 
 
 def disable_compiled_modules() -> None:
-    """Make the nursery and all later programs run from source. Call before starting any program."""
+    """Make all later programs run from source. Call this before starting any program."""
     os.environ["SMARTGW_NATIVE"] = "off"
     _MADE_WITH["SMARTGW_NATIVE"] = "off"
 
 
 def takes(command: Sequence[str]) -> bool:
-    """Whether a fork of the nursery does what the command does."""
+    """Return whether the command can run in a fork instead of a new interpreter."""
     python, *module = command[:3]
     return (
         (python, module[:1]) == (sys.executable, ["-m"])
@@ -56,7 +57,7 @@ def takes(command: Sequence[str]) -> bool:
 
 
 class Nursery:
-    """The process that has imported the gateway; it ends with the process of its tests."""
+    """The fork server process. It exits with the test process."""
 
     def __init__(self) -> None:
         self._asking = threading.Lock()
@@ -79,13 +80,13 @@ class Nursery:
         cwd: Path | None = None,
         env: Mapping[str, str] | None = None,
     ) -> int:
-        """Start a program that prints to these descriptors; returns its process id."""
+        """Start a program that writes to these descriptors, and return its PID."""
         wanted = {"command": list(command), "imported": takes(command)}
         where = {"cwd": str(cwd or os.getcwd()), "env": dict(os.environ if env is None else env)}
         return self.ask({**wanted, **where}, output, errors)
 
     def ask(self, question: dict[str, Any], *files: int) -> int:
-        """Send one question to `main` and return its answer."""
+        """Send a request to the fork server and return its reply."""
         with self._asking:
             socket.send_fds(self._socket, [json.dumps(question).encode()], files)
             return int(self._socket.recv(64))
@@ -95,7 +96,7 @@ _first = threading.Lock()
 
 
 def nursery() -> Nursery:
-    """Return the nursery of this process, made when it is first asked for."""
+    """Return this process's fork server, starting it on first use."""
     with _first:
         return _nursery()
 
@@ -106,7 +107,7 @@ def _nursery() -> Nursery:
 
 
 class Forked:
-    """One program, with those of Popen's members that servers use."""
+    """A forked program, with the subset of the Popen interface that the server classes use."""
 
     def __init__(self, pid: int) -> None:
         self.pid = pid
@@ -114,7 +115,7 @@ class Forked:
         self._end = os.pidfd_open(pid)
 
     def poll(self) -> int | None:
-        """Return the exit code, None while it runs."""
+        """Return the exit code, or None if the program is still running."""
         return self._wait(0)
 
     def wait(self, timeout: float | None = None) -> int:
@@ -153,7 +154,7 @@ def _save_coverage_on_signal() -> None:
 
 
 def main() -> None:
-    """Answer questions: start a program, or say how one ended."""
+    """Serve requests to start a program or report its exit code."""
     from smartgw.base.build import native
 
     native.install()
@@ -179,7 +180,7 @@ def main() -> None:
         if current := coverage.Coverage.current():
             current.save()
         os.register_at_fork(after_in_child=_save_coverage_on_signal)
-    tempfile.tempdir = None  # each program looks for its own
+    tempfile.tempdir = None  # Each program determines its own temporary directory.
     asked = socket.socket(fileno=os.dup(0))
     while True:
         text, files, _, _ = socket.recv_fds(asked, 1 << 20, 2)

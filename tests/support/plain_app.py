@@ -1,8 +1,7 @@
-"""Somebody's own app, which knows nothing of Smart Gateway.
+"""An ordinary web app that is unaware of Smart Gateway.
 
-`python -m tests.support.plain_app PORT NAME`.
-
-It answers as web frameworks do: a page, a form, an upload, a WebSocket.
+Run it with `python -m tests.support.plain_app PORT NAME`. It serves a page, a form, an upload
+endpoint and a WebSocket.
 """
 
 from __future__ import annotations
@@ -46,7 +45,7 @@ async def _echo(request: web.Request) -> web.WebSocketResponse:
 
 
 class OwnApp:
-    """The app in a process of its own; `with OwnApp("mine") as app`, on a free port or `port`."""
+    """Runs the app in a separate process during a `with` block, on `port` or a free port."""
 
     def __init__(self, name: str, port: int | None = None) -> None:
         self.name = name
@@ -71,7 +70,7 @@ class OwnApp:
 
 
 async def use(url: str, hostname: str, name: str) -> Mapping[str, Any]:
-    """Use an app named `name` in every way; return what each gave, True where it was right."""
+    """Exercise every endpoint of the app and return the results, with True for each success."""
     upload = hashlib.sha256(PIECE * 3).hexdigest()
 
     async def pieces() -> Any:

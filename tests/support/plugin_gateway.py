@@ -1,4 +1,4 @@
-"""A gateway whose apps have rules of their own: `with Plugged(folder) as plugged`."""
+"""A gateway whose apps have their own rules and plugins."""
 
 from __future__ import annotations
 
@@ -28,11 +28,11 @@ BAD = {
     "syntax": "def before_request(request",
     "missing": "",
 }
-"""Plugins in Python that fail, by name: each in a way of its own. The last one is not there."""
+"""Python plugins that each fail in a different way, by name. The last file is missing."""
 
 
 class Plugged:
-    """`files`: the folder of the plugins in Python."""
+    """A gateway for plugin tests. `plugin_dir` holds the Python plugins."""
 
     def __init__(
         self, folder: Path, settings: dict[str, Any] | None = None, *, timeout: float = 5.0
@@ -42,7 +42,7 @@ class Plugged:
         self.log = folder / "access.log"
         self._nats = Nats(jetstream=True).start()
         self._cluster = Cluster(nats=self._nats, enrolled=60)
-        # A busy machine is not a plugin that is late.
+        # Use a long timeout, so that a busy machine is not mistaken for a slow plugin.
         plugins = {"dir": str(self.files), "timeout": timeout}
         own = {"plugins": plugins, "log": {"access": str(self.log)}}
         self.gateway: Gateway = self._cluster.gateway({**own, **(settings or {})})
@@ -61,27 +61,27 @@ class Plugged:
         self._nats.stop()
 
     def app(self, rules: dict[str, Any] | list[Any], script: Script = serve) -> Host:
-        """Return the only host of a new app with these rules, or with these plugins."""
+        """Create an app with these rules or plugins, and return its only host."""
         app = f"plugged-{next(self._apps)}"
         self.put(app, "", {})
         self.put(app, "/rules", {"plugins": rules} if isinstance(rules, list) else rules)
         return self._cluster.host(script, app)
 
     def bad_app(self, name: str, **settings: object) -> Host:
-        """Return the host of a new app with a plugin of `BAD`."""
+        """Create an app that uses one of the `FAILING_PLUGINS`, and return its host."""
         file = self.files / f"{name}.py"
         file.write_text(BAD[name])
         host = self.app([{"python": {"file": file.name, **settings}}])
         if not BAD[name]:
-            # Only now, for a gateway refuses rules whose plugin it lacks.
+            # Break the file only now, because the gateway rejects rules with a missing plugin.
             file.unlink()
         return host
 
     def put(self, app: str, path: str, body: object) -> None:
-        """Write a record of an app."""
+        """Write one of an app's records through the API."""
         status, answer = self.gateway.internal(f"/api/v3/apps/{app}{path}", "PUT", body)
         assert status in (200, 201), answer
 
     def reason(self, answer: bytes) -> str:
-        """Return the reason of an error of the gateway."""
+        """Return the reason in a gateway error response."""
         return str(json.loads(answer)["error"]["reason"])

@@ -1,7 +1,6 @@
-"""A gateway that is told the policies of its apps by a file: `with PolicyGateway(...)`.
+"""A gateway that reads app policies from a file: `with PolicyGateway(...)`.
 
-Run as a program it is `smartgw serve` whose routes carry the policies of the JSON file that it is
-given first. Decides nothing of what a policy means.
+As a program, it runs `smartgw serve` with the policies from the JSON file in its first argument.
 """
 
 from __future__ import annotations
@@ -15,7 +14,8 @@ from typing import Any
 from smartgw.base.build import native
 
 if __name__ == "__main__":
-    native.install()  # as `smartgw` does, before anything that may be compiled is imported
+    # Like `smartgw`, install this before importing any module that may be compiled.
+    native.install()
 
 from smartgw.base.hostnames import canonical_origin
 from smartgw.commands import main as cli
@@ -26,9 +26,11 @@ from tests.support.gateway import Cluster, Config, Gateway
 
 
 class PolicyGateway(Gateway):
-    """`policies`: app id -> members of `AppPolicy`, as JSON has them.
+    """A gateway with fixed app policies.
 
-    `hostnames`: hostname -> hostname of the app that it is another one of.
+    Args:
+        policies: Maps an app ID to the JSON fields of its `AppPolicy`.
+        hostnames: Maps an alias hostname to the hostname of its app.
     """
 
     def __init__(
@@ -49,7 +51,7 @@ class PolicyGateway(Gateway):
 
 
 def policies_of(apps: Mapping[str, Mapping[str, Any]]) -> dict[str, AppPolicy]:
-    """App id -> policy."""
+    """Parse JSON policies, keyed by app ID."""
     return {
         app: AppPolicy(
             state=AppState(policy.get("state", "active")),
@@ -68,7 +70,7 @@ def policies_of(apps: Mapping[str, Mapping[str, Any]]) -> dict[str, AppPolicy]:
 
 
 def main(path: str, *argv: str) -> int:
-    """Serve, with these policies on the routes."""
+    """Run the gateway with these policies attached to the routes."""
     told = json.loads(Path(path).read_text())
     policies = policies_of(told["apps"])
     other = {name.encode(): of.encode() for name, of in told["hostnames"].items()}
@@ -98,7 +100,7 @@ def main(path: str, *argv: str) -> int:
                 some_hostnames.put(name, app)
         return Snapshot(some_labels.done(), some_hostnames.done(), **named)
 
-    # Where they are made, which is Python's: what is compiled cannot be put aside.
+    # Patch the Python module that constructs them, because compiled code cannot be patched.
     vars(table).update(VirtualHost=route, Snapshot=snapshot)
     return cli.main(argv)
 

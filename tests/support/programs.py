@@ -1,4 +1,4 @@
-"""Programs whose output a test reads: our own are forks of the nursery."""
+"""Runs programs and captures their output. Our own programs start from the fork server."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ SMARTGW = (sys.executable, "-m", "smartgw")
 
 
 class Program(Forked):
-    """A program that ends with the process of the tests."""
+    """A program that exits with the test process."""
 
     def __init__(
         self,
@@ -35,11 +35,13 @@ class Program(Forked):
 
     @property
     def errors(self) -> str:
-        """What it has printed to its standard error so far."""
+        """The program's standard error so far."""
         return os.pread(self._errors, 1 << 20, 0).decode()
 
     def communicate(self, timeout: float | None = None) -> tuple[str, str]:
-        """Return the rest of its output, which must fit into a pipe, and all errors, at its end."""
+        """Wait for the exit and return the remaining stdout, which must fit in a pipe,
+        and stderr.
+        """
         self.wait(timeout)
         if self.stdout.closed:
             return "", ""
@@ -48,14 +50,14 @@ class Program(Forked):
         return said
 
     def close(self) -> None:
-        """Read no more of it."""
+        """Close the program's output streams."""
         self.stdout.close()
         self._checked_log.close()
         os.close(self._errors)
 
 
 def run(*words: str) -> tuple[int, str, str]:
-    """Run `smartgw` with these words; return its exit code, its output and its errors."""
+    """Run `smartgw` with these arguments and return its exit code, stdout and stderr."""
     program = Program([*SMARTGW, *words])
     output, errors = program.communicate(PATIENCE)
     return program.wait(), output, errors

@@ -11,12 +11,12 @@ _callers = iter(range(1, 250))
 
 
 def new_caller() -> str:
-    """The field by which the trusted proxy that we are tells a caller that nobody was yet."""
+    """Return a forwarding header that identifies a new, previously unseen client."""
     return f"X-Forwarded-For: 192.0.2.{next(_callers)}"
 
 
 def numbers(answer: Answer) -> tuple[int, int, int]:
-    """Limit, remaining and reset, which all the fields of 6.2 agree on."""
+    """Return the limit, remaining and reset values, checking that all headers of 6.2 agree."""
     limit, left, reset = (
         int(answer.one(f"x-ratelimit-{name}")) for name in ("limit", "remaining", "reset")
     )
@@ -32,7 +32,7 @@ def numbers(answer: Answer) -> tuple[int, int, int]:
 
 
 def ask(gateway: Gateway, hostname: str, *fields: str, count: int = 1) -> list[Answer]:
-    """So many GETs on one connection."""
+    """Send `count` GET requests on one connection."""
     lines = "".join(f"{field}\r\n" for field in fields)
     request = f"GET / HTTP/1.1\r\nHost: {hostname}\r\n{lines}\r\n".encode()
     answers = []

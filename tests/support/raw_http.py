@@ -1,9 +1,8 @@
-"""A downstream of raw bytes for black-box tests: sends exactly what it is told and reports
-exactly what came.
+"""A raw HTTP/1 client for black-box tests that sends and records exact bytes.
 
-Reading is strict (RFC 9112 framing, CRLF only), so that a sloppy answer of the gateway is seen.
-It decides nothing about right or wrong: `Answer` carries what arrived and how it ended.
-Blocking sockets, one thread a connection.
+Parsing is strict (RFC 9112 framing, CRLF only), so that malformed gateway responses are detected.
+`RawResponse` records what arrived and how it ended, and leaves assertions to the test. Sockets are
+blocking, with one thread per connection.
 """
 
 from __future__ import annotations
@@ -25,12 +24,12 @@ Fields = list[tuple[bytes, bytes]]
 
 
 class BadAnswer(Exception):
-    """What came is not an HTTP/1 answer; the argument says where."""
+    """The received data is not a valid HTTP/1 response."""
 
 
 @dataclass(slots=True)
 class Answer:
-    """One final answer (or an interim one, then `body` is empty)."""
+    """A final response, or an interim response with an empty body."""
 
     status: int
     reason: bytes
@@ -43,19 +42,19 @@ class Answer:
     complete: bool = False
 
     def all(self, name: str) -> list[bytes]:
-        """Values of every field called `name`, in order, any case."""
+        """Return all values of a header in order. The name is case-insensitive."""
         wanted = name.lower().encode()
         return [value for key, value in self.fields if key.lower() == wanted]
 
     def one(self, name: str) -> str:
-        """The value of the only field called `name`; "" when there is none."""
+        """Return the value of a header that appears at most once, or "" if it is absent."""
         values = self.all(name)
         assert len(values) < 2, f"{name} stands {len(values)} times"
         return values[0].decode("latin1") if values else ""
 
 
 def parse_head(head: bytes) -> Answer:
-    """Parse a status line and fields that end in an empty line (which may be cut off)."""
+    """Parse a status line and headers. The terminating blank line is optional."""
     lines = head.removesuffix(b"\r\n\r\n").split(b"\r\n")
     match = re.fullmatch(rb"HTTP/1\.[01] (\d{3})(?: ([^\r\n]*))?", lines[0])
     if match is None:
@@ -70,7 +69,7 @@ def parse_head(head: bytes) -> Answer:
 
 
 class Downstream:
-    """One client connection. `got` is every byte that ever came."""
+    """A client connection. `received` holds every byte read so far."""
 
     def __init__(
         self,
@@ -126,7 +125,7 @@ class Downstream:
         self.socket.close()
 
     def receive(self) -> bool:
-        """Wait for more bytes; False when the other side ended. Raises TimeoutError."""
+        """Wait for more bytes. Return False if the peer has closed. Raises TimeoutError."""
         if self.ended:
             return False
         try:
@@ -142,11 +141,11 @@ class Downstream:
         return True
 
     def readable(self, within: float) -> bool:
-        """Whether anything (bytes or an end) is there within so many seconds."""
+        """Return whether data or EOF is available within the timeout."""
         return bool(self.buffer) or bool(select.select([self.socket], [], [], within)[0])
 
     def closed(self, within: float = PATIENCE) -> bool:
-        """Whether the other side ends within so many seconds; what it still sends is kept."""
+        """Return whether the peer closes within the timeout, buffering any data it sends."""
         until = time.monotonic() + within
         before = self.socket.gettimeout()
         try:
@@ -164,7 +163,7 @@ class Downstream:
         return True
 
     def rest(self) -> bytes:
-        """Everything until the other side ends."""
+        """Read until the peer closes the connection."""
         while self.receive():
             pass
         data = bytes(self.buffer)
@@ -172,7 +171,7 @@ class Downstream:
         return data
 
     def take(self, count: int) -> bytes:
-        """Exactly `count` bytes, fewer when the other side ended first."""
+        """Read `count` bytes, or fewer if the peer closes first."""
         while len(self.buffer) < count and self.receive():
             pass
         data = bytes(self.buffer[:count])
@@ -180,7 +179,7 @@ class Downstream:
         return data
 
     def until(self, mark: bytes) -> bytes | None:
-        """Bytes up to and with `mark`; None when the other side ended first."""
+        """Read up to and including `delimiter`. Return None if the peer closes first."""
         while (end := self.buffer.find(mark)) < 0:
             if not self.receive():
                 return None
@@ -189,14 +188,14 @@ class Downstream:
         return data
 
     def head(self) -> Answer:
-        """The next head, interim or final. Raises BadAnswer when none comes."""
+        """Read the next interim or final head. Raises InvalidResponse if none arrives."""
         head = self.until(b"\r\n\r\n")
         if head is None:
             raise BadAnswer(f"ended ({self.ended}) in the head: {bytes(self.buffer[:200])!r}")
         return parse_head(head)
 
     def answer(self, method: str = "GET") -> Answer:
-        """The next final answer with its body; interim answers before it are in `.interim`."""
+        """Read the next final response and its body, collecting interim responses in `.interim`."""
         answer = self.final_head(method)
         if answer.framing == "length":
             length = int(answer.one("content-length"))
@@ -212,7 +211,7 @@ class Downstream:
         return answer
 
     def final_head(self, method: str = "GET") -> Answer:
-        """The next final head with the framing of its body decided (RFC 9112 6.3)."""
+        """Read the next final head and determine the body framing (RFC 9112 6.3)."""
         interim: list[Answer] = []
         answer = self.head()
         while answer.status < 200 and answer.status != 101:
@@ -239,7 +238,7 @@ class Downstream:
         return answer
 
     def chunk(self) -> bytes | None:
-        """The next chunk; b"" is the last one (its trailers still to be read); None when cut."""
+        """Read a chunk. Return b"" for the last chunk (trailers unread), or None if truncated."""
         line = self.until(b"\r\n")
         if line is None:
             return None
@@ -257,7 +256,7 @@ class Downstream:
         return data[:-2]
 
     def trailers(self) -> Fields | None:
-        """The trailer section after the last chunk; None when cut."""
+        """Read the trailer section after the last chunk. Return None if it is truncated."""
         fields: Fields = []
         while (line := self.until(b"\r\n")) is not None:
             if line == b"\r\n":

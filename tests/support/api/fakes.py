@@ -1,4 +1,4 @@
-"""A gateway that is a plain object, for tests of its API alone."""
+"""A fake gateway for testing the API in isolation."""
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
@@ -128,13 +128,13 @@ SETTINGS = Settings.model_validate(
 
 
 def memory_meter() -> Meter:
-    """A meter of one process."""
+    """Return a meter for a single process."""
     return Meter(Table(Span.of(60), 1_000), Counters())
 
 
 @dataclass(slots=True)
 class FakeHeartbeat:
-    """The reports of a gateway that is alone, unless a test adds `others`."""
+    """Heartbeat reports of a single gateway, unless a test adds `others`."""
 
     problems_of: Callable[[], Sequence[Course]]
     connected: bool = True
@@ -162,7 +162,7 @@ class FakeHeartbeat:
 
 @dataclass
 class FakeGateway:
-    """The context of the real features, whose services are replaced by these fields."""
+    """A context for the real features, with these fields in place of their services."""
 
     changes: ChangeLog = field(default_factory=ChangeLog)
     leaving: FakeLeaving = field(default_factory=FakeLeaving)
@@ -184,7 +184,7 @@ class FakeGateway:
         self.monitor: HealthMonitor = HealthMonitor(cast(Context, self))
 
     def __setattr__(self, name: str, value: Any) -> None:
-        """Pass on the fields that tests change while the API runs."""
+        """Propagate the fields that tests change while the API is running."""
         super().__setattr__(name, value)
         if name == "rate_limits":
             self.settings = self.settings.model_copy(update={"rate_limits": value})
@@ -256,7 +256,7 @@ class FakeKnownHosts:
 
 
 def api_of(gateway: FakeGateway, auth: AuthConfig | None = None) -> tuple[Api, Credentials]:
-    """The API of a gateway, which knows its changes."""
+    """Create the API for a fake gateway, with change auditing enabled."""
     credentials = Credentials(auth or AuthConfig(), Operator())
     audit = Audit("off", "g1", "east", on_change=gateway.changes.note)
     return gateway.make_api(credentials, audit), credentials

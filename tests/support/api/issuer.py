@@ -1,4 +1,4 @@
-"""An issuer of tokens for tests: its keys, its JWK set, and tokens of every kind, good and bad."""
+"""A token issuer for tests, with keys, a JWK set, and valid and invalid tokens."""
 
 import base64
 import hashlib
@@ -21,28 +21,28 @@ API = "api.smart-app.test"
 
 
 def b64(data: bytes) -> str:
-    """Base64url without padding."""
+    """Encode as base64url without padding."""
     return base64.urlsafe_b64encode(data).decode().rstrip("=")
 
 
 def key_of(kid: str) -> Ed25519PrivateKey:
-    """The same key for the same id."""
+    """Derive a deterministic key from a key ID."""
     return Ed25519PrivateKey.from_private_bytes(hashlib.sha256(kid.encode()).digest())
 
 
 def raw(kid: str) -> bytes:
-    """The public key's 32 bytes."""
+    """Return the 32 raw bytes of the public key."""
     return key_of(kid).public_key().public_bytes(Encoding.Raw, PublicFormat.Raw)
 
 
 def key_set(*kids: str) -> bytes:
-    """A JWK set with these keys."""
+    """Return a JWK set with these keys."""
     keys = [{"kty": "OKP", "crv": "Ed25519", "x": b64(raw(kid)), "kid": kid} for kid in kids]
     return json.dumps({"keys": keys}).encode()
 
 
 def token(role: str = "service", *, kid: str = "k1", **changes: Any) -> str:
-    """A token; `changes` are laid over its claims, None takes one out."""
+    """Return a signed token. `changes` overrides its claims, and None removes a claim."""
     now = time.time()
     claims = {"iss": NAME, "aud": AUDIENCE, "sub": "tests", "exp": now + 600, "role": role}
     claims = {name: value for name, value in {**claims, **changes}.items() if value is not None}
@@ -50,14 +50,14 @@ def token(role: str = "service", *, kid: str = "k1", **changes: Any) -> str:
 
 
 def by_hand(header: Mapping[str, Any], claims: Mapping[str, Any], secret: bytes | None) -> str:
-    """A token with any header, signed with HMAC-SHA256 of `secret`, or not at all."""
+    """Build a token with any header, signed with HMAC-SHA256, or unsigned without `secret`."""
     signed = ".".join(b64(json.dumps(part).encode()) for part in (header, claims))
     mac = b"" if secret is None else hmac.new(secret, signed.encode(), hashlib.sha256).digest()
     return f"{signed}.{b64(mac)}"
 
 
 def forged() -> dict[str, list[str]]:
-    """Authorization fields of everybody who is no service, by what is wrong."""
+    """Return invalid Authorization headers, keyed by what is wrong with them."""
     claims = {"iss": NAME, "aud": AUDIENCE, "sub": "tests", "exp": 1 << 36, "role": "service"}
     public = key_of("k1").public_key()
     pem = public.public_bytes(Encoding.PEM, PublicFormat.SubjectPublicKeyInfo)
@@ -88,7 +88,7 @@ def forged() -> dict[str, list[str]]:
 
 
 def auth(folder: Path, *kids: str) -> AuthConfig:
-    """Settings with the one issuer, its keys in a file."""
+    """Return auth settings that trust this issuer, with its keys in a file."""
     path = folder / "issuer.jwks.json"
     path.write_bytes(key_set(*(kids or ("k1",))))
     return AuthConfig.model_validate(
@@ -97,7 +97,7 @@ def auth(folder: Path, *kids: str) -> AuthConfig:
 
 
 def settings(folder: Path) -> dict[str, Any]:
-    """The sections of a gateway's configuration that let the tests' services control it."""
+    """Return the gateway config sections that accept this issuer's service tokens."""
     path = folder / "issuer.jwks.json"
     path.write_bytes(key_set("k1"))
     issuer = {"issuer": NAME, "jwks_file": str(path), "roles": ["service", "session"]}

@@ -1,4 +1,4 @@
-"""An API of the gateway on a real port of its own."""
+"""Serves a gateway API on a real port."""
 
 import socket
 from collections.abc import AsyncIterator
@@ -14,7 +14,7 @@ from smartgw.control.api.server import serve_on
 async def serving(
     application: web.Application, waits: TimeoutsConfig | None = None, most: int = 100
 ) -> AsyncIterator[str]:
-    """Serve it on loopback; gives `host:port`."""
+    """Serve the application on loopback and yield its `host:port`."""
     with socket.create_server(("127.0.0.1", 0)) as sock:
         runner = await serve_on(application, sock, waits or TimeoutsConfig(), most)
         try:

@@ -1,4 +1,4 @@
-"""A service that speaks to real gateways through their own hostname, for black-box tests."""
+"""A service client that calls real gateways at their API hostname, for black-box tests."""
 
 from __future__ import annotations
 
@@ -12,14 +12,14 @@ from tests.support.raw_http import Answer
 
 
 class Service:
-    """Calls the API of a gateway, on the public listener unless told otherwise."""
+    """Calls a gateway's API, on the public listener by default."""
 
     def __init__(self, gateway: Gateway) -> None:
         self.gateway = gateway
         self.token = issuing.token(exp=1 << 34)
 
     def call(self, method: str, path: str, body: object = None, *fields: str) -> Answer:
-        """The answer to one call."""
+        """Send an API request and return the response."""
         sent = [f"Authorization: Bearer {self.token}", *fields]
         data = b""
         if body is not None:
@@ -28,14 +28,14 @@ class Service:
         return self.gateway.ask(issuing.API, path, method, *sent, body=data)
 
     def put(self, app_id: str, **members: Any) -> dict[str, Any]:
-        """Register an app, or replace what was decided about it."""
+        """Register an app or replace its settings."""
         answer = self.call("PUT", f"/api/v3/apps/{app_id}", members)
         assert answer.status in (200, 201), answer.body
         app: dict[str, Any] = json.loads(answer.body)
         return app
 
     def explain(self, host: str, **asked: str) -> dict[str, Any]:
-        """What the gateway would do."""
+        """Return the gateway's explanation of how it would handle a request."""
         answer = self.call("GET", f"/api/v3/explain?{urlencode({'host': host, **asked})}")
         assert answer.status == 200, answer.body
         found: dict[str, Any] = json.loads(answer.body)
@@ -43,7 +43,7 @@ class Service:
 
 
 def reason(answer: Answer) -> str | None:
-    """The reason of an error of ours; None of any other answer."""
+    """Return the reason of a gateway error, or None for any other response."""
     try:
         return str(json.loads(answer.body)["error"]["reason"])
     except (ValueError, LookupError, TypeError):

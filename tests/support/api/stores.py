@@ -1,6 +1,6 @@
-"""A store in memory with the same answers as the real one, for tests of the API's own shapes.
+"""An in-memory state store that behaves like the real store, for API tests.
 
-What the bus does to a write is tests/integration/state's to show.
+NATS behavior is covered in tests/integration/state.
 """
 
 import asyncio
@@ -23,7 +23,7 @@ from smartgw.state.kinds import Record, encode, key_of
 
 
 class MemoryStore:
-    """A `smartgw.state.interface.DurableState`. `away`: writes are refused, and reads grow old."""
+    """An in-memory `StateStore`. While `unavailable`, writes fail and reads become stale."""
 
     def __init__(self) -> None:
         self.desired = Desired()

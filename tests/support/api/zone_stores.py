@@ -1,4 +1,4 @@
-"""A store in memory whose zones come into force as those of the real one do."""
+"""An in-memory store that activates DNS zones the way the real store does."""
 
 from pathlib import Path
 
@@ -13,7 +13,7 @@ from tests.support.gateway import seed_file
 
 
 class Store(MemoryStore):
-    """A store in memory whose zones come into force in `dns`."""
+    """An in-memory store that applies its zones to `dns`."""
 
     dns: Nameserver
 
@@ -35,7 +35,7 @@ class Store(MemoryStore):
 
 
 def with_vault(folder: Path, first: str = "vault", second: str | None = None) -> Settings:
-    """Settings with a vault of the keys that have these names."""
+    """Return settings with encryption keys of these names."""
     vault = EncryptionConfig(
         key_file=seed_file(folder / f"{first}.first", first),
         secondary_key_file=None
@@ -48,7 +48,7 @@ def with_vault(folder: Path, first: str = "vault", second: str | None = None) ->
 def with_zones(
     settings: Settings = SETTINGS, store: Store | None = None
 ) -> tuple[Store, Nameserver]:
-    """A store and the nameserver that follows it, which is to be stopped."""
+    """Return a store and a nameserver that serves its zones. The caller must stop the server."""
     store = store or Store()
     dns = store.dns = Nameserver(settings, (), store, None)
     dns.zones.start()

@@ -1,4 +1,4 @@
-"""`./run cases KIND PATH [OPTION ...]` runs a set of cases with known answers."""
+"""`./run cases KIND PATH [OPTION ...]` runs a set of cases with expected results."""
 
 import argparse
 import runpy
@@ -17,7 +17,7 @@ RUNNERS = {
     "routes": ("routes", "tests/data/routes"),
     "tunnels": ("tunnels", "tests/data/tunnels"),
 }
-"""For each kind: the module that runs it, and an example of the input."""
+"""Maps each kind to its runner module and an example input."""
 
 
 def main() -> None:

@@ -1,6 +1,6 @@
-"""Cases of callers and budgets with the right answer: `./run cases admission DIR`.
+"""Runs caller and budget cases: `./run cases admission DIR`.
 
-DIR has the form of tests/data/admission. Ends with `N passed, N failed`.
+DIR has the layout of tests/data/admission. The output ends with `N passed, N failed`.
 """
 
 import sys
@@ -8,7 +8,7 @@ import sys
 from smartgw.base.build import native
 
 if __name__ == "__main__":
-    native.install()  # after `smartgw compile` the cases meet the compiled code
+    native.install()  # Use the compiled modules if `smartgw compile` has been run.
 
 from tests.support.cases.callers import fields, keys, scopes, tokens
 from tests.support.cases.calls import buckets, calls, operations, usage

@@ -1,7 +1,7 @@
-"""Bundles and rights at real gateways: `./run cases bundles DIR`.
+"""Runs bundle and permission cases against real gateways: `./run cases bundles DIR`.
 
-DIR holds bundles.json with its files, and rights.jsonl, as tests/data/bundles does. Ends with
-`N passed, N failed`.
+DIR contains bundles.json, the files it names, and rights.jsonl, like tests/data/bundles. The output
+ends with `N passed, N failed`.
 """
 
 import json
@@ -19,7 +19,7 @@ from tests.support.tenant_gateways import FileSource, Platform, gateway_apart, p
 
 
 def bundles(folder: Path) -> Iterator[Outcome]:
-    """16.6: what a gateway apart reports of each file. It serves the cases until it takes one."""
+    """16.6: A remote gateway's verdict on each bundle. It is reused until it accepts one."""
     told = json.loads((folder / "bundles.json").read_text())
     cases = told["bundles"]
     cluster, marked = Cluster(told["cluster"], enrolled=1), None
@@ -44,18 +44,18 @@ def bundles(folder: Path) -> Iterator[Outcome]:
 
 
 def _mark(case: Mapping[str, Any]) -> str:
-    """Return what a gateway has on its disk that has seen the generation of a case."""
+    """Return the file contents of a gateway that has already seen the case's generation."""
     return f"{case['seen']} {case.get('seen_version') or '-'}\n"
 
 
 def rights(folder: Path) -> Iterator[Outcome]:
-    """16.16: the status of each act."""
+    """16.16: The response status of each action."""
     with platform_of() as platform:
         yield from rights_at(platform, folder)
 
 
 def rights_at(platform: Platform, folder: Path) -> Iterator[Outcome]:
-    """Make a thing for each case, and act on it."""
+    """Create a resource for each case and perform the case's action on it."""
     for number, case in enumerate(lines(folder / "rights.jsonl")):
         claims, tenant, name = case["token"], case["tenant"], f"case-{number}"
         token = (

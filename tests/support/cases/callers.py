@@ -1,4 +1,4 @@
-"""The cases of keys, fields, tokens and scopes of `tests.support.cases.admission` (contract 14)."""
+"""Key, header, token and scope cases for `tests.support.cases.admission` (contract 14)."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ SKEW = 30.0
 
 
 def keys(folder: Path) -> Iterator[Outcome]:
-    """14.4, 14.8: what is a key, and which ones open an app."""
+    """14.4, 14.8: Which API keys are well formed and grant access to an app."""
     for case in lines(folder / "keys.jsonl"):
         key_id = id_in(case["text"])
         if "record" not in case:
@@ -35,7 +35,7 @@ def keys(folder: Path) -> Iterator[Outcome]:
 
 
 def key_of(record: Mapping[str, Any]) -> ApiKey:
-    """Return the key of a case."""
+    """Build the API key that a case describes."""
     before = record.get("before")
     return ApiKey(
         record["id"],
@@ -49,7 +49,7 @@ def key_of(record: Mapping[str, Any]) -> ApiKey:
 
 
 def fields(folder: Path) -> Iterator[Outcome]:
-    """14.6, 14.20: the credential that a request shows, and the fields that pass."""
+    """14.6, 14.20: The credential extracted from a request, and the headers forwarded."""
     for case in lines(folder / "fields.jsonl"):
         sent = [f"{name}: {value}".encode() for name, value in case["fields"]]
         terms = read_terms({"callers": case["callers"]}) or OPEN
@@ -68,7 +68,7 @@ def fields(folder: Path) -> Iterator[Outcome]:
 
 
 def tokens(folder: Path) -> Iterator[Outcome]:
-    """14.7: which tokens count, and whom they let call an app."""
+    """14.7: Which tokens are valid, and which callers they admit to an app."""
     cases = [*lines(folder / "tokens.jsonl")]
     if not cases:
         return
@@ -98,7 +98,7 @@ def tokens(folder: Path) -> Iterator[Outcome]:
 
 
 def scopes(folder: Path) -> Iterator[Outcome]:
-    """14.9: what a key may ask of an app that it opens."""
+    """14.9: Which requests a key's scopes allow."""
     for case in lines(folder / "scopes.jsonl"):
         key, model = case["key"], case["model"]
         method, target = case["method"].encode(), case["target"].encode()
@@ -109,12 +109,12 @@ def scopes(folder: Path) -> Iterator[Outcome]:
 
 
 def told(refusal: CallerRefusal | None) -> dict[str, Any]:
-    """Return what a client hears."""
+    """Return the rejection as the client sees it."""
     if refusal is None:
         return {"status": 200, "reason": None}
     return {"status": ANSWERS[refusal.reason].status, "reason": refusal.reason.value}
 
 
 def name_of(case: Mapping[str, Any]) -> str:
-    """Return what a case is called in the list of those that fail."""
+    """Return the name of a case for failure reports."""
     return f"{case['id']} {case['why']}"

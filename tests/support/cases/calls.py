@@ -1,6 +1,4 @@
-"""The cases of budgets, calls, usage and operations of `tests.support.cases.admission` (contract
-14).
-"""
+"""Budget, call, usage and operation cases for the admission runner (contract 14)."""
 
 from __future__ import annotations
 
@@ -30,7 +28,7 @@ _INPUTS = ("at", "take", "settle", "cost", "budgets")
 
 
 def operations(folder: Path) -> Iterator[Outcome]:
-    """14.10: which operations an app has, and what they cost."""
+    """14.10: Which operations an app supports, and their cost."""
     for case in lines(folder / "operations.jsonl"):
         llm = {"llm": {"paths": case["paths"]}} if case["protocol"] == "llm" else {}
         terms = read_terms({"protocol": case["protocol"], "callers": ["keys"], **llm})
@@ -42,7 +40,7 @@ def operations(folder: Path) -> Iterator[Outcome]:
 
 
 def calls(folder: Path) -> Iterator[Outcome]:
-    """14.12 to 14.15: what a call reserves, and what the host is asked for."""
+    """14.12 to 14.15: The units a call reserves, and the request sent to the host."""
     for case in lines(folder / "calls.jsonl"):
         body, want = case["body"].encode(), with_current_reason(case["want"])
         found = [called(case, body, step) for step in (len(body), 7, 1)]
@@ -50,7 +48,7 @@ def calls(folder: Path) -> Iterator[Outcome]:
 
 
 def called(case: Mapping[str, Any], data: bytes, step: int) -> dict[str, Any]:
-    """Return what the gateway makes of a call whose body comes in parts."""
+    """Feed a call's body to the gateway in chunks and return the result."""
     terms = read_terms({"protocol": "llm", "llm": case["llm"]})
     assert terms is not None
     assert terms.llm is not None
@@ -79,7 +77,7 @@ def called(case: Mapping[str, Any], data: bytes, step: int) -> dict[str, Any]:
 
 
 def usage(folder: Path) -> Iterator[Outcome]:
-    """14.16, 14.17: what an answer has cost, in the parts as they came and byte by byte."""
+    """14.16, 14.17: The cost of a response, whether read in chunks or byte by byte."""
     for case in lines(folder / "usage.jsonl"):
         pieces = [piece.encode() for piece in case["answer"]["pieces"]]
         whole = b"".join(pieces)
@@ -89,7 +87,7 @@ def usage(folder: Path) -> Iterator[Outcome]:
 
 
 def answered(case: Mapping[str, Any], parts: list[bytes]) -> dict[str, Any]:
-    """Return what an answer costs, and what the client gets of it."""
+    """Return the cost of a response and the body that the client receives."""
     answer, call = case["answer"], FORMATS[f"/v1/{case['operation']}".encode()]
     streamed = answer["type"] == "text/event-stream"
     reader = UsageReader(call, streamed=streamed, hides=answer.get("hide", False))
@@ -111,7 +109,7 @@ def answered(case: Mapping[str, Any], parts: list[bytes]) -> dict[str, Any]:
 
 
 class Steps:
-    """The budgets of a case, in memory or in a real store with the case's clock."""
+    """Runs a case against in-memory budgets or real Valkey, using the case's clock."""
 
     def __init__(self, case: Mapping[str, Any], script: Script | None) -> None:
         self._memory = MemoryBudgets(Table(Span.of(60), 1_000))
@@ -120,7 +118,7 @@ class Steps:
         self._limits = case["budgets"]
 
     def play(self) -> list[dict[str, Any]]:
-        """Return all steps with what came of them."""
+        """Run all steps and return their results."""
         return [self._step(step) for step in self._case["steps"]]
 
     def _step(self, step: Mapping[str, Any]) -> dict[str, Any]:
@@ -166,7 +164,7 @@ class Steps:
 
 
 def buckets(folder: Path) -> Iterator[Outcome]:
-    """14.11, 14.16: budgets in memory and in a real Valkey, by the clock of each case."""
+    """14.11, 14.16: Budgets in memory and in real Valkey, using each case's clock."""
     cases = [*lines(folder / "buckets.jsonl")]
     if not cases:
         return
@@ -177,10 +175,10 @@ def buckets(folder: Path) -> Iterator[Outcome]:
 
 
 def name_of(case: Mapping[str, Any]) -> str:
-    """Return what a case is called in the list of those that fail."""
+    """Return the name of a case for failure reports."""
     return f"{case['id']} {case['why']}"
 
 
 def wrong_one(want: object, found: Sequence[object]) -> object:
-    """Return the first of several results that is wrong, else the right one."""
+    """Return the first incorrect result, or the expected result if all are correct."""
     return next((got for got in found if got != want), want)

@@ -1,6 +1,6 @@
-"""Cases of certificates with the right answer: `./run cases certificates DIR`.
+"""Runs certificate cases: `./run cases certificates DIR`.
 
-DIR holds files as tests/data/certificates does; a file that is missing is left out. Ends with
+DIR has the layout of tests/data/certificates, and missing files are skipped. The output ends with
 `N passed, N failed`.
 """
 
@@ -26,7 +26,7 @@ SERVED = ("active", "failing", "vouched")
 
 
 def schedules(folder: Path) -> Iterator[Outcome]:
-    """9.3: when the next attempt is, and whose turn."""
+    """9.3: When the next attempt is due, and which gateway makes it."""
     for case in lines(folder / "schedules.jsonl"):
         issued, window = case["certificate"], case.get("window")
         if issued is not None:
@@ -42,7 +42,7 @@ def schedules(folder: Path) -> Iterator[Outcome]:
 
 
 def orders(folder: Path) -> Iterator[Outcome]:
-    """9.2: whether an order is begun, and how the domain is proven."""
+    """9.2: Whether an order starts, and how the domain is validated."""
     for case in lines(folder / "orders.jsonl"):
         wanted = Wanted(
             case["domain"],
@@ -70,7 +70,7 @@ def orders(folder: Path) -> Iterator[Outcome]:
 
 
 def caa(folder: Path) -> Iterator[Outcome]:
-    """9.2: whether CAA lets our authority sign; each question needs no more than the case has."""
+    """9.2: Whether CAA allows our CA to issue, using only the lookups that the case provides."""
     for case in lines(folder / "caa.jsonl"):
         asking = CaaQuestion(
             ("authority.example",), "https://authority.example/acct/17", case["way"]
@@ -95,7 +95,7 @@ def _caa(text: str) -> Caa:
 
 
 def leases(folder: Path) -> Iterator[Outcome]:
-    """9.3: one order a name at a time, whoever dies or freezes."""
+    """9.3: Only one order runs per name, even if a gateway crashes or freezes."""
     for case in lines(folder / "leases.jsonl"):
         name = _Name()
         want, got = [], []
@@ -111,7 +111,7 @@ def leases(folder: Path) -> Iterator[Outcome]:
 
 
 class _Name:
-    """The record of one name, in a store that takes a write only at the revision it names."""
+    """The record of one name, in a store with compare-and-set writes."""
 
     def __init__(self) -> None:
         self.revision = 0
@@ -120,7 +120,7 @@ class _Name:
         self.known: dict[str, int] = {}
 
     def do(self, gateway: str, does: str, at: float) -> str | None:
-        """Do a step; returns why it is refused."""
+        """Perform a step and return the rejection reason, if any."""
         if does == "begin":
             due = 0.0 if self.due else at + 1
             wanted = Wanted("shop.example.com", True, False, due, self.written)
@@ -137,7 +137,7 @@ class _Name:
 
 
 def answers(folder: Path) -> Iterator[Outcome]:
-    """9.6: what follows from what an authority says."""
+    """9.6: How each response from the CA is handled."""
     for step, status, kind, after, then, failed, why in rows(folder / "answers.tsv"):
         got = consequence(
             step,
@@ -153,7 +153,7 @@ def answers(folder: Path) -> Iterator[Outcome]:
 
 
 def sni(folder: Path) -> Iterator[Outcome]:
-    """9.8: which certificate answers an SNI."""
+    """9.8: Which certificate is selected for an SNI name."""
     if not (folder / "store.json").exists():
         return
     store = json.loads((folder / "store.json").read_text())
@@ -174,7 +174,7 @@ def sni(folder: Path) -> Iterator[Outcome]:
 
 
 def checks(folder: Path) -> Iterator[Outcome]:
-    """9.7: whether a certificate comes into force."""
+    """9.7: Whether a certificate is activated."""
     for case in lines(folder / "checks.jsonl"):
         got = "good"
         try:
@@ -192,7 +192,7 @@ PARTS: tuple[Part, ...] = (schedules, orders, caa, leases, answers, sni, checks)
 
 
 def main(argv: Sequence[str]) -> int:
-    """Run the cases of a folder; 0 when there were some and all passed."""
+    """Run the cases in a directory. Return 0 if there is at least one and all pass."""
     return run(PARTS, "./run cases certificates", argv)
 
 

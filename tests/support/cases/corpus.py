@@ -1,10 +1,11 @@
-"""Run a folder of raw cases against a real gateway: `./run cases http1 DIR [--json FILE]
-[--only REGEX] [--tls] [--tunnel]`.
+"""Runs raw HTTP/1 cases against a real gateway.
 
-Two forms, told apart by the manifest: raw requests (`level`), where a recording upstream shows
-what was forwarded, and raw answers (`then`), which a hostile upstream gives. Both stand behind
-`smartgw host --raw`, so that no parser but the gateway's is tried. Cases run in several lanes,
-each a cluster of its own, since all of them name the same app. Judging is in
+Usage: `./run cases http1 DIR [--json FILE] [--only REGEX] [--tls] [--tunnel]`.
+
+The manifest distinguishes two kinds of case: raw requests (`level`), where a recording upstream
+shows what was forwarded, and raw responses (`then`), sent by a hostile upstream. Both upstreams are
+behind `smartgw host --raw`, so only the gateway's parser is tested. Cases run in parallel lanes,
+each with its own cluster because all cases use the same app. The pass criteria are in
 tests/support/cases/corpus_rules.py.
 """
 
@@ -38,7 +39,7 @@ from tests.support.upstreams import Connection, Upstream
 APP = "app1"
 LANES = 4
 CASES_PER_LANE = 12
-# A case is over when nothing came for IDLE seconds; one that got no byte at all is given LONGEST.
+# A case ends after IDLE_TIMEOUT seconds of silence, or MAX_WAIT if nothing arrived at all.
 IDLE, PATIENCE, LONGEST = 0.25, 1.3, 5.0
 BUSY = (BlockingIOError, ssl.SSLWantReadError, ssl.SSLWantWriteError)
 
@@ -47,7 +48,7 @@ Case = dict[str, Any]
 
 @dataclass(slots=True)
 class Result:
-    """What came of one case; `fail` is empty when it passed."""
+    """The result of a case. `fail` is empty if the case passed."""
 
     file: str
     status: list[int]
@@ -56,15 +57,15 @@ class Result:
 
 
 def read_case(folder: Path, name: str) -> bytes:
-    """The bytes of a case; large ones may be gzipped."""
+    """Read the bytes of a case, which may be gzipped."""
     path = folder / name
     return path.read_bytes() if path.exists() else gzip.decompress(Path(f"{path}.gz").read_bytes())
 
 
 class Lane:
-    """One gateway with one host behind a raw sidecar; cases run in it one after another.
+    """A gateway and a host behind a raw sidecar, which run cases sequentially.
 
-    `tls`: clients come by HTTPS. `tunnel`: the host dials the gateway, and parses HTTP.
+    With `tls`, clients use HTTPS. With `tunnel`, the host dials the gateway and parses HTTP.
     """
 
     def __init__(
@@ -80,7 +81,7 @@ class Lane:
         self.cases = {int(case["id"]): case for case in cases}
         self.upstream = Upstream(self.script)
         self.cluster = Cluster(f"lane{number}", nats, enrolled=1)
-        # An app with a list of origins: the gateway takes out what it says of CORS itself.
+        # For an app with allowed origins, the gateway strips the upstream's CORS headers.
         listed = {APP: {"origins": ["https://page.example"]}}
         self._certificates = tempfile.TemporaryDirectory(prefix="smartgw-corpus-")
         self._tls_port, https = serving_https(Path(self._certificates.name))
@@ -95,7 +96,7 @@ class Lane:
         )
 
     def spawn(self) -> None:
-        """Start gateway and sidecar side by side."""
+        """Start the gateway and sidecar concurrently."""
         self.gateway.spawn()
         self.sidecar.spawn()
 
@@ -105,16 +106,14 @@ class Lane:
         wait_until(self.sidecar.ready, what="sidecar verified")
 
     def stop(self) -> None:
-        """End everything."""
+        """Stop all of the lane's processes."""
         self.sidecar.stop()
         self.cluster.stop()
         self.upstream.close()
         self._certificates.cleanup()
 
     def script(self, connection: Connection) -> None:
-        """Record every request; `/r/<id>` gets the hostile answer of that case, others their
-        own target.
-        """
+        """Record each request. Send the case's response for `/r/<id>`, or else echo the target."""
         while True:
             request = connection.head()
             if request.all("expect"):
@@ -131,19 +130,19 @@ class Lane:
                 connection.reply(b"" if request.method == "HEAD" else body)
 
     def connect(self) -> Downstream:
-        """A new client connection."""
+        """Open a client connection."""
         if self._tls:
             return TlsDownstream(("127.0.0.1", self._tls_port), f"{APP}.{BASE_DOMAIN}")
         return self.gateway.downstream(timeout=3.0)
 
     def forget(self) -> None:
-        """Drop what was recorded."""
+        """Clear the recorded requests."""
         with self.upstream.lock:
             self.upstream.requests.clear()
             self.upstream.errors.clear()
 
     def canary(self, case_id: int) -> str:
-        """A second client's plain request must get its own answer; says what came instead."""
+        """Check that a second client gets its own response, and describe any mismatch."""
         got = b""
         mark = f"/canary-{case_id}"
         with contextlib.suppress(OSError, BadAnswer), self.connect() as client:
@@ -155,7 +154,7 @@ class Lane:
         return f"second client's request got {got[:60]!r}"
 
     def run_request(self, case: Case) -> Result:
-        """One case of raw request bytes."""
+        """Run a raw request case."""
         self.forget()
         raw = read_case(self.folder, case["file"])
         half = case["name"] == "cl-short-close" or bool(case.get("half_close"))
@@ -171,7 +170,7 @@ class Lane:
         return Result(case["file"], exchange.finals[:4], len(exchange.requests), fail)
 
     def talk(self, raw: bytes, half: bool) -> Exchange:
-        """Send everything whatever comes back, until the gateway ends or falls silent."""
+        """Send all bytes, and read until the gateway closes the connection or goes idle."""
         client = self.connect()
         client.socket.setblocking(False)
         left = memoryview(raw)
@@ -202,7 +201,7 @@ class Lane:
         return Exchange(bytes(client.got), closed=bool(client.ended))
 
     def run_answer(self, case: Case) -> Result:
-        """One case of raw answer bytes."""
+        """Run a raw response case."""
         self.forget()
         wanted = case["request"]
         lines = [
@@ -222,7 +221,7 @@ class Lane:
         return Result(case["file"], status, seen, fail)
 
     def run(self, case: Case) -> Result:
-        """One case of either form."""
+        """Run a case of either kind."""
         try:
             return self.run_answer(case) if "then" in case else self.run_request(case)
         except OSError as error:
@@ -233,7 +232,7 @@ class Lane:
 def lanes(
     count: int, folder: Path, cases: Sequence[Case], tls: bool, tunnel: bool
 ) -> Iterator[list[Lane]]:
-    """So many lanes on one bus, started side by side."""
+    """Start `count` lanes concurrently on one NATS server."""
     with Nats() as nats:
         made = [Lane(number, nats, folder, cases, tls, tunnel) for number in range(count)]
         try:
@@ -258,7 +257,7 @@ def matching(cases: Sequence[Case], pattern: str) -> list[Case]:
 
 
 def run(folder: Path, only: str = "", *, tls: bool = False, tunnel: bool = False) -> list[Result]:
-    """Run the cases of a folder whose file name matches `only`; results in the manifest's order."""
+    """Run the cases whose file names match `only`, and return results in manifest order."""
     cases = read_manifest(folder)
     chosen = matching(cases, only)
     results: dict[str, Result] = {}
@@ -284,7 +283,7 @@ def run(folder: Path, only: str = "", *, tls: bool = False, tunnel: bool = False
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    """Print every failure, then the count; 1 when a case failed."""
+    """Print each failure and the totals. Return 1 if any case failed."""
     parser = argparse.ArgumentParser(
         prog="./run cases {http1,responses}",
         description="Send raw HTTP/1 requests or upstream responses through a real gateway.",

@@ -1,9 +1,7 @@
-"""How raw cases are judged: pure functions from a case and what was seen to the reasons why it
-failed.
+"""Pass criteria for raw cases, as pure functions that return the reasons for a failure.
 
-The rules of a request case are: refused when it must be, forwarded at most once when it may be,
-never malformed, never a second request that the client did not make. Those of an answer case
-stand in its manifest.
+A request must be rejected when required, forwarded at most once, never forwarded malformed, and
+never split into a second request. The criteria for a response case are in its manifest.
 """
 
 from __future__ import annotations
@@ -20,7 +18,7 @@ Case = dict[str, Any]
 
 @dataclass(slots=True)
 class Exchange:
-    """What the client got and what the upstream recorded."""
+    """The bytes that the client received and the requests that the upstream recorded."""
 
     got: bytes
     closed: bool
@@ -35,7 +33,7 @@ class Exchange:
 
     @property
     def heads(self) -> bytes:
-        """All recorded heads, lower case, `name: value` lines."""
+        """All recorded headers, as lowercase `name: value` lines."""
         lines = []
         for request in self.requests:
             lines.append(request.head.split(b"\r\n")[0])
@@ -44,7 +42,7 @@ class Exchange:
 
 
 def judge_request(case: Case, seen: Exchange) -> list[str]:
-    """Why a case of raw request bytes failed; empty when it passed."""
+    """Return the reasons why a raw request case failed, or an empty list if it passed."""
     fail = []
     count, finals = len(seen.requests), seen.finals
     if count > len(finals) and count > 1:
@@ -93,7 +91,7 @@ def _judge_outcome(case: Case, seen: Exchange) -> list[str]:
 
 
 def judge_answer(case: Case, client: Downstream, raw: bytes) -> tuple[list[int], list[str]]:
-    """Read the answer to a case of raw answer bytes; final statuses and why it failed."""
+    """Read the response of a raw response case. Return the final statuses and any failures."""
     try:
         answer = client.answer(case["request"]["method"])
     except BadAnswer as error:
@@ -102,7 +100,7 @@ def judge_answer(case: Case, client: Downstream, raw: bytes) -> tuple[list[int],
     except TimeoutError:
         return [], [f"no whole answer in time, got {bytes(client.got[:80])!r}"]
     fail = _judge_body(case, answer, raw)
-    # The body of a HEAD or a smuggled second answer must not come either.
+    # Neither a HEAD body nor a smuggled second response may reach the client.
     client.closed(0.1)
     got = bytes(client.got).lower()
     if answer.status not in case["status"]:

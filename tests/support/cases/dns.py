@@ -1,9 +1,8 @@
-"""Questions with the right answer: `./run cases dns FILE.jsonl`, or
-`./run cases dns FILE.tsv --zone FILE`.
+"""Runs DNS cases: `./run cases dns FILE.jsonl` or `./run cases dns FILE.tsv --zone FILE`.
 
-Two forms. In the first each line has a zone, a question and all that authoritative servers agree
-on: rcode, AA and three sections (FerretDataset of dns-groot). In the second all questions go to
-one zone, and only rcode and answer are known. Ends with `N passed, N failed`.
+In the JSONL format (FerretDataset from dns-groot), each line has a zone, a query, and the rcode, AA
+flag and three sections that authoritative servers agree on. In the TSV format, all queries go to
+one zone and only the rcode and answer are given. The output ends with `N passed, N failed`.
 """
 
 import argparse
@@ -34,7 +33,7 @@ from smartgw_dns.zones.catalog import Answer, Catalog, Owned
 from smartgw_dns.zones.zone import wire_of
 from tests.support.servers import PATIENCE
 
-# Between two records of an answer; rdata may have a `;` too.
+# Separates the records of an answer. The rdata may also contain a `;`.
 _BETWEEN = re.compile(r";(?=[A-Z][A-Z0-9]*:)")
 _SOA = re.compile(r"[^\s;]\S*(?:\s+(?:IN|\d\w*))*\s+SOA\s", re.IGNORECASE)
 _ONE_QUESTION = bytes(5) + b"\1" + bytes(6)
@@ -44,7 +43,7 @@ Record = tuple[str, int, str, bytes]
 
 @dataclass(frozen=True, slots=True)
 class Response:
-    """What was answered, whoever was asked; a section is the set of its records."""
+    """A DNS response from any backend. Each section is a set of records."""
 
     rcode: str
     authoritative: bool
@@ -55,12 +54,12 @@ class Response:
 
 @dataclass(frozen=True, slots=True)
 class Case:
-    """A question to a zone, and the answer that is right.
+    """A query to a zone and the expected response.
 
     Attributes:
-        rcodes: those that are right.
-        answer, authority, additional: None where anything is right; the answer of the second form
-            has type and rdata alone.
+        rcodes: The acceptable response codes.
+        answer, authority, additional: None if any content is acceptable. In the TSV format, answer
+            records have only a type and rdata.
     """
 
     name: str
@@ -78,7 +77,7 @@ Ask = Callable[[Case], Response]
 
 
 def records(rrsets: Iterable[dns.rrset.RRset]) -> frozenset[Record]:
-    """Return the records of rrsets in the form that they are compared in."""
+    """Normalize the records of RRsets for comparison."""
     return frozenset(
         (
             rrset.name.to_text().lower(),
@@ -99,7 +98,7 @@ def record(line: str) -> Record:
 
 
 def ferret_cases(path: Path) -> Iterator[Case]:
-    """Read the first form."""
+    """Read cases in the JSONL format."""
     for line in path.read_text().splitlines():
         found = json.loads(line)
         yield Case(
@@ -116,7 +115,7 @@ def ferret_cases(path: Path) -> Iterator[Case]:
 
 
 def query_cases(path: Path, zone: Path) -> Iterator[Case]:
-    """Read the second form."""
+    """Read cases in the TSV format."""
     text = zone.read_text()
     for line in path.read_text().splitlines():
         if not line.strip() or line.startswith("#"):
@@ -141,18 +140,18 @@ def query_cases(path: Path, zone: Path) -> Iterator[Case]:
 
 
 class Core:
-    """Asks the lookup core; the zone of a case is read once for all cases that follow with it."""
+    """Queries the lookup code directly. Consecutive cases share the parsed zone."""
 
     def __init__(self) -> None:
         self.text = ""
         self.catalog = Catalog()
 
     def __call__(self, case: Case) -> Response:
-        """Answer the question of a case."""
+        """Run the query of a case."""
         return response(self.read(case.zone).lookup(case.qname, case.rdtype))
 
     def read(self, text: str) -> Catalog:
-        """Return the zone of a text."""
+        """Parse a zone file."""
         if text != self.text:
             self.text = text
             self.catalog = Catalog.of([master.read(text, apex(text))])
@@ -160,21 +159,21 @@ class Core:
 
 
 def apex(text: str) -> bytes | None:
-    """Return whose zone it is where a record says so in full and the SOA is not the first."""
+    """Return the zone's apex if it has a fully qualified SOA that is not the first record."""
     owners = (line.split()[0] for line in text.splitlines() if _SOA.match(line))
     owner = next(owners, "@")
     return wire_of(dns.name.from_text(owner)) if owner.endswith(".") else None
 
 
 class Packets:
-    """Asks a responder of ours without a socket."""
+    """Queries our responder with packets, without a socket."""
 
     def __init__(self, core: Core) -> None:
         self.core = core
         self.responder = Responder(bytes(32), 0, time.time)
 
     def __call__(self, case: Case) -> Response:
-        """Answer the question of a case."""
+        """Run the query of a case."""
         catalog = self.core.read(case.zone)
         if self.responder.catalog is not catalog:
             self.responder.catalog = catalog
@@ -191,7 +190,7 @@ class Packets:
 
 
 class Wire(Packets):
-    """Asks a server of ours over UDP, and over TCP what did not fit."""
+    """Queries our server over UDP, falling back to TCP on truncation."""
 
     def __init__(self, core: Core) -> None:
         super().__init__(core)
@@ -209,13 +208,13 @@ class Wire(Packets):
     def _exchange(self, case: Case) -> dns.message.Message:
         query = dns.message.make_query(case.qname, case.rdtype, flags=0, payload=1232)
         if case.rdtype == dns.rdatatype.ANY:
-            # Whoever has not shown that he is there gets no more than he sent.
+            # A client with an unverified address gets no more bytes than it sent.
             return dns.query.tcp(query, self.address, 5, self.port)
         return dns.query.udp_with_fallback(query, self.address, 5, self.port)[0]
 
 
 def response(answer: Answer) -> Response:
-    """Return what the lookup core answers in the form that it is compared in."""
+    """Normalize a lookup result for comparison."""
     return Response(
         dns.rcode.to_text(dns.rcode.Rcode(answer.rcode)),
         answer.authoritative,
@@ -228,7 +227,7 @@ def _section(owned: Iterable[Owned]) -> frozenset[Record]:
 
 
 def faults(case: Case, got: Response) -> list[str]:
-    """Return in what an answer differs from the right one."""
+    """Return the differences between a response and the expected response."""
     found = []
     if got.rcode not in case.rcodes:
         found.append(f"rcode {got.rcode}, not {'|'.join(sorted(case.rcodes))}")
@@ -246,7 +245,7 @@ def faults(case: Case, got: Response) -> list[str]:
 
 
 def run(cases: Iterable[Case], *ways: Ask) -> tuple[int, int]:
-    """Ask all questions in each way, say what is wrong; returns how many passed and failed."""
+    """Run all cases on each backend, print failures, and return the pass and fail counts."""
     passed = failed = 0
     for case in cases:
         try:
@@ -260,7 +259,7 @@ def run(cases: Iterable[Case], *ways: Ask) -> tuple[int, int]:
 
 
 def main(argv: Sequence[str]) -> int:
-    """Run the cases of a file; 0 when all passed."""
+    """Run the cases in a file. Return 0 if all pass."""
     parser = argparse.ArgumentParser(
         "./run cases dns", description=(__doc__ or "").partition("\n")[0]
     )

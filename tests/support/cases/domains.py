@@ -1,7 +1,7 @@
-"""Cases of custom domains with the right answer: `./run cases domains DIR`.
+"""Runs custom domain cases: `./run cases domains DIR`.
 
-DIR holds names.tsv, looks.jsonl, verdicts.tsv, lives.jsonl and contests.tsv, as tests/data/domains
-does; a file that is missing is left out. Ends with `N passed, N failed`.
+DIR contains names.tsv, looks.jsonl, verdicts.tsv, lives.jsonl and contests.tsv, like
+tests/data/domains. Missing files are skipped. The output ends with `N passed, N failed`.
 """
 
 import argparse
@@ -39,11 +39,11 @@ BASE = "smart-app.example"
 RESERVED = Reserved.of([BASE], ["api.gateways.example"])
 ZONE = "example.com"
 Outcome = tuple[str, object, object]
-"""Which case, what is right, what came out."""
+"""The case name, the expected result and the actual result."""
 
 
 def names(folder: Path) -> Iterator[Outcome]:
-    """7.3: the form in which a name is kept, or why it is refused."""
+    """7.3: The canonical form of a name, or the reason it is rejected."""
     for written, want, *_ in rows(folder / "names.tsv"):
         try:
             got = canonical_domain(json.loads(written), RESERVED, is_public_suffix)
@@ -53,7 +53,7 @@ def names(folder: Path) -> Iterator[Outcome]:
 
 
 def looks(folder: Path) -> Iterator[Outcome]:
-    """7.2, 7.6, 7.7: what one cluster sees, its verdict and the reason."""
+    """7.2, 7.6, 7.7: One cluster's verdict and reason, given what it observes."""
     for case in lines(folder / "looks.jsonl"):
         found = LOOKS[case["proof"]](case)
         got = {"verdict": found.verdict.value, "reason": found.reason and found.reason.value}
@@ -61,7 +61,7 @@ def looks(folder: Path) -> Iterator[Outcome]:
 
 
 def txt(case: Mapping[str, Any]) -> ProofFinding:
-    """Look at a TXT record; the resolver is asked only where the case has an answer of it."""
+    """Check a TXT record. The resolver is used only if the case provides its response."""
     servers = {name: dns_answer(found) for name, found in case["servers"].items()}
     finding = judge_servers(case["token"], servers)
     if finding is None:
@@ -76,7 +76,7 @@ def txt(case: Mapping[str, Any]) -> ProofFinding:
 
 
 def alias(case: Mapping[str, Any]) -> ProofFinding:
-    """Follow aliases from the domain, or from the name of the authorities' challenge."""
+    """Follow CNAMEs from the domain or from its ACME challenge name."""
     delegated = case["proof"] == DomainProof.DELEGATION
     name = delegation_name(case["domain"]) if delegated else case["domain"]
     target = (delegation_target if delegated else cname_target)(case["token"], BASE)
@@ -88,7 +88,7 @@ def alias(case: Mapping[str, Any]) -> ProofFinding:
 
 
 def file(case: Mapping[str, Any]) -> ProofFinding:
-    """Fetch the file; each further request needs an answer in the case."""
+    """Fetch the proof file. The case must provide a response for each request."""
     asked, finding = proof_file(case["domain"], case["token"], case["app"]), None
     hops = iter(case["hops"])
     while finding is None:
@@ -107,7 +107,7 @@ LOOKS: dict[str, Callable[[Mapping[str, Any]], ProofFinding]] = {
 
 
 def dns_answer(found: Mapping[str, Any] | None) -> DnsAnswer:
-    """Read what a server answers, as a case has it."""
+    """Parse a DNS response from a case."""
     if found is None:
         return DnsAnswer("NXDOMAIN")
     return DnsAnswer(
@@ -121,7 +121,7 @@ def dns_answer(found: Mapping[str, Any] | None) -> DnsAnswer:
 
 
 def verdicts(folder: Path) -> Iterator[Outcome]:
-    """7.6: the verdict of several clusters."""
+    """7.6: The combined verdict of several clusters."""
     for sees, misses, unclear, quorum, want, *_ in rows(folder / "verdicts.tsv"):
         every = [ProofVerdict.PROVEN] * int(sees) + [ProofVerdict.GONE] * int(misses)
         every += [ProofVerdict.UNCLEAR] * int(unclear)
@@ -129,7 +129,7 @@ def verdicts(folder: Path) -> Iterator[Outcome]:
 
 
 def lives(folder: Path) -> Iterator[Outcome]:
-    """7.4: a claim, step by step."""
+    """7.4: The lifecycle of a claim, step by step."""
     for case in lines(folder / "lives.jsonl"):
         claim: Life | None = None
         want, got = [], []
@@ -150,7 +150,7 @@ def lives(folder: Path) -> Iterator[Outcome]:
 
 
 def lived(claim: Life | None, step: Mapping[str, Any], token: str) -> Life | None:
-    """Do one step with a claim."""
+    """Apply one step to a claim."""
     now = step["at"]
     if step["does"] == "ask":
         return lifecycle.ask(claim, now, token, mapped=step.get("mapped", False))
@@ -163,7 +163,7 @@ def lived(claim: Life | None, step: Mapping[str, Any], token: str) -> Life | Non
 
 
 def contests(folder: Path) -> Iterator[Outcome]:
-    """7.8: who gets a domain that another app has."""
+    """7.8: Which app gets a domain that another app already holds."""
     for state, proof, seen, tenant, named, want, why in rows(folder / "contests.tsv"):
         vouched = proof == "vouched"
         holder = None
@@ -180,7 +180,7 @@ def contests(folder: Path) -> Iterator[Outcome]:
 
 
 def rows(path: Path) -> Iterator[list[str]]:
-    """The rows of a table without its head; none where there is no file."""
+    """Yield the rows of a TSV file without its header, or nothing if the file is missing."""
     if path.exists():
         for line in path.read_text().splitlines()[1:]:
             if line.strip():
@@ -188,7 +188,7 @@ def rows(path: Path) -> Iterator[list[str]]:
 
 
 def lines(path: Path) -> Iterator[dict[str, Any]]:
-    """The objects of a file of JSON lines; none where there is no file."""
+    """Yield the objects of a JSONL file, or nothing if the file is missing."""
     if path.exists():
         yield from map(json.loads, path.read_text().splitlines())
 
@@ -198,12 +198,12 @@ PARTS: tuple[Part, ...] = (names, looks, verdicts, lives, contests)
 
 
 def main(argv: Sequence[str]) -> int:
-    """Run the cases of a folder; 0 when there were some and all passed."""
+    """Run the cases in a directory. Return 0 if there is at least one and all pass."""
     return run(PARTS, "./run cases domains", argv)
 
 
 def run(parts: Sequence[Part], name: str, argv: Sequence[str]) -> int:
-    """Run `parts` with the folder that `argv` names, and tell what failed."""
+    """Run `parts` on the directory named in `argv` and print the failures."""
     parser = argparse.ArgumentParser(name)
     parser.add_argument("folder", type=Path, metavar="DIR", help="a folder of cases")
     folder = parser.parse_args(argv).folder

@@ -1,7 +1,7 @@
-"""Calls of catalogs through the data path, without sockets: who gets them, or what is answered.
+"""Runs catalog calls through the data path without sockets, to see where they are routed.
 
-The cases of `tests.support.cases.tunnels` describe apps, catalogs and keys. All that decides is
-real; the hosts only say whether they are full.
+The cases of `tests.support.cases.tunnels` describe the apps, catalogs and keys. The routing logic
+is real, and the fake hosts only report whether they are full.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ SETTINGS = {
 
 
 class StillHost(ConnectionPool):
-    """A host on which requests wait, unless it is full."""
+    """A host that holds requests without responding, unless it is full."""
 
     def __init__(self, *, full: bool) -> None:
         super().__init__("host")
@@ -57,7 +57,7 @@ class StillHost(ConnectionPool):
 
 
 class Client:
-    """The client of one call, with the answer that it got."""
+    """The client of one call, which records the response."""
 
     def __init__(self, address: ClientAddress) -> None:
         self.client_address = address
@@ -119,7 +119,7 @@ class Catalogs:
         return self._app(app_id, found["state"], terms, found["hostname"])
 
     def call(self, case: Mapping[str, Any]) -> dict[str, Any]:
-        """Return the deployment that a call reaches, or what it is answered."""
+        """Return the deployment that a call reaches, or its error response."""
         address = ClientAddress(ForwardedHeaders("c1", ()), self._verifier, b"http", "192.0.2.1")
         address.inside = case["listener"] == "trusted"
         body = json.dumps({"model": case["model"], "messages": []}).encode()

@@ -1,6 +1,6 @@
-"""Rollouts step by step, with what is then true: `./run cases rollouts DIR`.
+"""Runs step-by-step rollout cases: `./run cases rollouts DIR`.
 
-DIR has the form of tests/data/bundles. Ends with `N passed, N failed`.
+DIR has the layout of tests/data/bundles. The output ends with `N passed, N failed`.
 """
 
 import json
@@ -21,7 +21,7 @@ ANSWERS = {"ack": WaveStatus.ACKED, "nack": WaveStatus.REFUSED, "silent": WaveSt
 
 
 def happen(machine: RolloutMachine, step: Mapping[str, Any], author: str) -> str | None:
-    """Tell the machine an event and the time. Return why an act is refused, or None."""
+    """Send a timed event to the state machine. Return the rejection reason, if any."""
     event = step["event"]
     if event in ACTS:
         try:
@@ -41,14 +41,14 @@ def happen(machine: RolloutMachine, step: Mapping[str, Any], author: str) -> str
 
 
 def rollouts(folder: Path) -> Iterator[Outcome]:
-    """16.10 to 16.15: the state after each event, and who has the new rules."""
+    """16.10 to 16.15: The state after each event, and which gateways have the new rules."""
     for case in map(translate_fields, lines(folder / "rollouts.jsonl")):
         strategy = Strategy(**{name: case[name] for name in Strategy.model_fields if name in case})
         progress = planned(case["rollout"], strategy, case["gateways"], case["generation"], 0)
         for number, step in enumerate(case["steps"], 1):
             machine = RolloutMachine(strategy, progress, progress.generation, step["at"])
             answer = happen(machine, step, case.get("author", "author"))
-            # Through its stored form, as if another gateway led each step.
+            # Round-trip through the stored form, as if a different gateway led each step.
             progress = progress.model_validate_json(machine.progress.model_dump_json())
             found = {
                 "state": progress.state.value,
@@ -64,7 +64,7 @@ def rollouts(folder: Path) -> Iterator[Outcome]:
 
 
 def callers(folder: Path) -> Iterator[Outcome]:
-    """16.10: which callers have the new rules."""
+    """16.10: Which callers get the new rules."""
     for case in lines(folder / "callers.jsonl"):
         found = has_new_rules(case["rollout"], case["caller"], case["callers"])
         yield json.dumps(case), case["new"], found

@@ -1,7 +1,8 @@
-"""Cases of routes through a real gateway: `./run cases routes DIR`.
+"""Runs routing cases through a real gateway: `./run cases routes DIR`.
 
-DIR holds tables.json, requests.jsonl, writes.jsonl and splits.jsonl, as tests/data/routes does. An
-address in `urls` stands for a server of the run's own. Ends with `N passed, N failed`.
+DIR contains tables.json, requests.jsonl, writes.jsonl and splits.jsonl, like tests/data/routes.
+Addresses in `urls` are replaced with a local test server. The output ends with `N passed, N
+failed`.
 """
 
 from __future__ import annotations
@@ -31,12 +32,12 @@ APP, OTHER = "shop", "checkout"
 BASE = "smart-app.example"
 VERSIONS = ("v1", "v2", "v3")
 CALLER = "X-Caller"
-"""The header that names callers for the weights of a route."""
+"""The header that identifies callers for weighted routes."""
 NAMES = (BASE, f"*.{BASE}", "*.shop.example")
 
 
 def echo(connection: Connection) -> None:
-    """Answer each request with its target and its Host."""
+    """Respond to each request with its target and Host header."""
     while True:
         request = connection.request()
         told = {"target": request.raw_target.decode("latin-1"), "host": request.one("host")}
@@ -77,13 +78,13 @@ class RouteGateway:
         }
 
     def stop(self) -> None:
-        """End everything."""
+        """Stop the gateway and all servers."""
         self.cluster.stop()
         self.far.close()
         self.nats.stop()
 
     def write(self, rules: Mapping[str, Any]) -> tuple[int, dict[str, Any]]:
-        """Put rules in force, with addresses of our own."""
+        """Apply rules, replacing upstream addresses with the local test server."""
         own = f"127.0.0.1:{self.far.port}"
         text = json.dumps(rules)
         for upstream in (rules.get("upstreams") or {}).values():
@@ -96,7 +97,7 @@ class RouteGateway:
         return status, json.loads(body)
 
     def ask(self, case: Mapping[str, Any]) -> tuple[str, Answer]:
-        """Send the request of a case. Return its id and the answer."""
+        """Send the request of a case and return its ID and the response."""
         self._sent += 1
         request_id = f"case-{self._sent}"
         fields = [f"{name}: {value}" for name, value in case.get("headers", ())]
@@ -114,7 +115,7 @@ class RouteGateway:
             return request_id, client.answer(method)
 
     def logged(self, ids: Sequence[str]) -> dict[str, dict[str, Any]]:
-        """Return the lines of the access log by request id, once all are there."""
+        """Wait for the access log entries of these requests and return them by request ID."""
         found: dict[str, dict[str, Any]] = {}
 
         def written() -> bool:
@@ -128,7 +129,7 @@ class RouteGateway:
 
 @contextlib.contextmanager
 def routing(folder: Path) -> Iterator[RouteGateway]:
-    """Run a gateway with all hostnames of the requests."""
+    """Run a gateway that serves all hostnames used in the cases."""
     names = {
         case["host"].lower().partition(":")[0].removesuffix(".")
         for case in lines(folder / "requests.jsonl")
@@ -150,7 +151,7 @@ def cases(folder: Path) -> Iterator[Outcome]:
 
 
 def requests(gateway: RouteGateway, folder: Path) -> Iterator[Outcome]:
-    """15.3 to 15.7, 15.11: which route a request gets, and what its upstream gets."""
+    """15.3 to 15.7, 15.11: Which route a request matches, and what its upstream receives."""
     tables = json.loads((folder / "tables.json").read_text())
     answers: list[tuple[dict[str, Any], str, Answer]] = []
     table = None
@@ -172,7 +173,7 @@ def requests(gateway: RouteGateway, folder: Path) -> Iterator[Outcome]:
 
 
 def outcome(gateway: RouteGateway, answer: Answer, line: Mapping[str, Any]) -> dict[str, Any]:
-    """Return what became of a request, as cases have it."""
+    """Return the outcome of a request in the format of the case files."""
     found: dict[str, Any] = {"route": line["route"], "status": answer.status}
     if got := answer.one("x-got"):
         told = json.loads(got)
@@ -182,7 +183,7 @@ def outcome(gateway: RouteGateway, answer: Answer, line: Mapping[str, Any]) -> d
 
 
 def writes(gateway: RouteGateway, folder: Path) -> Iterator[Outcome]:
-    """15.8: where rules are wrong, or which routes no request reaches."""
+    """15.8: The location of errors in rules, and which routes are unreachable."""
     for case in map(translate_write, lines(folder / "writes.jsonl")):
         status, body = gateway.write(case["rules"])
         if status == 400:
@@ -194,7 +195,7 @@ def writes(gateway: RouteGateway, folder: Path) -> Iterator[Outcome]:
 
 
 def splits(gateway: RouteGateway, folder: Path) -> Iterator[Outcome]:
-    """15.12: which upstream a caller gets."""
+    """15.12: Which upstream a caller is assigned to."""
     weights, asked = None, []
     for case in lines(folder / "splits.jsonl"):
         if case["to"] != weights:

@@ -1,7 +1,7 @@
-"""Cases of tunnels with the right answer: `./run cases tunnels DIR`.
+"""Runs tunnel cases: `./run cases tunnels DIR`.
 
-DIR holds gateway.json and files of cases, as tests/data/tunnels does. A file that is missing is
-left out. Ends with `N passed, N failed`.
+DIR contains gateway.json and case files, like tests/data/tunnels. Missing files are skipped. The
+output ends with `N passed, N failed`.
 """
 
 import asyncio
@@ -48,7 +48,7 @@ _FAILURES = {
 
 
 def openings(folder: Path) -> Iterator[Outcome]:
-    """13.3, 13.5: which openings are accepted, and the answer to others."""
+    """13.3, 13.5: Which handshakes are accepted, and how the others are rejected."""
     if not (folder / "openings.jsonl").exists():
         return
     gateway = json.loads((folder / "gateway.json").read_text())
@@ -62,7 +62,7 @@ def openings(folder: Path) -> Iterator[Outcome]:
 
 
 def opened(gateway: Mapping[str, Any], request: bytes) -> dict[str, Any]:
-    """Return the answer to the bytes of an opening."""
+    """Return the response to a raw handshake request."""
     nonce = None
     if gateway["nonce"] is not None:
         nonce = OpeningNonce(gateway["nonce"], _NOW - gateway["nonce_age"])
@@ -80,7 +80,7 @@ def opened(gateway: Mapping[str, Any], request: bytes) -> dict[str, Any]:
 
 
 def trust_of(gateway: Mapping[str, Any]) -> TunnelTrust:
-    """Return what a gateway of the cases knows."""
+    """Build the tunnel trust settings of the gateway that the cases describe."""
     enrollments = {
         one["host"]: Enrollment(
             one["host"],
@@ -108,10 +108,10 @@ def trust_of(gateway: Mapping[str, Any]) -> TunnelTrust:
 
 
 def retries(folder: Path) -> Iterator[Outcome]:
-    """13.9: what follows when a tunnel fails a request.
+    """13.9: Whether a request is retried when its tunnel fails.
 
-    This checks the retry rules alone. tests/e2e/gateway/test_tunnel_retries.py plays many of the
-    cases against a running gateway, including `goaway_higher`, which never reaches these rules.
+    This checks only the retry rules. tests/e2e/gateway/test_tunnel_retries.py runs many of the
+    cases against a real gateway, including `goaway_higher`, which never reaches these rules.
     """
     for request, event, body, began, left, attempt, others, budget, then, why in rows(
         folder / "retries.tsv"
@@ -141,7 +141,7 @@ def retries(folder: Path) -> Iterator[Outcome]:
 
 
 def callers(folder: Path) -> Iterator[Outcome]:
-    """13.12: strangers are bounded, hosts are not."""
+    """13.12: Unauthenticated clients are rate limited, but enrolled hosts are not."""
     for case in lines(folder / "callers.jsonl"):
         limit = StrangerLimit()
         wanted = [event[3] for event in case["events"]]
@@ -150,7 +150,7 @@ def callers(folder: Path) -> Iterator[Outcome]:
 
 
 def _opening_of(limit: StrangerLimit, now: float, address: str, kind: str) -> int | list[int]:
-    """Return the status of an opening, with Retry-After for 429."""
+    """Return the status of a handshake, with Retry-After for a 429."""
     caller = caller_of(address)
     wait = limit.wait(caller, now, known=kind != "stranger")
     if wait:
@@ -160,7 +160,7 @@ def _opening_of(limit: StrangerLimit, now: float, address: str, kind: str) -> in
 
 
 def bodies(folder: Path) -> Iterator[Outcome]:
-    """13.15: which model a call asks for."""
+    """13.15: Which model a call requests."""
     for case in lines(folder / "bodies.jsonl"):
         body, kind = base64.b64decode(case["body"]), case["content_type"].encode()
         try:
@@ -175,7 +175,7 @@ def bodies(folder: Path) -> Iterator[Outcome]:
 
 
 def draws(folder: Path) -> Iterator[Outcome]:
-    """13.17: deployments are drawn by weight from those that can serve."""
+    """13.17: Deployments are chosen by weight among those that are available."""
     for deployments, can_serve, number, wanted in rows(folder / "draws.tsv"):
         parts = [part.split(":") for part in deployments.split()]
         made = tuple(Deployment(name, name, int(weight)) for name, weight in parts)
@@ -196,7 +196,7 @@ def salts(folder: Path) -> Iterator[Outcome]:
 
 
 def outcomes(folder: Path) -> Iterator[Outcome]:
-    """13.21: each request has one outcome."""
+    """13.21: Each request has exactly one outcome."""
     for status, reason, wanted, why in rows(folder / "outcomes.tsv"):
         known = None if reason == "-" else Reason(REASONS.get(reason, reason))
         wanted = OUTCOMES.get(wanted, wanted)
@@ -204,7 +204,7 @@ def outcomes(folder: Path) -> Iterator[Outcome]:
 
 
 def models(folder: Path) -> Iterator[Outcome]:
-    """13.14, 13.16, 13.17: who gets the calls of catalogs, and what is answered to others."""
+    """13.14, 13.16, 13.17: Where catalog calls are routed, and how others are rejected."""
 
     async def found() -> list[Outcome]:
         gateway = Catalogs(json.loads((folder / "catalogues.json").read_text()))
@@ -218,7 +218,7 @@ def models(folder: Path) -> Iterator[Outcome]:
 
 
 def _answered(case: Mapping[str, Any], got: dict[str, Any]) -> Any:
-    """Return the answer as the cases have it, where any of some deployments is right."""
+    """Convert a result to the case format, where several deployments may be acceptable."""
     chosen = got.get("deployment")
     return case["answer"] if chosen in case["answer"].get("deployments", ()) else got
 

@@ -1,6 +1,6 @@
-"""acme2certifier, an ACME authority with renewal information, profiles and dns-persist-01.
+"""Runs acme2certifier, an ACME server with renewal info, profiles and dns-persist-01.
 
-It is a program of its own here: only tests start it, and nothing of ours imports it.
+It runs as a separate program in tests and is never imported by the project.
 """
 
 import json
@@ -21,7 +21,7 @@ from tests.support.servers import Server
 PROFILES = {"shortlived": "https://authority.example/shortlived"}
 SIGNS_AS = "authority.example"
 EXTERNAL_KEY = "c2VjcmV0LXNlY3JldC1zZWNyZXQtc2VjcmV0LXNlY3JldC0"
-"""Of the account `smartgw` at the authority's own site."""
+"""The external account binding key of the account `smartgw`."""
 _SERVE = """\
 import base64, io, json, sys
 from wsgiref.simple_server import make_server
@@ -49,7 +49,7 @@ make_server("127.0.0.1", int(sys.argv[1]), serve,
 
 
 class Acme2Certifier(Server):
-    """It believes all proofs. `external`: it wants to know an account at its own site."""
+    """A CA that accepts every challenge. `external` requires external account binding."""
 
     def __init__(self, *, external: bool = False) -> None:
         super().__init__()
@@ -87,20 +87,20 @@ class Acme2Certifier(Server):
 
     @property
     def directory(self) -> str:
-        """The URL that clients begin with."""
+        """The ACME directory URL."""
         return f"http://127.0.0.1:{self.port}/directory"
 
     def command(self) -> list[str]:
         variables = {
             "ACME_SRV_CONFIGFILE": self.folder / "acme_srv.cfg",
-            # Without it proofs are looked at, at ports that are root's.
+            # Without this, challenges are validated on privileged ports.
             "ACME2CERTIFIER_I_KNOW_THE_RISK": 1,
         }
         words = [f"{name}={value}" for name, value in variables.items()]
         return ["env", *words, sys.executable, "-c", _SERVE, str(self.port)]
 
     def orders(self) -> list[dict[str, Any]]:
-        """What was ordered, as it was sent."""
+        """Return the order payloads that the server has received."""
         lines = self.log().splitlines()
         return [json.loads(line[6:]) for line in lines if line.startswith("order {")]
 
@@ -113,7 +113,7 @@ class Acme2Certifier(Server):
 
 
 def _nothing_revoked(authority: LocalAuthority) -> bytes:
-    """A revocation list without entries, PEM."""
+    """Return an empty certificate revocation list in PEM format."""
     root = x509.load_pem_x509_certificate(authority.root)
     key = serialization.load_pem_private_key(authority.key, None)
     assert isinstance(key, ec.EllipticCurvePrivateKey)

@@ -1,4 +1,4 @@
-"""Pebble, the ACME authority that Let's Encrypt tests clients with."""
+"""Runs Pebble, the ACME test server from Let's Encrypt."""
 
 import json
 import re
@@ -14,7 +14,7 @@ from tests.support.servers import Server, find_binary, free_port
 
 
 class Pebble(Server):
-    """`dns_port`: of the DNS server that it asks, 0 for the system's."""
+    """A Pebble server. `dns_port` is the DNS server it queries, or 0 for the system resolver."""
 
     def __init__(self, *, dns_port: int = 0, **variables: str) -> None:
         super().__init__()
@@ -35,33 +35,33 @@ class Pebble(Server):
         }
 
     def look_at(self, http_port: int) -> None:
-        """Look for answers of http-01 there; before it starts."""
+        """Set the port for http-01 validation. Call this before starting the server."""
         self._settings["httpPort"] = http_port
 
     @property
     def directory(self) -> str:
-        """The URL that clients begin with."""
+        """The ACME directory URL."""
         return f"https://localhost:{self.port}/dir"
 
     @property
     def ca_file(self) -> Path:
-        """Whom its own HTTPS is checked by."""
+        """The CA file that verifies Pebble's HTTPS listener."""
         return self.folder / "ca.pem"
 
     def root(self) -> bytes:
-        """Whom the certificates that it signs are checked by, PEM."""
+        """Return the PEM root certificate that verifies issued certificates."""
         return self._get(f"https://localhost:{self._management}/roots/0")
 
     def orders(self) -> int:
-        """How many orders it was given."""
+        """Return the number of orders received."""
         return self.log().count('Added order "')
 
     def issued(self) -> list[str]:
-        """The serial numbers of the certificates that it has signed."""
+        """Return the serial numbers of the issued certificates."""
         return re.findall(r"Issued certificate serial (\w+)", self.log())
 
     def signed(self, serial: str) -> str:
-        """The hostname of one of them, without that of a wildcard."""
+        """Return the hostname of an issued certificate, ignoring its wildcard name."""
         status = self._get(f"https://localhost:{self._management}/cert-status-by-serial/{serial}")
         found = x509.load_pem_x509_certificate(json.loads(status)["Certificate"].encode())
         names = found.extensions.get_extension_for_class(x509.SubjectAlternativeName).value

@@ -11,7 +11,7 @@ BARE = ("pydantic", "aiohttp", "uvloop", "idna", "redis", "acme", "dns")
 
 @contextmanager
 def host(*argv: str, **environment: str) -> Iterator[subprocess.Popen[str]]:
-    """The command on a bare install, in a process of its own."""
+    """Run the command in a subprocess, as if no optional dependencies were installed."""
     blocked = "".join(f"sys.modules[{name!r}] = None; " for name in BARE)
     program = f"import sys; {blocked}from smartgw.__main__ import main; sys.exit(main())"
     process = subprocess.Popen(

@@ -1,9 +1,9 @@
-"""`dig` and `kdig` with all that an authoritative server meets, asked of us and of Knot:
-`python -m tests.support.dns.knot_comparison [PATTERN ...]`.
+"""Compares our DNS server with Knot on a wide range of `dig` and `kdig` queries.
 
-Owns what is asked, and which differences are meant, each with its reason (docs/dns.md has them in
-words). Prints the others, then the figures; fails on any difference that is not meant, and on a
-reason that explains nothing any more. They come with bind9-dnsutils, knot-dnsutils and knot.
+Usage: `python -m tests.support.dns.knot_comparison [PATTERN ...]`. It prints unexpected differences
+and totals, and fails on any unexpected difference or on an expected difference that no longer
+occurs. docs/dns.md explains the expected differences. Requires bind9-dnsutils, knot-dnsutils and
+knot.
 """
 
 import argparse
@@ -24,7 +24,7 @@ from tests.support.servers import find_binary
 
 ZONE = DATA_DIR / "dns/smart-app.test.zone"
 ORIGIN = "smart-app.test"
-# Every option is one of the tool's own; @ stands for the zone.
+# Options are passed to the tool unchanged, and @ stands for the zone.
 COMMANDS = f"""
 dig @ SOA
 dig @ SOA +norec
@@ -209,7 +209,7 @@ kdig -x 192.0.2.1
 kdig -y hmac-sha256:key.:c2VjcmV0c2VjcmV0c2VjcmV0c2VjcmV0 @ SOA
 kdig @ SOA +proxy=192.0.2.1#5300-192.0.2.2#53
 """
-# What differs from one call to the next, or is about the tool.
+# Output that varies between runs or describes the tool itself.
 _DROPPED = re.compile(
     r"^;; (Query time|WHEN|SERVER|From|MSG SIZE|Received|Time|global options|Got answer)|^; <<>>|^$"
 )
@@ -225,22 +225,22 @@ _BEGINS = re.compile(r"->>HEADER<<- opcode: (\w+)[,;] status: (\w+)[,;] id")
 _FLAGS = re.compile(r"flags: ([a-z ]*);", re.IGNORECASE)
 _SECTION = re.compile(r"^;; (\w+) (?:PSEUDO)?SECTION:$")
 PARTS = ("header", "flags", "question", "answer", "authority", "additional", "edns", "tsig", "said")
-# dig and kdig have a word of their own.
+# dig and kdig use different names for this section.
 _PART = {"opt": "edns", "edns": "edns"}
 
 
 class KnotWithCookies(Knot):
-    """Knot as it comes, but that it knows cookies as we do."""
+    """Knot with its default configuration plus DNS cookies, which we also support."""
 
     more = "    global-module: mod-cookies\n"
 
 
 @dataclass(frozen=True, slots=True)
 class Heard:
-    """One message as a tool shows it, or what it says of having got none.
+    """A DNS message as printed by a tool, or the tool's error if none arrived.
 
     Attributes:
-        parts: lines by PARTS, in no order; `said` is what the tool has to say of it.
+        parts: Unordered lines for each of PARTS. `said` holds the tool's own remarks.
     """
 
     parts: dict[str, frozenset[str]]
@@ -251,12 +251,12 @@ class Heard:
 
 @dataclass(frozen=True, slots=True)
 class Difference:
-    """One part in which two answers are not the same.
+    """A section in which two responses differ.
 
     Attributes:
-        words: of the command.
-        theirs, ours: what only one of the two has.
-        tell: all parts of both.
+        words: The command line.
+        theirs, ours: The lines that appear in only one response.
+        messages: Both complete responses.
     """
 
     words: tuple[str, ...]
@@ -268,14 +268,14 @@ class Difference:
 
 @dataclass(frozen=True, slots=True)
 class Meant:
-    """A kind of difference that is meant; `what` is how docs/dns.md begins its line on it."""
+    """An intended difference. `label` is the start of its entry in docs/dns.md."""
 
     what: str
     when: Callable[[Difference], bool]
 
 
 def heard(text: str) -> list[Heard]:
-    """Read what dig or kdig prints."""
+    """Parse the output of dig or kdig."""
     messages: list[dict[str, set[str]]] = [{}]
     part = "said"
     for line in text.splitlines():
@@ -298,13 +298,13 @@ def heard(text: str) -> list[Heard]:
     return [
         Heard({part: frozenset(lines) for part, lines in found.items()})
         for found in messages
-        # Knot wants to see its own cookie first: what it then says is what counts.
+        # Knot first demands its own cookie, so compare the response to the retry.
         if "QUERY BADCOOKIE" not in found.get("header", ())
     ]
 
 
 def ask(words: Sequence[str], port: int) -> list[Heard]:
-    """Run a command against a port of loopback."""
+    """Run a command against a loopback port."""
     tool, *rest = words
     patience = ("-r", "+tries=1", "+timeout=2") if tool == "dig" else ("+retry=0", "+timeout=2")
     argv = [find_binary(tool, f"SMARTGW_TEST_{tool.upper()}"), "@127.0.0.1", "-p", str(port)]
@@ -321,7 +321,7 @@ def ask(words: Sequence[str], port: int) -> list[Heard]:
 def differences(
     words: tuple[str, ...], theirs: Sequence[Heard], ours: Sequence[Heard]
 ) -> Iterator[Difference]:
-    """Walk the parts in which the answers to one command differ."""
+    """Yield the sections in which the responses to a command differ."""
     nothing = Heard({})
     for number in range(max(len(theirs), len(ours))):
         one, two = (both[number] if number < len(both) else nothing for both in (theirs, ours))
@@ -333,7 +333,7 @@ def differences(
 
 
 def commands(patterns: Sequence[str]) -> list[tuple[str, ...]]:
-    """Return the commands as words, those alone that a pattern fits where there is one."""
+    """Return the commands as argument lists, filtered by any patterns."""
     found = [line.strip().replace("@", ORIGIN) for line in COMMANDS.splitlines() if line.strip()]
     return [
         tuple(shlex.split(line))
@@ -348,7 +348,7 @@ _APEX_SERVERS = frozenset(("ns1", "ns2"))
 
 
 def _servers_beside(it: Difference) -> bool:
-    """Say whether we tell the name servers, with their addresses, and Knot does not."""
+    """Return whether only our response includes the name servers and their addresses."""
     owners = {line.split()[0].lower().removesuffix(f".{ORIGIN}.") for line in it.ours}
     if it.part == "authority":
         return all(line.split()[3] == "NS" for line in it.ours) and not it.theirs
@@ -360,7 +360,7 @@ def _asks(it: Difference, *words: str) -> bool:
 
 
 def _says_more(it: Difference) -> bool:
-    """Say whether Knot alone says these options of EDNS."""
+    """Return whether only Knot's response includes these EDNS options."""
     return it.part == "edns" and not it.ours and all(_MORE.match(line) for line in it.theirs)
 
 
@@ -392,12 +392,12 @@ MEANT = (
     Meant("CH", lambda it: _asks(it, "TXT") and ("CH" in it.words)),
 )
 
-# These differ in nearly all.
+# These differences occur in almost every response.
 USUAL = {"NS of the apex beside an answer", "a cookie that is asked for first"}
 
 
 def main(argv: Sequence[str]) -> int:
-    """Compare; 0 where there is no difference that is not meant."""
+    """Run the comparison. Return 0 if there are no unexpected differences."""
     parser = argparse.ArgumentParser("dns_beside", description=(__doc__ or "").partition("\n")[0])
     parser.add_argument("patterns", nargs="*", metavar="PATTERN", help="of the commands to run")
     args = parser.parse_args(argv)

@@ -1,4 +1,4 @@
-"""Hosts that sign messages for tests of wire and pool, and ways to sign what no host would."""
+"""Builds signed host messages, both valid and malformed, for wire format and pool tests."""
 
 import hashlib
 import json
@@ -16,16 +16,16 @@ from smartgw_hosts.protocol.messages import (
 
 CLUSTER = "c1"
 WALL = 1_800_000_000.0
-"""Unix seconds at which the monotonic clock of a test stands at 0."""
+"""The Unix time at which a test's monotonic clock reads 0."""
 
 
 def identity_of(name: str) -> Identity:
-    """The same key for the same name in every run."""
+    """Derive a deterministic key from a name."""
     return Identity.from_seed(hashlib.sha256(name.encode()).digest())
 
 
 def members_of(message: Message) -> dict[str, object]:
-    """The JSON object of a message, to spoil before `sign_raw` signs it."""
+    """Return a message's JSON object, so that a test can corrupt it before `sign_raw`."""
     _, payload = encode(message, CLUSTER, identity_of("any"))
     members: dict[str, object] = json.loads(payload.partition(b"\n")[2])
     return members
@@ -34,7 +34,7 @@ def members_of(message: Message) -> dict[str, object]:
 def sign_raw(
     subject: str, body: bytes, identity: Identity, context: bytes | None = None
 ) -> tuple[str, bytes]:
-    """Sign any bytes as if they were a message of the subject's kind."""
+    """Sign arbitrary bytes as a message of the subject's kind."""
     if context is None:
         context = b"smartgw/bus/%b/v1" % subject.rpartition(".")[2].encode()
     signature = identity.sign(context, subject.encode() + b"\n" + body)
@@ -43,7 +43,7 @@ def sign_raw(
 
 @dataclass(slots=True)
 class Speaker:
-    """A host's side of the bus: counts its messages; `now` is the monotonic time."""
+    """A simulated host that numbers and signs its messages. `now` is monotonic time."""
 
     host_id: str = "h1"
     apps: tuple[str, ...] = ("shop",)
@@ -51,16 +51,16 @@ class Speaker:
     boot: int = 100
     sequence: int = 0
     key_of: str = ""
-    """Whose key signs; the host's own if empty."""
+    """The host whose key signs the messages. Defaults to this host."""
     ready: bool = True
 
     @property
     def identity(self) -> Identity:
-        """The key that signs."""
+        """The signing key."""
         return identity_of(self.key_of or self.host_id)
 
     def describe(self) -> Description:
-        """What this host says of itself now."""
+        """Return the host's current description."""
         return Description(
             address=self.address,
             apps=self.apps,
@@ -72,7 +72,7 @@ class Speaker:
         )
 
     def message(self, kind: MessageKind = MessageKind.HEARTBEAT, now: float = 0.0) -> Message:
-        """The next message, not yet signed."""
+        """Return the next message, unsigned."""
         self.sequence += 1
         return Message(
             kind=kind,
@@ -84,17 +84,17 @@ class Speaker:
         )
 
     def signed(self, kind: MessageKind = MessageKind.HEARTBEAT, now: float = 0.0) -> SignedMessage:
-        """The next message as the gateway's wire hands it over."""
+        """Return the next message as the gateway would decode it."""
         return signed(self.message(kind, now), self.identity)
 
 
 def signed(message: Message, identity: Identity) -> SignedMessage:
-    """Any message, signed by any key."""
+    """Sign a message with the given key."""
     subject, payload = encode(message, CLUSTER, identity)
     return decode(subject, payload, cluster=CLUSTER)
 
 
 def altered(message: Message, **changes: object) -> Message:
-    """`message` with other members of its description."""
+    """Return a copy of `message` with some description fields replaced."""
     assert message.description is not None
     return replace(message, description=replace(message.description, **changes))  # type: ignore[arg-type]

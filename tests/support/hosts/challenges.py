@@ -1,4 +1,4 @@
-"""Challenges for tests of whatever answers them: one host, one gateway, fresh nonces."""
+"""Builds challenges with fresh nonces for testing challenge responders."""
 
 import os
 import time
@@ -16,7 +16,7 @@ def responder() -> ChallengeResponder:
 
 
 def ask(address: str = ADDRESS) -> Challenge:
-    """A fresh challenge to that host."""
+    """Create a new challenge for the test host."""
     return Challenge(
         nonce=os.urandom(32),
         gateway_id="g1",

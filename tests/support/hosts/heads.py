@@ -1,4 +1,4 @@
-"""Heads for the tests of heads.py: parsed with one field name of each kind."""
+"""Parses request and response heads for the tests of heads.py."""
 
 from __future__ import annotations
 
@@ -22,17 +22,17 @@ TCHAR = b"!#$%&'*+-.^_`|~0123456789abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRS
 
 
 def kind(name: bytes) -> int:
-    """Fields that a proxy reads, marks and drops, one of each."""
+    """Classify header names, with one example each of read, marked and dropped."""
     return {b"x-read": NOTED, b"x-mark": MARK, b"x-drop": DROP}.get(name, PASS)
 
 
 def parse(*lines: bytes, bounds: Bounds | None = None) -> RequestHead:
-    """Parse a head of these lines, the first of which is the request line."""
+    """Parse a request head. The first line is the request line."""
     return parse_request(b"\r\n".join(lines), FieldNames(kind), bounds or Bounds())
 
 
 def refused(*lines: bytes, bounds: Bounds | None = None) -> int:
-    """Return the status with which a head of these lines is refused; 0 if it is not."""
+    """Return the status with which a request head is rejected, or 0 if it is accepted."""
     try:
         parse(*lines, bounds=bounds)
     except MessageRefused as refusal:
@@ -41,12 +41,12 @@ def refused(*lines: bytes, bounds: Bounds | None = None) -> int:
 
 
 def answer(*lines: bytes, method: bytes = b"GET") -> ResponseHead:
-    """Parse the head of an answer, the first line of which is the status line."""
+    """Parse a response head. The first line is the status line."""
     return parse_response(b"\r\n".join(lines), FieldNames(kind), Bounds(), method)
 
 
 def answer_refused(*lines: bytes, method: bytes = b"GET") -> bool:
-    """Say whether the head of an answer is refused."""
+    """Return whether a response head is rejected."""
     try:
         answer(*lines, method=method)
     except MessageRefused:

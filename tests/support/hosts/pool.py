@@ -38,7 +38,7 @@ def enrollment(
 
 
 class Playbook:
-    """Drives a pool as its listener would, with a wall clock that runs as the monotonic one."""
+    """Drives a pool the way its listener does. The wall clock follows the monotonic clock."""
 
     def __init__(
         self, *enrollments: Enrollment, settings: PoolSettings | None = None, wall: float = WALL
@@ -60,7 +60,7 @@ class Playbook:
         return self.pool.tick(now, self.wall + now)
 
     def routed(self, host: Speaker, now: float = 0.0) -> HostRecord:
-        """Let `host` announce itself and prove its key."""
+        """Announce `host` and verify its key."""
         self.pool.verdict(verify(self.say(host, ANNOUNCE, now)).ticket, OK, now)
         record = self.at(host)
         assert record.state is HEALTHY
@@ -72,7 +72,7 @@ class Playbook:
         return record
 
     def refused(self, message: SignedMessage, reason: MessageFault, now: float = 0.0) -> None:
-        """The message is counted under `reason` and changes nothing."""
+        """Assert that the message is counted under `reason` and changes nothing."""
         records, count = self.pool.records(), self.pool.counters[reason]
         (ignored,) = self.receive(message, now)
         assert isinstance(ignored, Ignored)

@@ -1,7 +1,7 @@
-"""The pool under any order of events, against a model that is too simple to be wrong.
+"""A state machine that checks the host pool against a simple model under random events.
 
-The model remembers what was said and proven, in plain dicts; it has no timers and no tickets.
-Each step checks what must hold whatever happened, and at the end the whole stream is replayed.
+The model records messages and verifications in plain dicts, without timers or tickets. Invariants
+are checked after each step, and the whole event stream is replayed at the end.
 """
 
 from collections.abc import Callable
@@ -55,7 +55,7 @@ Told = Callable[[Pool], list[Action]]
 
 @dataclass(frozen=True)
 class Asked:
-    """A Verify, and how often its host had lost its standing when it was asked for."""
+    """A Verify action, and how often its host had lost its health when it was issued."""
 
     verify: Verify
     spell: int
@@ -73,7 +73,7 @@ class PoolMachine(RuleBasedStateMachine):
         self.list: dict[str, Enrollment] = {}
         self.asked: dict[int, Asked] = {}
         self.answered: set[int] = set()
-        # By host: the last message taken, when, and what was proven since it was not healthy.
+        # Per host: the last accepted message, its time, and the proof since it was last unhealthy.
         self.last: dict[str, tuple[bytes, int, int]] = {}
         self.heard: dict[str, float] = {}
         self.ready: dict[str, bool] = {}
@@ -82,7 +82,7 @@ class PoolMachine(RuleBasedStateMachine):
         self.away_since: float | None = None
         self.held_until = 0.0
 
-    # What is told to the pool, and what the model makes of the answer.
+    # Events sent to the pool, and how the model handles the resulting actions.
 
     def tell(self, told: Told) -> list[Action]:
         before = {record.host_id: record for record in self.pool.records()}
@@ -99,7 +99,7 @@ class PoolMachine(RuleBasedStateMachine):
         return actions
 
     def hear(self, message: SignedMessage, now: float, wall_ms: int) -> list[Action]:
-        """Tell a message, its signature looked at before; whoever plays this again looks then."""
+        """Deliver a message with a precomputed signature check. A replay checks it on receipt."""
         before = self.pool.dump()
         key = self.pool.signer(message.claims, now, wall_ms)
         assert self.pool.dump() == before
@@ -131,7 +131,7 @@ class PoolMachine(RuleBasedStateMachine):
         before: dict[str, HostRecord],
         after: dict[str, HostRecord],
     ) -> None:
-        """Whoever believes the actions knows what the pool knows."""
+        """Check that applying the actions reproduces the pool's records."""
         view = dict(before)
         for action in actions:
             if isinstance(action, Update):
@@ -139,7 +139,7 @@ class PoolMachine(RuleBasedStateMachine):
             elif isinstance(action, Remove):
                 del view[action.host_id]
             elif isinstance(action, Verify):
-                # An expiry ends what a host has at the next tick, well within 2 s.
+                # An expired enrollment takes effect on the next tick, well within 2 s.
                 record, entry = after[action.host_id], self.in_force(action.host_id, self.ticked)
                 assert entry is not None, "1.4: not enrolled: never dialed"
                 assert action.key == entry.key == record.key
@@ -156,7 +156,7 @@ class PoolMachine(RuleBasedStateMachine):
         return None if entry.expires is not None and entry.expires <= WALL + at else entry
 
     def publish(self, message: SignedMessage, late: float = 0.0) -> None:
-        """Tell a message that its own key signed, and compare what becomes of it."""
+        """Deliver a correctly signed message and compare the result with the model."""
         claims, now = message.claims, self.now
         host_id, described = claims.host_id, claims.description
         before = self.pool.record(host_id)
@@ -200,7 +200,7 @@ class PoolMachine(RuleBasedStateMachine):
 
     @rule(later=st.sampled_from([1.0, 5.0]))
     def go_on(self, later: float) -> None:
-        """What happens nearly always."""
+        """Simulate normal operation, which is the most common case."""
         self.wait(later)
         for host_id in IDS:
             self.beat_and_prove(host_id)
@@ -241,7 +241,7 @@ class PoolMachine(RuleBasedStateMachine):
 
     @rule(host_id=hosts, kind=kinds, key=keys, boots=st.integers(-1, 1))
     def forge(self, host_id: str, kind: MessageKind, key: str, boots: int) -> None:
-        """1.2: A forged leave must not remove a host, a forged heartbeat not keep a dead one."""
+        """1.2: A forged leave must not remove a host, nor a forged heartbeat keep one alive."""
         speaker = self.speakers[host_id]
         if identity_of(key) is speaker.identity or key == (speaker.key_of or host_id):
             return
@@ -250,7 +250,7 @@ class PoolMachine(RuleBasedStateMachine):
         entry = self.in_force(host_id, self.now)
         bound = entry.key if entry is not None else record.key if record is not None else None
         if message.description is None and bound == identity_of(key).public_key:
-            return  # no forgery: the thief's key is the one that counts
+            return  # Not a forgery, because this key is the one bound to the host.
         forged = signed(message, identity_of(key))
         now, wall_ms = self.now, round((WALL + self.now) * 1000)
         actions = self.hear(forged, now, wall_ms)
@@ -259,7 +259,7 @@ class PoolMachine(RuleBasedStateMachine):
 
     @rule(host_id=hosts, kind=kinds, late=st.sampled_from([-600.0, -31.0, 31.0, 600.0]))
     def speak_at_another_time(self, host_id: str, kind: MessageKind, late: float) -> None:
-        """N07: Refused outside the skew window."""
+        """N07: A message outside the clock skew window is rejected."""
         message = self.speakers[host_id].signed(kind, self.now + late)
         record = self.pool.record(host_id)
         now, wall_ms = self.now, round((WALL + self.now) * 1000)
@@ -270,7 +270,7 @@ class PoolMachine(RuleBasedStateMachine):
     @precondition(lambda self: self.asked)
     @rule(data=st.data(), proof=proofs)
     def give_verdict(self, data: st.DataObject, proof: Proof) -> None:
-        """Any that was ever asked for: again, too late, for what has changed since."""
+        """Deliver a verdict for any past challenge, including duplicate, late and stale ones."""
         self.judge(data.draw(st.sampled_from(sorted(self.asked))), proof)
 
     @rule(data=st.data(), proof=proofs)
@@ -288,7 +288,7 @@ class PoolMachine(RuleBasedStateMachine):
             and asked.spell == self.spells[host_id]
             and address in (before.address, before.pending_address)
         )
-        # Once a move is announced, what was under way at the old address says nothing any more.
+        # Once a new address is announced, challenges in flight to the old address are ignored.
         held = (
             before is not None
             and before.pending_address is not None
@@ -331,7 +331,7 @@ class PoolMachine(RuleBasedStateMachine):
 
     @rule(later=seconds)
     def wait(self, later: float) -> None:
-        """Time goes by in small steps, as the listener's ticks are; the bus is silent."""
+        """Advance time in small steps, like the listener's ticks, without any messages."""
         self.now += later
         self.tick()
 
@@ -364,7 +364,7 @@ class PoolMachine(RuleBasedStateMachine):
 
     @rule(ago=st.sampled_from([0.0, 0.0, 1.0, 20.0]))
     def bus_answers(self, ago: float) -> None:
-        """1.7: Over only if the bus answered a PING that was sent after the lease was due."""
+        """1.7: A lease expires only after NATS answers a PING sent after the lease was due."""
         before, now, asked_at = (
             {r.host_id: r for r in self.pool.records()},
             self.now,
@@ -386,18 +386,18 @@ class PoolMachine(RuleBasedStateMachine):
 
     @rule()
     def stall(self) -> None:
-        """1.7: A 12 s stall costs no host its place."""
+        """1.7: A 12 s stall does not evict any host."""
         self.now += 12.0
         self.held_until = self.now + TERM
         before, now = self.pool.records(), self.now
         self.tell(lambda pool: pool.stalled(12.0, now))
         assert self.pool.records() == before
 
-    # What holds at all times.
+    # Invariants.
 
     @invariant()
     def healthy_is_enrolled_and_proven(self) -> None:
-        """1.4, 1.5, 2.2 and N03: enrolled, with this key, verified since it was not healthy."""
+        """1.4, 1.5, 2.2 and N03: A healthy host is enrolled and verified with its enrolled key."""
         for record in self.pool.records():
             if record.state is HostState.HEALTHY:
                 entry = self.in_force(record.host_id, self.ticked)
@@ -409,7 +409,7 @@ class PoolMachine(RuleBasedStateMachine):
 
     @invariant()
     def apps_are_allowed(self) -> None:
-        """1.4 and N06: only apps that the host is enrolled for; each other with a reason."""
+        """1.4 and N06: A host serves only its enrolled apps, and every other app has a reason."""
         for record in self.pool.records():
             entry = self.list.get(record.host_id)
             for app in record.apps:
@@ -421,7 +421,7 @@ class PoolMachine(RuleBasedStateMachine):
 
     @invariant()
     def states_show_reason_and_since(self) -> None:
-        """1.5: Every state shows its reason and since when."""
+        """1.5: Every state has a reason and a start time."""
         for record in self.pool.records():
             assert record.reason
             assert 0.0 <= record.since <= self.now
@@ -430,7 +430,7 @@ class PoolMachine(RuleBasedStateMachine):
 
     @invariant()
     def strangers_are_capped(self) -> None:
-        """1.5: Provisional hosts are capped in number, and they never push out another."""
+        """1.5: Provisional hosts are capped in number and never evict another host."""
         strangers = [
             record
             for record in self.pool.records()
@@ -440,14 +440,14 @@ class PoolMachine(RuleBasedStateMachine):
 
     @invariant()
     def verdicts_are_still_wanted_of_few(self) -> None:
-        """1.8: At most one challenge an address is wanted, and two a host."""
+        """1.8: At most one challenge is pending per address, and at most two per host."""
         wanted = [a.verify for t, a in self.asked.items() if self.pool.wants(t)]
         assert len({(verify.host_id, verify.address) for verify in wanted}) == len(wanted)
         for host_id in IDS:
             assert sum(verify.host_id == host_id for verify in wanted) <= 2
 
     def teardown(self) -> None:
-        """1.9: Same messages, same table: a recorded stream can be replayed offline."""
+        """1.9: Replaying the recorded messages offline produces the same table."""
         again = Pool(CLUSTER, SETTINGS)
         for told, actions in self.told:
             assert told(again) == actions

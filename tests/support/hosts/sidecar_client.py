@@ -18,7 +18,7 @@ GET = b"GET / HTTP/1.1\r\nHost: shop\r\n\r\n"
 
 @contextmanager
 def front(script: Script = serve, connections: int = 100) -> Iterator[tuple[Upstream, Running]]:
-    """An app and the sidecar before it."""
+    """Run an app with a sidecar in front of it."""
     app = Upstream(script)
     try:
         with sidecar(app.port, connections=connections) as running:
@@ -29,7 +29,7 @@ def front(script: Script = serve, connections: int = 100) -> Iterator[tuple[Upst
 
 
 def prove(client: Downstream) -> None:
-    """The connection is still one on which a host proves its key."""
+    """Assert that the sidecar still answers challenges on this connection."""
     asked = ask()
     client.send(challenge.request(asked))
     answer = client.answer("POST")

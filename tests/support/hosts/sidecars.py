@@ -1,4 +1,4 @@
-"""A sidecar in a thread and an event loop of its own, so that blocking tests can talk to it."""
+"""Runs a sidecar on its own thread and event loop, so that blocking tests can use it."""
 
 import asyncio
 import threading
@@ -22,19 +22,19 @@ from tests.support.servers import PATIENCE
 
 
 class Clock:
-    """The sidecar's monotonic clock, which a test sets forward instead of waiting."""
+    """The sidecar's monotonic clock, which tests advance instead of waiting."""
 
     def __init__(self) -> None:
         self.ahead = 0.0
 
     def monotonic(self) -> float:
-        """The time, as `time.monotonic` tells it."""
+        """Return `time.monotonic()` plus the offset."""
         return time.monotonic() + self.ahead
 
 
 @dataclass(slots=True)
 class Running:
-    """A started sidecar."""
+    """A running sidecar."""
 
     sidecar: Sidecar
     loop: asyncio.AbstractEventLoop
@@ -42,20 +42,20 @@ class Running:
     clock: Clock
 
     def connect(self, timeout: float = PATIENCE, receive_buffer: int | None = None) -> Downstream:
-        """A client's connection to it."""
+        """Open a client connection to the sidecar."""
         address = ("127.0.0.1", self.port)
         return Downstream(address, timeout=timeout, receive_buffer=receive_buffer)
 
     def call(self, what: Callable[[], object]) -> None:
-        """Run something on its loop."""
+        """Run a callback on the sidecar's event loop."""
         self.loop.call_soon_threadsafe(what)
 
     def stop(self, grace: float) -> None:
-        """Stop gracefully, and wait for that."""
+        """Stop the sidecar gracefully and wait for it to finish."""
         asyncio.run_coroutine_threadsafe(self.sidecar.stop(grace), self.loop).result(PATIENCE)
 
     def later(self, seconds: float) -> None:
-        """Have so many seconds pass for it, and end what is over by then."""
+        """Advance the sidecar's clock and close the connections that have timed out."""
 
         async def sweep() -> None:
             self.clock.ahead += seconds
@@ -64,7 +64,7 @@ class Running:
         asyncio.run_coroutine_threadsafe(sweep(), self.loop).result(PATIENCE)
 
     def grants(self, seconds: float) -> None:
-        """Wait until it has read so much that each connection has about so many seconds left."""
+        """Wait until reads have extended each connection's deadline to about `seconds` from now."""
         wait_until(
             lambda: seconds - 5 <= self._left() <= seconds, what=f"a deadline in {seconds} s"
         )
@@ -89,10 +89,12 @@ def sidecar(
     deployments: Mapping[str, str] | None = None,
     provider: Provider | None = None,
 ) -> Iterator[Running]:
-    """In front of 127.0.0.1:`to`; afterwards nothing of it is left, or the test fails.
+    """Run a sidecar in front of a loopback port, and fail if it leaks anything on exit.
 
-    `guarded`: the apps that it serves, and the gateways that are asked for the list of clusters.
-    `on_app` is told whether the app takes connections. `deployments` have servers of their own.
+    Args:
+        guarded: The apps it serves, and the gateways it queries for the cluster list.
+        on_app: Called with whether the app accepts connections.
+        deployments: Deployments that have their own servers.
     """
     clock = Clock()
     started: list[Running] = []

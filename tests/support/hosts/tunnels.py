@@ -1,4 +1,4 @@
-"""A host that dials out, and the gateway's end of its tunnels by hand."""
+"""A host that dials out, and a manually driven gateway end for its tunnels."""
 
 import asyncio
 import contextlib
@@ -30,7 +30,7 @@ _NAMES = FieldNames(lambda _: PASS)
 
 
 class Accepted(Downstream):
-    """A connection that was accepted."""
+    """An accepted connection."""
 
     def __init__(self, accepted: socket.socket) -> None:
         self.socket = accepted
@@ -40,7 +40,7 @@ class Accepted(Downstream):
         self.ended = ""
 
     def request_head(self) -> bytes:
-        """The next head, without its empty line."""
+        """Read the next request head, without the terminating blank line."""
         while (end := self.buffer.find(b"\r\n\r\n")) < 0:
             assert self.receive(), "the host has ended the connection"
         head = bytes(self.buffer[:end])
@@ -49,7 +49,7 @@ class Accepted(Downstream):
 
 
 class HandMadeGateway:
-    """A place that takes tunnels. `place` names it, as a new process has a new name."""
+    """A fake gateway replica that accepts tunnels. Change `replica` to simulate a restart."""
 
     def __init__(self) -> None:
         self.listener = socket.create_server(("127.0.0.1", 0))
@@ -60,11 +60,11 @@ class HandMadeGateway:
 
     @property
     def url(self) -> str:
-        """Where the host dials."""
+        """The URL that the host dials."""
         return f"http://127.0.0.1:{self.listener.getsockname()[1]}"
 
     def downstream(self) -> Accepted:
-        """The connection on which the next client speaks HTTP/2."""
+        """Return the connection for the next HTTP/2 client to use."""
         assert self._accepted is not None
         return self._accepted
 
@@ -78,7 +78,7 @@ class HandMadeGateway:
         return accepted, greeting
 
     def admit(self) -> tuple[Accepted, Admission]:
-        """Accept a connection and judge its opening."""
+        """Accept a connection and validate its handshake."""
         accepted, greeting = self.greet()
         length = opening_length(parse_request(accepted.request_head(), _NAMES, Bounds()))
         while len(accepted.buffer) < length:
@@ -90,7 +90,7 @@ class HandMadeGateway:
         return accepted, admission
 
     def tunnel(self) -> Http2Client:
-        """Accept a tunnel, and name this place."""
+        """Accept a tunnel and announce this replica to the host."""
         self._accepted, _ = self.admit()
         self._accepted.send(
             b"HTTP/1.1 101 Switching Protocols\r\nConnection: Upgrade\r\n"
@@ -107,9 +107,9 @@ class HandMadeGateway:
 def dialing(
     gateway: HandMadeGateway, to: int, *, superseded: bool = False
 ) -> Iterator[Callable[[], None]]:
-    """Run a host of the app at 127.0.0.1:`to`. Gives what ends it.
+    """Run a tunnel host for the app on a loopback port, and yield a function that stops it.
 
-    `superseded`: it ends by itself, because a newer process of this host runs.
+    With `superseded`, the host is expected to exit because a newer process has replaced it.
     """
     started = threading.Event()
     over = asyncio.Event()
@@ -136,7 +136,7 @@ def dialing(
             await over.wait()
 
     def end() -> None:
-        with contextlib.suppress(RuntimeError):  # it has ended already
+        with contextlib.suppress(RuntimeError):  # The loop is already closed.
             loops[0].call_soon_threadsafe(over.set)
 
     thread = threading.Thread(target=lambda: asyncio.run(main()))

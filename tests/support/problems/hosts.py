@@ -11,7 +11,7 @@ KEY = Identity.from_seed(bytes(32)).public_key
 
 
 def host(name: str, reason: str = "verified", detail: str = "") -> HostRecord:
-    """A host of shop that has been verified once."""
+    """Build the record of a previously verified host of the app `shop`."""
     state = HostState.HEALTHY if reason == "verified" else HostState.UNHEALTHY
     return HostRecord(
         name,
@@ -34,7 +34,7 @@ def host(name: str, reason: str = "verified", detail: str = "") -> HostRecord:
 def problems(
     watch: HostWatch, now: float = 0.0, skewed: tuple[HostRecord, ...] = (), *, owner: bool = True
 ) -> list[Problem]:
-    """What is told of a cluster whose apps are all registered."""
+    """Return the problems reported for a cluster in which all apps are registered."""
     faults = watch.faults(
         now, skewed=skewed, owns=lambda app: owner, expected=lambda app: True, peers=True
     )
