@@ -129,7 +129,7 @@ def test_a_gateway_starts_while_earlier_generations_drain(
         assert first.running
     with open_stream(stopped, host.hostname):
         stopped.signal(signal.SIGTERM)
-        wait_until(lambda: "the listening sockets are let go" in stopped.log())
+        wait_until(lambda: "closing the listening sockets" in stopped.log())
         last.start()
         assert last.ask(host.hostname).status == 200
         assert stopped.running

@@ -359,7 +359,7 @@ def test_answers_for_who_was_let_go(gateway: Gateway, make_host: MakeHost) -> No
         wait_until(lambda: counted(gateway, "smartgw_http2_floods_total") > floods)
         release.set()
         wait_until(lambda: not counted(gateway, "smartgw_requests_in_flight"))
-    assert "own code" not in gateway.log()
+    assert "internal gateway error" not in gateway.log()
 
 
 def _unsent(gateway: Gateway) -> int:
