@@ -18,36 +18,36 @@ from typing import Final, TypeVar
 P = TypeVar("P", bound=asyncio.BaseProtocol)
 
 THREADS: Final = 32
-"""Lookups at a time. Each blocks a thread: for tens of seconds when no name server answers."""
+"""Maximum concurrent lookups. Each blocks a thread, for tens of seconds if DNS is unreachable."""
 LOOKUPS_OF_OWNER: Final = 2
 NAMES_OF_OWNER: Final = 4
-"""Names whose addresses are remembered; also the lookups that wait or run."""
+"""Maximum cached names per owner, and also the maximum queued or running lookups."""
 ADDRESSES: Final = 16
-"""Of one name that are remembered."""
+"""Maximum cached addresses per name."""
 OWNERS: Final = 50_000
 FRESH_SECONDS: Final = 10.0
-"""An answer serves for so long before the name is looked up again."""
+"""How long a result is used before the name is looked up again."""
 RETRY_SECONDS: Final = 1.0
-"""The same for one whose addresses have failed."""
+"""The shorter cache lifetime for a name whose addresses have failed."""
 REFRESH_SECONDS: Final = 0.2
-"""A caller waits for so long for a newer answer, where an older one could serve."""
+"""How long a caller waits for a refresh before falling back to the stale result."""
 SLOW_SECONDS: Final = 1.0
-"""An owner is slow when its last lookups took longer on average."""
+"""An owner is considered slow when its recent lookups average longer than this."""
 STACK_BYTES: Final = 512 << 10
 
 Lookup = Callable[[str], tuple[str, ...]]
-"""Returns the IP addresses of a name, after a while; raises OSError."""
+"""A blocking function that returns a name's IP addresses or raises OSError."""
 
 
 def system_lookup(name: str) -> tuple[str, ...]:
     """Return the addresses from the system's resolver, which uses /etc/hosts and the DNS."""
     if name.lower().rstrip(".").endswith(".localhost"):
-        # RFC 6761 6.3: these names are this machine, but not every system's resolver knows that.
+        # RFC 6761 6.3: these names mean loopback, but not every system resolver knows that.
         return ("127.0.0.1",)
     try:
         found = socket.getaddrinfo(name, None, type=socket.SOCK_STREAM)
     except UnicodeError:
-        raise socket.gaierror(socket.EAI_NONAME, "no DNS can hold this name") from None
+        raise socket.gaierror(socket.EAI_NONAME, "not a valid DNS name") from None
     return tuple(dict.fromkeys(str(entry[4][0]) for entry in found))[:ADDRESSES]
 
 
@@ -65,7 +65,7 @@ class _Name:
         return now < self.looked_up + (RETRY_SECONDS if self.failed else FRESH_SECONDS)
 
     def addresses(self, *, proven: bool) -> tuple[str, ...]:
-        """Return the addresses, those that failed recently last."""
+        """Return the addresses, with recently failed addresses last."""
         former = proven and self.proven and self.proven not in self.answer
         every = (*self.answer, self.proven) if former else self.answer
         return tuple(sorted(every, key=self.failed.__contains__))
@@ -81,7 +81,7 @@ class _Owner:
 
 @dataclass(slots=True, eq=False)
 class _Pending:
-    """A lookup that is running or waits for a thread. `done` is set at its end."""
+    """A running or queued lookup. `done` is set when it completes."""
 
     owner: _Owner
     name: str
@@ -109,7 +109,7 @@ class CachingResolver:
         self._names_per_owner = names_per_owner
         self._lookup = lookup
         self._owners: dict[str, _Owner] = {}
-        self._running = {False: 0, True: 0}  # by whether they are slow
+        self._running = {False: 0, True: 0}  # keyed by whether the lookups are slow
         self._waiting: dict[bool, dict[_Pending, None]] = {False: {}, True: {}}
 
     async def resolve(self, name: str, owner: str = "", *, proven: bool = False) -> tuple[str, ...]:
@@ -132,14 +132,15 @@ class CachingResolver:
             if known is None:
                 raise lookup.error or socket.gaierror(socket.EAI_NONAME, "it has no address")
         elif name not in own.lookups and not known.fresh(time.monotonic()):
-            # One wait for each lookup: while no name server answers, nobody else is held up.
+            # Only the caller that starts the refresh waits, so a DNS outage does not delay the
+            # others.
             await asyncio.wait({self._look_up(own, name).done}, timeout=REFRESH_SECONDS)
         return known.addresses(proven=proven)
 
     async def connect(
         self, make: Callable[[], P], name: str, port: int, tls: ssl.SSLContext | None = None
     ) -> tuple[asyncio.Transport, P]:
-        """Connect to the first address of a name that accepts. Raises OSError."""
+        """Try each of a name's addresses until a connection succeeds. Raises OSError."""
         loop = asyncio.get_running_loop()
         found = await self.resolve(name)
         for place, ip in enumerate(found, 1):
@@ -147,7 +148,7 @@ class CachingResolver:
                 made = await loop.create_connection(
                     make, ip, port, ssl=tls, server_hostname=None if tls is None else name
                 )
-            except BaseException as error:  # also when it takes so long that the caller gives up
+            except BaseException as error:  # includes cancellation by the caller's timeout
                 self.reject(name, ip)
                 if place == len(found) or not isinstance(error, OSError):
                     raise
@@ -180,14 +181,14 @@ class CachingResolver:
         return tuple(sorted(known.addresses(proven=True), key=lambda ip: ip != known.proven))
 
     def learn(self, name: str, addresses: Iterable[str], owner: str = "") -> None:
-        """Add addresses from another process's `known`, unless the name is known here."""
+        """Import addresses from another process's cache, unless the name is already cached."""
         found = tuple(addresses)
         if found and self._known(name, owner) is None:
             own = self._owner(owner or name)
             self._remember(own, name, found, float("-inf"))
             own.names[name].proven = found[0]
 
-    # ---- what is remembered ----
+    # ---- cache ----
 
     def _owner(self, key: str) -> _Owner:
         """Return an owner. If there are too many, the least recently used one is removed."""
@@ -215,7 +216,7 @@ class CachingResolver:
 
     def _look_up(self, owner: _Owner, name: str) -> _Pending:
         if len(owner.lookups) >= self._names_per_owner:
-            # It has announced others since, so that nobody needs the first that still waits.
+            # The owner has since moved on to other names, so drop its oldest queued lookup.
             self._give_up(next(one for one in owner.lookups.values() if not one.running))
         slow = bool(owner.lookups) or owner.mean_seconds >= SLOW_SECONDS
         done = asyncio.get_running_loop().create_future()
@@ -250,13 +251,13 @@ class CachingResolver:
             error, began = None, time.monotonic()
             try:
                 found = self._lookup(lookup.name)
-            except Exception as fault:  # whatever it is, nobody waits for ever
+            except Exception as fault:  # always complete the lookup, or its waiters would hang
                 error = fault if isinstance(fault, OSError) else OSError(str(fault))
             seconds = time.monotonic() - began
-            with contextlib.suppress(RuntimeError):  # the loop has ended meanwhile
+            with contextlib.suppress(RuntimeError):  # the event loop may have closed
                 loop.call_soon_threadsafe(self._ran, lookup, seconds, found, error)
 
-        # A thread for each, and no pool: the end of the process need not wait for them.
+        # Use a daemon thread per lookup instead of a pool, so that process exit does not wait.
         thread = threading.Thread(target=run, name="lookup", daemon=True)
         before = threading.stack_size(STACK_BYTES)
         try:

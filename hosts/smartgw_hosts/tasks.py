@@ -1,4 +1,4 @@
-"""Helpers that end background tasks, and the timeouts of a graceful shutdown (contract 12.4)."""
+"""Helpers for canceling background tasks, and the graceful shutdown timeouts (contract 12.4)."""
 
 import asyncio
 import contextlib
@@ -6,10 +6,7 @@ from typing import Final
 
 
 async def end(*tasks: "asyncio.Task[object] | None") -> None:
-    """Cancel these tasks, and wait until they have ended. Their errors are ignored, and so is None.
-
-    `asyncio.gather` would raise the errors.
-    """
+    """Cancel the tasks and wait for them to finish, ignoring their errors and any None values."""
     running = [task for task in tasks if task is not None]
     for task in running:
         task.cancel()
@@ -17,9 +14,9 @@ async def end(*tasks: "asyncio.Task[object] | None") -> None:
 
 
 async def wait_at_most(event: asyncio.Event, seconds: float | None) -> None:
-    """Wait until the event is set or the time is over. None: no limit.
+    """Wait until the event is set or the timeout expires. None means no timeout.
 
-    Before Python 3.12, `asyncio.wait_for` loses a cancellation that comes together with the event.
+    Before Python 3.12, `asyncio.wait_for` loses a cancellation that coincides with the event.
     """
     with contextlib.suppress(TimeoutError):
         async with asyncio.timeout(seconds):

@@ -1,4 +1,4 @@
-"""Follows the directory of clusters and checks the writes of a running host (contract 4.8)."""
+"""Polls the cluster directory and checks the writes that a host receives (contract 4.8)."""
 
 import asyncio
 import logging
@@ -23,23 +23,26 @@ from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
 from smartgw_hosts.tasks import end
 
 INTERVAL: Final = 5.0
-"""Seconds between two questions at most; each comes up to a tenth of it earlier."""
+"""Maximum seconds between polls. Jitter shortens each interval by up to 10%."""
 AGAIN: Final = 1.0
-"""How soon the next may come when a write was refused, whose sender may have a newer list."""
+"""Minimum seconds between polls. A rejected write triggers an early poll, because its sender may
+have a newer list.
+"""
 
 _log = logging.getLogger(__name__)
 
 
 class WriteGuard:
-    """Judges the writes of a host in `cluster`. `apps()` returns the apps that it serves.
+    """Checks writes for a host in `cluster`. `apps()` returns the apps that the host serves.
 
     Args:
-        gateways: URLs of gateways of this cluster, such as `http://10.0.0.2:9080` (internal
-            listener) or `https://gateway.example` (own hostname). The first with a list of clusters
-            counts. Without any, every write is processed and flagged.
-        tls: TLS context for `https` ones, by default with the system's authorities.
+        gateways: URLs of this cluster's gateways, such as `http://10.0.0.2:9080` (internal
+            listener) or `https://gateway.example` (own hostname). The first one that returns a
+            cluster list is used. Without any, every write is processed and flagged.
+        tls: the TLS context for `https` URLs. The default uses the system's CAs.
 
-    Raises ValueError for an invalid URL.
+    Raises:
+        ValueError: if a URL is invalid.
     """
 
     def __init__(
@@ -57,11 +60,11 @@ class WriteGuard:
         self._told: object = None
         self._log = RateLimitedLogger(60.0, _log)
 
-    # ---- questions ----
+    # ---- queries ----
 
     @property
     def counters(self) -> dict[str, int]:
-        """The numbers of `refused` writes, and of `unsure` ones with an unknown owner."""
+        """Counts of `refused` writes and of `unsure` writes, whose owner was unknown."""
         return dict(self._guard.counters)
 
     def owner_of(self, app_id: str) -> str | None:
@@ -83,9 +86,9 @@ class WriteGuard:
         return judged is Accept.SURE
 
     def judge(self, method: str, fields: Iterable[tuple[bytes, bytes]]) -> Accept | NotOwner:
-        """Judge an HTTP request by its method and header fields.
+        """Check an HTTP request based on its method and headers.
 
-        Reads are always allowed, and so are calls of models, whose apps have no owner.
+        Reads are always allowed, and so are model calls, whose apps have no owner.
         """
         if not is_write(method):
             return Accept.SURE
@@ -100,21 +103,25 @@ class WriteGuard:
             self._log(logging.WARNING, "refused", f"a write for {app_id!a} was refused: {judged}")
             self._wake.set()
         elif judged is Accept.UNSURE and self._sources:
-            text = f"a write for {app_id!a} was done without knowing which cluster owns the app"
+            text = (
+                f"a write for {app_id!a} was processed without knowing which cluster owns the app"
+            )
             self._log(logging.WARNING, "unsure", text)
         return judged
 
     # ---- the list ----
 
     def start(self) -> None:
-        """Start to follow the list of clusters in the background."""
+        """Start polling the cluster list in the background."""
         if self._sources:
             self._task = asyncio.create_task(self._follow(), name="smartgw-host-clusters")
         else:
-            _log.info("no gateway is named that knows the owners, so this host takes all writes")
+            _log.info(
+                "no gateway is configured for ownership checks, so this host accepts all writes"
+            )
 
     async def stop(self) -> None:
-        """Stop. The present list stays in force."""
+        """Stop polling. The current list stays active."""
         task, self._task = self._task, None
         await end(task)
 
@@ -123,9 +130,9 @@ class WriteGuard:
             try:
                 await self._poll()
             except Exception as error:
-                # Whatever it was, the next poll is another chance, and the grace goes on.
+                # Retry on the next poll. The grace period keeps running.
                 self._guard.failed()
-                text = "the list of clusters could not be followed; again soon"
+                text = "failed to update the cluster list; retrying"
                 self._log(logging.ERROR, "fault", text, error=error)
             await asyncio.sleep(AGAIN)
             try:

@@ -1,4 +1,4 @@
-"""Sends the calls of a model to the server of their deployment (contract 13.18)."""
+"""Routes each model call to the server for its deployment (contract 13.18)."""
 
 import asyncio
 from collections.abc import Mapping
@@ -13,15 +13,15 @@ from smartgw_hosts.sidecar.upstream import AppPool
 from smartgw_hosts.tasks import end
 
 ANY: Final = "{id}"
-"""Stands for the id in an address for all deployments."""
+"""Placeholder for the deployment id in a URL template."""
 _MOST_POOLS: Final = 256
 
 
 class DeploymentPool(AppPool):
-    """The connections to an app, and to the servers of deployments.
+    """Connection pools for an app and for its deployment servers.
 
-    `servers` has the address of each deployment by its id. That of `ANY` is for all others, with
-    their id in it. Calls without a server go to the app. The options in `provider` apply to every
+    `servers` maps deployment ids to addresses. The `ANY_DEPLOYMENT` entry is a template for all
+    other ids. Calls without a server go to the app. The options in `provider` apply to every
     server. Each server has its own health state: the host rejects calls for a failed server as
     unsent, so that the gateway tries elsewhere, and stays ready as long as any server is up.
     """
@@ -61,7 +61,7 @@ class DeploymentPool(AppPool):
             url = self._servers[ANY].replace(ANY, deployment)
         try:
             address = read_app_address(url or "")
-        except ValueError:  # not every id can stand in a hostname
+        except ValueError:  # not every id is valid in a hostname
             return self
         if len(self._pools) >= _MOST_POOLS:
             for name, unused in list(self._pools.items()):
@@ -93,7 +93,7 @@ def pool_for(
     *,
     http2: bool,
 ) -> AppPool:
-    """Return the pool for the app at a host and port, with these servers of deployments."""
+    """Create the pool for the app at `to`, including any deployment servers."""
     if servers:
         return DeploymentPool(*to, servers, provider)
     return AppPool(*to, http2=http2, provider=provider)

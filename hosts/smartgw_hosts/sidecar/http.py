@@ -1,7 +1,7 @@
-"""The sidecar's connections from gateways: answers challenges and proxies HTTP to the app.
+"""Handles gateway connections to the sidecar: answers challenges and proxies HTTP to the app.
 
-A request is parsed after the previous response has ended. Header lines pass unchanged, except
-hop-by-hop fields (RFC 9110 7.6.1).
+Each request is parsed only after the previous response has ended. Headers are forwarded unchanged,
+except for hop-by-hop headers (RFC 9110 7.6.1).
 """
 
 import asyncio
@@ -52,20 +52,21 @@ from smartgw_hosts.sidecar.upstream import (
 from smartgw_hosts.write_guard import WriteGuard
 
 IDLE_TIMEOUT: Final = 90.0
-"""Seconds between requests: longer than a gateway keeps a connection, so that it ends them."""
+"""Keep-alive timeout. It is longer than the gateway's, so that the gateway closes first."""
 HEAD_TIMEOUT: Final = 10.0
-"""Seconds for a request head, and for a challenge, once begun."""
+"""Timeout for receiving a request head or a challenge, measured from its first byte."""
 LINGER: Final = 5.0
-"""Seconds for which the rest of a request is read whose answer has been given."""
+"""How long the rest of a request is drained after the response has been sent."""
 BODY_TIMEOUT: Final = 45.0
-"""Seconds for which nothing of a request's body may come. This and the next two are longer than a
-gateway's by default, so that it decides; they are for those who are no gateway."""
+"""Idle timeout for a request body. This and the next two timeouts exceed the gateway's defaults, so
+they normally affect only clients that are not gateways.
+"""
 ANSWER_TIMEOUT: Final = 90.0
-"""Seconds for which nothing of an answer may be taken, once its buffers are full."""
+"""Idle timeout for writing a response once the buffers are full."""
 TUNNEL_TIMEOUT: Final = 660.0
-"""Seconds for which a tunnel may carry nothing."""
+"""Idle timeout for an upgraded or relayed connection."""
 FLUSH_TIMEOUT: Final = 20.0
-"""Seconds that a last answer may take to be read."""
+"""Timeout for flushing the last response before closing."""
 NEVER: Final = float("inf")
 
 
@@ -75,7 +76,7 @@ class Reading(Enum):
     HEAD = auto()
     """Parse a request head."""
     HEAD_AFTER_EMPTY_LINE = auto()
-    """The same, after the one empty line that may precede a request (RFC 9112 2.2)."""
+    """Parse a request head after the one empty line that may precede it (RFC 9112 2.2)."""
     BODY = auto()
     """Pass the request body to the app."""
     CHALLENGE = auto()
@@ -83,9 +84,9 @@ class Reading(Enum):
     DISCARD = auto()
     """Skip the rest of a request body, because the response has been sent."""
     DONE = auto()
-    """Buffer them, because the request is complete but its response is not."""
+    """Buffer the input, because the request is complete but its response is not."""
     LINGER = auto()
-    """Drop them until the gateway closes the connection."""
+    """Discard the input until the gateway closes the connection."""
 
 
 class Writing(Enum):
@@ -153,7 +154,7 @@ class SidecarConnection(asyncio.Protocol):
 
 
 class HttpConnection(SidecarConnection):
-    """Processes one request after the other."""
+    """An HTTP/1 connection that processes requests sequentially."""
 
     def __init__(self, registry: Registry) -> None:
         super().__init__(registry)
@@ -166,10 +167,10 @@ class HttpConnection(SidecarConnection):
         self._raw_head = b""
         self._body = body_of(0)
         self._challenge = bytearray()
-        self._verdict: Accept | NotOwner = Accept.SURE  # of the write guard
+        self._verdict: Accept | NotOwner = Accept.SURE  # from the write guard
         self._app: AppConnection | None = None
         self._connecting: asyncio.Task[AppConnection] | None = None
-        self._framing = 0  # of the response body
+        self._framing = 0  # the response body's length or framing
         self._last = False  # no request is read after this one
         # Flow control, which is independent of the two states.
         self._app_full = False
@@ -189,9 +190,9 @@ class HttpConnection(SidecarConnection):
         self._registry.lost(self)
 
     def eof_received(self) -> None:
-        """Cancel the present request, because the gateway has closed its sending side.
+        """Cancel the current request, because the gateway has closed its sending side.
 
-        The transport closes after all data is written. A relay continues.
+        The transport closes once all data is written. A relay keeps running.
         """
         self._writing = Writing.CLOSED
         self.deadline = time.monotonic() + FLUSH_TIMEOUT
@@ -200,7 +201,7 @@ class HttpConnection(SidecarConnection):
     def expire(self) -> None:
         """Handle the timeout."""
         if self._request is None and self._input:
-            self._refuse(408, "the request head did not come in time")
+            self._refuse(408, "timed out waiting for the request head")
         else:
             super().expire()
 
@@ -221,7 +222,7 @@ class HttpConnection(SidecarConnection):
             self._app.hold(False)
         self._advance()
 
-    # --- what the gateway sends
+    # --- requests from the gateway
 
     def data_received(self, data: bytes) -> None:
         if self._reading is Reading.LINGER:
@@ -239,7 +240,7 @@ class HttpConnection(SidecarConnection):
             self._advance()
 
     def _wait(self) -> None:
-        """Set the deadline for the present request, which depends on the side that has to act."""
+        """Set the current request's deadline according to which side we are waiting for."""
         responding = self._writing in (Writing.PENDING, Writing.STREAMING)
         if not responding or self._reading not in (Reading.BODY, Reading.DONE):
             return
@@ -249,7 +250,7 @@ class HttpConnection(SidecarConnection):
         elif not self._body.done and not self._app_full:
             self.deadline = now + BODY_TIMEOUT
         else:
-            self.deadline = NEVER  # the app's turn: the gateway's going ends ours
+            self.deadline = NEVER  # waiting for the app; the gateway enforces this timeout
 
     def _advance(self) -> None:
         """Process the received data, then pause or resume reading.
@@ -302,7 +303,7 @@ class HttpConnection(SidecarConnection):
         self._took(end + 4)
         request = parse_request(raw, NAMES, BOUNDS)
         if request.method == b"CONNECT":
-            raise MessageRefused(405, "an app is no proxy")
+            raise MessageRefused(405, "CONNECT is not supported")
         challenged = raw.split(b" ", 2)[1] == challenge.PATH
         if not challenged and not self._begins(proven=False):
             raise MessageRefused(503, "too many connections did not open with a challenge")
@@ -341,7 +342,7 @@ class HttpConnection(SidecarConnection):
 
     def _read_body(self) -> bool:
         if self._app is None and self._reading is Reading.BODY:
-            return False  # the connection to the app is on its way
+            return False  # still connecting to the app
         payload, end = self._body.feed_some(self._input, self._at)
         self._took(end)
         if self._input and not self._body.done:
@@ -399,7 +400,7 @@ class HttpConnection(SidecarConnection):
         if fault is None:
             self._ask(task.result())
         else:
-            # Where the app is, and how it fails, is for the log alone.
+            # The app's address and the exact error go only to the log.
             self.on_fault("app_unreachable", "the app cannot be reached", sent=False)
         self._advance()
 
@@ -418,7 +419,7 @@ class HttpConnection(SidecarConnection):
         self._wait()
         self._advance()
 
-    # --- the answer
+    # --- responses from the app
 
     def on_head(self, raw: bytes, response: ResponseHead) -> None:
         assert self._request is not None
@@ -430,7 +431,8 @@ class HttpConnection(SidecarConnection):
                     self._request.expect = False
             return
         if self._request.expect and not self._body.done:
-            # The body may come or not (RFC 9110 10.1.1): nothing behind it could be trusted.
+            # The client may or may not send the body (RFC 9110 10.1.1), so later bytes are
+            # ambiguous.
             self._last = True
         self._last = self._last or self._registry.stopping
         self._framing = response.length
@@ -458,7 +460,9 @@ class HttpConnection(SidecarConnection):
         app, self._app = self._app, None
         if self._reading is not Reading.DONE:
             app.transport.abort()
-            self.on_fault("app_malformed", "the app switched protocols before the request was over")
+            self.on_fault(
+                "app_malformed", "the app switched protocols before the request was complete"
+            )
             return
         self.upgraded = True
         app.become_relay()
@@ -472,13 +476,13 @@ class HttpConnection(SidecarConnection):
         self.transport.write(_response_head(raw, response, self._request) + early)
 
     def on_fault(self, error: str, detail: str, *, sent: bool = True) -> None:
-        """Handle a missing, incomplete or malformed response of the app."""
+        """Handle a missing, incomplete or malformed response from the app."""
         self._drop_app()
         if self._writing is Writing.DONE:
             if self._reading is Reading.BODY:
                 self._reading = Reading.DISCARD
         elif self._writing is Writing.STREAMING:
-            # Cut for the client too; in HTTP/1.0 only a reset tells it from a whole one.
+            # Truncate the client's response too. In HTTP/1.0 only a reset signals truncation.
             self._writing = Writing.CLOSED
             if self._request is None or self._request.version == HTTP_10:
                 reset(self.transport)
@@ -537,7 +541,7 @@ class HttpConnection(SidecarConnection):
         self._linger()
 
     def _linger(self) -> None:
-        """Close the sending side, and read on for a while.
+        """Close the sending side and keep reading briefly.
 
         Closing with unread data would reset the connection, and the client might lose the response
         (RFC 9112 9.6).
@@ -552,10 +556,7 @@ class HttpConnection(SidecarConnection):
 
 
 def _in_origin_form(raw: bytes, request: RequestHead) -> bytes:
-    """Return a head with an absolute-form target in origin-form.
-
-    Its host replaces Host (RFC 9112 3.2.2).
-    """
+    """Rewrite an absolute-form request to origin-form, replacing Host (RFC 9112 3.2.2)."""
     line, *fields = raw.split(b"\r\n")
     line = b"%b %b %b" % (request.method, request.target, line.rpartition(b" ")[2])
     others = (field for field in fields if NAMES[field.partition(b":")[0]] != HOST)
@@ -563,7 +564,7 @@ def _in_origin_form(raw: bytes, request: RequestHead) -> bytes:
 
 
 def request_to_app(raw: bytes, request: RequestHead) -> bytes:
-    """Return a request head as the app receives it: without hop-by-hop fields."""
+    """Return the request head to send to the app, without hop-by-hop headers."""
     upgrade = [b"Connection: Upgrade"] if request.upgrade else []
     return _relayed(raw, request.lines, keep_upgrade=bool(upgrade), added=upgrade)
 
@@ -605,9 +606,9 @@ def _relayed(
     keep_length: bool = True,
     keep_coding: bool = True,
 ) -> bytes:
-    """Return the head `raw` without hop-by-hop fields, with all other lines unchanged.
+    """Return the head `raw` without hop-by-hop headers, leaving all other lines unchanged.
 
-    `passed` are the lines that may pass, in order, from `heads.py`.
+    `allowed` lists, in order, the lines that the parser allows to be forwarded.
     """
     lines = raw.split(b"\r\n")
     kept = [lines[0]]
@@ -619,7 +620,7 @@ def _relayed(
             continue
         kind = NAMES[line.partition(b":")[0]]
         if (
-            kind in (PASS, DROP, CONNECTION)  # PASS: the Connection field named it
+            kind in (PASS, DROP, CONNECTION)  # PASS here means that Connection named it
             or (kind == UPGRADE and not keep_upgrade)
             or (kind == LENGTH and not keep_length)
             or (kind == CODING and not keep_coding)

@@ -87,5 +87,5 @@ def format_pinned_key(digest: bytes) -> str:
 def read_check_path(text: str) -> str:
     """Validate the path and query of a health check. Raises ValueError."""
     if not _CHECK_PATH.fullmatch(text):
-        raise ValueError("is not a path; write /healthz")
+        raise ValueError("must be a path, such as /healthz")
     return text

@@ -25,12 +25,12 @@ from smartgw_hosts.protocol.addresses import Address
 from smartgw_hosts.sidecar.options import AppAddress
 
 FRESH_SECONDS: Final = 1.0
-"""Age at which a file is read again."""
+"""Interval at which header files are reread."""
 _MAX_VALUE: Final = 8_192
 _VALUE: Final = re.compile(rb"[ -~]+")
 _FRAMING: Final = (b"host", b"content-length", b"transfer-encoding", b"connection", b"upgrade")
 _PRIVATE: Final = (b"x-smartgw-", b"x-forwarded-", b"forwarded", b"x-real-ip", b"via", b"cookie")
-"""What the names of fields begin with that tell of the platform and its callers."""
+"""Prefixes of headers that reveal information about the platform and its callers."""
 _PARENT_SEGMENT: Final = re.compile(
     rb"(/|\\|%2f|%5c)(?:\.|%2e){2}(?=[/\\;#]|%2f|%5c|%3b|%00|\Z)", re.IGNORECASE
 )
@@ -50,19 +50,19 @@ _log = logging.getLogger(__name__)
 
 
 def read_field(text: str) -> tuple[bytes, Path]:
-    """Parse `NAME=FILE`. Raises ValueError, without the text: it may be the key itself."""
+    """Parse `NAME=FILE`. The ValueError omits the text, which may be the key itself."""
     named, _, path = text.partition("=")
     name = named.encode(errors="replace")
     if not path or not is_token(name) or name_as_read(name) in _FRAMING:
-        raise ValueError("must be a header field and a file, as Authorization=provider.key")
+        raise ValueError("must be a header name and a file, such as Authorization=provider.key")
     return name, Path(path)
 
 
 class FieldFile:
-    """A header field whose value is in a file."""
+    """A header whose value is read from a file."""
 
     def __init__(self, name: bytes, path: Path) -> None:
-        """Read the file. Raises ValueError, never with the value."""
+        """Read the file. Raises ValueError with a message that never includes the value."""
         self.name = name
         self._path = path
         self._line = self._read()
@@ -70,7 +70,7 @@ class FieldFile:
         self._fault = ""
 
     def line(self, now: float) -> bytes:
-        """Return the field line. While the file has no value, the last one counts."""
+        """Return the header line, falling back to the last good value if the file is invalid."""
         if now >= self._read_at + FRESH_SECONDS:
             self._read_at = now
             try:
@@ -78,12 +78,12 @@ class FieldFile:
                 self._fault = ""
             except ValueError as error:
                 if self._fault != str(error):
-                    _log.warning("%s; its last value is sent", error)
+                    _log.warning("%s; using its last value", error)
                 self._fault = str(error)
         return self._line
 
     def _read(self) -> bytes:
-        # Without the path: somebody may have written the key in its place.
+        # Omit the path, because the user may have passed the key instead of a path.
         which = f"the file for {self.name.decode()}"
         try:
             with self._path.open("rb") as file:
@@ -92,7 +92,7 @@ class FieldFile:
             raise ValueError(f"{which} cannot be read ({error.strerror})") from None
         value = content.strip()
         if len(content) > _MAX_VALUE or not _VALUE.fullmatch(value):
-            raise ValueError(f"{which} must have one line of ASCII, {_MAX_VALUE} bytes at most")
+            raise ValueError(f"{which} must contain one line of ASCII, at most {_MAX_VALUE} bytes")
         if self.name.lower() == b"authorization" and b" " not in value:
             value = b"Bearer " + value
         return b"%b: %b" % (self.name, value)
@@ -154,9 +154,9 @@ class Provider:
         self.own_host = self._host_header or address.authority.removesuffix(
             ":443" if https else ":80"
         )
-        # An https server is assumed to be somebody else's and learns nothing about callers. A
-        # pinned key or private CA marks the user's own app, whose logins need cookies, unless the
-        # host logs in on behalf of the callers.
+        # An https server is assumed to be a third party and learns nothing about callers. A pinned
+        # key or private CA indicates the user's own app, whose logins need cookies, unless the host
+        # logs in on behalf of the callers.
         self._third_party = https and (bool(self._fields) or not self._private_trust)
         self._replaces_host = self._third_party or self._host_header is not None
         # Callers share the host's account there, so they may neither select nor see it.
@@ -185,7 +185,7 @@ class Provider:
         return [field.line(now) for field in self._fields.values()]
 
     def changed(self, head: bytes, now: float) -> bytes:
-        """Return a request head as the app gets it. Both end with the empty line."""
+        """Return the request head to send to the app. Input and output include the empty line."""
         if not self.changes_requests:
             return head
         first, *lines = head.removesuffix(b"\r\n\r\n").split(b"\r\n")
@@ -219,7 +219,7 @@ class Provider:
         return range(0)
 
     def changed_response(self, head: bytes) -> bytes:
-        """Return a response head, without the empty line, as the gateway gets it."""
+        """Return the response head to send to the gateway, without the empty line."""
         if not self._third_party:
             return head
         status, *lines = head.split(b"\r\n")
@@ -233,7 +233,7 @@ class Provider:
 
 
 def blanked(payload: bytes, offset: int, positions: range) -> bytes:
-    """Return the part of a body from `offset`, with spaces at these positions of the body."""
+    """Replace the given body positions with spaces in a payload that starts at `offset`."""
     start = max(0, positions.start - offset)
     end = min(len(payload), positions.stop - offset)
     return payload[:start] + b" " * (end - start) + payload[end:] if start < end else payload
@@ -263,7 +263,7 @@ def _without_version(request_line: bytes, headers: list[bytes]) -> bytes:
 
 
 def _below(base_path: bytes, request_line: bytes) -> bytes:
-    """Return a request line with its path below `base_path`."""
+    """Prefix the path in a request line with `base_path`."""
     method, _, rest = request_line.partition(b" ")
     target, _, version = rest.rpartition(b" ")
     if target == b"*":

@@ -1,7 +1,7 @@
-"""The connections of `--raw`: answers the first challenge, then relays bytes.
+"""Connections in `--raw` mode, which answer the first challenge and then relay bytes.
 
-Everything after the challenge goes to the app unparsed. So does a connection that begins in another
-way.
+Everything after the challenge goes to the app unparsed, as does any connection that does not start
+with a challenge.
 """
 
 import asyncio
@@ -37,7 +37,7 @@ class OpeningRequest(NamedTuple):
 def opening_challenge(data: bytes) -> OpeningRequest | Literal[False] | None:
     """Return the challenge at the start of `data`.
 
-    Return None if `data` is too short to decide, and False if it is no challenge.
+    Return None if more data is needed, and False if the data is not a challenge.
     """
     if not data.startswith(_OPENING):
         return None if _OPENING.startswith(data) else False
@@ -57,14 +57,14 @@ def opening_challenge(data: bytes) -> OpeningRequest | Literal[False] | None:
 
 
 class RawConnection(SidecarConnection):
-    """A connection until it becomes a relay to the app."""
+    """A raw connection, up to the point where it becomes a relay to the app."""
 
     def __init__(self, registry: Registry) -> None:
         super().__init__(registry)
-        self._proven = False  # it opened with a challenge that was answered
-        self._judged = False  # whether the connection opens with a challenge
-        self._ended = False  # the gateway sends no more
-        self._refused = False  # nobody wants what it still sends
+        self._proven = False  # started with a valid challenge
+        self._judged = False  # we know whether it starts with a challenge
+        self._ended = False  # the gateway has closed its sending side
+        self._refused = False  # further input is discarded
         self._task: asyncio.Task[None] | None = None
 
     def connection_lost(self, exc: Exception | None) -> None:
@@ -98,7 +98,7 @@ class RawConnection(SidecarConnection):
             return False
         self._ended = True
         if self._input:
-            self._relay()  # a challenge that ends early is none
+            self._relay()  # an incomplete challenge is relayed as ordinary data
         return bool(self._input)
 
     def _answer(self, opening: OpeningRequest) -> None:
@@ -124,7 +124,7 @@ class RawConnection(SidecarConnection):
     async def _connect(self) -> None:
         pool = self._registry.pool
         try:
-            # Nothing has ever been said on those that a raw sidecar keeps.
+            # In raw mode, pooled connections have never been used.
             app = pool.take() or await pool.connect()
         except OSError:
             self._refuse()
@@ -149,10 +149,10 @@ class RawConnection(SidecarConnection):
             upstream.write_eof()
 
     def _refuse(self) -> None:
-        """Report that the app got nothing.
+        """Report that the request did not reach the app.
 
-        After a valid challenge the other side is a gateway, which gets an HTTP/1 error. Others get
-        a reset, because their protocol is unknown.
+        After a valid challenge the peer is a gateway, which gets an HTTP/1 error. Other peers get a
+        reset, because their protocol is unknown.
         """
         speaks_http = self._input.partition(b"\r\n")[0].endswith(b" HTTP/1.1")
         if not self._proven or not speaks_http or self._ended:
@@ -163,7 +163,8 @@ class RawConnection(SidecarConnection):
         lines = fault_lines("app_unreachable", sent=False)
         answer = local_reply(502, b"", *lines, b"Connection: close")
         self.transport.write(answer)
-        # Closed with unread bytes, a reset could overtake the answer (RFC 9112 9.6).
+        # Closing with unread bytes would send a reset that could overtake the response (RFC 9112
+        # 9.6).
         self.deadline = time.monotonic() + LINGER
         self.transport.write_eof()
         self.transport.resume_reading()

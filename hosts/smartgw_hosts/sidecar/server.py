@@ -1,9 +1,10 @@
-"""The sidecar, which makes an app in any language a host, and its connection slots (3.11, 12.4).
+"""The sidecar, which turns an app in any language into a host, and its connection slots (3.11,
+12.4).
 
-Half of the slots are reserved for connections that open with a challenge, as gateways do. Others
-may have a quarter for each address. A new connection replaces the oldest one without a request. If
-there is none, it replaces an idle one of the address with the most slots, because anyone can send a
-challenge.
+Half of the slots are reserved for connections that start with a challenge, as gateway connections
+do. Other connections are limited to a quarter of the slots per address. When all slots are taken, a
+new connection evicts the oldest connection that has sent no request. Failing that, it evicts an
+idle connection from the address with the most slots, because anyone can send a challenge.
 """
 
 import asyncio
@@ -34,9 +35,9 @@ T = TypeVar("T")
 
 
 class ConnectionSlots(Generic[T]):
-    """`most` slots. A connection is new until its first request.
+    """Limits connections to `limit` slots. A connection is new until its first request.
 
-    `is_idle` returns whether a connection can close without losing a request.
+    `is_idle` returns whether a connection can be closed without losing a request.
     """
 
     __slots__ = ("_addresses", "_gateways", "_is_idle", "_most", "_new", "_others", "_proven")
@@ -44,11 +45,11 @@ class ConnectionSlots(Generic[T]):
     def __init__(self, most: int, is_idle: Callable[[T], bool]) -> None:
         self._most = most
         self._is_idle = is_idle
-        # In the order in which they came, with their addresses.
+        # Connections in arrival order, mapped to their addresses.
         self._new: dict[T, str] = {}
         self._others: dict[T, str] = {}
         self._proven: dict[T, str] = {}
-        # How many an address has of the first two, and of the third.
+        # Per-address counts of unproven and proven connections.
         self._addresses: Counter[str] = Counter()
         self._gateways: Counter[str] = Counter()
 
@@ -60,10 +61,7 @@ class ConnectionSlots(Generic[T]):
         return [*self._new, *self._others, *self._proven]
 
     def enter(self, one: T, address: str) -> tuple[bool, T | None]:
-        """Add a new connection.
-
-        Return whether it has a slot, and the connection that must close for it.
-        """
+        """Add a new connection. Return whether it was admitted, and the connection to evict."""
         if self._addresses[address] >= max(1, self._most // 4):
             return False, None
         gone = None
@@ -107,39 +105,39 @@ class ConnectionSlots(Generic[T]):
                     del counts[address]
 
     def _surplus(self) -> T | None:
-        """Return an idle connection of the address that has most of those with a challenge."""
+        """Return an idle connection from the address with the most proven connections."""
         most = max(self._gateways, key=self._gateways.__getitem__, default=None)
         some = (one for one, address in self._proven.items() if address == most)
         return next(filter(self._is_idle, some), None)
 
 
 CONNECTIONS: Final = 50_000
-"""Connections at once, fewer where the process may open few files: each may hold one to the app.
-One more is reset (`ConnectionSlots` decides which)."""
+"""Maximum concurrent connections. The limit is lower if file descriptors are scarce, because each
+connection may need another to the app.
+"""
 RESERVE_FILES: Final = 32
 SETTLE: Final = 0.5
-"""Seconds for gateways to hear the host's `leave`, before their kept connections end."""
+"""Time for gateways to receive the leave message before their idle connections are closed."""
 BACKLOG: Final = 1024
 FIRST_LOOK: Final = 0.5
-"""Seconds that the start waits to learn whether the app takes connections."""
+"""How long startup waits for the first check of the app."""
 
 _log = logging.getLogger(__name__)
 
 
 class Sidecar:
-    """Listens on `listen` and relays to the app at `to`, both (host, port).
+    """Listens on `listen` and relays to the app at `to`. Both are (host, port) pairs.
 
-    `listen` may be a socket.
-
-    Use `async with Sidecar(...)`, or `start()` and `stop()`. Leave the HostAgent's block first, so
-    that gateways send no more requests: `async with Sidecar(agent.responder, ...), agent: ...`.
+    `listen` may also be a socket. Use `async with Sidecar(...)`, or `start()` and `stop()`. Exit
+    the HostAgent's block first, so that gateways stop sending requests: `async with
+    Sidecar(agent.responder, ...), agent: ...`.
 
     Args:
-        guard: refuses writes for apps of other clusters (contract 4.8).
+        guard: rejects writes for apps owned by other clusters (contract 4.8).
         on_app: called when the app starts or stops accepting connections (3.7).
-        raw: relay bytes unparsed after the first challenge, without the guard.
-        http2: the app speaks HTTP/2. Its bytes are relayed in the same way.
-        deployments: the servers of deployments of models, see `DeploymentPool`.
+        raw: relay bytes unparsed after the first challenge, bypassing the guard.
+        http2: whether the app speaks HTTP/2, which is relayed as in raw mode.
+        deployments: the model deployment servers; see `DeploymentPool`.
         provider: the upstream options, such as TLS, the Host header and the health check.
         shutdown_timeout: seconds that requests in progress have to finish when the host stops.
     """
@@ -161,7 +159,7 @@ class Sidecar:
     ) -> None:
         self._shutdown_timeout = check_shutdown_timeout(shutdown_timeout)
         self.responder = responder
-        # Of bytes that are relayed unparsed nobody knows which are a write.
+        # Writes cannot be identified in unparsed traffic.
         self.guard = None if raw or http2 else guard
         self.pool = pool_for(to, deployments, provider, http2=http2)
         self._on_app = on_app
@@ -180,7 +178,7 @@ class Sidecar:
 
     @property
     def port(self) -> int:
-        """The port that it listens on."""
+        """The port that the sidecar listens on."""
         assert self._listener is not None, "not started"
         port: int = self._listener.sockets[0].getsockname()[1]
         return port
@@ -200,16 +198,16 @@ class Sidecar:
             made = loop.create_server(lambda: kind(self), *listen, backlog=BACKLOG)
         self._listener = await made
         for listening in self._listener.sockets:
-            # Accepted sockets inherit both: a gateway that vanished without a word is noticed, and
-            # no small piece of an answer waits 40 ms until the last one is acknowledged. asyncio
-            # does the second by itself, but not for a socket that it was given.
+            # Accepted sockets inherit both options: keepalive detects a vanished gateway, and
+            # TCP_NODELAY avoids 40 ms delayed-ACK stalls. asyncio sets TCP_NODELAY itself, but not
+            # on a socket passed in by the caller.
             listening.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
             listening.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         self._loops.append(asyncio.create_task(self._sweep_forever(), name="sidecar-sweep"))
         if self._on_app is not None:
             self.pool.on_change = self._on_app
             self._loops.append(asyncio.create_task(self.pool.watch(), name="sidecar-app"))
-            # So that the first announcement is right already.
+            # Wait so that the first announcement reports the app's actual state.
             await wait_at_most(self.pool.seen, FIRST_LOOK)
 
     async def stop(self, grace: float | None = None) -> None:
@@ -239,7 +237,7 @@ class Sidecar:
         except TimeoutError:
             pass
         if self._places:
-            _log.warning("%d connections were cut after %g s", len(self._places), grace)
+            _log.warning("%d connections were aborted after %g s", len(self._places), grace)
         for connection in self._places.all():
             connection.transport.abort()
         self.pool.close()

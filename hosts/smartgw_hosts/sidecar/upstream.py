@@ -129,7 +129,7 @@ async def host_header_advice(dial: Dial, provider: Provider, host: str = FOREIGN
     path = provider.address.base_path + "/"
     foreign = await _get(dial, provider, path, host)
     if foreign.redirect:
-        # Some apps redirect from their root before they look at the header.
+        # Some apps redirect from their root before they check the header.
         path = foreign.redirect
         foreign = await _get(dial, provider, path, host)
     if foreign.status not in HOST_REJECTIONS:
@@ -149,17 +149,19 @@ async def host_header_advice(dial: Dial, provider: Provider, host: str = FOREIGN
 
 
 CONNECT_TIMEOUT: Final = 5.0
-"""Seconds for a TCP connection to the app, which is near."""
+"""Timeout for connecting to the app."""
 IDLE_TIMEOUT: Final = 1.5
-"""Seconds for which an unused connection is kept: less than any common app server does, because a
-request that meets its closing is lost (a new connection to a near app costs next to nothing)."""
+"""How long an idle connection is kept. This is shorter than any common app server's keep-alive
+timeout, because a request that races with the server's close is lost, and local connections are
+cheap.
+"""
 IDLE_CONNECTIONS: Final = 64
 LOOK: Final = 5.0
-"""Seconds without a new connection to the app after which one is tried, to see that it is there."""
+"""Interval between connection probes when no new connections have been made."""
 LOOK_AWAY: Final = 0.1
-"""The same while it takes none, so that it serves as soon as it is back."""
+"""Probe interval while the app is down, short so that recovery is noticed quickly."""
 FAR: Final = 10
-"""Both are so many times longer for a provider, which is not ours to keep busy."""
+"""Multiplier for both probe intervals with TLS upstreams, to avoid loading a provider."""
 CHECK_INTERVAL: Final = 2.0
 """Seconds from the start of one health check to the start of the next."""
 CHECK_STREAK: Final = 2
@@ -169,12 +171,12 @@ PROBE_INTERVAL: Final = 60.0
 HEADS: Final = 16
 """Maximum number of 1xx heads that are processed at once."""
 BUFFER: Final = 65_536
-"""Bytes that wait to be written before reading from the other side stops."""
+"""Write buffer size at which reading from the other side pauses."""
 
 _EVENT_STREAM: Final = re.compile(rb"\r\ncontent-type:[ \t]*text/event-stream", re.IGNORECASE)
 
 BOUNDS: Final = Bounds(head=65_536, fields=200, field_line=32_768, target=16_384)
-"""Twice the gateway's, which adds fields of its own to a head that it has let through."""
+"""Twice the gateway's limits, because the gateway adds its own headers to each request."""
 
 TRUST_REMEDY: Final = (
     "pin its key with --upstream-key (--check prints the value), or, if the certificate is for "
@@ -186,21 +188,20 @@ _P = TypeVar("_P", bound=asyncio.Protocol)
 
 _DROPPED = frozenset((b"keep-alive", b"proxy-connection", OWNER_FIELD, FLAG[0], ANSWER_FIELD))
 _READS = frozenset(method.encode() for method in SAFE_METHODS)
-# Of ours when there are too many connections: they say nothing of the app.
+# Local resource exhaustion errors, which say nothing about the app's health.
 _OWN_FAULTS = frozenset(
     (errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM, errno.EADDRNOTAVAIL, errno.EAGAIN)
 )
 
 
 NAMES: Final = FieldNames(lambda name: DROP if name in _DROPPED else PASS)
-"""The kinds of fields for a sidecar: all pass, except hop-by-hop fields (RFC 9110 7.6.1) and the
-fields of the guard."""
+"""The sidecar forwards all headers except hop-by-hop headers (RFC 9110 7.6.1) and the write guard's
+headers.
+"""
 
 
 def passing_trailers(lines: list[bytes]) -> list[bytes]:
-    """Return the trailers that may pass: no fields for framing, routing or the connection (RFC 9110
-    6.5.1).
-    """
+    """Filter out trailers that affect framing, routing or the connection (RFC 9110 6.5.1)."""
     return [line for line in lines if NAMES[line.partition(b":")[0]] == PASS]
 
 
@@ -250,10 +251,10 @@ class Client(Protocol):
 
 
 class AppConnection(asyncio.Protocol):
-    """One connection to the app. Between `ask` and `release` it serves one client.
+    """A connection to the app. It serves one client between `send_request` and `release`.
 
     Attributes:
-        reusable: the last response is complete, without extra data.
+        reusable: whether the last response is complete, with no extra data.
         idle_since: monotonic seconds.
     """
 
@@ -264,16 +265,16 @@ class AppConnection(asyncio.Protocol):
         self._client: Client | None = None
         self._request: RequestHead | None = None
         self._input = b""
-        self._at = 0  # how much of it has been read
-        self._later = False  # there is more to read, in the loop's next turn
-        self._held = False  # the client takes no more for now
+        self._at = 0  # offset of the unprocessed input
+        self._later = False  # reading continues in the next loop iteration
+        self._held = False  # the client is applying back-pressure
         self._body: Body | None = None
         self._until_close = False
         self._keep_alive = False
         self._private = False  # the app may have logged this connection in as one client
         self._salt = range(0)  # the positions in the request body to overwrite
         self._body_sent = 0
-        self._spoke = False  # something has come since the last request
+        self._spoke = False  # data has arrived since the last request
         self.reusable = False
         self.idle_since = 0.0
         self._poll: select.poll | None = None
@@ -321,10 +322,7 @@ class AppConnection(asyncio.Protocol):
             self.transport.write(last_chunk(passing_trailers(trailers)))
 
     def release(self, *, clean: bool) -> None:
-        """End the use by a client.
-
-        `clean`: request and response were complete, so keep the connection.
-        """
+        """Detach the client, and pool the connection if the exchange was `clean` and complete."""
         self._client = None
         taken = not self.transport.is_closing() and self.transport.get_write_buffer_size() == 0
         if clean and self.reusable and taken and not self._private:
@@ -352,7 +350,7 @@ class AppConnection(asyncio.Protocol):
 
     def data_received(self, data: bytes) -> None:
         if self._client is None or self.reusable:
-            # An answer that nobody asked for would be taken for the next request's.
+            # An unsolicited response would be mistaken for the response to the next request.
             self.reusable = False
             if self._client is None:
                 self.transport.abort()
@@ -378,7 +376,7 @@ class AppConnection(asyncio.Protocol):
                     if not self._read_head():
                         break
         except MessageRefused as refused:
-            self._fail("app_malformed", f"the app's answer was refused: {refused.reason}")
+            self._fail("app_malformed", f"invalid response from the app: {refused.reason}")
         if self.reusable and self._input:
             self.reusable = False
             self._took(len(self._input))
@@ -403,7 +401,7 @@ class AppConnection(asyncio.Protocol):
             raise MessageRefused(502, f"the head is longer than {BOUNDS.head} bytes")
         if end < 0:
             if not b"HTTP/1.".startswith(self._input[self._at : self._at + 7]):
-                raise MessageRefused(502, "the answer does not begin as HTTP/1")
+                raise MessageRefused(502, "the response does not start with HTTP/1")
             return False
         assert self._client is not None
         assert self._request is not None
@@ -417,7 +415,7 @@ class AppConnection(asyncio.Protocol):
             response = parse_response(raw, NAMES, BOUNDS, self._request.method)
         if response.status == 101:
             if not self._request.upgrade or not response.upgrade:
-                raise MessageRefused(502, "the app switches protocols, which was not asked for")
+                raise MessageRefused(502, "the app switched protocols without an upgrade request")
             client, self._client = self._client, None
             client.on_switch(raw, response, self._input[self._at :])
             return False
@@ -454,7 +452,7 @@ class AppConnection(asyncio.Protocol):
         self.reusable = self._keep_alive and not self._input
         client = self._client
         if not self.reusable:
-            self._client = None  # what the app may still say is nobody's
+            self._client = None  # ignore any further data from the app
         client.on_end(self._body.trailers)
 
     def _fail(self, error: str, detail: str) -> None:
@@ -469,7 +467,7 @@ class AppConnection(asyncio.Protocol):
         self.transport.abort()
 
     def connection_lost(self, exc: Exception | None) -> None:
-        # When a write fails before all was read, an early answer (413) may still lie there.
+        # After a failed write, an early response such as a 413 may still be unread.
         readable = exc is not None and self._pool.tls is None
         if readable and self._client is not None and (left := _unread(self.transport)):
             self.data_received(left)
@@ -486,7 +484,7 @@ class AppConnection(asyncio.Protocol):
         if self._until_close and exc is None:
             client.on_end([])
             return
-        detail = "the app ended the connection before its answer was over"
+        detail = "the app closed the connection before completing its response"
         client.on_fault("app_closed", detail, sent=not self._left_unread(exc))
 
     def _left_unread(self, exc: Exception | None) -> bool:
@@ -539,7 +537,7 @@ class KeyMismatch(OSError):
 
 
 def _fault_of(error: OSError) -> str:
-    """Return why no connection to the app was made, and what to do."""
+    """Describe why connecting to the app failed, and how to fix it."""
     if isinstance(error, ssl.SSLCertVerificationError):
         return f"has no valid certificate ({error.verify_message}): {TRUST_REMEDY}"
     if isinstance(error, KeyMismatch):
@@ -560,17 +558,17 @@ def _connect_failure(error: OSError) -> AppFailure:
 
 
 class AppPool:
-    """The connections to the app at `host`, `port`.
+    """A pool of connections to the app at `host` and `port`.
 
     Attributes:
-        up: the app accepts connections, as far as known, and HTTP/2 if `http2` is set. With a
-            health check, it also passes that check.
+        up: whether the app accepts connections, speaks HTTP/2 if `http2` is set, and passes its
+            health check if it has one.
         reason: why the app is not `up`, as a key of `UNREADY_REASONS`.
         on_change: called with `ready` when `up` or `reason` changes (contract 3.7).
-        fails_fast: reject requests while connections to the app time out. This needs `watch`.
-        seen: set after the first result of `watch`.
-        provider: changes the requests, or None.
-        tls: None if the app is spoken to without.
+        fails_fast: reject requests while connections to the app time out. Requires `watch`.
+        first_result: set after the first result of `watch`.
+        provider: rewrites requests, or None.
+        tls: the TLS context, or None for plaintext.
     """
 
     def __init__(
@@ -639,7 +637,7 @@ class AppPool:
             async with asyncio.timeout(CONNECT_TIMEOUT):
                 made = await self._open_transport(make)
         except OSError as error:
-            # One that began before the app was back says nothing of it.
+            # Ignore the failure if another connection has succeeded since this attempt started.
             if error.errno not in _OWN_FAULTS and self._connected_at < began:
                 self._turn(_connect_failure(error))
             raise
@@ -749,8 +747,8 @@ class AppPool:
         transport, _ = await self.dial(lambda: asyncio.StreamReaderProtocol(reader))
         speaks = await speaks_http2(reader, transport)
         transport.close()
-        remedy = "leave out --http2, or have it speak that without TLS"
-        failure = AppFailure(APP_UNREACHABLE, f"does not answer by HTTP/2: {remedy}")
+        remedy = "remove --http2, or configure the app for HTTP/2 without TLS"
+        failure = AppFailure(APP_UNREACHABLE, f"does not respond to HTTP/2: {remedy}")
         self._turn(None if speaks else failure)
 
     def _changes_state(self, failure: AppFailure | None) -> bool:

@@ -1,1 +1,1 @@
-"""Tunnels: connections that a host opens, and on which gateways send it requests."""
+"""Tunnels: connections that a host opens to gateways in order to receive requests."""

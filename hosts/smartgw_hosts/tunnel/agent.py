@@ -93,9 +93,9 @@ class KnownGateways:
 
 
 DIAL_SECONDS: Final = 10.0
-"""Timeout from the connection to the tunnel."""
+"""Timeout for connecting and completing the tunnel handshake."""
 FIRST_LOOK: Final = 0.5
-"""Seconds that the start waits to learn whether the app accepts connections."""
+"""How long startup waits for the first check of the app."""
 LOG_SECONDS: Final = 30.0
 
 
@@ -104,33 +104,34 @@ class Superseded(Exception):
 
 
 class TunnelAgent:
-    """Serves an app on tunnels during an `async with TunnelAgent(...) as agent` block.
+    """Serves an app over tunnels for the duration of an `async with` block.
 
     Args:
-        gateways: URLs at which gateways take tunnels, such as `https://gw.example:8443`.
-        to: host and port of the app.
-        apps: the app ids that it serves.
-        pin: the key of the gateways' cluster, or several keys during a key rotation. Without it
-            they need a valid certificate.
+        gateways: URLs at which gateways accept tunnels, such as `https://gw.example:8443`.
+        to: the app's host and port.
+        apps: the ids of the apps that the host serves.
+        pin: the cluster's key, or several keys during a rotation. Without a pin, gateways must
+            present a valid certificate.
         pin_file: where the host stores the keys that it learns in a key rotation. They take
             precedence over `pin`. The default is a file in `~/.local/state/smartgw`.
-        tls: TLS context that checks it, by default with the system's authorities.
-        token: an enrollment token for the first start, or a token of the platform. A file is read
-            for each tunnel.
-        cluster: the id of the host's cluster. A gateway of another cluster is not joined.
+        tls: the TLS context that verifies certificates. The default uses the system's CAs.
+        token: an enrollment token for the first start, or a platform token. A file is reread for
+            each tunnel.
+        cluster: the host's cluster id. The host does not join gateways in other clusters.
         on_serving: called once, when a gateway first accepts a tunnel while the app is up. The
-            argument is the URL of the first app, or "" if the gateway knows none.
-        insecure: dial other machines without TLS too, for development.
-        tunnels: number of tunnels to each gateway process.
-        boot_file: file for the last boot number, so that it rises even if the clock steps back.
-        gateways_file: file for the learned gateway URLs, which a restart needs while NATS is down.
-        guard: refuses writes for apps of other clusters (contract 4.8).
-        http2: the app speaks HTTP/2, as gRPC needs it.
-        deployments: the servers of deployments of models, see `DeploymentPool`.
+            argument is the URL of the first app, or "" if the gateway does not know it.
+        insecure: allow plaintext connections to other machines, for development.
+        tunnels: the number of tunnels to each gateway process.
+        boot_file: stores the last boot number, so that it increases even if the clock steps back.
+        gateways_file: stores learned gateway URLs, which are needed to restart while NATS is down.
+        guard: rejects writes for apps owned by other clusters (contract 4.8).
+        http2: whether the app speaks HTTP/2, which gRPC requires.
+        deployments: the model deployment servers; see `DeploymentPool`.
         provider: the upstream options, such as TLS, the Host header and the health check.
         shutdown_timeout: seconds that requests in progress have to finish when the host stops.
 
-    Raises ValueError for values that every gateway would refuse.
+    Raises:
+        ValueError: if an argument has a value that gateways would reject.
     """
 
     def __init__(
@@ -182,7 +183,7 @@ class TunnelAgent:
         )
         self._proven_keys: dict[TunnelConnection, PublicKey] = {}
         self._listed_keys: dict[TunnelConnection, tuple[PublicKey, ...]] = {}
-        # What no gateway would accept is refused here, not later.
+        # Fail early if gateways would reject the message.
         self._message(self._gateways[0], Greeting("any", "any", ""))
         self._dialer = GatewayDialer(self._pins, tls, insecure=insecure)
         self._allows_plaintext = insecure or any(url.scheme == "http" for url in self._gateways)
@@ -205,9 +206,9 @@ class TunnelAgent:
         return len(self._open)
 
     async def wait(self) -> None:
-        """Wait for a newer process of this host. Raises Superseded."""
+        """Block until a newer process of this host takes over, then raise Superseded."""
         await self._superseded.wait()
-        raise Superseded(f"a newer process of host {self._host_id} has its tunnels")
+        raise Superseded(f"a newer process of host {self._host_id} has taken over its tunnels")
 
     def update(self, *, ready: bool, reason: str = APP_UNREACHABLE) -> None:
         """Tell gateways whether the app can serve requests, and why not (contract 3.7)."""
@@ -223,12 +224,11 @@ class TunnelAgent:
         self._wake.set()
 
     async def attempt(self, gateway: int) -> None:
-        """Open a tunnel and leave again, to see whether a gateway accepts this host.
+        """Open and close a tunnel to test whether a gateway accepts this host.
 
-        The host gets no requests by that. If a process of it is running, that keeps its tunnels,
-        and this one is refused as superseded. Raises OSError, TunnelRefused.
-
-        `gateway`: the number of its URL.
+        The test receives no requests. If the host is already running, that process keeps its
+        tunnels and the test is rejected as superseded. `gateway` is an index into the configured
+        URLs. Raises OSError or TunnelRefused.
         """
         self._flush_queue = FlushQueue(asyncio.get_running_loop())
         self._boot = max(1, last_boot(self._boot_file) - 1)
@@ -247,7 +247,7 @@ class TunnelAgent:
         self._tasks.append(asyncio.create_task(self._app.watch(), name="smartgw-host-app"))
         if self.guard is not None:
             self.guard.start()
-        # So that the first opening is right already.
+        # Wait so that the first handshake reports the app's actual state.
         await wait_at_most(self._app.seen, FIRST_LOOK)
         self._tasks.append(asyncio.create_task(self._keep(), name="smartgw-host-tunnels"))
         return self
@@ -268,7 +268,7 @@ class TunnelAgent:
         await asyncio.sleep(0)  # the transports' last callbacks
 
     async def _leave(self) -> None:
-        """Leave all gateways, and finish the present requests."""
+        """Drain all tunnels and wait for requests in progress to finish."""
         for tunnel in self._open:
             tunnel.leave()
         timeout = self._shutdown_timeout
@@ -277,7 +277,7 @@ class TunnelAgent:
             tunnel.reset_upgraded()
         await self._wait_until_closed(max(0.0, timeout - UPGRADED_TIMEOUT))
         if self._open:
-            _log.warning("%d tunnels were cut after %g s", len(self._open), timeout)
+            _log.warning("%d tunnels were aborted after %g s", len(self._open), timeout)
         for tunnel in self._open:
             tunnel.abort()
 
@@ -291,7 +291,7 @@ class TunnelAgent:
     # ---- dialing ----
 
     async def _keep(self) -> None:
-        """Dial whenever a place needs another tunnel."""
+        """Dial whenever a replica needs another tunnel."""
         while not self._superseded.is_set():
             self._wake.clear()
             for target in self._plan.start(time.monotonic()):
@@ -302,10 +302,11 @@ class TunnelAgent:
             await wait_at_most(self._wake, self._plan.pause(time.monotonic()))
 
     async def _dial(self, target: str | None) -> None:
-        """Dial the URL of a place, or the next of the given ones."""
+        """Dial a replica's URL, or the next configured URL if `target` is None."""
         self._turn += 1
         if target is None:
-            # Counted separately, so that dials of other URLs cannot make it skip a given one.
+            # Counted separately, so that dials to other URLs cannot cause a configured URL to be
+            # skipped.
             self._common_turn += 1
             turn, number = divmod(self._common_turn, len(self._gateways))
             url = self._gateways[number]
@@ -315,7 +316,7 @@ class TunnelAgent:
         try:
             async with asyncio.timeout(DIAL_SECONDS):
                 useful = await self._open_tunnel(url, turn, common=target is None)
-        except (OSError, TunnelRefused, ValueError) as fault:  # a token file may be no text
+        except (OSError, TunnelRefused, ValueError) as fault:  # a token file may not be valid text
             if isinstance(fault, TunnelRefused) and fault.reason == OpeningFault.SUPERSEDED_BOOT:
                 self._superseded.set()
             wait = fault.wait if isinstance(fault, TunnelRefused) else 0.0
@@ -330,9 +331,9 @@ class TunnelAgent:
         self._wake.set()
 
     async def _open_tunnel(self, url: Address, turn: int, *, common: bool) -> bool:
-        """Open a tunnel, unless the gateway that answers has enough. Raises OSError, TunnelRefused.
+        """Open a tunnel, unless the gateway already has enough. Raises OSError or TunnelRefused.
 
-        `common`: others may answer at this URL next time.
+        `common` is true for a configured URL, which may lead to a different replica each time.
         """
         # Any local user can listen on a learned loopback URL, and without TLS nothing is proven.
         if url.scheme == "http" and not self._allows_plaintext:
@@ -372,7 +373,7 @@ class TunnelAgent:
                 connection.transport.abort()
 
     def _message(self, url: Address, greeting: Greeting) -> bytes:
-        """Return the signed message for an opening at this URL."""
+        """Return the signed handshake message for this URL."""
         self._sequence += 1
         message = Message(
             kind=MessageKind.ANNOUNCE,
@@ -400,8 +401,10 @@ class TunnelAgent:
         if self._plan.unmet - self._unmet:
             places = ", ".join(sorted(self._plan.unmet))
             _log.warning(
-                "%d dials did not meet these gateways: %s. Does a load balancer send each source "
-                "to one gateway?",
+                (
+                    "%d dials did not reach these gateways: %s. Check whether a load balancer "
+                    "pins each source address to one gateway"
+                ),
                 MOST_UNMET,
                 places,
             )
@@ -410,7 +413,7 @@ class TunnelAgent:
     # ---- tunnels ----
 
     def _add(self, tunnel: TunnelConnection) -> None:
-        """Use a new tunnel, and end one to the same place that says something old."""
+        """Register a new tunnel, and drain outdated tunnels to the same replica."""
         if not self._open:
             _log.info("a gateway has accepted this host's tunnel")
         self._open.add(tunnel)
@@ -467,5 +470,5 @@ class TunnelAgent:
         elif all(other.place != tunnel.place for other in self._open):
             self._plan.forget(tunnel.place)
         if not self._open and not self._ending and not self._superseded.is_set():
-            self._warn(logging.WARNING, "lost", "no tunnel to any gateway is left; dialing again")
+            self._warn(logging.WARNING, "lost", "lost all tunnels to the gateways; reconnecting")
         self._wake.set()

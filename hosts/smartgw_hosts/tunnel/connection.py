@@ -54,7 +54,7 @@ _MIN_STREAMS: Final = 250
 _RESERVE_FILES: Final = 64
 PING_SECONDS: Final = 5.0
 _MAX_MISSED: Final = 3
-"""PINGs in a row after which a silent tunnel ends."""
+"""Consecutive unanswered PINGs after which a tunnel is closed."""
 
 
 def _stream_limit() -> int:
@@ -67,7 +67,7 @@ def _stream_limit() -> int:
 
 
 class TunnelOwner(Protocol):
-    """The owner of the tunnels of a host."""
+    """The object that owns a host's tunnels."""
 
     pool: AppPool | Http2Apps
     guard: WriteGuard | None
@@ -76,7 +76,7 @@ class TunnelOwner(Protocol):
     def told(
         self, tunnel: "TunnelConnection", places: Mapping[str, str | None], search: list[str] | None
     ) -> None:
-        """Handle the results of `read_places` and `read_search`."""
+        """Handle the replica list and search URLs sent by a gateway."""
 
     def keys_listed(self, tunnel: "TunnelConnection", keys: tuple[PublicKey, ...]) -> None:
         """Handle the cluster keys that a gateway has listed."""
@@ -86,11 +86,11 @@ class TunnelOwner(Protocol):
 
 
 class TunnelConnection(Http2ServerSession["TunneledRequest"]):
-    """One tunnel.
+    """The host's end of one tunnel.
 
     Attributes:
-        place: the gateway process at the other end.
-        version: which description of the host it was opened with.
+        replica: the gateway process at the other end.
+        version: the version of the host description sent in the handshake.
     """
 
     __slots__ = ("_missed", "_owner", "_timer", "place", "version")
@@ -112,7 +112,7 @@ class TunnelConnection(Http2ServerSession["TunneledRequest"]):
         self._timer: asyncio.TimerHandle | None = None
 
     def begin(self, transport: asyncio.Transport, data: bytes) -> None:
-        """Start HTTP/2 on an accepted connection. `data` has come behind the 101 response."""
+        """Start HTTP/2 on an accepted connection. `data` is what followed the 101 response."""
         self.transport = BufferedWriter(transport, self.flush_queue)
         transport.set_protocol(self)
         self._timer = self.loop.call_later(PING_SECONDS, self._tick)
@@ -132,7 +132,7 @@ class TunnelConnection(Http2ServerSession["TunneledRequest"]):
         self._owner.lost(self)
 
     def _tick(self) -> None:
-        """Send a PING, or end a tunnel that is silent (contract 13.7)."""
+        """Send a PING, or close the tunnel if it is unresponsive (contract 13.7)."""
         if self._missed >= _MAX_MISSED or self._closing:
             self.transport.abort()
             return
@@ -141,7 +141,7 @@ class TunnelConnection(Http2ServerSession["TunneledRequest"]):
         self.flush_soon()
         self._timer = self.loop.call_later(PING_SECONDS, self._tick)
 
-    # ---- the end ----
+    # ---- closing ----
 
     def abort(self) -> None:
         """End the tunnel and all requests on it."""
@@ -169,7 +169,7 @@ class TunnelConnection(Http2ServerSession["TunneledRequest"]):
         stream.begin(fields, done)
 
     def told(self, places: Mapping[str, str | None], search: list[str] | None) -> None:
-        """Handle the request that names the places."""
+        """Pass the gateway's replica list to the owner."""
         self._owner.told(self, places, search)
 
 
@@ -216,12 +216,12 @@ class TunneledRequest:
         self._asked: bytearray | None = None  # the body of a request to the host itself
         self._blocked = False
         self._connecting: asyncio.Task[Any] | None = None
-        self._done = False  # the whole request has come
+        self._done = False  # the entire request has arrived
         self._key = b""
         self._pending: list[bytes] = []
         self._relay: PipeEnd | None = None
         self._request: RequestHead | None = None
-        self._sent: Any = None  # the head for the app, as its version of HTTP has it
+        self._sent: Any = None  # the request head for the app, in its HTTP version
         self._trailers: list[bytes] = []
         self._unsure = False
         self._window = GrowingWindow(owner.windows)
@@ -231,7 +231,7 @@ class TunneledRequest:
         """Whether the app has switched to another protocol."""
         return self._relay is not None
 
-    # ---- what the gateway sends ----
+    # ---- requests from the gateway ----
 
     def begin(self, fields: Pairs, done: bool) -> None:
         """Process the head of a request. `done`: there is no body."""
@@ -267,7 +267,7 @@ class TunneledRequest:
         if kept is not None:
             self._ask(kept)
             return
-        self.paused = True  # until the app is there, the rest of the body stays where it is
+        self.paused = True  # hold back the body until the app is connected
         connecting: Any = pool.connect()
         self._connecting = self._tunnel.loop.create_task(connecting)
         self._connecting.add_done_callback(self._connected)
@@ -352,7 +352,7 @@ class TunneledRequest:
             else:
                 task.result().release(clean=False)
         elif self._tunnel.has(self):
-            # Where the app is, and how it fails, is for the log alone.
+            # The app's address and the exact error go only to the log.
             self.on_fault("app_unreachable", "the app cannot be reached", sent=False)
 
     def _ask(self, app: Any) -> None:
@@ -376,15 +376,20 @@ class TunneledRequest:
         if app is not None:
             app.release(clean=clean)
 
-    # ---- what the app answers ----
+    # ---- responses from the app ----
 
     def on_head(self, raw: bytes, response: ResponseHead) -> None:
         assert self._request is not None
         if self._request.upgrade == (b"websocket",) and 200 <= response.status < 300:
-            # This status would open a WebSocket (RFC 8441 5), whose bytes the app reads as
-            # requests. Any client can cause it, so it is no fault of the app.
+            # A 2xx would open a WebSocket (RFC 8441 5) whose bytes the app would read as requests.
+            # Any client can trigger this, so it does not count as an app failure.
             self._drop_app(clean=False)
-            self._answer(400, error_body(400, "request_refused", "the app has no WebSocket here"))
+            self._answer(
+                400,
+                error_body(
+                    400, "request_refused", "the app does not accept WebSockets at this path"
+                ),
+            )
             return
         status = b"%d" % response.status
         fields = field_pairs(response.lines)
@@ -452,7 +457,7 @@ class TunneledRequest:
         self._tunnel.flush_soon()
 
     def on_fault(self, error: str, detail: str, *, sent: bool = True) -> None:
-        """Handle a missing, incomplete or malformed response of the app."""
+        """Handle a missing, incomplete or malformed response from the app."""
         self._drop_app(clean=False)
         if self._answering:
             self.reset()
@@ -475,7 +480,7 @@ class TunneledRequest:
             self._tunnel.resume(self)
 
     def _answer(self, status: int, body: bytes, *lines: bytes) -> None:
-        """Send a response of the host itself."""
+        """Send a response generated by the host itself."""
         fields = [
             (b":status", b"%d" % status),
             (b"content-type", b"application/json"),

@@ -1,4 +1,4 @@
-"""Opens a connection to a gateway and asks it for a tunnel (contract 13.2, 13.4)."""
+"""Connects to a gateway and performs the tunnel handshake (contract 13.2, 13.4)."""
 
 import asyncio
 import base64
@@ -41,12 +41,12 @@ _LOOPBACK: Final = ("127.", "::1")
 
 
 class TunnelRefused(Exception):
-    """A gateway's refusal. The text is printable.
+    """A gateway rejected the tunnel. The message is printable.
 
     Attributes:
-        reason: a value of `OpeningFault`, or "" if the response was not a gateway's.
-        remedy: what the operator can do, or "".
-        wait: seconds until another opening may succeed, 0 if unknown.
+        reason: a `HandshakeReason` value, or "" if the response was not from a gateway.
+        fix: what the operator can do, or "".
+        wait: seconds until another handshake may succeed, or 0 if unknown.
     """
 
     def __init__(self, status: int, reason: str, detail: str, wait: float) -> None:
@@ -57,7 +57,7 @@ class TunnelRefused(Exception):
 
 
 class GatewayConnection(asyncio.Protocol):
-    """A connection to a gateway, until it becomes a tunnel."""
+    """A connection to a gateway that has not yet been upgraded to a tunnel."""
 
     transport: asyncio.Transport
     app_url = ""
@@ -90,12 +90,12 @@ class GatewayConnection(asyncio.Protocol):
         try:
             return read_greeting(body)
         except ValueError as error:
-            raise OSError(f"it is no gateway that takes tunnels: {error}") from None
+            raise OSError(f"the server is not a gateway that accepts tunnels: {error}") from None
 
     async def upgrade(self, url: Address, message: bytes) -> tuple[asyncio.Transport, bytes]:
-        """Send the signed message. Return the transport, and the bytes behind the response.
+        """Send the signed message. Return the transport and any bytes after the response.
 
-        Raises OSError, TunnelRefused.
+        Raises OSError or TunnelRefused.
         """
         head = (
             b"POST %b HTTP/1.1\r\nHost: %b\r\nConnection: Upgrade\r\nUpgrade: %b\r\n"
@@ -110,23 +110,23 @@ class GatewayConnection(asyncio.Protocol):
         return self.transport, self._data
 
     async def ask(self, request: bytes, *, bodiless: bool = False) -> tuple[ResponseHead, bytes]:
-        """Send a request. Return the response. Raises OSError.
+        """Send a request and return the response. Raises OSError.
 
-        `bodiless`: a response of status 200 has no body, as that to CONNECT.
+        Set `bodiless` if a 200 response has no body, as with CONNECT.
         """
         self.transport.write(request)
         while (end := self._data.find(b"\r\n\r\n")) < 0:
             if len(self._data) > _BOUNDS.head:
-                raise OSError("its answer has no end")
+                raise OSError("the response head is too large")
             await self._more()
         try:
             head = parse_response(self._data[:end], _NAMES, _BOUNDS, b"GET")
         except MessageRefused as refused:
-            raise OSError(f"its answer is no HTTP: {refused}") from None
+            raise OSError(f"the response is not valid HTTP: {refused}") from None
         self._data = self._data[end + 4 :]
         length = 0 if bodiless and head.status == 200 else head.length
         if length > _BODY_BYTES:
-            raise OSError("its answer is too long")
+            raise OSError("the response body is too large")
         while len(self._data) < length:
             await self._more()
         body, self._data = self._data[: max(0, length)], self._data[max(0, length) :]
@@ -134,18 +134,18 @@ class GatewayConnection(asyncio.Protocol):
 
     async def _more(self) -> None:
         if self._ended:
-            raise ConnectionResetError("it ended the connection")
+            raise ConnectionResetError("the server closed the connection")
         self._changed.clear()
         await self._changed.wait()
 
 
 class GatewayDialer:
-    """Dials gateways that prove a pinned key, or have a valid certificate.
+    """Dials gateways and authenticates them by pinned key or by certificate.
 
     Args:
-        pins: the cluster's keys. Without any, the gateway needs a valid certificate.
-        tls: context that checks certificates, by default with the system's authorities.
-        insecure: dial other machines without TLS too.
+        pins: the cluster's keys. If there are none, the gateway needs a valid certificate.
+        tls: the context that verifies certificates. The default uses the system's CAs.
+        insecure: allow plaintext connections to other machines.
     """
 
     def __init__(
@@ -157,13 +157,13 @@ class GatewayDialer:
         self._resolver = CachingResolver()
 
     async def connect(self, url: Address, turn: int) -> GatewayConnection:
-        """Connect to a URL, on each `turn` to another of its IP addresses. Raises OSError."""
+        """Connect to a URL, rotating through its IP addresses by `attempt`. Raises OSError."""
         proxy = _proxy_for(url)
         near = proxy or url
         addresses = await self._resolver.resolve(near.host)
         ip = addresses[turn % len(addresses)]
         if url.scheme == "http" and not self._insecure and not ip.startswith(_LOOPBACK):
-            raise OSError("without TLS only this machine is dialed; use https://")
+            raise OSError("connections without TLS are allowed only to this machine; use https://")
         loop = asyncio.get_running_loop()
         _, connection = await loop.create_connection(GatewayConnection, ip, near.port)
         try:
@@ -183,7 +183,7 @@ class GatewayDialer:
             connection.transport, connection, self._tls, server_hostname=url.host
         )
         if secured is None:
-            raise ConnectionResetError("it ended the connection")
+            raise ConnectionResetError("the server closed the connection")
         connection.transport = secured
         if self._pins.keys:
             connection.key = pinned_tls.key_of(secured.get_extra_info("ssl_object"))
@@ -191,7 +191,7 @@ class GatewayDialer:
 
 
 class _ForwardProxy(NamedTuple):
-    """A forward proxy. `credentials` is a field line with its end, or empty."""
+    """A forward proxy. `credentials` is a header line including CRLF, or empty."""
 
     host: str
     port: int
@@ -200,7 +200,7 @@ class _ForwardProxy(NamedTuple):
 
 def _proxy_for(url: Address) -> _ForwardProxy | None:
     """Return the proxy that the environment names for a URL (`HTTPS_PROXY`, `NO_PROXY`)."""
-    # Late, for it imports much.
+    # Imported lazily, because it is slow to import.
     from urllib.request import getproxies, proxy_bypass
 
     named = getproxies().get("https")
@@ -222,7 +222,7 @@ async def _pass_proxy(connection: GatewayConnection, url: Address, proxy: _Forwa
     head = b"CONNECT %b HTTP/1.1\r\nHost: %b\r\n%b\r\n" % (target, target, proxy.credentials)
     response, _ = await connection.ask(head, bodiless=True)
     if response.status != 200:
-        raise OSError(f"the forward proxy {proxy.host} answers {response.status}")
+        raise OSError(f"the forward proxy {proxy.host} responded with status {response.status}")
 
 
 def _refusal(response: ResponseHead, body: bytes) -> TunnelRefused:

@@ -18,10 +18,10 @@ _HANDSHAKE = b"258EAFA5-E914-47DA-95CA-C5AB0DC85B11"
 
 
 def request_head(fields: Fields, done: bool, key: bytes) -> bytes:
-    """Return the head of a request. The library has checked the fields.
+    """Build an HTTP/1.1 request head from HTTP/2 headers that the library has validated.
 
     Args:
-        done: there is no body.
+        done: whether the request has no body.
         key: 16 random bytes for the handshake, if the request opens a WebSocket (RFC 8441).
     """
     pseudo: dict[bytes, bytes] = {}
@@ -61,7 +61,7 @@ def accepts(response: ResponseHead, requested: tuple[bytes, ...], key: bytes) ->
 
 
 def field_pairs(lines: Iterable[bytes]) -> list[tuple[bytes, bytes]]:
-    """Return field lines as pairs of name and value."""
+    """Split header lines into name-value pairs."""
     pairs = []
     for line in lines:
         name, _, value = line.partition(b":")

@@ -27,7 +27,7 @@ class Http2Requester(Client, Protocol):
 
 
 class Http2Apps:
-    """The connections. `pool` opens them, and knows whether the app is up."""
+    """The HTTP/2 connections to an app. `pool` opens them and tracks whether the app is up."""
 
     def __init__(self, pool: AppPool, flush_queue: FlushQueue) -> None:
         self._pool = pool
@@ -44,7 +44,7 @@ class Http2Apps:
         while (stream := self.take()) is None:
             if self._dialing is None:
                 self._dialing = asyncio.create_task(self._dial())
-            # All that wait share one attempt.
+            # All waiters share one connection attempt.
             await asyncio.shield(self._dialing)
         return stream
 
@@ -75,7 +75,7 @@ class Http2Apps:
 
 
 class AppSession(Http2ClientSession["AppStream"]):
-    """One connection. `settled` ends with the app's SETTINGS, or raises ConnectionResetError."""
+    """An HTTP/2 connection to the app. `settled` resolves on SETTINGS, or fails on close."""
 
     __slots__ = ("_apps", "_most", "settled")
 
@@ -89,7 +89,7 @@ class AppSession(Http2ClientSession["AppStream"]):
 
     @property
     def has_room(self) -> bool:
-        """Whether it takes another request."""
+        """Whether the connection can accept another request."""
         open_ = not (self._leaving or self._closing) and self._h2.can_send_request
         return open_ and len(self.streams) < self._most
 
@@ -132,7 +132,7 @@ class AppSession(Http2ClientSession["AppStream"]):
             for stream in self._remove_streams():
                 stream.closed(CANCEL)
             if not self.settled.done():
-                self.settled.set_exception(ConnectionResetError("the app speaks no HTTP/2"))
+                self.settled.set_exception(ConnectionResetError("the app does not speak HTTP/2"))
 
 
 class AppStream:
@@ -149,12 +149,14 @@ class AppStream:
         self._client: Http2Requester | None = None
         self._session = session
 
-    # ---- what the app gets ----
+    # ---- sending to the app ----
 
     def ask(self, client: Http2Requester, request: RequestHead, fields: Pairs) -> None:
         """Send a request head. The response goes to `client`."""
         if fields[0][1] == b"CONNECT" and not self._session.takes_websockets:
-            client.on_fault("app_malformed", "the app takes no WebSockets over HTTP/2", sent=False)
+            client.on_fault(
+                "app_malformed", "the app does not support WebSockets over HTTP/2", sent=False
+            )
             return
         self._client = client
         self._h2 = self._session.open(self, _passing(tuple(without_connection_auth(fields))))
@@ -184,7 +186,7 @@ class AppStream:
             self._session.resume(self)
 
     def release(self, *, clean: bool) -> None:
-        """End the use by a client. Unless it is complete, the app's request is aborted."""
+        """Detach the client, and abort the request if it is incomplete."""
         self._client = None
         self.reset()
 
@@ -203,7 +205,7 @@ class AppStream:
     def resume_reading(self) -> None:
         self.hold(False)
 
-    # ---- what the app answers ----
+    # ---- receiving from the app ----
 
     def take_head(self, fields: Pairs, done: bool) -> None:
         """Process the head of a response, or of a 1xx response. `done`: there is no body."""
@@ -228,14 +230,16 @@ class AppStream:
             client.on_end(trailers)
 
     def closed(self, error: int) -> None:
-        """Handle the end of the stream, which has come too early if there still is a client."""
+        """Handle the stream closing, which is premature if a client is still attached."""
         client, self._client = self._client, None
         if client is not None and error == REFUSED_STREAM:
             client.on_refused()
         elif client is not None:
-            client.on_fault("app_closed", "the app ended the stream before its answer was over")
+            client.on_fault(
+                "app_closed", "the app closed the stream before completing its response"
+            )
 
 
 def _passing(fields: Pairs) -> Pairs:
-    """Return the fields without those that only gateways and sidecars send."""
+    """Remove the headers that only gateways and sidecars may send."""
     return tuple(pair for pair in fields if pair[0][:1] == b":" or NAMES[pair[0]] != DROP)

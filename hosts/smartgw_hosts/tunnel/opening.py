@@ -1,7 +1,6 @@
-"""The messages by which a host opens a tunnel, for both sides (contract 13.2).
+"""Both sides of the tunnel handshake (contract 13.2).
 
-On its connection the host asks for a greeting, then sends a message that it has signed for that
-greeting's nonce.
+The host requests a greeting, then sends a signed message that includes the greeting's nonce.
 """
 
 import json
@@ -24,11 +23,11 @@ from smartgw_hosts.protocol.messages import (
 from smartgw_hosts.protocol.strict_json import parse_object
 
 PATH: Final = b"/.well-known/smartgw/tunnel"
-"""The target of both requests."""
+"""The path of both handshake requests."""
 APP_URL_HEADER: Final = b"smartgw-app-url"
 """The header of the 101 response that tells a host the URL of its app."""
 PROTOCOL: Final = b"smartgw-tunnel/1"
-"""The protocol that the second one upgrades to."""
+"""The protocol that the second request upgrades to."""
 MESSAGE_BYTES: Final = 8_192
 NONCE_BYTES: Final = 32
 PLACE_BYTES: Final = 8
@@ -39,7 +38,7 @@ _CONTEXT: Final = b"smartgw/tunnel/v1"
 
 
 class OpeningFault(StrEnum):
-    """Why an opening is refused (contract 13.3, 13.5, 13.12)."""
+    """The reason why a handshake was rejected (contract 13.3, 13.5, 13.12)."""
 
     UPGRADE_REQUIRED = "upgrade_required"
     LENGTH_REQUIRED = "length_required"
@@ -91,15 +90,15 @@ REMEDIES: Final = {
     OpeningFault.WRONG_ADDRESS: "add the dialed name to tunnels.server_names at the gateways",
     OpeningFault.NOT_ENROLLED: "enroll the host with this key: smartgw enrollments create",
     OpeningFault.BAD_SIGNATURE: "use the key file whose public key is enrolled",
-    OpeningFault.TOKEN_OVER: "make a new token: smartgw join-tokens create",
+    OpeningFault.TOKEN_OVER: "create a new token: smartgw join-tokens create",
     OpeningFault.EXPIRED_ENROLLMENT: "enroll the host again: smartgw enrollments create",
     OpeningFault.APP_REFUSED: "allow the app in the host's enrollment",
 }
-"""What the operator can do. After other refusals the host dials again, or its protocol is wrong."""
+"""Fixes for the operator. Other rejections are either retried or indicate a protocol error."""
 
 
 class OpeningRefused(ValueError):
-    """A refused opening. `detail` is printable ASCII for the host's log."""
+    """A handshake was rejected. `detail` is printable ASCII for the host's log."""
 
     def __init__(self, fault: OpeningFault, detail: str) -> None:
         super().__init__(f"{fault}: {detail}")
@@ -114,11 +113,11 @@ class OpeningRefused(ValueError):
 
 @dataclass(frozen=True, slots=True)
 class Greeting:
-    """The gateway's answer to the first request.
+    """The gateway's response to the first handshake request.
 
     Attributes:
-        place: names the gateway process, new with each start.
-        nonce: base64url, for one opening on this connection.
+        replica: identifies the gateway process, and changes with each start.
+        nonce: a base64url value that is valid for one handshake on this connection.
     """
 
     cluster: str
@@ -205,15 +204,15 @@ def opening_length(request: RequestHead) -> int:
     if request.length < 0 or not told:
         raise OpeningRefused(OpeningFault.LENGTH_REQUIRED, "needs a Content-Length")
     if request.length > MESSAGE_BYTES:
-        detail = f"{request.length} bytes, may have {MESSAGE_BYTES}"
+        detail = f"the message is {request.length} bytes; the maximum is {MESSAGE_BYTES}"
         raise OpeningRefused(OpeningFault.OVERSIZE, detail)
     return request.length
 
 
 def read_opening(data: bytes, length: int) -> TunnelOpening:
-    """Parse the message at the start of `data`, which is all that came behind the head.
+    """Parse the message in `data`, which holds everything received after the request head.
 
-    Raises OpeningRefused.
+    Raises HandshakeRefused.
     """
     if len(data) != length:
         raise OpeningRefused(OpeningFault.MALFORMED, "other bytes follow the message")
@@ -226,7 +225,7 @@ def read_opening(data: bytes, length: int) -> TunnelOpening:
         if token is not None and type(token) is not str:
             raise ValueError("token: must be a string")
         if resets is not None and not (type(resets) is int and resets >= 0):
-            raise ValueError("resets: must be a number from 0")
+            raise ValueError("resets: must be a non-negative integer")
         pins = parse_keys(members["pins"]) if "pins" in members else None
         claims = messages.read_message(members, MessageKind.ANNOUNCE)
     except BusMessageRefused as refused:
@@ -235,7 +234,7 @@ def read_opening(data: bytes, length: int) -> TunnelOpening:
         raise OpeningRefused(fault, refused.detail) from None
     except ValueError as error:
         raise OpeningRefused(OpeningFault.MALFORMED, str(error)) from None
-    assert claims.description is not None, "an announcement has one"
+    assert claims.description is not None, "an announcement always has a description"
     signed = messages.signed_bytes(_subject(cluster, claims.host_id), body)
     return TunnelOpening(
         claims, claims.description, cluster, nonce, token, resets, signed, signature, pins

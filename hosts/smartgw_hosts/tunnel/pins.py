@@ -98,7 +98,7 @@ class PinnedKeys:
         return True
 
     def _save(self) -> None:
-        # The configured pins are always recorded, or the next start would take them for new ones.
+        # Always record the configured pins, or the next start would mistake them for new pins.
         retired = dict.fromkeys((*self._retired, *self._configured))
         fields = {
             "keys": sorted(key.text for key in self.keys),

@@ -1,8 +1,8 @@
 """Decides which gateway processes a host dials, and when (contract 13.6, 13.7).
 
-A place is a gateway process that needs tunnels of its own. Gateways name all places on each tunnel.
-A gateway learns of the others through NATS. When its list may be incomplete, it says so, and the
-host searches for the other gateways itself (13.13).
+A replica is a gateway process that needs its own tunnels. Gateways list all replicas on each
+tunnel. A gateway learns about the others through NATS. When its list may be incomplete, it says so,
+and the host searches for the other gateways itself (13.13).
 
 Times are monotonic seconds. `spread` is a random number from 0 to 1.
 """
@@ -17,10 +17,10 @@ from smartgw_hosts.protocol.strict_json import parse_object
 from smartgw_hosts.tunnel.opening import parse_keys
 
 PATH: Final = b"/.well-known/smartgw/places"
-"""The target of the request that names the places. Its method is PUT."""
+"""The path of the PUT request that lists the replicas."""
 PLACES_BYTES: Final = 1 << 20
 MOST_UNMET: Final = 20
-"""Dials in a row that do not meet a place, after which it is reported."""
+"""Consecutive dials that may miss a replica before it is reported as unreached."""
 
 MAX_KNOWN_URLS: Final = 256
 RETIRED_SECONDS: Final = 86_400.0
@@ -30,13 +30,13 @@ _LONGEST: Final = 30.0
 _SEARCH_PAUSE: Final = 10.0
 """Longest pause between the dials of a search."""
 _URGENT_SEARCH_PAUSE: Final = 2.0
-"""The same while a gateway process is known to be missing."""
+"""Longest pause between search dials while a gateway process is known to be missing."""
 _SOON: Final = 0.2
-"""Longest pause after a dial that met a place with enough tunnels already."""
+"""Longest pause after a dial that reached a replica that already has enough tunnels."""
 
 
 def read_places(data: bytes) -> dict[str, str | None]:
-    """Return the places that a gateway has named, with the URLs of those that can be dialed.
+    """Return the replicas that a gateway listed, each with its URL if it has one.
 
     Raises ValueError.
     """
@@ -55,10 +55,10 @@ def read_places(data: bytes) -> dict[str, str | None]:
 
 
 def read_search(data: bytes) -> list[str] | None:
-    """Return the URLs at which more gateways may be, or None if the list of places is complete.
+    """Return URLs where more gateways may be found, or None if the replica list is complete.
 
     Raises:
-        ValueError: the field is malformed.
+        ValueError: if the field is malformed.
     """
     urls = parse_object(data).get("search")
     if urls is None:
@@ -69,12 +69,12 @@ def read_search(data: bytes) -> list[str] | None:
 
 
 def read_cluster_keys(data: bytes) -> tuple[PublicKey, ...]:
-    """Return the cluster's keys in the same request, which may list none. Raises ValueError."""
+    """Return the cluster keys from the replica list request, if any. Raises ValueError."""
     return parse_keys(parse_object(data).get("keys", []))
 
 
 class _Target:
-    """A URL to dial, or the common addresses."""
+    """The dial state of a replica's URL, or of the configured URLs."""
 
     __slots__ = ("dialing", "due", "failures", "idle")
 
@@ -86,17 +86,17 @@ class _Target:
 
 
 class TunnelPlan:
-    """The tunnels of a host, and the dials that are due.
+    """Tracks a host's tunnels and decides which dials are due.
 
-    A target is the URL of a place, or None for the addresses that the host was given.
+    A target is a replica's URL, or None for the host's configured URLs.
 
     Attributes:
-        unmet: the places that `MOST_UNMET` dials in a row did not meet.
-        expected: the most places that were known at once since the lists were last complete.
+        unreached: the replicas that `MAX_MISSED_DIALS` consecutive dials did not reach.
+        expected: the peak number of known replicas since the lists were last complete.
     """
 
     def __init__(self, wanted: int, known_urls: Iterable[str] = ()) -> None:
-        """`wanted`: number of tunnels to each place. `known_urls`: from an earlier process."""
+        """Plan `wanted` tunnels per replica. `known_urls` were saved by an earlier process."""
         self._wanted = wanted
         self._told: dict[str, Mapping[str, str | None]] = {}
         self._standing: dict[str, int] = {}
@@ -110,7 +110,7 @@ class TunnelPlan:
         self._common_failed = False
         self.expected = 0
 
-    # ---- what happened ----
+    # ---- events ----
 
     def told(
         self,
@@ -118,9 +118,9 @@ class TunnelPlan:
         places: Mapping[str, str | None],
         search: Collection[str] | None = None,
     ) -> None:
-        """Record the places that the gateway at `teller` has named: it serves the tunnel.
+        """Record the replicas listed by the gateway `sender`.
 
-        `search`: the result of `read_search`.
+        `search` is the result of `read_search`.
         """
         known = {place for told in self._told.values() for place in told}
         self._told[teller] = places
@@ -135,7 +135,7 @@ class TunnelPlan:
         for target in self._targets.values():
             target.failures = 0
         for place in places.keys() - known:
-            # The dials in vain were for another process there.
+            # Earlier wasted dials were meant for a different process at this URL.
             if (one := self._targets.get(places[place])) is not None:
                 one.idle = 0
                 one.due = float("-inf")
@@ -152,9 +152,9 @@ class TunnelPlan:
         self._standing[place] = self._standing.get(place, 0) + 1
 
     def ended(self, place: str, now: float, spread: float, *, served: bool) -> None:
-        """Record the end of a tunnel. `served`: its gateway had named the places.
+        """Record that a tunnel closed. `served` is true if its gateway had listed the replicas.
 
-        The next one is dialed at a random moment of the next second, or later after failures.
+        The next dial happens at a random time within a second, or later after failures.
         """
         left = self._standing.get(place, 0) - 1
         if left > 0:
@@ -168,39 +168,39 @@ class TunnelPlan:
             target.failures = failures + 1
 
     def forget(self, place: str) -> None:
-        """Ignore what a gateway has named to which no tunnel is left, not even an older one."""
+        """Discard the list from a gateway that has no tunnels left, including outdated ones."""
         self._told.pop(place, None)
         self._incomplete.discard(place)
 
     def renew(self) -> None:
-        """Open all tunnels anew, because the host says something else of itself."""
+        """Require new tunnels to every replica, because the host description has changed."""
         self._standing.clear()
 
     def has_enough(self, place: str) -> bool:
-        """Return whether a place needs no more tunnels."""
+        """Return whether a replica has enough tunnels."""
         return self._standing.get(place, 0) >= self._wanted
 
     def met(self, place: str) -> None:
-        """Record that a dial of the common addresses led to this place."""
+        """Record that a dial to the configured URLs reached this replica."""
         self._missed = {one: self._missed.get(one, 0) + 1 for one in self.missing() if one != place}
         self.unmet = frozenset(one for one, count in self._missed.items() if count >= MOST_UNMET)
 
     def dialed(self, target: str | None, now: float, spread: float, *, useful: bool) -> None:
-        """Record the end of a dial that reached a gateway. `useful`: there is a new tunnel."""
+        """Record a dial that reached a gateway. `useful` is true if it opened a tunnel."""
         one = self._targets[target]
         one.dialing = False
         one.idle = 0 if useful else one.idle + 1
         if useful:
             one.due = now
         elif one.idle <= MOST_UNMET:
-            # A worker that answers steps aside for a moment, so every other dial follows at once.
+            # A worker briefly stops accepting after it answers, so every other dial is immediate.
             pause = _SOON * (one.idle % 2 == 0) if any(self._told.values()) else 1.0
             one.due = now + spread * pause
         else:
             one.due = now + spread * self._backoff(one.idle - MOST_UNMET)
 
     def failed(self, target: str | None, now: float, spread: float, wait: float = 0.0) -> None:
-        """Record a failed dial. `wait`: seconds that the gateway asks for."""
+        """Record a failed dial. `wait` is the delay in seconds that the gateway requested."""
         one = self._targets[target]
         one.dialing = False
         one.due = now + wait + spread * self._backoff(one.failures)
@@ -209,16 +209,17 @@ class TunnelPlan:
             self._common_failed = True
 
     def _backoff(self, attempts: int) -> float:
-        """Return the longest pause after so many dials without a new tunnel.
+        """Return the maximum pause after this many dials without a new tunnel.
 
-        It is shorter during a search, because no gateway will announce that another has started.
+        The pause is shorter during a search, because no gateway will announce that another has
+        started.
         """
         if not self.searching:
             return _pause(attempts)
         missing = self.reached < self.expected
         return min(_pause(attempts), _URGENT_SEARCH_PAUSE if missing else _SEARCH_PAUSE)
 
-    # ---- what to do ----
+    # ---- decisions ----
 
     @property
     def searching(self) -> bool:
@@ -227,12 +228,12 @@ class TunnelPlan:
 
     @property
     def reached(self) -> int:
-        """The number of places that have a tunnel."""
+        """The number of replicas that have a tunnel."""
         return len(self._standing)
 
     @property
     def search_failing(self) -> bool:
-        """Whether a search has not found a lost place in `MOST_UNMET` dials."""
+        """Whether a search has failed to find a lost replica in `MAX_MISSED_DIALS` dials."""
         dials = self._targets[None].idle
         return self.searching and self.reached < self.expected and dials >= MOST_UNMET
 
@@ -241,7 +242,7 @@ class TunnelPlan:
         return [url for url, retired_at in self._retired_at.items() if retired_at is None]
 
     def missing(self) -> dict[str, str | None]:
-        """Return the known places that need more tunnels."""
+        """Return the known replicas that need more tunnels."""
         known = {place: url for places in self._told.values() for place, url in places.items()}
         return {place: url for place, url in known.items() if not self.has_enough(place)}
 
@@ -257,7 +258,7 @@ class TunnelPlan:
         return found
 
     def pause(self, now: float) -> float | None:
-        """Return the seconds until a dial is due, None if something else must happen first."""
+        """Return the seconds until the next dial is due, or None if none is scheduled."""
         due = [one.due for target in self._needed() if not (one := self._target(target)).dialing]
         return max(0.0, min(due) - now) if due else None
 
@@ -276,10 +277,11 @@ class TunnelPlan:
         return self._targets.setdefault(target, _Target())
 
     def _needed(self) -> Iterable[str | None]:
-        """Return the targets that lead to missing places."""
+        """Return the targets that lead to missing replicas."""
         needed = set(self.missing().values())
         if not any(self._told.values()):
-            # Also while the only gateway drains: another may take its place at the same address.
+            # This also applies while the only gateway drains, because another may replace it at
+            # that address.
             needed.add(None)
         if self.searching or (self._common_failed and not any(self._told.values())):
             # A connected gateway names all of its own processes, so its URL needs no search.
@@ -293,5 +295,5 @@ class TunnelPlan:
 
 
 def _pause(failures: int) -> float:
-    """Return the longest pause after so many failures."""
+    """Return the maximum pause after this many failures."""
     return float(min(1 << min(failures, 10), _LONGEST))

@@ -5,25 +5,27 @@ from typing import Final
 FIRST_WINDOW: Final = 65_536
 LAST_WINDOW: Final = 4_194_304
 GROWN: Final = 67_108_864
-"""Bytes by which all windows of one `Windows` may have grown together."""
+"""Total growth budget in bytes, shared by all windows in one `WindowBudget`."""
 MAX_STREAMS: Final = 10_000
 """Streams at a time on a tunnel, including WebSockets and event streams (contract 13.8)."""
 TUNNEL_WINDOW: Final = MAX_STREAMS * FIRST_WINDOW + GROWN
-"""The window of a whole tunnel. It has room for all streams, so that a stalled stream holds only
-its own window, however far others have grown."""
+"""The connection window of a tunnel. It is large enough for all streams, so a stalled stream ties
+up only its own window, no matter how much the others have grown.
+"""
 _FACTOR: Final = 4
-"""Growth in one round trip. TCP's own window doubles at first, and this one must not be smaller."""
+"""Growth per round trip. It must outpace TCP slow start, which doubles its window."""
 _FILL_SECONDS: Final = 2.0
-"""A window that takes longer than this to fill is not what limits its stream, so it does not grow.
-Otherwise long-lived streams with little traffic would use up `GROWN` over time."""
+"""A window that takes longer than this to fill is not the bottleneck, so it does not grow.
+Otherwise long-lived streams with little traffic would exhaust the growth budget.
+"""
 
 
 class Windows:
-    """The windows of one kind in a process: those of tunnels, of hosts, or of clients.
+    """The growth budget for one kind of window in a process: tunnels, hosts or clients.
 
     Attributes:
-        left: bytes by which they may still grow.
-        grown: bytes by which the windows of each holder have grown.
+        remaining: bytes of growth still available.
+        grown: bytes of growth used by each holder.
     """
 
     __slots__ = ("grown", "left")
@@ -34,9 +36,9 @@ class Windows:
 
 
 class GrowingWindow:
-    """The window of one stream. Call `close` at its end.
+    """The flow control window of one stream. Call `close` when the stream ends.
 
-    The windows of one `holder`, such as a tenant, grow by no more than is still left for others.
+    One `holder`, such as a tenant, can never use more of the budget than remains for others.
     """
 
     __slots__ = ("_all", "_first", "_holder", "_passed", "_since", "size")
@@ -70,7 +72,7 @@ class GrowingWindow:
         return True
 
     def close(self) -> None:
-        """Give back what the window has grown by."""
+        """Return this window's growth to the budget."""
         if self.size > self._first:
             self._account(self._first - self.size)
             self.size = self._first
