@@ -1,4 +1,4 @@
-"""Which addresses are one caller's (contract 6.1)."""
+"""Tests which IP addresses share a rate limit key (contract 6.1)."""
 
 import pytest
 
@@ -19,7 +19,7 @@ from smartgw.base.client_ip import caller_of
     ],
 )
 def test_one_caller(one: str, other: str) -> None:
-    """6.1: IPv6 per /48; IPv4-mapped and NAT64 addresses count as the IPv4 they hold."""
+    """6.1: IPv6 is grouped by /48; mapped and NAT64 addresses count as IPv4."""
     assert caller_of(one) == caller_of(other)
 
 
@@ -36,11 +36,11 @@ def test_one_caller(one: str, other: str) -> None:
     ],
 )
 def test_two_callers(one: str, other: str) -> None:
-    """6.1: what is neither one address nor in one /48 is counted apart."""
+    """6.1: unrelated addresses are counted separately."""
     assert caller_of(one) != caller_of(other)
 
 
 @pytest.mark.parametrize("text", ["unix", "", "not:an:address", "1.2.3"])
 def test_what_is_no_address_is_a_caller_of_its_own(text: str) -> None:
-    """6.1: nothing that a peer is called fails, nor shares another's window."""
+    """6.1: non-IP peer names get their own key."""
     assert caller_of(text) == text

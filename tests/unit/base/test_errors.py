@@ -1,4 +1,4 @@
-"""errors.py: the gateway's own answers, for programs and for people."""
+"""Tests gateway error responses in JSON and HTML."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from smartgw.base.errors import (
 )
 from smartgw_hosts.http import chunked, heads, syntax
 
-# RFC 9209 2.3: the error types that a field may name.
+# The error types defined in RFC 9209 2.3.
 ERROR_TYPES = frozenset(
     (
         *("dns_timeout", "dns_error", "destination_not_found", "destination_unavailable"),
@@ -45,12 +45,12 @@ REASONS = st.sampled_from(list(Reason))
 
 @pytest.mark.parametrize("reason", list(Reason))
 def test_every_reason_has_its_answer(reason: Reason) -> None:
-    """3.10: reasons are a closed set; each has a status, a fault, words and an error type."""
+    """3.10: each reason has a status, a source, a message and an error type."""
     answer = ANSWERS[reason]
     assert answer.phrase == HTTPStatus(answer.status).phrase.replace("-URI", " URI") or (
         answer.phrase in ("URI Too Long", "Request Header Fields Too Large", "Content Too Large")
     )
-    # Only a redirect is no error.
+    # Everything except a redirect is an error.
     assert answer.error in ERROR_TYPES if answer.status >= 400 else answer.error is None
     assert re.fullmatch(r"[A-Z][^<>&\"]+\.", answer.text)
     assert re.fullmatch(r"[a-z]+(_[a-z]+)*", reason.value)
@@ -58,7 +58,7 @@ def test_every_reason_has_its_answer(reason: Reason) -> None:
         assert answer.status < 500 or answer.status == 505
     else:
         assert answer.status >= 500
-    # 500 would be a fault that nobody can cause: an app may have one, we have reasons.
+    # The gateway never returns a generic 500; every failure has a specific reason.
     assert answer.status != 500
 
 
@@ -78,17 +78,17 @@ def test_every_reason_has_its_answer(reason: Reason) -> None:
     ],
 )
 def test_statuses_of_the_contract(reason: Reason, status: int) -> None:
-    """3.4, 3.5, 5: unknown is 404, nothing to serve it 503, CONNECT 405, reset 502, late 504."""
+    """3.4, 3.5, 5: unknown 404, no upstream 503, CONNECT 405, reset 502, timeout 504."""
     assert ANSWERS[reason].status == status
 
 
 def test_refused_messages() -> None:
-    """3.2: whatever heads.py refuses has its answer, after which the connection is closed."""
+    """3.2: every parser rejection has an error response that closes the connection."""
     refused: set[int] = set()
     for module in (heads, syntax, chunked):
         source = Path(module.__file__ or "").read_text()
         refused |= {int(status) for status in re.findall(r"MessageRefused\((\d+)", source)}
-    # A 502 is what becomes of an answer that is refused.
+    # An invalid upstream response becomes a 502.
     assert refused - {502} == set(REFUSED_MESSAGE)
     for status, reason in REFUSED_MESSAGE.items():
         assert ANSWERS[reason].status == status
@@ -135,13 +135,13 @@ def test_who_gets_a_page(accept: bytes | None, page: bool) -> None:
 
 @given(st.binary(max_size=60))
 def test_any_accept(accept: bytes) -> None:
-    """3.10: no Accept field is beyond judgement."""
+    """3.10: any Accept header can be evaluated without an error."""
     assert wants_html(accept) in (True, False)
 
 
 @pytest.mark.parametrize("detail", ["", "no connection in time"])
 def test_json(detail: str) -> None:
-    """3.10: the JSON names status, reason, words and request id, and the detail if there is one."""
+    """3.10: the JSON body has the status, reason, message, request ID and optional detail."""
     media_type, payload = body(Reason.NO_UPSTREAM, "id-1", detail, as_html=False)
     assert media_type == "application/json"
     error = {
@@ -156,7 +156,7 @@ def test_json(detail: str) -> None:
 
 
 class Page(HTMLParser):
-    """Collects the elements and the words of a page."""
+    """Collects the elements and text of an HTML page."""
 
     def __init__(self, text: str) -> None:
         super().__init__()
@@ -179,7 +179,7 @@ ANY = st.text(st.characters(exclude_categories=["Cs"]), max_size=40) | st.just(
 
 @given(REASONS, ANY, ANY)
 def test_page(reason: Reason, request_id: str, detail: str) -> None:
-    """3.10: the page says the same, and no word of anyone's becomes markup in it."""
+    """3.10: the HTML page has the same content and escapes all input."""
     media_type, payload = body(reason, request_id, detail, as_html=True)
     assert media_type == "text/html; charset=utf-8"
     page = Page(payload.decode())
@@ -192,7 +192,7 @@ def test_page(reason: Reason, request_id: str, detail: str) -> None:
 
 @given(REASONS, ANY, ANY)
 def test_any_json(reason: Reason, request_id: str, detail: str) -> None:
-    """3.10: whatever stands in detail and id, the body is JSON that says so."""
+    """3.10: the body is valid JSON for any detail and request ID."""
     error = json.loads(body(reason, request_id, detail, as_html=False)[1])["error"]
     assert (error["status"], error["reason"]) == (ANSWERS[reason].status, reason.value)
     assert (error["request_id"], error.get("detail", "")) == (request_id, detail)
@@ -200,7 +200,9 @@ def test_any_json(reason: Reason, request_id: str, detail: str) -> None:
 
 @given(REASONS, ANY)
 def test_proxy_status(reason: Reason, detail: str) -> None:
-    """3.10 (RFC 9209, RFC 9651): Proxy-Status names us and the error; details are one string."""
+    """3.10 (RFC 9209, RFC 9651): Proxy-Status names the gateway and the error, with details as one
+    string.
+    """
     value = proxy_status(reason, detail).decode("ascii")
     head, _, rest = value.partition('; details="')
     error = ANSWERS[reason].error
@@ -213,7 +215,7 @@ def test_proxy_status(reason: Reason, detail: str) -> None:
 
 
 def test_numbers_have_their_noun() -> None:
-    """3.10: what is told to people is a sentence."""
+    """3.10: counts are pluralized correctly."""
     assert [counted(n, "request") for n in (0, 1, 2, 6000)] == [
         *("0 requests", "1 request", "2 requests", "6,000 requests")
     ]

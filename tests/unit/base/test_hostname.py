@@ -1,4 +1,4 @@
-"""hostname.py: which hostname an authority names, in one form, or none."""
+"""Tests extracting a normalized hostname from an HTTP authority."""
 
 from __future__ import annotations
 
@@ -75,13 +75,13 @@ def test_hostnames(authority: bytes, hostname: bytes) -> None:
     ],
 )
 def test_no_hostname(authority: bytes) -> None:
-    """3.2: an invalid one (`a b`, `a,b`, `x@evil`, `[::1`, raw UTF-8) names nothing (R03, R06)."""
+    """3.2: `a b`, `a,b`, `x@evil`, `[::1` and raw UTF-8 are invalid (R03, R06)."""
     assert hostname_of(authority) is None
 
 
 @given(st.binary(max_size=30) | st.text("aZ-_.:[]0f%@ ", max_size=20).map(str.encode))
 def test_one_form(authority: bytes) -> None:
-    """3.2: what comes out is the one form: it names itself, in any case and with any port."""
+    """3.2: the result is stable regardless of case and port."""
     hostname = hostname_of(authority)
     if hostname is not None:
         assert hostname_of(hostname) == hostname
@@ -95,7 +95,7 @@ LABEL = st.from_regex(r"[a-z0-9_]([a-z0-9_-]{0,10}[a-z0-9_])?", fullmatch=True)
 
 @given(st.lists(LABEL, min_size=1, max_size=8), st.sampled_from(["", ":", ":80", ":65535"]))
 def test_all_names(labels: list[str], port: str) -> None:
-    """3.2: every name of valid labels is one, with or without port and trailing dot."""
+    """3.2: valid names are accepted with or without a port or trailing dot."""
     name = ".".join(labels)
     assert hostname_of(f"{name}{port}".encode()) == name.encode()
     assert hostname_of(f"{name.upper()}.{port}".encode()) == name.encode()

@@ -33,9 +33,9 @@ HOSTNAMES = [
 NO_HOSTNAMES = [
     *("", ".", "shop", "shop.", "a..b", ".a.b", "a.b..", "*.example.com", "a b.c", "a_b.example"),
     *("-a.example", "a-.example", "x@evil.example", "a.example:80", "a/b.c", "a.example/"),
-    # IP addresses, in every form that a browser takes for one.
+    # IP addresses in every format that browsers accept.
     *("1.2.3.4", "127.1", "a.0x7f", "a.0x", "a.1", "[::1]", "::1"),
-    # Not names by IDNA 2008, or not what their A-label says.
+    # Invalid under IDNA 2008, or inconsistent with their A-label.
     *("☃.example", "ﬁ.example", "\uff45.example", "日本語。jp", "xn--a.example", "xn--.example"),
     *("xn--fass-9za.example", "xn--zzzzzzz99999999999999.example", "a\u200db.example"),
     *("a" * 64 + ".example", "ü" * 64 + ".example", ".".join(["a" * 60] * 5), "a\n.example"),
@@ -52,7 +52,7 @@ def test_a_hostname_has_one_form(text: str, hostname: str) -> None:
 
 @pytest.mark.parametrize("text", NO_HOSTNAMES)
 def test_what_is_no_hostname_is_refused(text: str) -> None:
-    """3.2: what does not come back the same, or could be taken for an address, is refused."""
+    """3.2: names that fail a round trip or resemble an IP address are rejected."""
     with pytest.raises(ValueError, match=r".: |must|not"):
         canonical_hostname(text)
     assert not is_hostname(text)
@@ -62,14 +62,14 @@ def test_what_is_no_hostname_is_refused(text: str) -> None:
     ("text", "label"), [("shop", "shop"), ("Shop", "shop"), ("ü", "xn--tda"), ("1", "1")]
 )
 def test_a_label_has_one_form(text: str, label: str) -> None:
-    """3.3: a label is a DNS label of the app's own."""
+    """3.3: an app's label is a single DNS label."""
     assert canonical_label(text) == label
     assert is_label(label)
 
 
 @pytest.mark.parametrize("text", ["", "a.b", "-a", "a-", "a_b", "a" * 64, "*", "a\n"])
 def test_what_is_no_label_is_refused(text: str) -> None:
-    """3.3: exactly one label, which the wildcard certificate covers."""
+    """3.3: only a single label is covered by the wildcard certificate."""
     with pytest.raises(ValueError, match="must be"):
         canonical_label(text)
     assert not is_label(text)
@@ -110,7 +110,7 @@ def test_an_origin_has_one_form(text: str, origin: str) -> None:
     ],
 )
 def test_what_is_no_origin_is_refused(text: str) -> None:
-    """3.9: no wildcard, no opaque origin, nothing that no browser sends."""
+    """3.9: wildcard, opaque and malformed origins are rejected."""
     with pytest.raises(ValueError, match=r"must be|not|Expected|At least|longer"):
         canonical_origin(text)
     assert not is_origin(text)
@@ -118,7 +118,7 @@ def test_what_is_no_origin_is_refused(text: str) -> None:
 
 @given(st.text(max_size=40))
 def test_every_text_is_refused_or_comes_to_rest(text: str) -> None:
-    """3.2: the canonical form of a canonical form is itself."""
+    """3.2: canonicalization is idempotent."""
     for canonical, holds in ((canonical_hostname, is_hostname), (canonical_origin, is_origin)):
         try:
             once = canonical(text)
@@ -130,7 +130,7 @@ def test_every_text_is_refused_or_comes_to_rest(text: str) -> None:
 
 
 def test_many_hostnames_are_judged_as_each_alone() -> None:
-    """3.2: the fast check of a record's hostnames accepts no others."""
+    """3.2: bulk validation matches individual validation."""
     parts = ("", ".", "-", "a", "7", "0x", "A", "\n", "\ud800", "xn--", "b" * 63, "c." * 126)
     for text in map("".join, product(parts, repeat=4)):
         assert are_hostnames([text, "a.de"]) == is_hostname(text), text

@@ -1,4 +1,4 @@
-"""A large mapping that never changes (smartgw/base/persistent_map.py)."""
+"""Tests the immutable map (smartgw/base/persistent_map.py)."""
 
 from hypothesis import given
 from hypothesis import strategies as st
@@ -14,7 +14,6 @@ CHANGES = st.lists(
 def test_it_is_a_mapping_and_the_ones_before_stay_as_they_are(
     changes: list[list[tuple[int, int | None]]],
 ) -> None:
-    """Snapshot: the whole routing table at one instant, immutable."""
     shards: PersistentMap[str, int] = PersistentMap()
     proper: dict[str, int] = {}
     before: list[tuple[PersistentMap[str, int], dict[str, int]]] = []
@@ -42,7 +41,6 @@ def test_it_is_a_mapping_and_the_ones_before_stay_as_they_are(
 
 
 def test_an_edit_that_changes_nothing_is_the_same_mapping() -> None:
-    """A change costs the change: none costs nothing."""
     shards: PersistentMap[str, int] = PersistentMap()
     edit = shards.edit()
     edit.drop("absent")

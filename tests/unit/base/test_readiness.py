@@ -1,4 +1,4 @@
-"""What makes a gateway ready, by table."""
+"""Table-driven tests of gateway readiness."""
 
 from typing import Any
 
@@ -40,7 +40,7 @@ OVERLOADED = described(PartFault(GATEWAY_OVERLOADED, {"late": 90}), GATEWAY)
 def test_what_is_missing_and_what_is_degraded(
     facts: dict[str, Any], missing: list[str], degraded: list[str]
 ) -> None:
-    """11.3: `/readyz` says what is missing and what is degraded; only the first makes unready."""
+    """11.3: `/readyz` lists both, but only missing ones fail the check."""
     found = judge(**{**GOOD, **facts})
     assert found.ready == (not missing)
     for lines, begins in ((found.missing, missing), (found.degraded, degraded)):
@@ -50,7 +50,7 @@ def test_what_is_missing_and_what_is_degraded(
 
 @pytest.mark.parametrize(("filling", "seconds"), [(False, 1.0), (True, FILL_SECONDS)])
 def test_waits_once_for_a_table_that_fills(filling: bool, seconds: float) -> None:
-    """11.2: until it has caught up, but not for ever. Later changes make no gateway unready."""
+    """11.2: the wait is bounded, and later changes do not affect readiness."""
     first = FirstFill()
     assert first.missing(True, 0.0) == ("table: still loading the hosts' apps",)
     assert first.missing(filling, seconds) == first.missing(True, seconds + 1) == ()

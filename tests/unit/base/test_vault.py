@@ -1,4 +1,4 @@
-"""9.4: what is sealed in the shared state, and who can open it."""
+"""9.4: encryption of secrets in the shared state."""
 
 from pathlib import Path
 
@@ -16,7 +16,7 @@ OLD, NEW = (Identity.from_seed(bytes([number]) * 32) for number in (1, 2))
 
 @given(st.text(), st.binary(max_size=300))
 def test_a_secret_is_for_one_record(name: str, secret: bytes) -> None:
-    """9.4: what is sealed is bound to the name of its record."""
+    """9.4: ciphertext is bound to its record name."""
     vault = Vault([OLD])
     sealed = vault.seal(name, secret)
     assert vault.open(name, sealed) == secret
@@ -25,7 +25,7 @@ def test_a_secret_is_for_one_record(name: str, secret: bytes) -> None:
 
 
 def test_an_altered_secret_is_refused() -> None:
-    """9.4: a write to the state gives nobody a secret of their own making."""
+    """9.4: write access to the state is not enough to forge a secret."""
     vault = Vault([OLD])
     sealed = vault.seal("shop", b"secret")
     for place in range(16, len(sealed)):
@@ -35,7 +35,7 @@ def test_an_altered_secret_is_refused() -> None:
 
 
 def test_two_keys_count_during_a_rotation() -> None:
-    """9.4: at each step of a rotation every gateway opens what any other seals."""
+    """9.4: at every step, each gateway can decrypt the others' secrets."""
     steps = [Vault(keys) for keys in ([OLD], [OLD, NEW], [NEW, OLD], [NEW])]
     for number, vault in enumerate(steps):
         for other in steps[max(0, number - 1) : number + 2]:
@@ -44,15 +44,13 @@ def test_two_keys_count_during_a_rotation() -> None:
 
 
 def test_a_gateway_without_the_key_says_so() -> None:
-    """9.4: the remedy is named, and no secret is."""
+    """9.4: the error suggests a fix and reveals no secret."""
     with pytest.raises(Locked, match=r"encryption\.key_file"):
         Vault([NEW]).open("shop", Vault([OLD]).seal("shop", b"secret"))
 
 
 def test_the_clusters_identity_seals_where_no_key_is_named(tmp_path: Path) -> None:
-    """9.4: `encryption.key_file`, else a key made of the cluster's identity; without both there is
-    no vault that another gateway could open.
-    """
+    """9.4: `encryption.key_file` takes precedence; with neither, there is no shared key."""
     values: dict[str, object] = {
         "cluster": "east",
         "gateway": "gw-1",

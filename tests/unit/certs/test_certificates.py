@@ -1,4 +1,4 @@
-"""Which certificates come into force, and which of them a client gets (contract 9.7, 9.8)."""
+"""Tests certificate validation and selection (contract 9.7, 9.8)."""
 
 import base64
 import json
@@ -23,7 +23,7 @@ def cases(name: str) -> list[Any]:
 
 
 def judged(case: dict[str, Any], **options: bool) -> str:
-    """What `read` makes of a case: "good", or the fault."""
+    """Return "good", or the reason the certificate is rejected."""
     chain, key = case["chain"].encode(), base64.b64decode(case["key_b64"])
     try:
         read(chain, key, NOW, case["names"], **options)
@@ -34,18 +34,18 @@ def judged(case: dict[str, Any], **options: bool) -> str:
 
 @pytest.mark.parametrize("case", cases("checks.jsonl"), ids=lambda case: case["why"])
 def test_a_certificate_is_checked_before_it_is_in_force(case: dict[str, Any]) -> None:
-    """9.7: what has a fault does not come into force, and the fault has a name."""
+    """9.7: an invalid certificate is rejected with a specific reason."""
     assert judged(case) == case["want"]
 
 
 def test_one_that_has_ended_serves_where_there_is_no_better() -> None:
-    """9.8: a page with a warning is better than plain HTTP, so it may be taken all the same."""
+    """9.8: a browser warning is better than plain HTTP."""
     (case,) = (case for case in cases("checks.jsonl") if case["want"] == CertificateFault.EXPIRED)
     assert judged(case, out_of_date=True) == "good"
 
 
 def test_a_chain_is_put_in_order_and_sent_without_its_root() -> None:
-    """9.7: authorities and people write the certificates of a file in any order."""
+    """9.7: certificates in a chain file may appear in any order."""
     case = next(case for case in cases("checks.jsonl") if case["why"] == "with its root")
     end = "-----END CERTIFICATE-----\n"
     parts = [part + end for part in case["chain"].split(end) if part.strip()]
@@ -57,7 +57,7 @@ def test_a_chain_is_put_in_order_and_sent_without_its_root() -> None:
 
 @pytest.mark.parametrize("case", cases("sni.jsonl"), ids=lambda case: case["why"])
 def test_the_certificate_for_a_name(case: dict[str, Any]) -> None:
-    """9.8: valid ones first, then the operator's, the exact name, and who ends last."""
+    """9.8: prefer valid, then operator-provided, exact match and latest expiry."""
     store = json.loads((CASES / "store.json").read_text())
     ids: dict[Certificate, str] = {}
     for one in store["certificates"]:
@@ -74,7 +74,7 @@ def test_the_certificate_for_a_name(case: dict[str, Any]) -> None:
 
 
 def test_one_certificate_comes_and_goes() -> None:
-    """9.8: names that others have as well are answered by these from then on."""
+    """9.8: shared names fall back to the remaining certificates."""
     older, newer = (Certificate(frozenset(("a.test", "b.test")), 0, end) for end in (10, 20))
     index = CertificateIndex([older])
     index.add(newer)
@@ -91,7 +91,7 @@ def test_one_certificate_comes_and_goes() -> None:
     ids=["a version that there is not", "an extension twice"],
 )
 def test_a_spoilt_certificate_is_refused(part: bytes, other: bytes) -> None:
-    """9.7: what stands in a file or in the shared state may be anything."""
+    """9.7: files and shared state may contain arbitrary data."""
     chain, key = AUTHORITY.sign(["a.example.com"], NOW)
     der = ssl.PEM_cert_to_DER_cert(chain.decode())
     assert part in der
@@ -102,7 +102,7 @@ def test_a_spoilt_certificate_is_refused(part: bytes, other: bytes) -> None:
 
 @pytest.mark.parametrize("number", ["d", "dmp1", "dmq1", "iqmp"])
 def test_a_damaged_rsa_key_is_refused(number: str) -> None:
-    """9.7: it is found without a search for primes, which holds a gateway up for a second."""
+    """9.7: the check skips primality tests, which would block the gateway for a second."""
     own = rsa.generate_private_key(65_537, 1_024).private_numbers()
     numbers = {name: getattr(own, name) for name in ("p", "q", "d", "dmp1", "dmq1", "iqmp")}
     numbers[number] ^= 1 << 40
@@ -115,7 +115,7 @@ def test_a_damaged_rsa_key_is_refused(number: str) -> None:
 
 
 def test_the_root_of_an_authority_is_the_one_that_its_key_made() -> None:
-    """9.1, 9.4: clients trust what they are told, and whoever writes to the state has no key."""
+    """9.1, 9.4: write access to the state is not enough to replace the root."""
     other = new_authority("Other", "com", NOW)
     assert read_authority(AUTHORITY.root + other.root, AUTHORITY.key) == AUTHORITY
     der = ssl.PEM_cert_to_DER_cert(AUTHORITY.root.decode()).replace(b"example.com", b"example.net")

@@ -1,4 +1,4 @@
-"""12.4: Help that fits 80 columns, and answers to what was mistyped."""
+"""12.4: help text layout and suggestions for typos."""
 
 import argparse
 import contextlib
@@ -12,7 +12,7 @@ from smartgw.commands import main
 
 
 def helps(parser: argparse.ArgumentParser) -> Iterator[tuple[str, str]]:
-    """The help of a parser, and of every command and action below it."""
+    """Yield the help text of a parser and all of its subcommands."""
     yield parser.prog, parser.format_help()
     for action in parser._actions:
         if isinstance(action, argparse._SubParsersAction):
@@ -24,9 +24,7 @@ def helps(parser: argparse.ArgumentParser) -> Iterator[tuple[str, str]]:
 def test_help_fits_and_begins_with_a_commands_own(
     name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """12.4: The help of each command, and of each of its actions, fits 80 columns also where there
-    are more; its own options come before the common ones.
-    """
+    """12.4: help fits 80 columns, and common options come last."""
     monkeypatch.setenv("COLUMNS", "200")
     for prog, text in helps(main._parser(name)):
         assert max(map(len, text.splitlines())) <= 80, prog
@@ -42,7 +40,7 @@ def test_help_fits_and_begins_with_a_commands_own(
 
 
 def test_examples_can_be_copied() -> None:
-    """12.4: An example that is too long goes on behind a backslash, an option with its value."""
+    """12.4: long examples wrap with a backslash, keeping each option with its value."""
     parser = Parser("smartgw x")
     parser.epilog = (
         "Prose that was\nbroken elsewhere is filled anew.\n\nexamples:\n"
@@ -72,14 +70,17 @@ def test_examples_can_be_copied() -> None:
         ("apps suspned shop", "unknown action suspned; did you mean suspend?"),
         ("apps remove shop", "unknown action remove; did you mean delete?"),
         ("zones exprot x", "unknown action exprot; did you mean export?"),
-        ("hosts list --stat healthy --endpont x", "arguments: --endpont x; did you mean --endpoint?"),
+        (
+            "hosts list --stat healthy --endpont x",
+            "arguments: --endpont x; did you mean --endpoint?",
+        ),
         ("apps set shop --orgins x", "; did you mean --origins?"),
         ("hosts list --state unhelthy", "drained; did you mean unhealthy?"),
         ("hosts show shop-1 shop-2", "unrecognized arguments: shop-2"),
     ],
 )
 def test_what_is_mistyped(words: str, said: str) -> None:
-    """12.4: A mistyped word is answered with the nearest one; wrong usage is 2."""
+    """12.4: the closest match is suggested, and usage errors exit with 2."""
     error = io.StringIO()
     with pytest.raises(SystemExit) as ended, contextlib.redirect_stderr(error):
         main.main(words.split())

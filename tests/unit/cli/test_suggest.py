@@ -1,4 +1,4 @@
-"""Which name a mistyped one was meant to be."""
+"""Tests suggestions for mistyped names."""
 
 import pytest
 
@@ -16,16 +16,16 @@ APPS = ("shop", "blog", "Accounts", "eu-1.billing", "größe")
     ],
 )
 def test_the_nearest_name(typed: str, meant: str | None) -> None:
-    """12.4: a slip of the fingers finds its name, and what is unlike all of them finds none."""
+    """12.4: a typo suggests the closest name, and an unrelated word suggests nothing."""
     assert nearest(typed, APPS) == meant
     assert did_you_mean(typed, APPS) == ("" if meant is None else f"; did you mean {meant}?")
 
 
 def test_swapped_letters_come_first() -> None:
-    """12.4: of two names that are equally similar, that with the same letters was meant."""
+    """12.4: among equally similar names, the one with the same letters wins."""
     assert nearest("esat-1", ("west-1", "east-1")) == "east-1"
 
 
 def test_nothing_to_choose_from() -> None:
-    """12.4: where nothing is known, nothing is suggested."""
+    """12.4: no candidates means no suggestion."""
     assert did_you_mean("shop", ()) == ""

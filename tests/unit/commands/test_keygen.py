@@ -14,7 +14,7 @@ from smartgw_hosts.protocol import enrollment
 
 
 def test_makes_a_private_file(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    """12.4: the seed file is for its owner only, and never printed."""
+    """12.4: the seed file is readable only by its owner, and the seed is never printed."""
     path = tmp_path / "host.seed"
     assert main.main(["keypairs", "create", str(path)]) == 0
     out = capsys.readouterr().out
@@ -28,7 +28,7 @@ def test_makes_a_private_file(tmp_path: Path, capsys: pytest.CaptureFixture[str]
 def test_the_key_of_a_vault_is_ready_to_name(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """9.4, 12.4: the lines of the configuration are printed as they stand there."""
+    """9.4, 12.4: encryption key prints a config snippet."""
     path = tmp_path / "vault.seed"
     assert main.main(["keypairs", "create", "--encryption", str(path)]) == 0
     lines = capsys.readouterr().out.partition("[encryption]")[2]
@@ -36,7 +36,7 @@ def test_the_key_of_a_vault_is_ready_to_name(
 
 
 def test_makes_the_folder(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    """12.4: the folder of the file is made, for its owner only; one that is there is left alone."""
+    """12.4: a missing directory is created as private, and an existing one is unchanged."""
     path = tmp_path / "host" / "keys" / "a.seed"
     assert main.main(["keypairs", "create", str(path)]) == 0
     assert stat.S_IMODE(path.parent.stat().st_mode) == 0o700
@@ -49,7 +49,7 @@ def test_makes_the_folder(tmp_path: Path, capsys: pytest.CaptureFixture[str]) ->
 def test_a_folder_that_cannot_be_made(
     tmp_path: Path, below: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """12.4: where a file has the folder's place, that is told in one line, exit code 1."""
+    """12.4: a file in place of the directory produces a one-line error and exit code 1."""
     (tmp_path / "file").touch()
     assert main.main(["keypairs", "create", f"{tmp_path}/file/{below}host.seed"]) == 1
     told = capsys.readouterr().err
@@ -69,7 +69,7 @@ def test_never_overwrites(tmp_path: Path, capsys: pytest.CaptureFixture[str]) ->
 def test_enrollment_entry_is_ready_to_paste(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """1.4: what is printed is an entry that the enrollment list accepts, for any app id."""
+    """1.4: the printed entry is valid in the enrollment list for any app ID."""
     path = tmp_path / "host.seed"
     entry = ["--host", "shop-1", "--cluster", "eu-1", "--app", 'sh"op\\', "--app", "bü-*😀"]
     assert main.main(["keypairs", "create", str(path), *entry]) == 0
@@ -83,7 +83,7 @@ def test_enrollment_entry_is_ready_to_paste(
 def test_the_key_of_a_cluster_is_told_where_it_goes(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """12.4: what is printed for a cluster is what its gateways and the list of clusters take."""
+    """12.4: the output is valid gateway and cluster list configuration."""
     path = tmp_path / "cluster.seed"
     assert main.main(["keypairs", "create", str(path), "--cluster", "eu-1"]) == 0
     printed = capsys.readouterr().out
@@ -107,7 +107,7 @@ def test_the_key_of_a_cluster_is_told_where_it_goes(
 def test_the_hint_is_for_what_is_made(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], given: list[str], told: list[str]
 ) -> None:
-    """12.4: what is missing for an entry is named, and where nothing is told, what there is."""
+    """12.4: the hint names missing options, or lists the choices if none are given."""
     assert main.main(["keypairs", "create", str(tmp_path / "a.seed"), *given]) == 0
     printed = capsys.readouterr().out
     assert [text in printed for text in told] == [True] * len(told)
@@ -127,7 +127,7 @@ def test_json_and_show(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> No
 def test_wrong_ids_make_no_key(
     tmp_path: Path, option: tuple[str, str], capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """12.4: wrong usage is 2, and leaves no file behind."""
+    """12.4: a usage error exits with 2 and leaves no file behind."""
     with pytest.raises(SystemExit) as ended:
         main.main(["keypairs", "create", str(tmp_path / "host.seed"), *option])
     assert ended.value.code == 2

@@ -1,4 +1,4 @@
-"""11.5: the page about settings says what the settings say."""
+"""11.5: the configuration reference matches the settings model."""
 
 import tomllib
 
@@ -9,7 +9,7 @@ from tests.support.paths import REPO
 
 
 def test_the_page_is_up_to_date() -> None:
-    """docs/configuration.md is what `python -m smartgw.commands.settings_doc` prints now."""
+    """docs/configuration.md matches the output of `python -m smartgw.commands.settings_doc`."""
     assert (REPO / "docs/configuration.md").read_text() == page()
 
 
@@ -25,6 +25,6 @@ def test_every_setting_is_described() -> None:
 
 
 def test_the_shortest_file_is_right() -> None:
-    """11.5: the example at the top of the page is a configuration."""
+    """11.5: the example at the top of the page is a valid configuration."""
     example = page().partition("```toml\n")[2].partition("```")[0]
     assert settings_model().model_validate(tomllib.loads(example)).cluster == "eu-1"

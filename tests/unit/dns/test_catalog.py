@@ -1,4 +1,4 @@
-"""Proves smartgw_dns/zones/catalog.py: which zone answers."""
+"""Tests which zone in the catalog answers a query."""
 
 import dns.name
 from hypothesis import given
@@ -12,7 +12,7 @@ ZONES = {name: zone("", name) for name in ("z.", "a.z.", "b.a.z.", "*.z.", "out.
 
 
 def test_the_longest_zone_answers() -> None:
-    """8.3: The longest matching zone answers, whatever was there first."""
+    """8.3: The longest matching zone answers, regardless of insertion order."""
     catalog = Catalog.of(ZONES.values())
     for name, origin in [("x.b.A.z.", "b.a.z."), ("x.a.z.", "a.z."), ("q.z.", "z."), ("y.", "")]:
         found = catalog.find(wire(name).lower(), 1)
@@ -20,7 +20,7 @@ def test_the_longest_zone_answers() -> None:
 
 
 def test_zones_come_and_go() -> None:
-    """8: A catalog is immutable, and a change makes another."""
+    """8: A catalog is immutable, so a change returns a new one."""
     one = Catalog.of([ZONES["z."], ZONES["a.z."]])
     two = one.changed(gone=[wire("a.z.")])
     assert ask("x.a.z. A", *one) == "NXDOMAIN | AA | ^a.z. SOA 60"
@@ -30,7 +30,7 @@ def test_zones_come_and_go() -> None:
 
 
 def test_the_root_is_a_zone_like_any() -> None:
-    """8.3: A catalog with the root refuses nothing."""
+    """8.3: root zone matches every name."""
     root = zone("", ".")
     assert ask("x.y. A", root) == "NXDOMAIN | AA | ^. SOA 60"
     assert ask(". DS", root) == "NOERROR | AA | ^. SOA 60"
@@ -38,7 +38,7 @@ def test_the_root_is_a_zone_like_any() -> None:
 
 @given(st.lists(st.sampled_from(sorted(ZONES)), unique=True), NAMES, st.sampled_from([1, 43]))
 def test_find_is_the_longest_match(origins: list[str], name: bytes, rdtype: int) -> None:
-    """8.3: The longest match by search through all, and for DS the one above."""
+    """8.3: The result matches a linear search; DS queries use the parent zone."""
     key = name.lower()
     zones: list[Zone] = [ZONES[origin] for origin in origins]
     inside = sorted((z for z in zones if within(key, z.origin)), key=lambda z: len(z.origin))

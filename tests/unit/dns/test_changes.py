@@ -1,4 +1,4 @@
-"""Proves smartgw_dns/zones/changes.py: which answers a write changes, and of which other names."""
+"""Tests which DNS answers a write changes, including those of other names."""
 
 import pytest
 from hypothesis import assume, given
@@ -13,7 +13,7 @@ from tests.support.dns.zones import CNAME, A, changed, changes, wire, zone, zone
 
 
 def effects(before: Zone, *written: Change) -> list[str]:
-    """Return what a write changes beside what it sets, as `name type effect [by]`."""
+    """Return the side effects of a write as `name type effect [by]`."""
     found = compare(before, edit(before, written), written)
     assert found.complete
     return [
@@ -23,12 +23,12 @@ def effects(before: Zone, *written: Change) -> list[str]:
 
 
 def sets(name: str, rdtype: str, rdata: str) -> Change:
-    """The write of one record."""
+    """Build a change that sets one record."""
     return read_rrset(name, rdtype, 300, [rdata])
 
 
 def test_a_name_below_takes_the_name_above_from_its_wildcard() -> None:
-    """8.6: A write that shadows a wildcard says whose answers change (D04)."""
+    """8.6: The affected names are reported (D04)."""
     before = zone("* A 192.0.2.1\n")
     tlsa = sets("_443._tcp.www.z.", "TLSA", "3 1 1 " + "ab" * 32)
     assert effects(before, tlsa) == [
@@ -102,12 +102,12 @@ def test_a_name_below_takes_the_name_above_from_its_wildcard() -> None:
 def test_a_write_says_whose_answers_it_changes(
     text: str, written: Change, wanted: list[str]
 ) -> None:
-    """8.6: A write that changes answers of other names says which."""
+    """8.6: write reports the other names it affects."""
     assert effects(zone(text), written) == wanted
 
 
 def test_what_another_zone_answers_for_does_not_change() -> None:
-    """8.6: records below the origin of another of our zones change nothing; aliases lead there."""
+    """8.6: records occluded by a nested zone change nothing; aliases resolve there."""
     before, inner = zone(""), zone("a A 192.0.2.9\n", "in.z.")
     written = [
         sets("a.in.z.", "A", "192.0.2.1"),
@@ -124,7 +124,7 @@ def test_what_another_zone_answers_for_does_not_change() -> None:
 
 
 def test_a_large_write_is_compared_in_part() -> None:
-    """8.6: What a write changes is told within a bound, and that there is more."""
+    """8.6: The list of changes is bounded and flagged as incomplete."""
     before = zone("")
     written = [sets(f"a{n}.b{n}.z.", "A", "192.0.2.1") for n in range(MOST_LISTED + 1)]
     found = compare(before, edit(before, written), written)
@@ -132,8 +132,7 @@ def test_a_large_write_is_compared_in_part() -> None:
 
 
 def test_a_chain_is_told_as_far_as_answers_follow_it() -> None:
-    """8.6: names that lead to what changes, however long the chain, and no work for those that no
-    answer gets there from."""
+    """8.6: alias chains are reported up to the lookup limit."""
     text = "".join(f"d{n} DNAME d{n + 1}\nc{n} CNAME c{n + 1}\n" for n in range(500))
     before = zone(text + "d500 A 192.0.2.1\n")
     for name in ("a.d", "c"):
@@ -143,7 +142,7 @@ def test_a_chain_is_told_as_far_as_answers_follow_it() -> None:
 
 
 def essence(zone: Zone, name: bytes, rdtype: int) -> tuple[object, ...]:
-    """What of an answer a client would notice; NS and SOA of the apex are in most of them."""
+    """Return the client-visible parts of an answer, excluding the apex NS and SOA."""
     answer = Catalog.of([zone]).lookup_wire(name, rdtype)
     own = [owned for owned in answer.authority if owned.owner.lower() != zone.origin]
     return answer.rcode, answer.answer, own
@@ -151,11 +150,11 @@ def essence(zone: Zone, name: bytes, rdtype: int) -> tuple[object, ...]:
 
 @given(zones(), changes())
 def test_no_answer_changes_that_is_not_told(before: Zone, written: Change) -> None:
-    """8.6: Whatever the write: each name whose answer changes is told, or one for it."""
+    """8.6: Each changed name is reported directly or through a covering name."""
     after = changed(before, written)
     found = compare(before, after, [written] if after is not before else [])
     entries = [*before.entries.items(), *after.entries.items()]
-    # A wildcard that is delegated stands for nothing (RFC 4592 4.2 leaves it undefined).
+    # Delegated wildcards are undefined (RFC 4592 4.2).
     assume(not any(key.startswith(ASTERISK) and entry.get(2) for key, entry in entries))
     told = {d.name.lower() for d in (*found.own, *found.others)}
     there = {key for key, _ in entries}
@@ -170,7 +169,7 @@ def test_no_answer_changes_that_is_not_told(before: Zone, written: Change) -> No
 
 @given(zones(), st.lists(changes(), min_size=1, max_size=5))
 def test_what_is_told_changes(before: Zone, written: list[Change]) -> None:
-    """8.6: Nothing is told that does not change, and what the write sets is told apart."""
+    """8.6: Direct changes are listed separately from side effects."""
     after, made = before, []
     for change in written:
         if changed(after, change) is not after:

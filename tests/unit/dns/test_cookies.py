@@ -1,4 +1,4 @@
-"""Server cookies: given to one address, taken from it for an hour (RFC 7873, RFC 9018)."""
+"""Tests DNS server cookies, which are valid for one address for an hour (RFC 7873, RFC 9018)."""
 
 from __future__ import annotations
 
@@ -31,13 +31,13 @@ def test_a_cookie_is_taken_from_the_address_that_it_was_given_to(
 
 
 def test_a_cookie_is_taken_for_an_hour_and_five_minutes_ahead() -> None:
-    """8.4: the ages between which a cookie proves an address (RFC 9018 4.3)."""
+    """8.4: a cookie is valid for an hour, with five minutes of skew (RFC 9018 4.3)."""
     taken = [age for age in range(-400, 3_700) if is_ours(SECRET, made(), HERE, NOW + age)]
     assert (taken[0], taken[-1], len(taken)) == (-300, 3_600, 3_901)
 
 
 def test_the_clock_of_a_cookie_may_go_around() -> None:
-    """8.4: its time has 32 bits, compared as serial numbers are (RFC 9018 4.3, RFC 1982)."""
+    """8.4: the timestamp uses 32-bit serial arithmetic (RFC 9018 4.3, RFC 1982)."""
     last = (1 << 32) - 10
     assert is_ours(SECRET, made(last), HERE, last + 100)
     assert not is_ours(SECRET, made(last), HERE, last + 3_601)
@@ -46,7 +46,7 @@ def test_the_clock_of_a_cookie_may_go_around() -> None:
 
 @given(st.integers(0, 23), st.integers(1, 255))
 def test_an_altered_cookie_is_nobodys(place: int, change: int) -> None:
-    """8.4: no octet of a cookie can be changed."""
+    """8.4: changing any octet invalidates the cookie."""
     cookie = bytearray(made())
     cookie[place] ^= change
     assert not is_ours(SECRET, bytes(cookie), HERE, NOW)
@@ -54,5 +54,5 @@ def test_an_altered_cookie_is_nobodys(place: int, change: int) -> None:
 
 @given(st.binary(max_size=40).filter(lambda cookie: len(cookie) != CLIENT_BYTES + SERVER_BYTES))
 def test_a_cookie_of_another_length_is_not_ours(cookie: bytes) -> None:
-    """8.4: what another server or nobody gave proves nothing."""
+    """8.4: cookie of the wrong length is rejected."""
     assert not is_ours(SECRET, cookie, HERE, NOW)

@@ -1,4 +1,4 @@
-"""Proves zones/edits.py: what may stand together, versions that share, serials that rise."""
+"""Tests zone edits: record conflicts, structural sharing and serial numbers."""
 
 import pytest
 from hypothesis import given
@@ -37,7 +37,7 @@ DNAME = RRset(39, 300, (wire("y."),))
 
 
 def test_a_change_makes_a_new_version() -> None:
-    """8: Zones are immutable, edited to a new version that shares what is the same."""
+    """8: Zones are immutable, and a new version shares unchanged data."""
     before = zone("a A 192.0.2.1\nb.c A 192.0.2.2\n")
     after = edit(before, [Change(wire("new.z."), A, ADDRESS)])
     assert before.entries.get(wire("new.z.")) is None
@@ -64,7 +64,7 @@ def test_a_change_makes_a_new_version() -> None:
     ],
 )
 def test_a_change_that_breaks_a_rule_is_refused(name: str, rrset: RRset, why: Why) -> None:
-    """8.6: CNAME-and-other-data and out-of-zone names are refused, and what fits no answer."""
+    """8.6: CNAME conflicts, out-of-zone names and oversized record sets are rejected."""
     before = zone("a A 192.0.2.1\nc CNAME y.\nd DNAME y.\ns NS y.\n")
     with pytest.raises(EditRefused) as refused:
         edit(before, [Change(wire(name), rrset.rdtype, rrset)])
@@ -74,14 +74,14 @@ def test_a_change_that_breaks_a_rule_is_refused(name: str, rrset: RRset, why: Wh
 
 @pytest.mark.parametrize(("rdtype", "why"), [(6, Why.SOA_MISSING), (2, Why.NS_MISSING)])
 def test_an_apex_keeps_what_makes_it_one(rdtype: int, why: Why) -> None:
-    """8.6: A zone keeps its SOA and its name servers."""
+    """8.6: apex keeps its SOA and NS records."""
     with pytest.raises(EditRefused) as refused:
         edit(zone(""), [Change(wire("z."), rdtype, None)])
     assert refused.value.why is why
 
 
 def test_the_names_of_a_zone_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
-    """8.6: names above others take memory, too, though a file need not name them."""
+    """8.6: empty non-terminals count toward the limit because they also use memory."""
     monkeypatch.setattr(edits, "MOST_NAMES", 20)
     before = zone("a.b.c.d.e.f.g.h A 192.0.2.1\n")
     assert before.entries.size == 9
@@ -95,7 +95,7 @@ def test_the_names_of_a_zone_are_bounded(monkeypatch: pytest.MonkeyPatch) -> Non
 
 
 def test_several_changes_are_one() -> None:
-    """8.6: Rules hold for the result: a CNAME may take the place of an address in one write."""
+    """8.6: A single write can replace an address with a CNAME."""
     before = zone("a A 192.0.2.1\n")
     after = edit(before, [Change(wire("a.z."), CNAME, ALIAS), Change(wire("a.z."), A, None)])
     assert after.serial == 2
@@ -103,13 +103,13 @@ def test_several_changes_are_one() -> None:
 
 
 def test_dnssec_data_stand_beside_a_cname() -> None:
-    """8.6: CNAME and other data: RRSIG and NSEC are about the name itself (RFC 4034 2.5)."""
+    """8.6: RRSIG and NSEC are exempt (RFC 4034 2.5)."""
     after = zone("c CNAME y.\nc NSEC d.z. CNAME\n")
     assert after.records == 4
 
 
 def test_what_changes_nothing_is_no_version() -> None:
-    """8.6: Serials rise by themselves, when something changes."""
+    """8.6: The serial increases only when something changes."""
     before = zone("a A 192.0.2.1\n")
     assert edit(before, [Change(wire("a.z."), A, ADDRESS)]) is before
     assert edit(before, [Change(wire("b.z."), A, None)]) is before
@@ -121,7 +121,7 @@ def test_what_changes_nothing_is_no_version() -> None:
     [(1, 2), (5, 5), (2**31, 2**31), (2**31 + 1, 2), (0, 2)],
 )
 def test_a_serial_that_is_sent_counts_if_it_is_higher(given_serial: int, serial: int) -> None:
-    """8.6: Serials rise by themselves (RFC 1982), also where the write sends an SOA."""
+    """8.6: The serial increases (RFC 1982) even when the write includes an SOA."""
     before = zone("")
     soa = edit_serial(before, given_serial).apex.get(6)
     address = Change(wire("a.z."), A, ADDRESS)
@@ -145,7 +145,7 @@ def test_serials_are_ordered_as_rfc_1982_says(serial: int, added: int) -> None:
 
 
 def test_the_case_of_a_name_is_that_of_its_oldest_records() -> None:
-    """8.3: Case is kept: of the name as first written, whoever writes it again."""
+    """8.3: name keeps its original case."""
     before = zone("MiXed A 192.0.2.1\n")
     after = edit(before, [Change(wire("mixed.z."), TXT, RRset(TXT, 1, (b"\x01a",)))])
     entry = after.entries.get(wire("mixed.z."))
@@ -155,7 +155,7 @@ def test_the_case_of_a_name_is_that_of_its_oldest_records() -> None:
 
 @given(zones(), st.lists(changes(), max_size=8))
 def test_a_zone_is_the_same_however_it_came_about(before: Zone, edits: list[Change]) -> None:
-    """8: A zone edited step by step is the zone built of its rrsets at once."""
+    """8: incremental edits match a full build."""
     after = before
     for change in edits:
         after = changed(after, change)
@@ -178,14 +178,14 @@ def test_a_zone_is_the_same_however_it_came_about(before: Zone, edits: list[Chan
 
 @given(zones(), zones())
 def test_a_difference_leads_from_one_zone_to_the_other(old: Zone, new: Zone) -> None:
-    """8.6: A whole-zone import is the changes that it makes, no more."""
+    """8.6: A full zone import applies only the differences."""
     made = edit(old, difference(old, new))
     assert [c for c in difference(made, new) if c.rdtype != 6] == []
 
 
 @given(zones(), NAMES)
 def test_a_record_set_and_deleted_leaves_the_zone_as_it_was(before: Zone, name: bytes) -> None:
-    """8.6: Deleting what a write set undoes it, also the names that it made."""
+    """8.6: Deleting a record also removes the names that it created."""
     entry = before.entries.get(name.lower())
     if entry and (entry.get(A) or entry.get(CNAME)):
         return

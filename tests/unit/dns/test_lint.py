@@ -1,4 +1,4 @@
-"""Proves smartgw_dns/zones/lint.py: advice on zones."""
+"""Tests zone lint warnings."""
 
 import pytest
 from hypothesis import given
@@ -26,7 +26,7 @@ from tests.support.dns.zones import zone, zones
     ],
 )
 def test_what_is_likely_not_meant_is_advised(text: str, wanted: list[str]) -> None:
-    """8.6: An import says what is allowed and likely wrong: loops, hidden names, missing glue."""
+    """8.6: An import warns about loops, occluded names and missing glue."""
     found = list(lint(zone(text)))
     assert [f"{text_of(f.name)} {f.advice.value}" for f in found] == wanted
     assert all(f.message.startswith(text_of(f.name)) for f in found)
@@ -34,5 +34,5 @@ def test_what_is_likely_not_meant_is_advised(text: str, wanted: list[str]) -> No
 
 @given(zones())
 def test_any_zone_can_be_advised_on(zone: Zone) -> None:
-    """8.6: Advice refuses nothing, whatever the zone."""
+    """8.6: lint accepts any zone."""
     assert all(zone.entries.get(found.name.lower()) for found in lint(zone))

@@ -1,4 +1,4 @@
-"""Proves zones/catalog.py on real reports and on corners that no RFC has an example of."""
+"""Tests zone lookups against real bug reports and edge cases that the RFCs do not illustrate."""
 
 import pytest
 from hypothesis import given
@@ -19,12 +19,12 @@ CASES = [
 
 @pytest.mark.parametrize(("text", "question", "answer"), CASES)
 def test_an_answer_is_right(text: str, question: str, answer: str) -> None:
-    """8.3: Answers are those of the best authoritative servers."""
+    """8.3: Answers match those of established authoritative servers."""
     assert ask(question, zone(text)) == answer
 
 
 def test_a_chain_goes_through_all_our_zones() -> None:
-    """8.3: CNAME and DNAME chains inside our zones; the last name decides the rcode (RFC 6604)."""
+    """8.3: CNAME and DNAME chains cross hosted zones; the last name sets the rcode (RFC 6604)."""
     z = zone("a CNAME a.y.\nn CNAME n.y.\nc CNAME x.s.y.\nd DNAME y.\n")
     y = zone("a A 192.0.2.1\ns NS ns.s\nns.s A 192.0.2.2\n", "y.")
     assert ask("a.z. A", z, y) == "NOERROR | AA | a.z. CNAME a.y. | a.y. A 192.0.2.1"
@@ -39,7 +39,7 @@ def test_a_chain_goes_through_all_our_zones() -> None:
 
 
 def test_parent_and_child_are_both_ours() -> None:
-    """8.3: The longest zone answers, but for the DS of its apex its parent."""
+    """8.3: The child answers, except for DS queries at its apex."""
     parent_, child = zone("c NS ns.elsewhere.\nc A 192.0.2.9\n"), zone("@ A 192.0.2.1\n", "c.z.")
     assert ask("c.z. A", parent_, child) == "NOERROR | AA | c.z. A 192.0.2.1"
     assert ask("c.z. DS", parent_, child) == f"NOERROR | AA | {SOA}"
@@ -48,18 +48,18 @@ def test_parent_and_child_are_both_ours() -> None:
 
 
 def test_nothing_is_said_of_a_zone_that_cannot_be_read() -> None:
-    """11.2: no name is said not to be there, or to be another zone's, for lack of knowledge."""
+    """11.2: an unreadable zone never produces NXDOMAIN or another zone's data."""
     found = zone("* A 192.0.2.1\na CNAME x.u\n"), Zone.unknown(wire("u.z."))
     for question in ("u.z. SOA", "x.u.z. A", "u.z. ANY"):
         assert ask(question, *found) == "SERVFAIL"
-    # The parent's, and known.
+    # The parent zone is readable and answers this query.
     assert ask("u.z. DS", *found).startswith("NOERROR | AA")
-    # Whoever asks goes on from there, and is told then.
+    # The resolver follows the alias and gets the error on its next query.
     assert ask("a.z. A", *found) == "NOERROR | AA | a.z. CNAME x.u.z."
 
 
 def test_a_chain_ends_after_some_steps() -> None:
-    """8.3: A chain is bounded; a resolver goes on from where it ends."""
+    """8.3: A resolver continues from the end of a truncated chain."""
     long = zone("".join(f"c{n} CNAME c{n + 1}\n" for n in range(99)))
     answer = look("c0.z. A", long)
     assert (answer.rcode, len(answer.answer), answer.authority) == (0, MOST_STEPS + 1, ())
@@ -75,7 +75,7 @@ def test_a_name_that_grows_too_long() -> None:
 
 
 def test_the_ttl_of_a_negative_answer() -> None:
-    """8.3: TTLs bounded as RFC 2308 says: the lower of the SOA's own and its MINIMUM."""
+    """8.3: The TTL is the lower of the SOA's TTL and its MINIMUM (RFC 2308)."""
     assert ask("x.z. A", zone("")) == "NXDOMAIN | AA | ^z. SOA 60"
     low = zone("").apex.get(6)
     assert low is not None
@@ -84,7 +84,7 @@ def test_the_ttl_of_a_negative_answer() -> None:
 
 
 def test_glue_that_cannot_be_found_elsewhere_comes_first() -> None:
-    """8.3: Referrals with glue: that below the cut first, for it must fit or TC be set."""
+    """8.3: In-domain glue must fit in a referral, or TC must be set."""
     text = "s NS t.z.\ns NS a.s\nt A 192.0.2.1\na.s A 192.0.2.2\na.s AAAA 2001:db8::2\n"
     answer = look("x.s.z. A", zone(text))
     assert answer.glue == 2
@@ -103,7 +103,7 @@ def test_an_answer_tells_what_served_it() -> None:
 
 
 def test_a_positive_answer_names_the_servers_of_its_zone() -> None:
-    """8.3: The NS of the apex stand beside an answer, as all four servers have it in the cases."""
+    """8.3: Answers include the apex NS records, like all four reference servers."""
     answer = look("a.z. A", zone("a A 192.0.2.1\n@ NS a\n"))
     assert [owned.owner for owned in answer.authority] == [wire("z.")]
     assert answer.additional == ()  # its address is the answer
@@ -111,7 +111,7 @@ def test_a_positive_answer_names_the_servers_of_its_zone() -> None:
 
 
 def plain_place(zone: Zone, key: bytes) -> tuple[Fit, bytes]:
-    """RFC 4592 and 1034 in the words of their definitions, by search through all owners."""
+    """Match a name by linear search, following RFC 4592 and RFC 1034 literally."""
     owners = {owner: entry for owner, entry in zone.entries.items() if entry.rrsets}
     above = [key[at:] for at in starts(key)[::-1]]
 
@@ -144,7 +144,7 @@ def test_a_place_is_what_the_definitions_say(zone: Zone, name: bytes) -> None:
 
 @given(zones(), NAMES, TYPES | st.just(255))
 def test_an_answer_is_whole_and_bounded(zone: Zone, name: bytes, rdtype: int) -> None:
-    """8.3: Whatever the zone, an answer ends, has an SOA if negative, and repeats no set."""
+    """8.3: Lookups terminate, repeat no RRset and add an SOA if negative."""
     answer = Catalog.of([zone]).lookup_wire(name, rdtype)
     assert len(answer.steps) <= MOST_STEPS + 1
     kinds = {owned.rrset.rdtype for owned in answer.authority}

@@ -1,4 +1,4 @@
-"""Proves smartgw_dns/zones/master.py: texts to zones and back, and faults by their line."""
+"""Tests zone file import, export and error reporting."""
 
 import contextlib
 
@@ -25,12 +25,12 @@ def read(text: str) -> Zone:
 
 
 def written(text: str) -> list[str]:
-    """Return the lines of a zone as it is written, but for its head."""
+    """Return the exported lines of a zone, without the header."""
     return "".join(master.write(read(HEAD + text))).splitlines()[3:]
 
 
 def test_a_line_takes_over_what_it_does_not_say() -> None:
-    """8.6: RFC 1035 master-file import: owners, origins and TTLs carried over."""
+    """8.6: Owners, origins and TTLs carry over between lines (RFC 1035)."""
     assert written(
         "$TTL 1h\n"
         "a A 192.0.2.1\n"
@@ -52,13 +52,13 @@ def test_a_line_takes_over_what_it_does_not_say() -> None:
 
 
 def test_a_ttl_is_the_last_one_where_there_is_no_default() -> None:
-    """8.6: RFC 1035 5.1: a record without TTL has that of the one before; RFC 2308 4: $TTL."""
+    """8.6: A missing TTL comes from $TTL (RFC 2308 4) or the previous record (RFC 1035 5.1)."""
     text = "@ SOA ns root 1 2 3 4 5\n@ NS ns\na 7 A 192.0.2.1\nb A 192.0.2.2\n"
     assert [line.split()[1] for line in master.write(read(text))][1:] == ["5", "5", "7", "7"]
 
 
 def test_the_zone_is_that_of_the_soa_unless_it_is_said() -> None:
-    """8.6: An import into a zone is checked against it; a file alone is the zone of its SOA."""
+    """8.6: An import into an existing zone is checked against its origin."""
     assert master.read("$ORIGIN y.\n" + HEAD).origin == wire("y.")
     with pytest.raises(MasterRefused, match=r"line 1: the first record is not the SOA"):
         master.read("a.y. 1 A 192.0.2.1\n")
@@ -67,7 +67,7 @@ def test_the_zone_is_that_of_the_soa_unless_it_is_said() -> None:
 
 
 def test_an_answer_of_dig_axfr_is_a_master_file() -> None:
-    """8.6: Import: the SOA that a transfer repeats at its end, the same again, is no second one."""
+    """8.6: The repeated SOA at the end of a transfer is not a duplicate."""
     text = "z. 60 IN SOA ns.z. root.z. 1 2 3 4 5\nz. 60 IN NS ns.z.\n"
     assert master.read(text + text.splitlines()[0] + "\n").records == 2
 
@@ -121,14 +121,14 @@ def test_an_answer_of_dig_axfr_is_a_master_file() -> None:
     ],
 )
 def test_a_fault_is_named_with_its_line(text: str, line: int, words: str) -> None:
-    """8.6: CNAME-and-other-data, out-of-zone names and all else: with the line number."""
+    """8.6: errors report the line number."""
     with pytest.raises(MasterRefused, match=f"line {line}: .*({words})") as refused:
         read(HEAD + text)
     assert refused.value.line == line
 
 
 def test_what_is_generated_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
-    """8.6: $GENERATE bounded: a short file makes no more than a long one may hold."""
+    """8.6: $GENERATE is subject to the same record limit as a regular file."""
     monkeypatch.setattr(master, "MOST_GENERATED", 100)
     with pytest.raises(MasterRefused, match=r"line 4: .*makes more than 100 records"):
         read(HEAD + "$GENERATE 0-60 a$ TXT x\n$GENERATE 0-60 b$ TXT x\n")
@@ -138,7 +138,7 @@ def test_what_is_generated_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_the_types_of_a_name_are_bounded() -> None:
-    """8.6: a name has so many types as can be looked through for each question, with the line."""
+    """8.6: the number of types per name is limited, because each query scans them."""
     text = "".join(f"a TYPE{number} \\# 0\n" for number in range(1_000, 1_000 + MOST_TYPES))
     assert read(HEAD + "$TTL 5\n" + text).records == MOST_TYPES + 2
     with pytest.raises(MasterRefused, match=r"line 104: a\.z\. has records of") as refused:
@@ -155,7 +155,7 @@ def test_the_types_of_a_name_are_bounded() -> None:
     ],
 )
 def test_a_file_that_lacks_something_is_refused(text: str, why: Why) -> None:
-    """8.6: A zone has an SOA and name servers; what is missing has no line."""
+    """8.6: A missing SOA or NS record is reported without a line number."""
     with pytest.raises(MasterRefused) as refused:
         read(text)
     assert (refused.value.line, refused.value.why) == (0, why)
@@ -176,7 +176,7 @@ def test_generate_counts() -> None:
 
 
 def test_an_import_has_a_bound_and_tells_how_far_it_is(monkeypatch: pytest.MonkeyPatch) -> None:
-    """8: A large zone is loaded with progress shown, and its number of records is bounded."""
+    """8: import is bounded and reports progress."""
     monkeypatch.setattr(master, "_STEP", 100)
     text = HEAD + "".join(f"a{n} 60 A 192.0.2.1\n" for n in range(200))
     seen: list[int] = []
@@ -187,7 +187,7 @@ def test_an_import_has_a_bound_and_tells_how_far_it_is(monkeypatch: pytest.Monke
 
 
 def test_records_of_one_type_have_one_ttl() -> None:
-    """8.6: RFC 2181 5.2: the TTLs of an rrset do not differ; the lowest is right for each."""
+    """8.6: All records in an RRset use the lowest TTL (RFC 2181 5.2)."""
     assert written("a 300 A 192.0.2.1\na 60 A 192.0.2.2\na 60 A 192.0.2.1\n") == [
         "a 60 IN A 192.0.2.1",
         "a 60 IN A 192.0.2.2",
@@ -195,11 +195,11 @@ def test_records_of_one_type_have_one_ttl() -> None:
 
 
 def test_a_record_that_differs_in_case_only_is_the_same() -> None:
-    """8.3: Case is kept and matched without it, in rdata too."""
+    """8.3: Case is preserved but ignored in comparisons, including in rdata."""
     assert written("a 60 MX 1 Mail\na 60 MX 1 mail\n") == ["a 60 IN MX 1 Mail.z."]
 
 
-# ---- there and back ----
+# ---- round trips ----
 
 SAMPLES = r"""
 A 192.0.2.1
@@ -251,7 +251,7 @@ X25 "311061700956"
 
 @pytest.mark.parametrize("sample", [*SAMPLES, f"ZONEMD 1 1 1 {'AB' * 48}"])
 def test_a_record_of_each_type_survives(sample: str) -> None:
-    """8.6: Record types of dnspython in full, in presentation form and back."""
+    """8.6: Every dnspython record type round-trips through presentation format."""
     before = read(f"{HEAD}a 60 {sample}\n")
     text = "".join(master.write(before))
     assert difference(before, read(text)) == ()
@@ -268,7 +268,7 @@ TYPES = [
 
 @st.composite
 def any_records(draw: st.DrawFn) -> Change:
-    """An rrset of any type of dnspython, at a name of any octets."""
+    """Generate an RRset of any dnspython type with an arbitrary owner name."""
     labels = draw(st.lists(st.binary(min_size=1, max_size=20), min_size=1, max_size=3))
     owner = b"".join(bytes((len(label),)) + label for label in labels) + ORIGIN
     rdtype = draw(st.sampled_from(TYPES) | st.just(dns.rdatatype.RdataType.make(65_280)))
@@ -315,7 +315,7 @@ def test_an_export_is_imported_as_the_same_zone(made: list[Change]) -> None:
 
 @given(zones())
 def test_zones_of_all_shapes_survive_an_export(before: Zone) -> None:
-    """8.6: Export re-imports to the same zone, whoever reads it."""
+    """8.6: An exported zone imports as the same zone with any parser."""
     text = "".join(master.write(before))
     assert difference(before, read(text)) == ()
     assert difference(before, master.read(text)) == ()
@@ -323,12 +323,12 @@ def test_zones_of_all_shapes_survive_an_export(before: Zone) -> None:
 
 @given(st.text(st.sampled_from('a.@*\\"();$ \n\t19:#\u00fc') | st.characters(), max_size=60))
 def test_no_text_does_more_than_be_refused(text: str) -> None:
-    """8.6: Whatever is imported is a zone or is refused."""
+    """8.6: arbitrary text is imported or rejected."""
     with contextlib.suppress(MasterRefused):
         assert read(HEAD + text).records >= 2
 
 
 def test_rdata_that_no_text_says_is_written_in_octets() -> None:
-    """8.6: Where presentation form would not read back as the same, RFC 3597's does."""
+    """8.6: RFC 3597 syntax is used when text would not round-trip."""
     assert rdata_text(65_280, b"\1\2") == r"\# 2 0102"
     assert rdata_text(1, b"\xc0\0\2\1") == "192.0.2.1"

@@ -15,7 +15,7 @@ NAMES = LABELS.map(lambda labels: dns.name.Name([*labels, b""]))
 def test_a_wire_form_is_what_dnspython_makes_of_a_name(
     one: dns.name.Name, two: dns.name.Name
 ) -> None:
-    """8.3: Names of any octets, matched without case, their case kept."""
+    """8.3: Names may contain any octets; case is preserved but ignored."""
     wire = wire_of(one)
     assert wire == one.to_wire()
     assert name_of(wire).labels == one.labels
@@ -30,7 +30,7 @@ def test_a_wire_form_is_what_dnspython_makes_of_a_name(
 
 @given(NAMES, NAMES)
 def test_within_sees_no_label_inside_another(one: dns.name.Name, two: dns.name.Name) -> None:
-    """8.3: A name that only ends in the same octets is not within."""
+    """8.3: A matching byte suffix does not make a name a subdomain."""
     octets = wire_of(two)[:-1]
     if 0 < len(octets) < 60:
         inside = wire_of(dns.name.Name([b"x" + octets, b""]))

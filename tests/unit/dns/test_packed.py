@@ -1,4 +1,6 @@
-"""A zone as bytes in places, and changed there (dns/smartgw_dns/zones/zone_storage.py)."""
+"""Tests packing a zone into chunks and updating the
+chunks (dns/smartgw_dns/zones/zone_storage.py).
+"""
 
 from collections.abc import Callable, Sequence
 from functools import cache
@@ -17,13 +19,13 @@ ORIGIN = wire("z.")
 
 
 def whole(kept: Packed) -> Zone:
-    """Build the zone of all that was packed."""
+    """Rebuild a zone from all of its chunks."""
     contents = (kept.lead, *kept.places.values())
     return build(ORIGIN, [change for one in contents for change in difference(b"", one)])
 
 
 def content(of: Zone) -> list[tuple[bytes, object]]:
-    """All that a zone has, in order, owners as they are written."""
+    """Return all records of a zone in order, preserving the case of owner names."""
     return [(entry.owner, entry.rrsets) for _, entry in of.sorted() if entry.rrsets]
 
 
@@ -32,18 +34,18 @@ ADDRESS = RRset(1, 300, (b"\xc0\0\2\1",))
 
 @cache
 def large(names: int) -> Zone:
-    """A zone of so many names."""
+    """Build a zone with the given number of names."""
     made = [Change(wire(f"h{n}.z."), 1, ADDRESS) for n in range(names)]
     return apply(zone(""), made)
 
 
 def keeper(kept: Packed) -> Callable[[int], bytes]:
-    """What gives the content of a place."""
+    """Return a function that reads a chunk by number."""
     return lambda number: kept.places[number]
 
 
 def merged(kept: Packed, changed: Packed) -> Packed:
-    """What a store has after a change."""
+    """Return the stored chunks after a change."""
     if changed.count != kept.count:
         return changed
     places = {**kept.places, **changed.places}
@@ -52,7 +54,7 @@ def merged(kept: Packed, changed: Packed) -> Packed:
 
 @given(st.lists(changes(), max_size=12))
 def test_what_is_packed_is_the_same_zone_again(writes: Sequence[Change]) -> None:
-    """8.6: a zone that was kept is answered from as before, the case of its names too."""
+    """8.6: a stored zone gives the same answers and preserves case."""
     made = zone("")
     for write in writes:
         try:
@@ -68,7 +70,7 @@ def test_what_is_packed_is_the_same_zone_again(writes: Sequence[Change]) -> None
 def test_a_change_makes_of_the_old_bytes_those_of_the_new_zone(
     writes: Sequence[Change], spread: int
 ) -> None:
-    """8.6: by what was changed of the bytes another gateway makes the very same zone."""
+    """8.6: another gateway rebuilds the same zone from the changed chunks."""
     before = large(2_500 if spread else 3)
     kept = pack(before)
     assert bool(kept.count) == bool(spread)
@@ -91,7 +93,7 @@ def test_a_change_makes_of_the_old_bytes_those_of_the_new_zone(
 
 
 def test_a_large_zone_lies_in_places_that_a_small_value_holds() -> None:
-    """8.6: a record more in a large zone costs one place and the SOA, not the zone."""
+    """8.6: adding a record rewrites one chunk and the SOA."""
     before = large(20_000)
     kept = pack(before)
     assert kept.count == 32
@@ -103,7 +105,7 @@ def test_a_large_zone_lies_in_places_that_a_small_value_holds() -> None:
 
 
 def test_a_zone_that_grows_or_shrinks_is_spread_anew() -> None:
-    """8.6: places stay of a size that is quick to write."""
+    """8.6: chunks stay small enough to write quickly."""
     small = large(1_200)
     kept = pack(small)
     assert kept.count == 0
@@ -118,7 +120,7 @@ def test_a_zone_that_grows_or_shrinks_is_spread_anew() -> None:
 
 
 def test_an_rrset_as_large_as_they_come_is_kept() -> None:
-    """8.6: what an answer can hold a zone can keep."""
+    """8.6: any RRset that fits in a response can be stored."""
     text = " ".join('"' + "x" * 250 + '"' for _ in range(250))
     made = zone(f"big TXT {text}\n")
     kept = pack(made)
@@ -146,14 +148,14 @@ def test_an_rrset_as_large_as_they_come_is_kept() -> None:
     ],
 )
 def test_what_is_not_a_packed_zone_is_refused(content: bytes) -> None:
-    """8.6: what was not written by a gateway is never answered with."""
+    """8.6: invalid packed data is rejected."""
     with pytest.raises(ValueError, match=r"\w"):
         list(difference(b"", content))
 
 
 @given(st.binary(max_size=60))
 def test_any_bytes_are_read_or_refused(data: bytes) -> None:
-    """8.6: and nothing else happens."""
+    """8.6: arbitrary bytes never cause an unexpected exception."""
     try:
         told = [zone_storage.unpack(one) for one in parts(data).values()]
     except ValueError:

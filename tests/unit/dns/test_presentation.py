@@ -56,7 +56,7 @@ def test_an_answer_has_the_members_that_others_give() -> None:
 
 
 def test_of_thousands_of_records_some_are_shown() -> None:
-    """8.1: to show them takes longer than others may wait, so `TC` says where to ask otherwise."""
+    """8.1: rendering thousands of records is too slow, so `TC` is set."""
     many = zone("".join(f'many TXT "{number}"\n' for number in range(150)))
     answer = Catalog.of([many]).lookup_wire(wire("many.z."), 16)
     shown = answer_json(wire("many.z."), 16, answer, recursion=False)
@@ -64,7 +64,7 @@ def test_of_thousands_of_records_some_are_shown() -> None:
 
 
 def test_a_referral_says_where_to_go_on() -> None:
-    """8.3: AA off, the servers in the authority section, their addresses beside them."""
+    """8.3: AA is clear, with NS records in the authority section and glue."""
     shown = ask("deep.sub.z. A")
     assert (shown["AA"], "Answer" in shown) == (False, False)
     assert shown["Authority"] == [{"name": "sub.z.", "type": 2, "TTL": 300, "data": "ns.sub.z."}]
@@ -91,7 +91,7 @@ def test_a_referral_says_where_to_go_on() -> None:
 def test_an_answer_may_be_kept_for_its_lowest_ttl(
     question: str, status: int, seconds: int | None
 ) -> None:
-    """8.1, 8.3: negative answers for as long as RFC 2308 says; a refusal not at all."""
+    """8.1, 8.3: negative answers follow RFC 2308, and refusals are not cached."""
     shown = ask(question)
     assert (shown["Status"], kept_seconds(shown)) == (status, seconds)
     responder = Responder(bytes(32), 0, lambda: 0.0)
@@ -103,7 +103,7 @@ def test_an_answer_may_be_kept_for_its_lowest_ttl(
 
 
 def test_what_a_write_changes_is_told_within_a_bound(monkeypatch: pytest.MonkeyPatch) -> None:
-    """8.6: however many records each answer has that changes, a reply does not grow with all."""
+    """8.6: the response size is limited however many records change."""
     before = zone("".join(f"* A 10.0.{n >> 8}.{n & 255}\n" for n in range(1_000)))
     written = [read_rrset(f"h{n}.z.", "TXT", 300, ["x"]) for n in range(20)]
     shadowed = compare(before, edit(before, written), written).others
@@ -115,7 +115,7 @@ def test_what_a_write_changes_is_told_within_a_bound(monkeypatch: pytest.MonkeyP
 
 
 def test_long_records_count_by_their_length() -> None:
-    """8.6: nor does it grow with all that records hold."""
+    """8.6: the limit also accounts for record length."""
     before = zone("")
     text = " ".join(["x" * 255] * 240)
     written = [read_rrset(f"h{n}.z.", "TXT", 300, [text]) for n in range(20)]

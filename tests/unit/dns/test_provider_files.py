@@ -1,7 +1,7 @@
-"""Proves smartgw_dns/zones/provider_files.py on zone files as the large DNS providers write them.
+"""Tests importing zone files exported by major DNS providers.
 
-tests/data/dns/providers has a file for each kind of export, with what is peculiar to it, and beside
-it the zone that it stands for. What is refused is mended as the refusal says, and then read.
+tests/data/dns/providers has a sample of each export format and its expected zone. Rejected
+files are corrected as the error message suggests and then imported again.
 """
 
 import contextlib
@@ -39,7 +39,7 @@ MENDED = {
     "route53-cli53": [(7, ADDRESSES.format("api"), "api 60 IN A 192.0.2.10")],
     "vercel": [(20, "`dig example.org A", "@ IN A 192.0.2.10")],
 }
-"""What is refused: the line, what is told, and the line that was written for it."""
+"""For each rejected file: the line number, the expected error and the corrected line."""
 
 
 def read(text: str) -> Zone:
@@ -48,7 +48,7 @@ def read(text: str) -> Zone:
 
 
 def refused(text: str) -> MasterRefused:
-    """Return why a file is refused."""
+    """Return the error raised when importing the text."""
     with pytest.raises(MasterRefused) as caught:
         read(text)
     return caught.value
@@ -56,7 +56,7 @@ def refused(text: str) -> MasterRefused:
 
 @pytest.mark.parametrize("name", sorted(path.stem for path in FOLDER.glob("*.txt")))
 def test_the_files_of_large_providers(name: str) -> None:
-    """8.6: each is read as it is meant, or refused with a remedy that works."""
+    """8.6: each file imports correctly or is rejected with a fix that works."""
     lines = (FOLDER / f"{name}.txt").read_text().split("\n")
     for line, told, written in MENDED.get(name, ()):
         error = refused("\n".join(lines))
@@ -71,7 +71,7 @@ def test_the_files_of_large_providers(name: str) -> None:
 
 @pytest.mark.parametrize("name", sorted(path.stem for path in FOLDER.glob("*.txt")))
 def test_a_file_says_which_zone_it_is_of(name: str) -> None:
-    """12.4: by its SOA, wherever that stands and however its owner is written."""
+    """12.4: the SOA determines the origin, wherever it appears."""
     apex = provider_files.apex_of((FOLDER / f"{name}.txt").read_text())
     silent = name in ("cloudflare-records", "microsoft-dns", "ovh")
     assert (apex or "").lower() == ("" if silent else "example.org.")
@@ -90,14 +90,14 @@ def test_a_file_says_which_zone_it_is_of(name: str) -> None:
     ],
 )
 def test_the_owner_of_an_soa(text: str, apex: str | None) -> None:
-    """12.4: a file of the root is one, and no other file is."""
+    """12.4: only a root zone file is detected as the root."""
     assert provider_files.apex_of(text) == apex
 
 
 @pytest.mark.parametrize(
     ("record", "written"),
     [
-        # Names that end as the zone does, though without a dot.
+        # Names that end with the origin but have no trailing dot.
         ("www.example.org A 192.0.2.1", "www 60 IN A 192.0.2.1"),
         ("a CNAME example.org", "a 60 IN CNAME example.org."),
         ("a MX 1 Mail.Example.Org", "a 60 IN MX 1 Mail.Example.Org."),
@@ -109,7 +109,7 @@ def test_the_owner_of_an_soa(text: str, apex: str | None) -> None:
         ("a CNAME b.eu\n*.eu A 192.0.2.1", "a 60 IN CNAME b.eu.example.org."),
         ("a CNAME b.eu\neu NS ns.example.net.", "a 60 IN CNAME b.eu.example.org."),
         ("a TXT one.com", 'a 60 IN TXT "one.com"'),
-        # Texts.
+        # TXT records.
         ("a TXT v=spf1 mx  -all", 'a 60 IN TXT "v=spf1 mx -all"'),
         ('a TXT "one" two', 'a 60 IN TXT "one" "two"'),
         ("a TXT token ; a comment", 'a 60 IN TXT "token"'),
@@ -121,7 +121,7 @@ def test_the_owner_of_an_soa(text: str, apex: str | None) -> None:
     ],
 )
 def test_a_record_is_read_as_it_is_meant(record: str, written: str) -> None:
-    """8.6: names with and without a last dot, and texts with and without quotes."""
+    """8.6: trailing dots and TXT quotes are optional."""
     assert written in "".join(master.write(read(f"{HEAD}$TTL 60\n{record}\n"))).splitlines()
 
 
@@ -141,7 +141,7 @@ def test_a_record_is_read_as_it_is_meant(record: str, written: str) -> None:
     ],
 )
 def test_what_may_mean_two_things_is_refused(records: str, line: int, told: str) -> None:
-    """8.6: with its line, and what to write."""
+    """8.6: the error gives the line number and the correction."""
     error = refused(f"{HEAD}$TTL 60\n{records}\n")
     assert error.line == line
     assert told in str(error)
@@ -149,7 +149,7 @@ def test_what_may_mean_two_things_is_refused(records: str, line: int, told: str)
 
 
 def test_a_file_without_soa_or_servers_keeps_those_of_the_zone() -> None:
-    """8.6: an export of records alone is imported into a zone that was made."""
+    """8.6: a records-only export can be imported into an existing zone."""
     told = str(refused("a 60 A 192.0.2.1\n"))
     assert "smartgw zones create example.org --nameserver NAME, and import the file again" in told
     for head in HEAD.splitlines()[:2], HEAD.splitlines()[:1]:
@@ -159,7 +159,7 @@ def test_a_file_without_soa_or_servers_keeps_those_of_the_zone() -> None:
 
 
 def test_the_servers_of_a_provider_are_advised_of() -> None:
-    """8.6: a zone that says that its last provider serves it is told so, with what to do."""
+    """8.6: provider name servers produce a warning."""
     zone = read((FOLDER / "cloudflare.txt").read_text())
     found = next(lint(zone))
     assert found.advice is Advice.PROVIDER
@@ -169,13 +169,13 @@ def test_the_servers_of_a_provider_are_advised_of() -> None:
 
 @given(zones())
 def test_an_export_of_ours_is_read_as_any_reader_does(zone: Zone) -> None:
-    """8.6: what is right by RFC 1035 and plain is no matter of providers."""
+    """8.6: provider heuristics do not affect plain RFC 1035 files."""
     text = "".join(master.write(zone))
     assert difference(zone, provider_files.read(text, zone.origin)) == ()
 
 
 def test_a_name_that_ends_as_its_zone_does_survives_an_export() -> None:
-    """8.6: Export re-imports to the same zone, also with a name that somebody once doubled."""
+    """8.6: A name that repeats the origin survives an export and import."""
     zone = read(
         f"{HEAD}$TTL 1\na.example.org.example.org. A 192.0.2.1\nexample.org.example.org. AAAA ::\n"
     )
@@ -184,6 +184,6 @@ def test_a_name_that_ends_as_its_zone_does_survives_an_export() -> None:
 
 @given(st.text(st.sampled_from('a.@*\\"();$ \n\t19:#=v') | st.characters(), max_size=60))
 def test_no_text_does_more_than_be_refused(text: str) -> None:
-    """8.6: Whatever is imported is a zone or is refused."""
+    """8.6: arbitrary text is imported or rejected."""
     with contextlib.suppress(MasterRefused):
         assert read(HEAD + text).records >= 2

@@ -1,4 +1,4 @@
-"""11.5: a bad configuration is refused with the file, the key, the fault and the remedy."""
+"""11.5: configuration errors report the file, the key, the problem and the fix."""
 
 import json
 import math
@@ -26,7 +26,7 @@ GOOD: dict[str, Any] = {
 
 
 def toml(values: Mapping[str, Any], table: str = "") -> str:
-    """Return values as TOML; only what these tests write."""
+    """Serialize values as TOML, supporting only the types these tests use."""
     plain = [(k, v) for k, v in values.items() if not isinstance(v, dict)]
     lines = [f"{json.dumps(k)} = {toml_value(v)}" for k, v in plain]
     for key, value in values.items():
@@ -37,7 +37,7 @@ def toml(values: Mapping[str, Any], table: str = "") -> str:
 
 
 def toml_value(value: object) -> str:
-    """Return one value as TOML writes it."""
+    """Serialize a single value as TOML."""
     if isinstance(value, list):
         return f"[{', '.join(map(toml_value, value))}]"
     if isinstance(value, float) and not math.isfinite(value):
@@ -48,7 +48,7 @@ def toml_value(value: object) -> str:
 
 
 def refused(path: Path | None, env: Mapping[str, str] | None = None) -> tuple[ConfigProblem, ...]:
-    """Return the problems that a configuration is refused with."""
+    """Load an invalid configuration and return the reported problems."""
     with pytest.raises(ConfigError) as caught:
         load_config(path, env or {})
     assert str(caught.value) == "\n".join(map(str, caught.value.problems))
@@ -56,7 +56,7 @@ def refused(path: Path | None, env: Mapping[str, str] | None = None) -> tuple[Co
 
 
 def test_a_short_file_is_enough(tmp_path: Path) -> None:
-    """11.5: what is not written has the documented default."""
+    """11.5: omitted settings use their defaults."""
     file = tmp_path / "smartgw.toml"
     file.write_text(toml(GOOD))
     others = {"SMARTGW_ENDPOINT": "h:1", "SMARTGW_HOST_TO": "http://127.0.0.1:3000"}
@@ -70,7 +70,7 @@ def test_a_short_file_is_enough(tmp_path: Path) -> None:
 
 
 def test_environment_overrides_the_file(tmp_path: Path) -> None:
-    """11.5: SMARTGW_SECTION__KEY wins; lists as JSON or with commas."""
+    """11.5: SMARTGW_SECTION__KEY takes precedence; lists are JSON or comma-separated."""
     file = tmp_path / "smartgw.toml"
     file.write_text(toml(GOOD))
     found = load_config(
@@ -91,7 +91,7 @@ def test_environment_overrides_the_file(tmp_path: Path) -> None:
 
 
 def test_variables_set_every_kind_of_number(tmp_path: Path) -> None:
-    """11.5: also one that is off by default, or one of a few. The chart has no other way."""
+    """11.5: this includes optional and enumerated numbers, which the Helm chart relies on."""
     file = tmp_path / "smartgw.toml"
     file.write_text(toml(GOOD))
     found = load_config(file, {"SMARTGW_LIMITS__MEMORY_MIB": "900", "SMARTGW_STATE__REPLICAS": "3"})
@@ -99,7 +99,7 @@ def test_variables_set_every_kind_of_number(tmp_path: Path) -> None:
 
 
 def test_settings_are_frozen(tmp_path: Path) -> None:
-    """11.5: nothing changes a setting after it was judged."""
+    """11.5: settings are immutable after validation."""
     found = settings_model().model_validate(GOOD)
     with pytest.raises(ValidationError):
         found.cluster = "other"
@@ -108,7 +108,7 @@ def test_settings_are_frozen(tmp_path: Path) -> None:
 
 
 def test_relative_paths_start_at_the_file(tmp_path: Path) -> None:
-    """11.5: a path in the file means the same wherever the gateway is started."""
+    """11.5: paths are relative to the config file."""
     (tmp_path / "hosts.toml").write_text("")
     file = tmp_path / "smartgw.toml"
     file.write_text(toml(GOOD | {"enrollment": {"file": "hosts.toml"}}))
@@ -182,7 +182,10 @@ BROKEN: list[tuple[str, dict[str, Any], str, str, str]] = [
     ("huge", {"limits": {"headers": 1 << 60}}, "limits.headers", "too large", "at most"),
     ("above the head", {"limits": {"header_bytes": 100, "header_line_bytes": 99, "uri_bytes": 101}},
      "limits.uri_bytes", "above limits.header_bytes", "at most 100"),
-    ("unknown choice", {"log": {"level": "loud"}}, "log.level", "'loud' is not an allowed value", '"debug"'),
+    ("unknown choice", {"log": {"level": "loud"}}, "log.level", (
+"'loud' is not an "
+"allowed value"
+), '"debug"'),
     ("relative log", {"log": {"access": "a.log"}}, "log.access", "absolute path",
      "/var/log/smartgw"),
     (
@@ -216,7 +219,7 @@ BROKEN: list[tuple[str, dict[str, Any], str, str, str]] = [
 def test_each_fault_is_named(
     tmp_path: Path, change: dict[str, Any], key: str, fault: str, remedy: str
 ) -> None:
-    """11.5: file, key, what was wrong, what would be right, for exactly that one fault."""
+    """11.5: the error names the file, the key, the problem and the fix."""
     file = tmp_path / "smartgw.toml"
     file.write_text(toml(GOOD | change))
     problems = refused(file)
@@ -229,7 +232,7 @@ def test_each_fault_is_named(
 
 @pytest.mark.parametrize("key", ["cluster", "base_domains", "host_networks"])
 def test_what_must_be_written(tmp_path: Path, key: str) -> None:
-    """11.5: a missing key is named with an example of it."""
+    """11.5: a missing key is reported with an example value."""
     file = tmp_path / "smartgw.toml"
     file.write_text(toml({k: v for k, v in GOOD.items() if k != key}))
     [problem] = refused(file)
@@ -238,7 +241,7 @@ def test_what_must_be_written(tmp_path: Path, key: str) -> None:
 
 
 def test_every_fault_at_once_with_its_line(tmp_path: Path) -> None:
-    """11.5: all faults in one go, each with the line it stands on, in the file's order."""
+    """11.5: errors are reported together, in file order."""
     file = tmp_path / "smartgw.toml"
     file.write_text(
         'cluster = "a b"\nbase_domains = ["a.example"]\nhost_networks = ["::/0"]\n\n'
@@ -252,9 +255,8 @@ def test_every_fault_at_once_with_its_line(tmp_path: Path) -> None:
         (10, "timeouts.linger"),
         (13, "limits.feilds"),
     ]
-    assert (
-        str(problems[1])
-        == f"{file}:9: timeouts.request_headers: 0 is not greater than 0; write request_headers = 10.0"
+    assert str(problems[1]) == (
+        f"{file}:9: timeouts.request_headers: 0 is not greater than 0; write request_headers = 10.0"
     )
 
 
@@ -273,7 +275,7 @@ def test_every_fault_at_once_with_its_line(tmp_path: Path) -> None:
 def test_a_file_that_is_none(
     tmp_path: Path, content: bytes, line: int | None, fault: str, remedy: str
 ) -> None:
-    """11.5: what cannot be read as TOML says where and why."""
+    """11.5: a parse error reports its location and cause."""
     file = tmp_path / "smartgw.toml"
     file.write_bytes(content)
     [problem] = refused(file)
@@ -283,7 +285,7 @@ def test_a_file_that_is_none(
 
 
 def test_no_file_there(tmp_path: Path) -> None:
-    """11.5: a missing file, a folder and a forbidden name are told apart."""
+    """11.5: missing files, directories and invalid names produce different errors."""
     [missing] = refused(tmp_path / "none.toml")
     assert (missing.source, missing.fault) == (str(tmp_path / "none.toml"), "does not exist")
     assert "--config" in missing.remedy
@@ -297,7 +299,7 @@ def test_no_file_there(tmp_path: Path) -> None:
 
 
 def test_faults_of_variables_name_the_variable(tmp_path: Path) -> None:
-    """11.5: a fault that came from the environment is not blamed on the file."""
+    """11.5: environment errors name the variable."""
     file = tmp_path / "smartgw.toml"
     file.write_text(toml(GOOD | {"timeouts": {"request_headers": 5}}))
     problems = refused(
@@ -322,12 +324,14 @@ def test_faults_of_variables_name_the_variable(tmp_path: Path) -> None:
         ("SMARTGW_BASE_DOMAINS", "base_domains"),
     }
     remedies = {p.source: p.remedy for p in problems}
-    assert remedies["SMARTGW_NATS__SERVRS"] == "did you mean SMARTGW_NATS__SERVERS? Otherwise, unset it"
+    assert (
+        remedies["SMARTGW_NATS__SERVRS"]
+        == "did you mean SMARTGW_NATS__SERVERS? Otherwise, unset it"
+    )
 
 
 def test_nothing_at_all_says_what_is_needed() -> None:
-    """11.5: without file and variables that is said first, and the keys without a default are
-    named."""
+    """11.5: empty configuration lists the required keys."""
     first, *others = refused(None)
     assert "no --config FILE given, and SMARTGW_CONFIG is not set" in str(first)
     assert [p.key for p in others] == [
@@ -341,7 +345,7 @@ SEED = "SU" + "A" * 56
 
 
 def test_seed_file_must_be_private(tmp_path: Path) -> None:
-    """11.5: a seed that others can read is refused with the command that repairs it."""
+    """11.5: a seed file that other users can read is rejected, with the command to fix it."""
     seed = tmp_path / "bus seed"
     seed.write_text(f"{SEED}\n")
     seed.chmod(0o640)
@@ -377,7 +381,7 @@ SECRET = "SUAM" + "QWERTYUIOPASDFGHJKLZXCVBNM234567QWERTYUIOPASDFGHJKLZXC"
 )
 @pytest.mark.parametrize("through", ["file", "environment"])
 def test_secrets_are_never_shown(tmp_path: Path, bus: dict[str, Any], through: str) -> None:
-    """11.5: what may be a password or a seed stands in no message and no repr."""
+    """11.5: possible passwords and seeds never appear in messages or reprs."""
     file = tmp_path / "smartgw.toml"
     env: dict[str, str] = {}
     if through == "file":
@@ -414,7 +418,7 @@ def test_load_raises_nothing_but_config_errors(
     file_values: dict[tuple[str, str | None], Any],
     variables: dict[tuple[str, str | None], str],
 ) -> None:
-    """11.5: whatever the values, load returns settings or tells what is wrong."""
+    """11.5: for any values, loading returns settings or raises a configuration error."""
     values: dict[str, Any] = {}
     for (name, sub), value in file_values.items():
         if sub is None:
@@ -437,7 +441,7 @@ def test_load_raises_nothing_but_config_errors(
 
 @given(st.binary(max_size=200))
 def test_load_survives_any_bytes(tmp_path_factory: pytest.TempPathFactory, content: bytes) -> None:
-    """11.5: a file that is no configuration at all is told so."""
+    """11.5: arbitrary file content produces a configuration error."""
     file = tmp_path_factory.getbasetemp() / "random.toml"
     file.write_bytes(content)
     refused(file)
@@ -445,7 +449,7 @@ def test_load_survives_any_bytes(tmp_path_factory: pytest.TempPathFactory, conte
 
 @pytest.mark.skipif(os.geteuid() == 0, reason="root reads every file")
 def test_an_unreadable_file(tmp_path: Path) -> None:
-    """11.5: a file that this user may not read says so."""
+    """11.5: an unreadable file is reported as such."""
     file = tmp_path / "smartgw.toml"
     file.write_text(toml(GOOD))
     file.chmod(0)

@@ -1,4 +1,4 @@
-"""Settings of certificates: each fault has its line, its key and a remedy (contract 11.5, 9.7)."""
+"""Tests validation of the certificate settings (contract 11.5, 9.7)."""
 
 from pathlib import Path
 
@@ -12,7 +12,7 @@ BASE = 'cluster = "c"\nbase_domains = ["a.test"]\nhost_networks = ["10.0.0.0/8"]
 
 
 def faults(folder: Path, text: str) -> str:
-    """What `load` says of a file with this text, "" when it takes it."""
+    """Load the text as a configuration and return its errors, or "" if it is valid."""
     path = folder / "smartgw.toml"
     path.write_text(BASE + "[state]\nbucket = 'b'\n" + text)
     try:
@@ -23,7 +23,7 @@ def faults(folder: Path, text: str) -> str:
 
 
 def test_a_certificate_and_its_key(tmp_path: Path) -> None:
-    """9.4: two files for each, of which only the system's own may read the key."""
+    """9.4: a certificate needs two files, and the key file must be private."""
     files = write_certificate(tmp_path)
     text = "[listen]\nhttps = ['0.0.0.0:443']\n[[certs.files]]\ncertificate = {!r}\nkey = {!r}\n"
     assert faults(tmp_path, text.format(*files.values())) == ""
@@ -52,5 +52,5 @@ def test_a_certificate_and_its_key(tmp_path: Path) -> None:
     ],
 )
 def test_what_cannot_be(tmp_path: Path, text: str, said: str) -> None:
-    """11.5: refused at the start, with what would be right."""
+    """11.5: invalid settings are rejected at startup."""
     assert said in faults(tmp_path, text)

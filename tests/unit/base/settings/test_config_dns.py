@@ -1,4 +1,4 @@
-"""The settings of DNS: which are refused, and with which remedy."""
+"""Tests validation of the DNS settings."""
 
 from pathlib import Path
 from typing import Any
@@ -33,7 +33,7 @@ enrollment = { mode = "first-use" }
     ids=str,
 )
 def test_wrong_settings_are_refused(values: dict[str, Any], fault: str) -> None:
-    """11.5: bad configuration is refused with what was wrong."""
+    """11.5: invalid settings are rejected with an explanation."""
     with pytest.raises(ValidationError, match=fault):
         DnsConfig.model_validate(values)
 
@@ -44,7 +44,7 @@ def test_nobody_is_asked_and_nothing_served_by_default() -> None:
 
 
 def test_zones_are_served_where_they_are_kept(tmp_path: Path) -> None:
-    """11.5: a nameserver that can have no zone is a mistake."""
+    """11.5: serving DNS requires zone storage."""
     path = tmp_path / "smartgw.toml"
     served = '[dns]\nlisten = ["127.0.0.1:53"]\n'
     path.write_text(f'{BASE}[state]\nbucket = ""\n{served}')

@@ -1,4 +1,4 @@
-"""10.2, 11.5: issuers are tables of which there may be several, each fault with its line."""
+"""10.2, 11.5: parsing and validation of the token issuer tables."""
 
 import json
 import re
@@ -31,7 +31,7 @@ def written(folder: Path, text: str) -> Path:
 
 
 def faults(folder: Path, text: str) -> list[str]:
-    """The problems as lines, without the file's name."""
+    """Return the configuration errors without the filename prefix."""
     path = written(folder, text)
     with pytest.raises(ConfigError) as caught:
         load_config(path, {})
@@ -41,7 +41,7 @@ def faults(folder: Path, text: str) -> list[str]:
 def test_issuers_are_read_and_their_files_are_found_beside_the_configuration(
     tmp_path: Path,
 ) -> None:
-    """10.2: JWKS by file or URL, what each may grant, and for whom tokens are made."""
+    """10.2: an issuer has a JWKS file or URL, grants and an audience."""
     text = """
 [[auth.issuer]]
 issuer = "https://platform.example"
@@ -60,7 +60,7 @@ jwks_url = "https://id.example/jwks"
 
 
 def test_an_issuer_of_the_environment(tmp_path: Path) -> None:
-    """11.5: a list of tables is JSON in a variable."""
+    """11.5: an environment variable holds a list of tables as JSON."""
     issuer = {"issuer": "i", "jwks_url": "http://127.0.0.1:9/jwks"}
     found = load_config(written(tmp_path, ""), {"SMARTGW_AUTH__ISSUER": json.dumps([issuer])})
     assert found.auth.issuer[0].jwks_url == "http://127.0.0.1:9/jwks"
@@ -81,7 +81,7 @@ def test_an_issuer_of_the_environment(tmp_path: Path) -> None:
     ],
 )
 def test_a_fault_stands_at_the_table_that_has_it(tmp_path: Path, line: str, said: str) -> None:
-    """11.5: refused with the file, the line, the key, what was wrong and what would be right."""
+    """11.5: the error names the file, line, key, problem and fix."""
     first = '[[auth.issuer]]\nissuer = "a"\njwks_file = "keys.json"\n'
     text = f'{first}[[auth.issuer]]\nissuer = "b"\n{line}'
     found = "\n".join(faults(tmp_path, text))
@@ -90,7 +90,7 @@ def test_a_fault_stands_at_the_table_that_has_it(tmp_path: Path, line: str, said
 
 
 def test_an_issuer_stands_there_once_and_has_its_keys_from_one_place(tmp_path: Path) -> None:
-    """11.5: two answers to one question are refused."""
+    """11.5: duplicate issuers and key sources are rejected."""
     table = '[[auth.issuer]]\nissuer = "a"\njwks_file = "keys.json"\n'
     assert "is listed twice" in faults(tmp_path, table + table)[0]
     both = table + 'jwks_url = "https://id.example/"\n'

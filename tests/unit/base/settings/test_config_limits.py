@@ -1,4 +1,4 @@
-"""The settings of limits and of the store that counts: which are refused, and what they become."""
+"""Tests parsing and validation of the rate limit and Redis settings."""
 
 from pathlib import Path
 from typing import Any
@@ -47,7 +47,7 @@ ONE = "valkey://10.0.0.5:6379"
     ids=str,
 )
 def test_wrong_stores_are_refused(values: dict[str, Any], fault: str) -> None:
-    """11.5: bad configuration is refused with what was wrong, and no password is shown."""
+    """11.5: the error explains the problem without revealing passwords."""
     with pytest.raises(ValidationError, match=fault) as raised:
         RedisConfig.model_validate(values)
     assert "secret" not in str(raised.value.errors(include_input=False))
@@ -65,13 +65,13 @@ def test_wrong_stores_are_refused(values: dict[str, Any], fault: str) -> None:
     ids=str,
 )
 def test_wrong_rates_are_refused(values: dict[str, Any]) -> None:
-    """11.5: a limit lets something through, and a window is between a second and an hour."""
+    """11.5: a limit must be positive, and a window must be between a second and an hour."""
     with pytest.raises(ValidationError):
         RateLimitsConfig.model_validate(values)
 
 
 def test_the_defaults_are_the_contracts() -> None:
-    """6.1, 6.2, 6.4: 600 for an app and for our own hostnames, 100 for unknown names, in 60 s."""
+    """6.1, 6.2, 6.4: 600 per 60 s for apps and gateway hostnames, 100 for unknown names."""
     rates = RateLimitsConfig()
     assert (rates.requests, rates.api_requests, rates.unknown_hostname_requests, rates.window) == (
         600,
@@ -84,7 +84,7 @@ def test_the_defaults_are_the_contracts() -> None:
 
 
 def test_a_password_is_in_a_file_that_is_closed(tmp_path: Path) -> None:
-    """11.5: the password is never in the configuration; an open file is refused with the remedy."""
+    """11.5: the password is read from a file, which must be private."""
     secret = tmp_path / "store.password"
     secret.write_text("correct horse\nsecond line\n")
     secret.chmod(0o644)
@@ -120,7 +120,7 @@ def test_a_password_is_in_a_file_that_is_closed(tmp_path: Path) -> None:
 def test_what_a_server_becomes(
     tmp_path: Path, server: str, address: StoreAddress, tls: bool
 ) -> None:
-    """6.6: addresses of every form, mixes TLS and plaintext."""
+    """6.6: every address format is supported, with and without TLS."""
     path = tmp_path / "smartgw.toml"
     path.write_text(f'{BASE}[redis]\nservers = ["{server}"]\n')
     places = store_places(load_config(path, {}))
@@ -130,14 +130,14 @@ def test_what_a_server_becomes(
 
 
 def test_without_servers_there_is_no_store(tmp_path: Path) -> None:
-    """6.6: one process counts in memory."""
+    """6.6: a single process counts in memory."""
     path = tmp_path / "smartgw.toml"
     path.write_text(BASE)
     assert store_places(load_config(path, {})) is None
 
 
 def test_a_wrong_url_is_not_shown(tmp_path: Path) -> None:
-    """11.5: a URL that may hold a password is refused without being repeated."""
+    """11.5: an invalid URL is not echoed, because it may contain a password."""
     path = tmp_path / "smartgw.toml"
     path.write_text(f'{BASE}[redis]\nservers = ["valkey://me:hunter2@10.0.0.5:6379"]\n')
     with pytest.raises(ConfigError) as caught:

@@ -1,4 +1,4 @@
-"""The settings of the directory of clusters: which are refused, and with which remedy."""
+"""Tests validation of the cluster directory settings."""
 
 from pathlib import Path
 from typing import Any
@@ -31,7 +31,7 @@ enrollment = { mode = "first-use" }
     ],
 )
 def test_validators_are_urls(url: str) -> None:
-    """4.3: validators are polled over HTTP; without TLS only where addresses are private."""
+    """4.3: validators are polled over HTTPS, or over HTTP at private addresses."""
     assert PeersConfig.model_validate({"validators": [url]}).validators == (url,)
 
 
@@ -54,15 +54,15 @@ def test_validators_are_urls(url: str) -> None:
     ids=str,
 )
 def test_wrong_settings_are_refused(values: dict[str, Any], fault: str) -> None:
-    """11.5: bad configuration is refused with what was wrong."""
-    # The default of grace is judged with a given interval, too.
+    """11.5: invalid settings are rejected with an explanation."""
+    # The default grace period is also validated against an explicit interval.
     with pytest.raises(ValidationError, match=fault):
         PeersConfig.model_validate(values)
 
 
 def test_a_directory_needs_an_identity(tmp_path: Path) -> None:
-    """4.3, 11.5: without a key of the cluster nobody would know its forwards; the remedy says how
-    to make one.
+    """4.3, 11.5: peers need a cluster key to verify forwards; the error explains how to
+    create one.
     """
     path = tmp_path / "smartgw.toml"
     path.write_text(f'{BASE}[peers]\nfile = "clusters.json"\n')
@@ -79,9 +79,7 @@ def test_a_directory_needs_an_identity(tmp_path: Path) -> None:
 
 
 def test_a_gateway_starts_without_its_directory(tmp_path: Path) -> None:
-    """11.2: started without a directory it serves: a file that is not there yet is no fault, a
-    folder in its place is one.
-    """
+    """11.2: a missing directory file is allowed, but a folder at that path is an error."""
     keyfile.generate(tmp_path / "cluster.seed")
     path = tmp_path / "smartgw.toml"
     identity = '[identity]\nseed_file = "cluster.seed"\n'

@@ -1,4 +1,4 @@
-"""The metrics' text: what Prometheus reads, exactly."""
+"""Tests the Prometheus text exposition format."""
 
 import math
 
@@ -32,7 +32,7 @@ def test_families_have_help_type_and_samples() -> None:
 
 
 def test_a_histogram_is_cumulative_and_its_bounds_are_inclusive() -> None:
-    """11.3: buckets count what is at most their bound, the last one everything."""
+    """11.3: each bucket counts values up to its bound, and the last bucket counts all values."""
     histogram = Histogram((0.5, 1.0))
     for value in (0.25, 0.5, 0.75, 8.0):
         histogram.observe(value)
@@ -47,7 +47,7 @@ def test_a_histogram_is_cumulative_and_its_bounds_are_inclusive() -> None:
 
 
 def test_text_is_escaped() -> None:
-    """11.3: no value or help can end its line or its quotes."""
+    """11.3: newlines and quotes in label values and help text are escaped."""
     text = render([by_label("m", 'back\\slash "and"\nline', "l", {'a"b\\c\nd': 1})])
     assert text.splitlines() == [
         '# HELP m back\\\\slash "and"\\nline',
@@ -61,7 +61,7 @@ def test_text_is_escaped() -> None:
     [(0, "0"), (1 << 70, str(1 << 70)), (0.1, "0.1"), (-math.inf, "-Inf"), (math.nan, "NaN")],
 )
 def test_numbers(value: float, text: str) -> None:
-    """11.3: numbers are written as Prometheus reads them, counters exactly."""
+    """11.3: numbers use the Prometheus format, and counters lose no precision."""
     assert render([gauge("m", "M.", value)]).splitlines()[-1] == f"m {text}"
 
 
@@ -76,7 +76,7 @@ def test_numbers(value: float, text: str) -> None:
     ],
 )
 def test_what_the_format_does_not_allow_is_refused(families: list[Family]) -> None:
-    """11.3: a scrape is never half valid."""
+    """11.3: a scrape never returns partially valid output."""
     with pytest.raises(ValueError, match=r"name|is a"):
         render(families)
 
@@ -89,5 +89,5 @@ def test_bounds_must_rise(bounds: tuple[float, ...]) -> None:
 
 
 def test_nothing_renders_as_nothing() -> None:
-    """11.3: no family, no line."""
+    """11.3: no families render as empty text."""
     assert render([]) == ""

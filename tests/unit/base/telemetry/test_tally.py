@@ -1,4 +1,4 @@
-"""Counters of several processes as one."""
+"""Tests aggregating counters across processes."""
 
 import inspect
 import pickle
@@ -18,7 +18,7 @@ def counted(requests: int) -> Counters:
 
 
 def test_counters_add_up() -> None:
-    """11.1: metrics are whole: numbers, by class, by reason and by duration."""
+    """11.1: totals and per-class, per-reason and per-duration counts are all summed."""
     total = Counters()
     for requests in (10, 5):
         add(total, pickle.loads(pickle.dumps(exported(counted(requests)))))
@@ -30,7 +30,7 @@ def test_counters_add_up() -> None:
 
 
 def test_what_a_dead_worker_had_counted_stays() -> None:
-    """11.3: totals never fall; the connections of a worker that died are gone."""
+    """11.3: totals never decrease, but a dead worker's connections are dropped."""
     total = Counters()
     add(total, exported(counted(10)), ended=True)
     assert total.requests[2] == 10
@@ -39,5 +39,5 @@ def test_what_a_dead_worker_had_counted_stays() -> None:
 
 
 def test_every_counter_travels() -> None:
-    """11.3: a counter that is added to the data path is summed without being listed here."""
+    """11.3: new data plane counters are summed automatically."""
     assert set(exported(Counters())) == set(inspect.get_annotations(Counters))

@@ -9,7 +9,7 @@ from smartgw.commands.demo.introduction import introduction
 
 
 def facts(clusters: int) -> dict[str, Any]:
-    """The content of a demo.json with ports and pids as long as Linux makes them."""
+    """Return demo.json content with the longest possible ports and PIDs."""
     ids = ("east", "north", "west")[:clusters]
     return {
         "clusters": [

@@ -1,4 +1,4 @@
-"""What gateways tell each other of changes."""
+"""Tests the change reports that gateways exchange."""
 
 from smartgw.control.health.changes import CONTEXT, MAX_CHANGES, ChangeLog, ReportedChange, decode
 from smartgw.control.health.heartbeat import CONTEXT as REPORT
@@ -7,7 +7,7 @@ from tests.support.problems.report import EAST, SUBJECT
 
 
 def change(number: int, after: object = None) -> ReportedChange:
-    """A change at gw-1 of east."""
+    """Build a change reported by gw-1 in cluster east."""
     return ReportedChange(
         gateway="gw-1",
         cluster="east",
@@ -21,7 +21,7 @@ def change(number: int, after: object = None) -> ReportedChange:
 
 
 def test_a_change_arrives() -> None:
-    """17.15: signed by its cluster, and of that gateway; anything else is ignored."""
+    """17.15: only reports signed by the gateway's own cluster are accepted."""
     sent, keys = signed(CONTEXT, change(1, {"limit": 60}).encode(), EAST), [EAST.public_key]
     assert decode(sent, SUBJECT, keys) == change(1, {"limit": 60})
     assert decode(sent, subject_of("east", "gw-2"), keys) is None
@@ -31,7 +31,7 @@ def test_a_change_arrives() -> None:
 
 
 def test_changes_are_bounded() -> None:
-    """17.15: a large record is told without its content; the oldest changes make room."""
+    """17.15: large records are reported without content, and the oldest changes are evicted."""
     log, told = ChangeLog(), list[bytes]()
     log.tell = told.append
     log.note(change(0, "x" * 70_000))

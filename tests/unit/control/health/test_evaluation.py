@@ -1,4 +1,4 @@
-"""Which faults are problems, in which order, and how they go on."""
+"""Tests how findings become problems, and how problems are ordered and tracked."""
 
 import pytest
 
@@ -39,26 +39,26 @@ LOST = PartFault(
     [
         ([], []),
         ([STATE], ["state_down"]),
-        # One cause is one problem.
+        # A single cause produces a single problem.
         ([STATE, BUS], ["nats_down"]),
         ([SLOW_APP, SLOW], ["gateway_overloaded"]),
         ([SLOW_APP, LOST], ["hosts_unreachable"]),
-        # What only happens at the same time stays.
+        # Unrelated problems are all reported.
         ([LIMITED, LOST], ["hosts_unreachable", "clients_rate_limited"]),
         # The most urgent comes first.
         ([LIMITED, SLOW, BUS], ["nats_down", "gateway_overloaded", "clients_rate_limited"]),
         ([BUS, BUS], ["nats_down"]),
-        # Of two that are as urgent, what concerns all apps.
+        # At equal severity, problems affecting all apps come first.
         ([DOWN, BUS], ["nats_down", "app_down"]),
     ],
 )
 def test_one_cause_is_one_problem(faults: list[PartFault], left: list[str]) -> None:
-    """17.2, 17.3: the cause comes first, and what follows from it is no second problem."""
+    """17.2, 17.3: consequences are folded into their cause."""
     assert [problem.id for problem in judge(faults, GATEWAY)] == left
 
 
 def test_a_problem_says_cause_effect_and_next_step() -> None:
-    """17.1: one sentence with numbers, what clients notice, and what to do on which machine."""
+    """17.1: a problem has a message with numbers, the client impact and a next step."""
     (problem,) = judge([BUS], GATEWAY)
     assert problem.message == "NATS is down: no connection to a:1 (refused)."
     assert problem.effect == (
@@ -68,7 +68,7 @@ def test_a_problem_says_cause_effect_and_next_step() -> None:
 
 
 def test_thousands_of_faults_hold_nobody_up() -> None:
-    """17.2: the most urgent are told; what a fault quotes may be no text at all."""
+    """17.2: the most urgent are reported, even if they quote invalid text."""
     hosts = [Subject(SubjectKind.HOST, f"h{number:05}") for number in range(10_000)]
     facts = {"disk": "", "why": "caf\udce9\x1b"}
     faults = [PartFault(DISK_FULL, facts, host) for host in hosts]
@@ -79,10 +79,10 @@ def test_thousands_of_faults_hold_nobody_up() -> None:
 
 
 def test_a_problem_that_comes_and_goes_stays_one() -> None:
-    """17.4: it ends by itself, is listed as resolved for 10 minutes, and counts its returns."""
+    """17.4: a resolved problem is listed for 10 minutes and counts recurrences."""
     history, present = ProblemHistory(), judge([BUS], GATEWAY)
     for now, changes in ((99.0, [0, 0]), (99.5, [0, 0]), (100.0, [0, 0]), (101.0, [1, 0])):
-        # A single look is not enough.
+        # A single check is not enough.
         found = history.follow(() if now == 99.5 else present, now)
         assert [len(some) for some in found] == changes
     assert [len(some) for some in history.follow(present, 102.0)] == [0, 0]
@@ -101,7 +101,7 @@ def test_a_problem_that_comes_and_goes_stays_one() -> None:
 
 
 def test_what_a_counter_has_risen_by() -> None:
-    """17.1: numbers are of the last minute, and what was counted before is no problem."""
+    """17.1: only increases within the last minute count."""
     rising = Rising()
     assert rising.rise(500, 0.0) == 0
     assert [rising.rise(503, 30.0), rising.rise(504, 50.0), rising.rise(504, 89.0)] == [3, 4, 4]
@@ -109,7 +109,7 @@ def test_what_a_counter_has_risen_by() -> None:
 
 
 def test_events_alike_in_a_second_are_one() -> None:
-    """17.11: a thousand hosts that start together are one line."""
+    """17.11: a thousand hosts starting together log one line."""
     log = EventLog()
     for number in range(1000):
         log.note(EventKind.HOST, f"h{number}", "healthy (verified)")
@@ -118,7 +118,7 @@ def test_events_alike_in_a_second_are_one() -> None:
     assert first.text == "h0, h1, h2, h3, h4 and 995 more: healthy (verified)"
     assert log.flush(2.0) == []
     assert log.after(first.number) == [second]
-    # Who follows them does so across a restart.
+    # Clients can keep following events across a restart.
     again = EventLog()
     again.note(EventKind.GATEWAY, "gw-1", "started")
     (started,) = again.flush(3.0)

@@ -1,4 +1,4 @@
-"""Reports of gateways to each other."""
+"""Tests the health reports that gateways exchange."""
 
 from dataclasses import replace
 
@@ -29,7 +29,7 @@ from tests.support.reported_errors import GATEWAY
 def report(
     *problems: ReportedProblem, gateway: str = "gw-1", leaving: bool = False
 ) -> GatewayReport:
-    """What a gateway of east says."""
+    """Build a report from a gateway in cluster east."""
     return GatewayReport(
         gateway=gateway,
         cluster="east",
@@ -42,27 +42,27 @@ def report(
 
 
 def reported(since: float, ended: float | None = None) -> ReportedProblem:
-    """The bus is down."""
+    """Build a problem that reports a NATS outage."""
     return ReportedProblem.of(Course(judge([BUS], GATEWAY)[0], since, 1, ended))
 
 
 @pytest.mark.parametrize("identity", [EAST, None])
 def test_a_report_arrives(identity: Identity | None) -> None:
-    """17.5: whole, and signed where the cluster has a key."""
+    """17.5: a report arrives intact, signed if the cluster has a key."""
     sent = report(reported(1.0))
     keys = () if identity is None else (identity.public_key,)
     assert decode(sent.encode(identity), SUBJECT, keys) == sent
 
 
 def test_a_report_that_is_none() -> None:
-    """17.5: of another cluster or gateway, altered, unsigned or no JSON, it is ignored."""
+    """17.5: misattributed, altered, unsigned and malformed reports are ignored."""
     keys, good = (EAST.public_key,), report().encode(EAST)
     assert decode(good, subject_of("east", "gw-2"), keys) is None
     assert decode(good + b" ", SUBJECT, keys) is None
     assert decode(report().encode(None), SUBJECT, keys) is None
     for payload in (b"", bytes(64), bytes(64) + b"[]", bytes(64) + b"{"):
         assert decode(payload, SUBJECT, ()) is None
-    # No calendar has these, and all problems of all gateways would be gone with them.
+    # Out-of-range timestamps would otherwise break the problem list for all gateways.
     told = report(reported(1.0)).encode(None)
     assert decode(told + b" " * MAX_BYTES, SUBJECT, ()) is None
     for since in (b"1e99", b"-1e99", b"Infinity", b"NaN"):
@@ -70,7 +70,7 @@ def test_a_report_that_is_none() -> None:
 
 
 def test_a_report_fits_into_a_message() -> None:
-    """17.5: thousands of problems with long texts are cut, not lost."""
+    """17.5: a report with thousands of long problems is truncated rather than dropped."""
     long = replace(judge([BUS], GATEWAY)[0], message="x" * 5000)
     sent = report(*(ReportedProblem.of(Course(long, 1.0)) for _ in range(200)))
     payload = sent.encode(None)
@@ -81,7 +81,7 @@ def test_a_report_fits_into_a_message() -> None:
 
 
 def test_a_gateway_that_does_not_follow_the_state() -> None:
-    """17.7: it has an older revision ten seconds after a change. One that is late only is fine."""
+    """17.7: a gateway is outdated if it still lags ten seconds after a change."""
     book, late = ReportBook(), report()
     book.take(late, 0.0, 7)
     book.take(late, 10.0, 9)
@@ -97,7 +97,7 @@ def test_a_gateway_that_does_not_follow_the_state() -> None:
 
 
 def test_all_gateways_tell_of_one_problem() -> None:
-    """17.5: the same problem of several gateways is one, since the first has known it."""
+    """17.5: the merged problem starts at the earliest report."""
     slow = ReportedProblem.of(Course(judge([SLOW], GATEWAY)[0], 1.0))
     reports = [
         report(slow, reported(5.0)),
@@ -111,7 +111,7 @@ def test_all_gateways_tell_of_one_problem() -> None:
 
 
 def test_gateways_that_say_the_same_have_one_cause() -> None:
-    """17.3, 17.5: a file that all of them read, say. What names the gateway is its own."""
+    """17.3, 17.5: problems that name a specific gateway stay separate."""
     for fault, count in ((STATE, 1), (SLOW, 2)):
         reports = []
         for name in ("gw-1", "gw-2"):
@@ -123,7 +123,7 @@ def test_gateways_that_say_the_same_have_one_cause() -> None:
 
 
 def test_the_cause_stands_above_what_was_there_before() -> None:
-    """17.3: the bus is down, and one app has been for longer; at all gateways and in a terminal."""
+    """17.3: a NATS outage is listed above an older app outage."""
     down = ReportedProblem.of(Course(judge([DOWN], GATEWAY)[0], 1.0))
     found = merged([report(down), report(reported(5.0), gateway="gw-2")])
     assert [one.problem.id for one in found] == ["nats_down", "app_down"]
@@ -132,7 +132,7 @@ def test_the_cause_stands_above_what_was_there_before() -> None:
 
 
 def test_the_most_urgent_report_of_a_problem_counts() -> None:
-    """17.2: an app may be down for the clients of one cluster, and served by it in the others."""
+    """17.2: an app may be down in one cluster while it is still served in others."""
     served, down = (
         ReportedProblem.of(Course(replace(judge([BUS], GATEWAY)[0], severity=severity), since))
         for severity, since in ((Severity.WARNING, 1.0), (Severity.CRITICAL, 2.0))
@@ -142,7 +142,7 @@ def test_the_most_urgent_report_of_a_problem_counts() -> None:
 
 
 def test_a_gateway_that_starts_anew_is_answered_at_once() -> None:
-    """13.6: it was killed, and asks who should dial it. Its name is known, its process is new."""
+    """13.6: a new process with a known name needs its tunnel assignments."""
     book = ReportBook()
     for place, starts in (("a", True), ("a", False), ("b", True), ("b", False)):
         told = report().model_copy(update={"places": ((place, ""),)})
@@ -150,7 +150,7 @@ def test_a_gateway_that_starts_anew_is_answered_at_once() -> None:
 
 
 def test_a_gateway_falls_silent() -> None:
-    """17.5: after 15 s in which the bus was there; one that ended in order is not missed."""
+    """17.5: the timeout is 15 s of NATS uptime; clean shutdowns are exempt."""
     book = ReportBook()
     book.take(report(), 0.0)
     book.take(report(gateway="gw-2"), 0.0)

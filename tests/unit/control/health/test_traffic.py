@@ -1,4 +1,4 @@
-"""Slow and failing apps, and clients over their limit, from counts."""
+"""Tests detecting slow apps, failing apps and rate-limited clients from traffic counts."""
 
 import pickle
 from typing import Any
@@ -14,21 +14,21 @@ from tests.support.reported_errors import GATEWAY
 
 
 class Traffic:
-    """Requests to shop at a time of its own."""
+    """Simulates requests to the shop app with a fake clock."""
 
     def __init__(self) -> None:
         self.now = 0.0
         self.watch = TrafficWatch(self.now)
 
     def send(self, *answers: tuple[str, int, float], refused: str = "") -> list[Problem]:
-        """20 answers of each host, status and seconds within a step; returns what is told then."""
+        """Record 20 responses per (host, status, seconds) and return the resulting problems."""
         counts = TrafficCounts()
         for host, status, seconds in answers:
             for _ in range(20):
                 counts.count("shop", host, status, seconds)
         if refused:
             counts.refuse("shop", refused, 20)
-        # As it comes from another process.
+        # Serialize the counts as if they came from another process.
         self.watch.add(pickle.loads(pickle.dumps(counts)), self.now)
         found = judge(self.watch.faults(self.now, lambda app: 600, lambda app: False), GATEWAY)
         self.now += STEP
@@ -36,7 +36,7 @@ class Traffic:
 
 
 def test_a_host_that_becomes_slow() -> None:
-    """17.8: three times the usual median and 250 ms above it, of the last minute."""
+    """17.8: slow means a one-minute median of three times the baseline and 250 ms above it."""
     traffic = Traffic()
     fast = ("shop-1", 200, 0.08)
     for _ in range(STEPS + 1):
@@ -50,13 +50,13 @@ def test_a_host_that_becomes_slow() -> None:
 
 
 def test_a_slow_app_is_as_usual() -> None:
-    """17.8: what has always been slow is not slower."""
+    """17.8: consistently slow app is not reported."""
     traffic = Traffic()
     assert [traffic.send(("shop-1", 200, 2.0)) for _ in range(3 * STEPS)][-1] == []
 
 
 def test_a_suspended_app() -> None:
-    """17.7: it is told while clients ask for it, and no longer than it is suspended."""
+    """17.7: the problem is reported only while the app is suspended and receiving requests."""
     watch, counts = TrafficWatch(0.0), TrafficCounts()
     counts.fail("shop", "app_suspended")
     watch.add(counts, 0.0)
@@ -70,7 +70,7 @@ def test_a_suspended_app() -> None:
 
 
 def test_an_app_that_fails() -> None:
-    """17.8: 5 % of the answers are the app's own 5xx; those of the gateway are none of these."""
+    """17.8: the threshold is 5% of responses being app 5xx; gateway errors do not count."""
     traffic = Traffic()
     assert traffic.send(("shop-1", 200, 0.01), ("", 502, 0.01)) == []
     problem, host = traffic.send(("shop-1", 200, 0.01), ("shop-2", 500, 0.01))
@@ -84,7 +84,7 @@ def test_an_app_that_fails() -> None:
     [("plugin_failed", "A Python plugin"), ("auth_unavailable", "The authentication service")],
 )
 def test_a_plugin_that_fails(reason: str, what: str) -> None:
-    """17.8: it is told from 5 % of the requests on."""
+    """17.8: a plugin is reported once it fails 5% of requests."""
     traffic, counts = Traffic(), TrafficCounts()
     counts.count("shop", "", 503, 0.0, answered=False)
     counts.fail("shop", reason)
@@ -96,7 +96,7 @@ def test_a_plugin_that_fails(reason: str, what: str) -> None:
 
 
 def test_a_client_over_its_limit() -> None:
-    """17.6: which app, how many, and who; it ends soon after the client does."""
+    """17.6: the problem names the app, count and client, and resolves soon after traffic stops."""
     traffic = Traffic()
     (problem,) = traffic.send(("shop-1", 200, 0.01), ("", 429, 0.0), refused="198.51.100.7")
     assert problem.message == (
@@ -107,7 +107,7 @@ def test_a_client_over_its_limit() -> None:
 
 
 def test_counts_have_a_bound() -> None:
-    """17.8: many apps and clients cannot exhaust memory, and all that was added is taken back."""
+    """17.8: many apps and clients cannot exhaust memory, and all counts expire."""
     traffic = Traffic()
     for number in range(2 * MAX_KEYS):
         counts = TrafficCounts()
@@ -121,7 +121,7 @@ def test_counts_have_a_bound() -> None:
 
 
 def test_the_last_minutes_are_kept() -> None:
-    """17.12: 15 minutes by app and host, an hour for the gateway; the least busy rows make room."""
+    """17.12: 15 minutes per app and host, an hour per gateway; quiet rows are evicted."""
     watch = TrafficWatch(0.0)
 
     def send(step: int, *hosts: str) -> dict[str, Any]:
@@ -154,7 +154,7 @@ def test_the_last_minutes_are_kept() -> None:
 
 
 def test_the_median() -> None:
-    """17.8: within a factor of the real one that is far below 3."""
+    """17.8: the error of the estimated median is well below a factor of 3."""
     assert median_ms({}) == 0
     for ms in (1, 7, 80, 2400):
         counts = TrafficCounts()
@@ -163,7 +163,7 @@ def test_the_median() -> None:
 
 
 def test_a_throttled_host_is_reported_below_the_error_rate_of_the_app() -> None:
-    """17.8: from five failures in a row until its next success."""
+    """17.8: a host is reported from five consecutive failures until its next success."""
     watch = TrafficWatch(0.0)
 
     def step(now: float, *statuses: int) -> list[Problem]:

@@ -1,4 +1,4 @@
-"""16.4: the file that keeps refused changes across a restart."""
+"""16.4: the file that persists rejected changes across restarts."""
 
 from pathlib import Path
 

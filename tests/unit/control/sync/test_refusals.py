@@ -1,4 +1,6 @@
-"""What is in force while a gateway refuses changes (contract 16.3, 16.4, 16.7)."""
+"""Tests which configuration is active while a gateway rejects changes (contract 16.3,
+16.4, 16.7).
+"""
 
 import json
 
@@ -29,7 +31,7 @@ def started(files: set[str]) -> Refusals:
 
 
 def arrive(refusals: Refusals, *changes: list[Record]) -> StateDifference:
-    """Let some changes arrive at the same time."""
+    """Deliver several changes at once."""
     draft, revision = Draft(refusals.wanted), refusals.wanted.revision
     for change in changes:
         commit = revision + len(change)
@@ -44,7 +46,7 @@ CHANGES = st.dictionaries(st.sampled_from("abcde"), st.booleans(), min_size=1, m
 
 @given(st.lists(st.lists(CHANGES, min_size=1, max_size=3), max_size=6))
 def test_a_change_is_in_force_as_a_whole_or_not_at_all(bursts: list[list[dict[str, bool]]]) -> None:
-    """16.4: however changes overlap, in force are exactly those that are not refused."""
+    """16.4: even with overlapping changes, exactly the accepted ones are active."""
     files: set[str] = set()
     refusals, generation = started(files), 0
     history: dict[int, list[Record]] = {}
@@ -68,7 +70,7 @@ def test_a_change_is_in_force_as_a_whole_or_not_at_all(bursts: list[list[dict[st
 
 
 def test_facts_are_not_held_back() -> None:
-    """16.3: neither those within a refused change, nor later ones."""
+    """16.3: facts apply both within a rejected change and after it."""
     refusals, closed = started(set()), AppTerms(anyone=False, keys=True)
     arrive(refusals, [App("a", limit=1)])
     arrive(
@@ -89,7 +91,7 @@ def test_facts_are_not_held_back() -> None:
     ],
 )
 def test_a_refused_change_opens_no_app(shut: App) -> None:
-    """16.3: it swaps one door for another. A later change of its own does open the app."""
+    """16.3: only a later, separate change can expose the app."""
     refusals = started(set())
     arrive(refusals, [shut])
     arrive(refusals, [App("a"), rules("a", 1, lacking=True)])
@@ -100,7 +102,9 @@ def test_a_refused_change_opens_no_app(shut: App) -> None:
 
 
 def test_no_app_is_held_for_another_tenant() -> None:
-    """16.3, 16.16: the tenant decides whose keys open an app, and whose secrets its rules read."""
+    """16.3, 16.16: the tenant determines which keys grant access and which secrets rules
+    can read.
+    """
     refusals, closed = started(set()), AppTerms(anyone=False, keys=True)
     arrive(refusals, [App("a", tenant="acme"), rules("a", 1)])
     arrive(refusals, [App("b", tenant="acme", terms=closed), rules("a", 2, lacking=True)])
@@ -114,7 +118,7 @@ def test_no_app_is_held_for_another_tenant() -> None:
     "later", [App("other", label="freed"), RulesHead("other", b'{"upstreams":{"u":{"app":"new"}}}')]
 )
 def test_what_builds_on_a_refused_change_waits_with_it(later: Record) -> None:
-    """16.4: it takes a name that is still in use here, or needs an app that is not here yet."""
+    """16.4: the change needs a name or an app that a rejected change affects."""
     refusals = started(set())
     arrive(refusals, [App("a", label="freed"), App("other")])
     arrive(refusals, [App("a"), App("new"), rules("a", 1, lacking=True)])
@@ -127,7 +131,7 @@ def test_what_builds_on_a_refused_change_waits_with_it(later: Record) -> None:
 
 
 def test_a_new_gateway_drops_no_guard() -> None:
-    """16.4, 14.3: without former rules, those that it cannot run stay, and it says so."""
+    """16.4, 14.3: without earlier rules, unsupported rules are kept and reported."""
     refusals = Refusals(lambda _: False)
     arrive(refusals, [App("a"), rules("a", 1, lacking=True)])
     assert get_rules(refusals.in_force, "a") == get_rules(refusals.wanted, "a")
@@ -135,7 +139,7 @@ def test_a_new_gateway_drops_no_guard() -> None:
 
 
 def test_deaths_count_against_the_change_before_the_first() -> None:
-    """16.7: not against one that came between them, nor after a minute."""
+    """16.7: changes between crashes or over a minute old are not blamed."""
     refusals = started(set())
     for app_id in "ab":
         arrive(refusals, [rules(app_id, 1)])

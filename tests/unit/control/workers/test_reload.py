@@ -1,4 +1,4 @@
-"""Which settings SIGHUP changes."""
+"""Tests which settings are reloaded on SIGHUP."""
 
 from typing import Any
 
@@ -49,7 +49,7 @@ def settings(**changes: Any) -> Settings:
     ],
 )
 def test_what_changes_and_what_is_named(changes: dict[str, Any], kept: tuple[str, ...]) -> None:
-    """11.1: SIGHUP changes what needs no new sockets, and names the rest."""
+    """11.1: SIGHUP applies settings that need no new sockets and lists the rest."""
     current, wanted = settings(), settings(**changes)
     merged, found = merge(current, wanted)
     assert found == kept

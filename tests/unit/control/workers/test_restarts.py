@@ -1,4 +1,4 @@
-"""When a worker is replaced, and when it counts as stuck."""
+"""Tests worker restarts and stuck worker detection."""
 
 from smartgw.control.workers.slot import (
     MOST_SECONDS,
@@ -10,7 +10,7 @@ from smartgw.control.workers.slot import (
 
 
 def test_a_worker_is_replaced_at_once() -> None:
-    """11.1: a worker that dies after a good life is replaced without delay."""
+    """11.1: a worker that dies after running normally is replaced immediately."""
     restarts = Restarts()
     assert restarts.died(60.0) == 0.0
     assert restarts.died(60.0) == 0.0
@@ -18,7 +18,7 @@ def test_a_worker_is_replaced_at_once() -> None:
 
 
 def test_one_that_dies_of_its_start_is_waited_for() -> None:
-    """11.1: replaced with back-off, which grows to a bound and is forgotten after a good life."""
+    """11.1: the backoff is capped and resets after a healthy run."""
     restarts = Restarts()
     delays = [restarts.died(0.1) for _ in range(9)]
     assert delays[:4] == [0.0, 0.25, 0.5, 1.0]
@@ -27,7 +27,7 @@ def test_one_that_dies_of_its_start_is_waited_for() -> None:
 
 
 def test_silence_is_counted_in_our_own_ticks() -> None:
-    """1.7: a process that did not run itself blames nobody for having said nothing."""
+    """1.7: a paused supervisor does not blame its workers."""
     silence = Silence()
     assert [silence.tick() for _ in range(STARTING_TICKS)] == [False] * STARTING_TICKS
     assert silence.tick()

@@ -1,4 +1,4 @@
-"""What a worker pool waits for and keeps from a worker: pool and slots without their processes."""
+"""Tests the worker pool and its slots without real processes."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def pool() -> WorkerPool:
 
 
 class Channel:
-    """Keeps what is sent, and has room when it is let."""
+    """Records sent messages and blocks until the test releases it."""
 
     def __init__(self) -> None:
         self.sent: list[Message] = []
@@ -64,7 +64,7 @@ async def turns(count: int = 5) -> None:
 
 
 async def test_all_must_be_there_at_one_moment() -> None:
-    """11.1: a worker that has started and died since is waited for again."""
+    """11.1: the pool waits again for a worker that started and then died."""
     made = pool()
     one, other = (slot.serving for slot in made.slots)
     waiting = asyncio.create_task(made.there())
@@ -79,7 +79,7 @@ async def test_all_must_be_there_at_one_moment() -> None:
 
 
 async def test_who_does_not_know_all_hosts_accepts_nobody() -> None:
-    """11.1: a worker that is still being told resumes behind the last that it is told."""
+    """11.1: a worker resumes after its last pending update."""
     made = pool()
     made.declare((), complete=False)
     feed, channel = attach(made)
@@ -164,7 +164,7 @@ def test_declared_apps(before: set[str], after: set[str], complete: bool) -> Non
 
 
 async def test_a_dead_worker_has_no_tunnels() -> None:
-    """13.7: not even one whose opening was judged after its end."""
+    """13.7: this includes tunnels whose handshake was verified after the worker died."""
     left: list[str] = []
     made = pool()
     made.handlers.subscribe(topics.WORKER_EXITED, left.append)
@@ -197,7 +197,7 @@ class Process:
 
 
 async def test_an_error_of_ours_leaves_no_process(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Whatever fails while a worker is told or before, process and channel end."""
+    """Any failure during worker startup closes the process and the channel."""
     made: list[Process] = []
     pairs: list[tuple[socket.socket, socket.socket]] = []
     real = socket.socketpair
