@@ -185,7 +185,8 @@ BROKEN: list[tuple[str, dict[str, Any], str, str, str]] = [
     ("unknown choice", {"log": {"level": "loud"}}, "log.level", (
 "'loud' is not an "
 "allowed value"
-), '"debug"'),
+),
+     '"debug"'),
     ("relative log", {"log": {"access": "a.log"}}, "log.access", "absolute path",
      "/var/log/smartgw"),
     (
@@ -326,7 +327,8 @@ def test_faults_of_variables_name_the_variable(tmp_path: Path) -> None:
     remedies = {p.source: p.remedy for p in problems}
     assert (
         remedies["SMARTGW_NATS__SERVRS"]
-        == "did you mean SMARTGW_NATS__SERVERS? Otherwise, unset it"
+        == (
+        "did you mean SMARTGW_NATS__SERVERS? Otherwise, unset it"
     )
 
 
