@@ -325,9 +325,7 @@ def test_faults_of_variables_name_the_variable(tmp_path: Path) -> None:
         ("SMARTGW_BASE_DOMAINS", "base_domains"),
     }
     remedies = {p.source: p.remedy for p in problems}
-    assert (
-        remedies["SMARTGW_NATS__SERVRS"]
-        == (
+    assert remedies["SMARTGW_NATS__SERVRS"] == (
         "did you mean SMARTGW_NATS__SERVERS? Otherwise, unset it"
     )
 
