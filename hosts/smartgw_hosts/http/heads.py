@@ -82,8 +82,9 @@ _MAX_SECTIONS: Final = 512
 class FieldNames:
     """Maps header names to their kind, and caches the heads parsed with that mapping.
 
-    `classify` returns the kind of a name normalized by `name_as_read`. A header with an unusual
-    spelling is dropped unless its kind is PASS or ANY_SPELLING, because it could confuse apps.
+    `classify` returns the kind of a name normalized by `normalize_header_name`. A header with an
+    unusual spelling is dropped unless its kind is PASS or ANY_SPELLING, because it could confuse
+    apps.
 
     Attributes:
         kinds: a bounded cache of the kind of each spelling.

@@ -15,7 +15,7 @@ agent = HostAgent(
     identity=load(os.environ["KEY"]),
     address=os.environ["ADDRESS"],
     apps=[os.environ["APP"]],
-    bus_servers=[os.environ["BUS"]],
+    nats_servers=[os.environ["BUS"]],
     gateways=[os.environ["GATEWAY"]],
 )
 

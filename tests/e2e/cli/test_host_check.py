@@ -147,8 +147,8 @@ def test_a_host_that_is_not_enrolled(given: Given, capsys: pytest.CaptureFixture
     assert (code, steps[-1]) == (1, "enrolled")
     [entry] = enrollment.parse(text[text.index("[[host]]") :])
     assert (entry.host_id, entry.cluster, entry.apps) == ("stranger", "c1", ("shop",))
-    assert "another cluster than c1" in text
-    assert "another bus" in text
+    assert "are not in cluster c1" in text
+    assert "do not use the NATS server" in text
 
 
 def test_a_gateway_of_ours_says_why(

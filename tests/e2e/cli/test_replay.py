@@ -149,7 +149,7 @@ def test_what_cannot_be_replayed(
     copy.write_bytes(b"".join(lines))
     code, _, err = replay(copy)
     assert code == 1
-    assert "line 3: is not as it was written" in err
+    assert "line 3: the line was modified" in err
     assert table(copy, "--until", 2)["line"] == 2
     copy.write_bytes(b"")
     assert replay(copy)[0] == 1

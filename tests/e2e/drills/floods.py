@@ -195,7 +195,7 @@ def drill(args: argparse.Namespace) -> tuple[str, bool]:
             resynced = right_again(cluster, gateway, hosts)
             after = paced.during(args.before)
             said = len(gateway.log()) - log
-            given_up = gateway.log().count("bus: lost")
+            given_up = gateway.log().count("nats: lost")
             print(
                 f"{args.bursts * len(large) / MIB:.0f} MiB at once: given up {given_up} times, "
                 f"pool right after {resynced:.1f} s, drops "

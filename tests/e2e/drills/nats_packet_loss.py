@@ -71,7 +71,7 @@ def main() -> int:
         ):
             with network.dropping(failing, FAILING):
                 began = time.monotonic()
-                wait_until(lambda: all("connected again" in host.log() for host in hosts))
+                wait_until(lambda: all("nats: reconnected" in host.log() for host in hosts))
                 print(f"hosts moved after {time.monotonic() - began:.1f} s")
                 wait_until(lambda: all(set(degraded_servers(one)) == {"n0"} for one in gateways))
                 print(f"both gateways named n0 after {time.monotonic() - began:.1f} s")

@@ -201,7 +201,7 @@ class _Returns(logging.Handler):
         self.times: list[float] = []
 
     def emit(self, record: logging.LogRecord) -> None:
-        if "connected again" in record.getMessage():
+        if "nats: reconnected" in record.getMessage():
             self.times.append(record.created)
 
 

@@ -161,7 +161,7 @@ def source() -> tuple[str, bool]:
         host = DialingHost(cluster, "far", cluster.new_host_id(), upstream.port, url)
         stack.callback(host.stop)
         host.spawn()
-        wait_until(lambda: "did not meet these gateways" in host.log(), what=host.log)
+        wait_until(lambda: "did not reach these gateways" in host.log(), what=host.log)
         wait_until(lambda: any("tunnels_missing" in gateway.problems() for gateway in made))
     return "the host's log and status name the gateway that was not met", True
 

@@ -66,7 +66,7 @@ def test_a_frozen_server_fails_no_request(installation: Installation) -> None:
         with Traffic(gateway, stuck.hostname, f"shop.{BASE_DOMAIN}") as traffic:
             first.freeze()
             wait_until(lambda: "unreachable" in degraded_servers(gateway).get("n0", ""))
-            wait_until(lambda: "connected again" in sidecar.log(), what=sidecar.log)
+            wait_until(lambda: "nats: reconnected" in sidecar.log(), what=sidecar.log)
             wait_unheard(gateway, stuck, dying, revoked)
             wait_until(lambda: "'offline'" in str(nats_status(gateway)["buckets"]))
             output = status_output(gateway)

@@ -22,7 +22,7 @@ from smartgw_hosts.middleware import SmartgwASGI
 
 name, host_id, address, bus = sys.argv[1:5]
 agent = HostAgent(cluster="c1", host_id=host_id, identity=load("host.seed"), address=address,
-                  apps=[name], bus_servers=[bus])
+                  apps=[name], nats_servers=[bus])
 
 @contextlib.asynccontextmanager
 async def lifespan(app):

@@ -89,7 +89,7 @@ def test_the_defaults_are_those_of_a_gateway() -> None:
 def test_the_timeout_is_a_setting(gateway: Gateway, kind: str) -> None:
     with stopping_host(gateway, kind, "--shutdown-timeout", "1.5") as (host, _, client):
         assert exit_code(host) == 0
-        assert "were cut after 1.5 s" in host.log()
+        assert "were aborted after 1.5 s" in host.log()
         assert client.closed()
 
 

@@ -14,7 +14,7 @@ from tests.support.gateway import Cluster, Gateway, Sidecar, wait_until
 from tests.support.hosts.bus_messages import Speaker
 from tests.support.upstreams import Upstream, serve
 
-AHEAD = "the host's clock is +45.0 s from ours"
+AHEAD = "the host's clock differs from the gateway's by +45.0 s"
 
 
 def record(speaker: Speaker, state: HostState, reason: str) -> HostRecord:
@@ -99,8 +99,8 @@ def test_status_and_the_hosts_own_log_say_so(cluster: Cluster, gateway: Gateway)
         wrong.spawn()
         wait_until(lambda: gateway.reason(host_id) == "stale", what=wrong.log)
         assert "clock is +9" in gateway.hosts()[host_id]["detail"]
-        wait_until(lambda: "set the clock" in wrong.log(), what=wrong.log)
-        assert "s ahead of that of gateway" in wrong.log()
+        wait_until(lambda: "synchronize the clock" in wrong.log(), what=wrong.log)
+        assert "s ahead of the clock of gateway" in wrong.log()
         # What it claims to serve counts for nothing.
         assert gateway.ask("shop.smart-app.test").status == 404
     finally:

@@ -147,7 +147,7 @@ def test_the_list_of_clusters(file: Path, capsys: pytest.CaptureFixture[str]) ->
     lists.write_bytes(list_text("eu-1", "eu-1"))
     code, out = check()
     assert code == 1
-    assert out.startswith(f"{lists}: the id eu-1 stands there twice")
+    assert out.startswith(f"{lists}: the id eu-1 appears twice")
 
 
 def test_validators_are_named(file: Path, capsys: pytest.CaptureFixture[str]) -> None:

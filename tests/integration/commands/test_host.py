@@ -129,7 +129,7 @@ RIGHT = {
     [
         ({"--app": None}, "--app (or SMARTGW_HOST_APP)"),
         ({"--key": None}, "--key (or SMARTGW_HOST_KEY)"),
-        ({"--header-file": "Authorization"}, "a header field and a file"),
+        ({"--header-file": "Authorization"}, "a header name and a file"),
         ({"--to": "localhost:3000"}, "did you mean http://localhost:3000?"),
         ({"--to": "3000"}, "did you mean http://127.0.0.1:3000?"),
         ({"--listen": ":9000"}, "argument --listen"),

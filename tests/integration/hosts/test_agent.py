@@ -186,7 +186,7 @@ async def test_boot_rises(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> No
         ({"apps": [""]}, "app id"),
         ({"weight": 0}, "weight"),
         ({"region": "é" * 40}, "region"),
-        ({"bus_servers": []}, "bus"),
+        ({"nats_servers": []}, "nats"),
         ({"apps": "shop"}, "must be a list"),
     ],
 )
@@ -198,7 +198,7 @@ def test_refuses_what_no_gateway_takes(change: dict[str, object], fault: str) ->
         "identity": identity_of("h1"),
         "address": ADDRESS,
         "apps": ["shop"],
-        "bus_servers": ["nats://127.0.0.1"],
+        "nats_servers": ["nats://127.0.0.1"],
     }
     with pytest.raises(ValueError, match=fault):
         HostAgent(**{**right, **change})  # type: ignore[arg-type]

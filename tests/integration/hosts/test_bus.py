@@ -360,7 +360,7 @@ async def test_a_restarted_server_is_found_again(caplog: pytest.LogCaptureFixtur
             await until(lambda turn=turn: bus.counters["generations"] == turn)  # type: ignore[misc]
             await connected(bus)
             assert await received(bus, got, b"%d" % turn)
-            assert len(lines(caplog, "bus: connected again after ")) == turn - 1
+            assert len(lines(caplog, "nats: reconnected after ")) == turn - 1
 
 
 async def test_no_server_yet() -> None:
@@ -498,7 +498,7 @@ async def test_tls_is_never_given_up(caplog: pytest.LogCaptureFixture) -> None:
         async with running(url, up=False) as (bus, _):
             await until(lambda: bus.counters["dial_failures"] >= 1)
     assert seen == b""
-    assert lines(caplog, "offers none")
+    assert lines(caplog, "does not offer it")
 
 
 async def test_no_secret_is_told(caplog: pytest.LogCaptureFixture) -> None:
@@ -690,7 +690,7 @@ async def test_the_turns_go_on_whatever_fails(
             bus._deliver("t.>", b"t.a", b"%d" % number, b"", b"")
         await asyncio.wait_for(bus.queue.handled(), PATIENCE)
     assert done == [b"%d" % number for number in range(100)]
-    assert len(lines(caplog, "no thread for signatures: can't start")) == 1
+    assert len(lines(caplog, "signature verification thread: can't start")) == 1
     fails = False
     bus._deliver("t.>", b"t.a", b"after", b"", b"")
     await asyncio.wait_for(bus.queue.handled(), PATIENCE)

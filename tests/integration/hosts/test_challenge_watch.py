@@ -90,10 +90,10 @@ async def test_a_host_that_nobody_asks_says_why(
             await asyncio.sleep(0.3)
             assert await warning(1) == text
         assert "cluster c1" in text
-        assert f"another bus than {nats.url.removeprefix('nats://')}:" in text
+        assert f"do not use the NATS server {nats.url.removeprefix('nats://')}:" in text
         assert "hush" not in text
         [entry] = enrollment.parse(text[text.index("[[host]]") :])
         assert (entry.host_id, entry.cluster, entry.apps) == ("h1", "c1", ("shop", "blog"))
         assert entry.key == identity_of("h1").public_key
     async with make(f"nats://127.0.0.1:{free_port()}"):
-        assert "it is not connected to the bus (127.0.0.1:" in await warning(2)
+        assert "the host is not connected to NATS (127.0.0.1:" in await warning(2)

@@ -94,7 +94,7 @@ async def test_a_gateway_without_a_list() -> None:
 @pytest.mark.parametrize(
     ("says", "said"),
     [
-        (refusal(404, "unknown_host"), "404, unknown_host; name its internal listener"),
+        (refusal(404, "unknown_host"), "404, unknown_host; use the gateway's internal listener"),
         (refusal(503, "overloaded"), "503, overloaded"),
         (refusal(404, "no directory\r\n"), "404; name"),
         (answer(b"[]", 404), "answered 404"),
@@ -124,7 +124,7 @@ async def test_what_is_of_no_use(says: bytes | list[bytes], said: str) -> None:
 async def test_nobody_there() -> None:
     """4.4: a gateway that refuses connections, or has no address."""
     dead = ClustersSource(parse_address(f"http://127.0.0.1:{free_port()}"))
-    assert await fault(dead) == "it refuses connections"
+    assert await fault(dead) == "connection refused"
     assert await fault(ClustersSource(parse_address("http://nobody.invalid")))
 
 

@@ -185,7 +185,7 @@ async def test_whatever_happens_it_goes_on(
         with monkeypatch.context() as broken:
             broken.setattr("smartgw_hosts.ownership.source.parse_response", fail)
             async with guarding(gateway.url) as guard:
-                await until(lambda: "could not be followed" in caplog.text)
+                await until(lambda: "failed to update the cluster list" in caplog.text)
                 broken.undo()
                 monkeypatch.setattr(write_guard, "AGAIN", 0.01)
                 await until(lambda: refuses(guard))
@@ -208,9 +208,12 @@ async def test_what_is_logged(caplog: pytest.LogCaptureFixture) -> None:
     lines = [record.getMessage() for record in caplog.records]
     assert [line.partition(gateway.url)[0] for line in lines] == [
         "no list of clusters from ",
-        "a write for 'x\\n' was done without knowing which cluster owns the app",
+        "a write for 'x\\n' was processed without knowing which cluster owns the app",
         f"list of clusters {epoch(IDS)}: from ",
-        f"a write for '{THEIRS}' was refused: cluster c2 owns the app, by the list of clusters "
+        (
+            f"a write for '{THEIRS}' was refused: cluster c2 owns the app according to cluster "
+            "list epoch "
+        )
         + epoch(IDS),
     ]
 

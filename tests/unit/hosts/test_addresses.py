@@ -118,8 +118,8 @@ def test_addresses_are_read(text: str, address: Address, shown: str | None) -> N
         ("http://[::1", "must be"),
         ("http://[::1]x", "must be"),
         ("http://[]", "must be"),
-        ("http://[10.0.0.5]", "not an IPv6"),
-        ("http://[1:2]", "not an IPv6"),
+        ("http://[10.0.0.5]", "invalid IPv6"),
+        ("http://[1:2]", "invalid IPv6"),
         ("http://[::1]:80@host", "userinfo"),
         ("http://@host", "userinfo"),
         ("http://host?", "query"),
@@ -140,8 +140,8 @@ def test_addresses_are_read(text: str, address: Address, shown: str | None) -> N
         ("ws://host", "must be"),
         ("httpx://host", "must be"),
         ("http+unix://host", "must be"),
-        ("http://" + "a" * 64, "no DNS"),
-        ("http://" + "a." * 126 + "aa", "no DNS"),
+        ("http://" + "a" * 64, "too long for DNS"),
+        ("http://" + "a." * 126 + "aa", "too long for DNS"),
         ("http://" + "a" * 300, "longer"),
     ],
 )
@@ -320,7 +320,7 @@ def test_a_name_is_dialed_where_it_may_be() -> None:
     )
     with pytest.raises(AddressRefused, match=r"^127\.0\.0\.1 is not .*; ::1 is not "):
         endpoints(address, ["127.0.0.1", "::1"], _TEN, _NOTHING_OWN)
-    with pytest.raises(AddressRefused, match="host resolves to nothing"):
+    with pytest.raises(AddressRefused, match="host does not resolve to any address"):
         endpoints(address, [], _TEN, _NOTHING_OWN)
 
 

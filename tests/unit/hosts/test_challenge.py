@@ -319,7 +319,7 @@ def test_the_memory_for_nonces_is_bounded(monkeypatch: pytest.MonkeyPatch) -> No
 @pytest.mark.parametrize(
     ("status", "body", "reason"),
     [
-        (403, b'{"error": "this is another host"}', Proof.REFUSED),
+        (403, b'{"error": "the challenge is for a different host"}', Proof.REFUSED),
         (409, b'{"error": "this nonce has been used"}', Proof.REFUSED),
         (403, b"<html>forbidden", Proof.BAD_STATUS),
         (403, b'{"error": {"code": 1}}', Proof.BAD_STATUS),

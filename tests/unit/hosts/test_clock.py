@@ -46,5 +46,7 @@ def test_which_refusal_is_about_time() -> None:
     """2.1: Only a host's word on the issue time is one on our clock."""
     stale = Verdict(Proof.REFUSED, "status 403: issued more than 30 s from this host's clock")
     assert refused_as_stale(stale)
-    assert not refused_as_stale(Verdict(Proof.REFUSED, "status 403: this is another host"))
+    assert not refused_as_stale(
+        Verdict(Proof.REFUSED, "status 403: the challenge is for a different host")
+    )
     assert not refused_as_stale(Verdict(Proof.BAD_ANSWER, stale.detail))

@@ -42,7 +42,7 @@ def test_a_list_is_read() -> None:
     [
         ("[[host]", "not TOML: .*line 1"),
         ("a = " + "[" * 100_000, "not TOML"),
-        ('hosts = "x"', "'hosts': unknown; a list has only"),
+        ('hosts = "x"', "'hosts': unknown key; the file may contain only"),
         ("host = 1", r"host: must be written \[\[host\]\]"),
         ("host = [1]", r"host: must be written \[\[host\]\]"),
         ("[host]\nid = 'h'", r"host: must be written \[\[host\]\]"),
@@ -50,7 +50,10 @@ def test_a_list_is_read() -> None:
         (_entry(key=None), "entry 1: key: missing"),
         (_entry(cluster=None), "entry 1: cluster: missing"),
         (_entry(apps=None), "entry 1: apps: missing"),
-        (_entry(expire="2027-01-01T00:00:00Z"), "entry 1: 'expire': unknown; an entry has id"),
+        (
+            _entry(expire="2027-01-01T00:00:00Z"),
+            "entry 1: 'expire': unknown field; valid fields are id",
+        ),
         (_entry(id='"a.b"'), "entry 1: id: 'a.b': must match"),
         (_entry(id="7"), "entry 1: id: of type int: must match"),
         (_entry(cluster='">"'), "entry 1: cluster: '>': must match"),
@@ -65,7 +68,7 @@ def test_a_list_is_read() -> None:
         (_entry(expires="2027-01-01T00:00:00"), "entry 1: expires: must be a time with an offset"),
         (_entry(expires="2027-01-01"), "entry 1: expires: must be a time with an offset"),
         (_entry(expires="1798761600"), "entry 1: expires: must be a time with an offset"),
-        (_entry() + _entry(), "entry 2: id: h1 has entry 1; keep one"),
+        (_entry() + _entry(), "entry 2: id: h1 is already in entry 1; remove one"),
     ],
 )
 def test_a_fault_refuses_the_whole_list(text: str, problem: str) -> None:

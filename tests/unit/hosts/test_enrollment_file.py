@@ -83,9 +83,9 @@ def test_a_bad_file_leaves_the_list_in_force(
     errors = [record for record in caplog.records if record.levelno == logging.ERROR]
     assert len(errors) == 1
     assert str(path) in errors[0].getMessage()
-    assert "correct it" in errors[0].getMessage()
+    assert "correct the file" in errors[0].getMessage()
     assert re.fullmatch(
-        r"hosts\.toml( line 1| entry 1)? is refused, the list of \d\d:\d\d is in force",
+        r"hosts\.toml( line 1| entry 1)? is invalid; the list loaded at \d\d:\d\d is still active",
         file.refused,
     )
     path.write_text(_list("h2"))

@@ -151,7 +151,7 @@ def test_missing_and_moved_lines_are_told(lines: list[bytes]) -> None:
         list(read([*lines[:3], *lines[4:]]))
     with pytest.raises(TapeRefused, match="line 3: "):
         list(read([lines[0], lines[1], lines[3], lines[2], *lines[4:]]))
-    with pytest.raises(TapeRefused, match="not the beginning"):
+    with pytest.raises(TapeRefused, match="not the start"):
         list(read(lines[1:]))
     with pytest.raises(TapeRefused, match="line 1: "):
         list(read([b"\x00\xff\n"]))
@@ -163,11 +163,11 @@ def test_of_another_version(lines: list[bytes]) -> None:
     """1.9: What this version cannot mean is refused, not played differently."""
     begin = list(beginning(Pool(CLUSTER), 0.0, WALL, "start"))
     begin[3] = FORMAT + 1
-    with pytest.raises(TapeRefused, match="of another version"):
+    with pytest.raises(TapeRefused, match="but this version reads format"):
         played(lines_of([tuple(begin)]))
-    with pytest.raises(TapeRefused, match="cannot be played"):
+    with pytest.raises(TapeRefused, match="cannot be replayed"):
         Player().play(RecordedInput(7, WALL, ("dance", 1.0)))
-    with pytest.raises(TapeRefused, match="line 1: cannot be played"):
+    with pytest.raises(TapeRefused, match="line 1: cannot be replayed"):
         Player().play(
             RecordedInput(1, WALL, ("begin", 0.0, WALL, FORMAT, "c1", {}, {"hosts": 1}, ""))
         )

@@ -69,7 +69,7 @@ def test_the_epoch_is_of_the_ids() -> None:
 
 def test_what_has_no_owner_is_said() -> None:
     """4.1: without clusters, or without UTF-8, there is no owner to guess."""
-    with pytest.raises(ValueError, match="without clusters"):
+    with pytest.raises(ValueError, match="without any clusters"):
         owner("shop", [])
     with pytest.raises(ValueError, match="surrogates"):
         owner("\ud800", ["a"])

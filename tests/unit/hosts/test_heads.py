@@ -478,5 +478,5 @@ def test_known_fields_need_exactly_one_host(valid: bytes, other: bytes) -> None:
     """3.5, RFC 9112 3.2: the same lines were valid with another number of Host before them."""
     names = FieldNames(kind)
     parse_request(b"GET / HTTP/1.1\r\n" + valid, names, Bounds())
-    with pytest.raises(MessageRefused, match="Host field"):
+    with pytest.raises(MessageRefused, match="Host header"):
         parse_request(b"GET / HTTP/1.1\r\n" + other, names, Bounds())

@@ -149,12 +149,12 @@ def test_what_a_proxy_has_to_mend(lines: tuple[bytes, ...], passed: list[bytes])
 @pytest.mark.parametrize(
     ("line", "reason"),
     [
-        (b"X Y: 1", "the field name 'X Y' is not a token"),
-        (b"Set-Cookie", "field line 2 has no colon"),
-        (b"Set-Cookie: a\x00b", "field line 2 holds a control character"),
+        (b"X Y: 1", "the header name 'X Y' is not a valid token"),
+        (b"Set-Cookie", "header line 2 has no colon"),
+        (b"Set-Cookie: a\x00b", "header line 2 contains a control character"),
         (
             b"<b>\xff" + b"x" * 90 + b": 1",
-            "the field name '?b??" + "x" * 36 + "...' is not a token",
+            "the header name '?b??" + "x" * 36 + "...' is not a valid token",
         ),
         (b"Content-Length: 5, 5", "Content-Length is not a number of at most 18 digits"),
     ],

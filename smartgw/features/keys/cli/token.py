@@ -89,7 +89,7 @@ def _of_an_issuer(text: str, path: Path) -> str:
     if place >= 0:
         return f"{text[:place]}, and a key is never overwritten; choose another name"
     return text.replace("`smartgw keypairs create`", f"`smartgw dev-tokens init {path}`").replace(
-        " and enroll that", ""
+        " and enroll the new key", ""
     )
 
 
