@@ -73,7 +73,7 @@ def test_trust_on_every_address_is_loud(file: Path, capsys: pytest.CaptureFixtur
 
 def test_bad(file: Path, capsys: pytest.CaptureFixture[str]) -> None:
     """11.5: each fault with file, line, key, fault and remedy; exit code 1."""
-    file.write_text(GOOD + "[timeouts]\nrequest_headers = 0\n[limits]\nfeilds = 1\n")
+    file.write_text(GOOD + "[timeouts]\nrequest_headers = 0\n[limits]\nhaeders = 1\n")
     assert main.main(["check", "--config", str(file)]) == 1
     captured = capsys.readouterr()
     assert captured.out.splitlines() == [
@@ -82,7 +82,7 @@ def test_bad(file: Path, capsys: pytest.CaptureFixture[str]) -> None:
             "= 10.0"
         ),
         (
-            f"{file}:9: limits.feilds: is not a known setting; did you mean limits.headers? "
+            f"{file}:9: limits.haeders: is not a known setting; did you mean limits.headers? "
             "Otherwise, remove it"
         ),
     ]
