@@ -314,7 +314,7 @@ def proxied() -> tuple[str, bool]:
         )
         proxy = f"{GATEWAY}:{PROXY_PORT}"
         stranger = site.host(home, upstream.port, "env", f"HTTPS_PROXY=http://{proxy}")
-        wait_until(lambda: "answers 407" in stranger.log())
+        wait_until(lambda: "status 407" in stranger.log())
         proven = f"HTTPS_PROXY=http://far:s3cret@{proxy}"
         host = site.host(home, upstream.port, "env", proven, *clock).wait_ready()
         served = sum(site.gateway.ask(host.hostname).status == 200 for _ in range(100))

@@ -511,7 +511,7 @@ async def test_no_secret_is_told(caplog: pytest.LogCaptureFixture) -> None:
     assert lines(caplog, "cannot connect")
     shown = caplog.text + repr(BusAddress.parse(url)) + str(BusAddress.parse(url))
     for text in ("nats://u:pa/s3cr@t@h:1", "nats://u:s3cr@h:port", "http://u:s3cr@h"):
-        with pytest.raises(ValueError, match="bus server 1: expected nats://") as refused:
+        with pytest.raises(ValueError, match="NATS server 1: expected nats://") as refused:
             Bus([text], name="test")
         shown += str(refused.getrepr(style="value"))
     with pytest.raises(ValueError, match="NKey seed") as refused:

@@ -96,7 +96,7 @@ async def test_a_gateway_without_a_list() -> None:
     [
         (refusal(404, "unknown_host"), "404, unknown_host; use the gateway's internal listener"),
         (refusal(503, "overloaded"), "503, overloaded"),
-        (refusal(404, "no directory\r\n"), "404; name"),
+        (refusal(404, "no directory\r\n"), "404; use"),
         (answer(b"[]", 404), "answered 404"),
         (answer(b'{"error": "no_directory"}', 404), "answered 404"),
         (answer(b"", 302, "Location: http://127.0.0.1:1/"), "answered 302"),

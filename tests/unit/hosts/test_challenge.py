@@ -132,10 +132,10 @@ def test_what_is_signed_can_be_read_in_one_way_only() -> None:
 @pytest.mark.parametrize(
     ("responder", "fault"),
     [
-        (_responder(host_id="h2", identity=_BOB), "another host"),
-        (_responder(host_id="h2"), "another host"),
-        (_responder(cluster_id="us"), "another cluster"),
-        (_responder(identity=_BOB), "another key"),
+        (_responder(host_id="h2", identity=_BOB), "different host"),
+        (_responder(host_id="h2"), "different host"),
+        (_responder(cluster_id="us"), "different cluster"),
+        (_responder(identity=_BOB), "different key"),
         (_responder(addresses=["http://10.0.0.6:3000"]), "announce"),
         (_responder(addresses=["https://10.0.0.5:3000"]), "announce"),
         (_responder(addresses=["http://10.0.0.5:3001"]), "announce"),
