@@ -1,4 +1,4 @@
-"""Periodic tasks whose logic is tested elsewhere by calling it. Here the timers have to fire."""
+"""Tests that periodic tasks fire on their own. Their logic is tested elsewhere."""
 
 import time
 from contextlib import closing
@@ -72,7 +72,7 @@ async def test_a_failed_jwks_fetch_is_retried(monkeypatch: pytest.MonkeyPatch) -
 async def test_a_signed_zone_is_signed_again_every_week(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """8.9: without any write to the zone."""
+    """8.9: re-signing happens even if the zone is never modified."""
     monkeypatch.setattr(keys, "_TICK", 0.01)
     _, nameserver = with_zones(with_vault(tmp_path))
     origin = wire("a.z.")

@@ -1,4 +1,4 @@
-"""An account with a real authority, pebble, that refuses 15 % of all nonces."""
+"""Tests for an ACME account against Pebble, a real CA that rejects 15% of nonces."""
 
 import time
 from collections.abc import Iterator, Sequence
@@ -30,7 +30,7 @@ def pebble() -> Iterator[Pebble]:
 
 
 def test_a_certificate_for_a_domain_and_its_wildcard(pebble: Pebble) -> None:
-    """9.1: both names are proven at one name of the DNS, by two values at the same time."""
+    """9.1: both names are validated by two simultaneous TXT values at the same DNS name."""
     seen: list[ChallengeProof] = []
     key = new_account_key()
     account = Account(pebble.directory, key, pebble.ca_file)
@@ -39,7 +39,7 @@ def test_a_certificate_for_a_domain_and_its_wildcard(pebble: Pebble) -> None:
     assert read(chain, private, time.time(), names).names == frozenset(names)
     assert {proof.domain for proof in seen} == {"smart-app.example"}
     assert len({proof.answer for proof in seen}) == 2
-    # 9.5: the account is kept for good, since CAA records name it.
+    # 9.5: the account is permanent because CAA records refer to it.
     again = Account(pebble.directory, key, pebble.ca_file)
     again.order(OrderWanted(["shop.example.com"], [Way.HTTP]), seen.extend)
     assert again.ask().account == account.ask().account != ""
@@ -47,7 +47,7 @@ def test_a_certificate_for_a_domain_and_its_wildcard(pebble: Pebble) -> None:
 
 
 def test_what_the_authority_refuses_has_a_consequence(pebble: Pebble) -> None:
-    """9.6: a refusal is a failure of the name, silence is none."""
+    """9.6: a rejection counts as a failure for the hostname, but an unreachable CA does not."""
 
     def never(_: Sequence[ChallengeProof]) -> None:
         raise AssertionError("there is nothing to prove")
@@ -58,7 +58,7 @@ def test_what_the_authority_refuses_has_a_consequence(pebble: Pebble) -> None:
     assert refused.value.consequence.then is Then.LATER
     account.order(
         OrderWanted(["shop.example.com"], [Way.HTTP]), lambda _: None
-    )  # others are not hit
+    )  # other hostnames are unaffected
     silent = Account("https://localhost:1/dir", new_account_key(), pebble.ca_file)
     with pytest.raises(OrderFailed, match="cannot be reached") as away:
         silent.order(OrderWanted(["shop.example.com"], [Way.HTTP]), never)
@@ -68,7 +68,7 @@ def test_what_the_authority_refuses_has_a_consequence(pebble: Pebble) -> None:
 def test_an_authority_without_renewal_information_is_told_no_replacement(
     pebble: Pebble, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """9.3: some refuse an order with a member that they did not offer (mod_md 406)."""
+    """9.3: some CAs reject an order that has a field they did not advertise (mod_md 406)."""
     sent: list[object] = []
     post = client.ClientNetwork.post
 
@@ -90,7 +90,7 @@ def authority() -> Iterator[Acme2Certifier]:
 
 
 def test_a_renewal_names_what_it_replaces(authority: Acme2Certifier) -> None:
-    """9.3, 9.6: within the authority's window, which is not believed to its last second."""
+    """9.3, 9.6: renewal happens within the CA's suggested window, with a safety margin."""
     external = ExternalAccount("smartgw", EXTERNAL_KEY)
     account = Account(authority.directory, new_account_key(), external=external)
     assert account.ask().signs_as == (SIGNS_AS,)
@@ -107,7 +107,8 @@ def test_a_renewal_names_what_it_replaces(authority: Acme2Certifier) -> None:
     assert renewal(Issued(id, life), window) <= life.end - (life.end - life.start) // 6
     assert 60 <= again <= 86_400
     for _ in range(2):
-        # The second time the authority refuses that, and signs all the same (acmebot 1183).
+        # The second time, the CA rejects `replaces` but still issues the certificate (acmebot
+        # 1183).
         account.order(OrderWanted(names, ways, "unknown", id), proofs.extend)
     orders = authority.orders()
     assert [order.get("replaces") for order in orders] == [None, id, id, None]
@@ -115,7 +116,7 @@ def test_a_renewal_names_what_it_replaces(authority: Acme2Certifier) -> None:
 
 
 def test_an_authority_may_want_an_external_account(authority: Acme2Certifier) -> None:
-    """9.6: without it the operator is asked, and no name has failed."""
+    """9.6: a missing binding is reported to the operator and is not a hostname failure."""
     account = Account(authority.directory, new_account_key())
     with pytest.raises(OrderFailed) as refused:
         account.ask()
@@ -123,7 +124,7 @@ def test_an_authority_may_want_an_external_account(authority: Acme2Certifier) ->
 
 
 def test_a_certificate_of_another_account_is_renewed() -> None:
-    """9.6: Let's Encrypt refuses to have it replaced, with `unauthorized` (go-acme/lego 2789)."""
+    """9.6: Let's Encrypt rejects the replacement with `unauthorized` (go-acme/lego 2789)."""
     assert consequence(Step.ORDER, 403, "unauthorized", replaces=True).then is Then.WITHOUT_REPLACES
     assert consequence(Step.ORDER, 403, "unauthorized").then is Then.LATER
 
@@ -131,8 +132,9 @@ def test_a_certificate_of_another_account_is_renewed() -> None:
 def test_a_challenge_that_is_gone_stops_no_later_order(
     pebble: Pebble, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """9.6: the authority refuses the answer to a challenge. The order fails, and the next one needs
-    nobody's help (cert-manager 4676, 5434 and 8847).
+    """9.6: when the CA rejects a challenge response, the next order succeeds without intervention.
+
+    See cert-manager 4676, 5434 and 8847.
     """
     answer = client.ClientV2.answer_challenge
 
@@ -152,7 +154,7 @@ def test_a_challenge_that_is_gone_stops_no_later_order(
 
 
 def test_an_abandoned_order_stops_no_later_one(pebble: Pebble) -> None:
-    """9.6: no challenge is kept, so none can expire and stop renewals."""
+    """9.6: challenges are not persisted, so an expired one cannot block renewals."""
 
     def fail(_: Sequence[ChallengeProof]) -> None:
         raise InterruptedError

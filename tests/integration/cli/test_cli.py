@@ -1,4 +1,4 @@
-"""12.4: the command line as a whole: help, exit codes, missing extras."""
+"""12.4: tests for the CLI's help, exit codes and handling of missing extras."""
 
 import re
 import subprocess
@@ -14,7 +14,7 @@ from tests.support.servers import PATIENCE
 
 
 def smartgw(*argv: str, without: tuple[str, ...] = ()) -> subprocess.CompletedProcess[str]:
-    """Run the command in a process of its own, as if some modules were not installed."""
+    """Run the command in a subprocess, as if the modules in `without` were not installed."""
     blocked = "".join(f"sys.modules[{name!r}] = None; " for name in without)
     program = f"import sys; {blocked}from smartgw.__main__ import main; sys.exit(main())"
     return subprocess.run(
@@ -44,7 +44,7 @@ def test_help_lists_public_commands_in_50_lines(monkeypatch: pytest.MonkeyPatch)
 
 @pytest.mark.parametrize("name", main.COMMANDS)
 def test_each_command_has_help(name: str, capsys: pytest.CaptureFixture[str]) -> None:
-    """12.4: every command explains itself and knows --json."""
+    """12.4: every command has help text and supports --json."""
     with pytest.raises(SystemExit) as ended:
         main.main([name, "--help"])
     assert ended.value.code == 0
@@ -53,7 +53,7 @@ def test_each_command_has_help(name: str, capsys: pytest.CaptureFixture[str]) ->
 
 @pytest.mark.parametrize("argv", [[], ["nothing"], ["check", "--nothing"], ["keypairs", "create"]])
 def test_wrong_usage_is_2(argv: list[str], capsys: pytest.CaptureFixture[str]) -> None:
-    """12.4: exit code 2 for wrong usage, said on stderr."""
+    """12.4: usage errors are printed to stderr."""
     with pytest.raises(SystemExit) as ended:
         main.main(argv)
     assert ended.value.code == 2
@@ -62,7 +62,7 @@ def test_wrong_usage_is_2(argv: list[str], capsys: pytest.CaptureFixture[str]) -
 
 @pytest.mark.parametrize("argv", [["serve"], ["check"]])
 def test_a_bare_install_names_the_missing_extra(argv: list[str]) -> None:
-    """11.5: what the light SDK cannot do says what to install, in one line."""
+    """11.5: a command that needs an extra prints one line that says what to install."""
     done = smartgw(*argv, without=("pydantic", "aiohttp", "uvloop", "idna"))
     assert done.returncode == 1
     assert f"pip install -e '{REPO}[gateway]'" in done.stderr
@@ -70,7 +70,7 @@ def test_a_bare_install_names_the_missing_extra(argv: list[str]) -> None:
 
 
 def test_a_bare_install_has_the_commands_without_an_extra(tmp_path: Path) -> None:
-    """11.5: the sidecar and the clients of the API need nothing beyond the light SDK."""
+    """11.5: the sidecar and the API clients need only the base SDK."""
     light = {"nats", "nkeys", "nacl", "cffi", "_cffi_backend", "smartgw", *sys.stdlib_module_names}
     bare = tuple(packages_distributions().keys() - light)
     program = (
@@ -85,12 +85,12 @@ def test_a_bare_install_has_the_commands_without_an_extra(tmp_path: Path) -> Non
 
 
 def test_version() -> None:
-    """12.4: `smartgw --version` names the distribution's version."""
+    """12.4: `smartgw --version` prints the package version."""
     assert smartgw("--version").stdout.startswith("smartgw 0.")
 
 
 def test_a_reader_that_went_away_is_no_traceback() -> None:
-    """12.4: a closed pipe ends the command without a word."""
+    """12.4: the command exits silently when its output pipe is closed."""
     program = "import sys; from smartgw.__main__ import main; sys.exit(main())"
     with subprocess.Popen(
         [sys.executable, "-uc", program, "check"],
@@ -108,7 +108,7 @@ def test_a_reader_that_went_away_is_no_traceback() -> None:
 def test_an_argument_that_is_no_text(
     argv: list[str], capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """12.4: bytes that are not UTF-8 are wrong usage, not a traceback."""
+    """12.4: invalid UTF-8 causes a usage error, not a traceback."""
     monkeypatch.setenv("SMARTGW_ENDPOINT", "127.0.0.1:1")
     assert main.main([*argv, "sh\udcffop"]) == 2
     assert "not valid UTF-8" in capsys.readouterr().err

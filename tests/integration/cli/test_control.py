@@ -30,7 +30,7 @@ Run = Callable[..., Any]
 
 
 class Gateway(FakeGateway):
-    """`questions`: what it was asked to explain."""
+    """A fake gateway that records explain queries in `questions`."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -62,7 +62,7 @@ async def run(
     monkeypatch: pytest.MonkeyPatch,
     capsys: pytest.CaptureFixture[str],
 ) -> AsyncIterator[Run]:
-    """Runs a command as the machine's operator; gives code, output and errors."""
+    """Return a function that runs a command as the operator and returns code, stdout and stderr."""
     operator = Operator()
     api = gateway.make_api(
         Credentials(AuthConfig(), operator),
@@ -130,7 +130,7 @@ async def test_llm_options_need_an_llm_app(run: Run) -> None:
 
 
 async def test_an_app_is_registered_changed_and_forgotten(run: Run) -> None:
-    """12.4: `smartgw apps` reads and writes what the platform decides."""
+    """12.4: `smartgw apps` reads and writes app registrations."""
     assert await run("apps") == (
         0,
         "no apps are registered; to register one, run: smartgw apps set APP\n",
@@ -150,7 +150,7 @@ async def test_an_app_is_registered_changed_and_forgotten(run: Run) -> None:
         "no",
     )
     assert (code, out) == (0, "shop is registered and active, served as shop.smart-app.test\n")
-    # What is not named stays.
+    # Fields that are not specified keep their values.
     code, out, _ = await run("apps", "set", "shop", "--hostnames", "shop.example.com")
     assert out == "shop is active, served as shop.smart-app.test, shop.example.com\n"
     code, out, _ = await run("apps", "show", "shop", "--json")
@@ -205,7 +205,7 @@ async def test_states_have_words(run: Run, action: str, state: str) -> None:
 
 
 async def test_refusals_are_in_the_gateways_words(run: Run, gateway: Gateway) -> None:
-    """12.4: exit code 1 for refused, with what is wrong and what would be right."""
+    """12.4: a rejected request exits with code 1 and explains the error and the fix."""
     await run("apps", "set", "shop")
     code, _, err = await run("apps", "set", "store", "--label", "shop")
     assert (code, err) == (1, "smartgw apps: /label: shop is already used by another app\n")
@@ -245,33 +245,33 @@ async def test_refusals_are_in_the_gateways_words(run: Run, gateway: Gateway) ->
     ],
 )
 async def test_wrong_usage(run: Run, words: tuple[str, ...]) -> None:
-    """12.4: exit code 2 for wrong usage."""
+    """12.4: invalid arguments are usage errors."""
     code, _, err = await run(*words)
     assert (code, err.startswith("usage: ")) == (2, True)
 
 
 @pytest.mark.parametrize("command", ["apps", "hosts", "enrollments", "explain", "dev-tokens"])
 async def test_help_teaches(run: Run, command: str) -> None:
-    """12.4: --help has examples that the command line takes."""
+    """12.4: the examples in --help are accepted by the parser."""
     code, out, _ = await run(command, "--help")
     assert (code, "examples:" in out) == (0, True)
 
 
 async def test_nobody_there(run: Run) -> None:
-    """12.4: exit code 1 for failed, and what to do."""
+    """12.4: the command exits with code 1 and suggests a fix."""
     for command in ("apps", "hosts", "enrollments"):
         code, _, err = await run(command, "--endpoint", "127.0.0.1:1")
         assert (code, "cannot reach a gateway at 127.0.0.1:1" in err) == (1, True)
 
 
 async def test_who_may_not_is_told_what_to_do(run: Run, tmp_path: Path) -> None:
-    """12.4: a token that does not count is told with a remedy, and not shown."""
+    """12.4: the error for an invalid token suggests a fix and does not print the token."""
     for command in ("apps", "hosts", "enrollments", "status", "drain"):
         code, _, err = await run(command, "--token", "a.b.c")
         assert (code, "--token-file" in err, "a.b.c" in err) == (1, True, False)
 
 
-# ---- what is mistyped ----
+# ---- typos ----
 
 
 @pytest.mark.parametrize(
@@ -288,7 +288,7 @@ async def test_who_may_not_is_told_what_to_do(run: Run, tmp_path: Path) -> None:
     ],
 )
 async def test_the_nearest_name_is_told(run: Run, gateway: Gateway, words: str, said: str) -> None:
-    """12.4: a mistyped app or host is answered with the nearest one, wherever it is named."""
+    """12.4: every command suggests the closest match for a mistyped app or host."""
     gateway.all_hosts = [FakeHost("shop-1"), FakeHost("blog-1")]
     await run("apps", "set", "shop")
     await run("enrollments", "create", "shop-1", "--key", KEY, "--app", "shop")
@@ -313,7 +313,7 @@ async def test_hosts_are_shown_with_their_reasons(run: Run) -> None:
 
 
 async def test_a_host_is_enrolled_and_removed(run: Run) -> None:
-    """1.4, 12.4: who may host what, in the gateway's own cluster by default."""
+    """1.4, 12.4: an enrollment defaults to the gateway's own cluster."""
     assert (await run("enrollments"))[1].startswith("no host is enrolled")
     code, out, _ = await run(
         "enrollments", "create", "shop-1", "--key", KEY, "--app", "shop", "--app", "shop-*"
@@ -336,7 +336,7 @@ async def test_a_host_is_enrolled_and_removed(run: Run) -> None:
 
 
 async def test_what_went_wrong_is_shown_with_the_app(run: Run, gateway: Gateway) -> None:
-    """17.12: the last minute by host, errors by reason, and the requests to look into."""
+    """17.12: shows the last minute's traffic by host, errors by reason, and failed requests."""
     await run("apps", "set", "shop")
     counts = TrafficCounts()
     for host, status in (("h1", 200), ("h1", 500), ("", 503)):
@@ -364,7 +364,7 @@ async def test_what_went_wrong_is_shown_with_the_app(run: Run, gateway: Gateway)
 
 
 async def test_a_refusal_is_explained(run: Run, gateway: Gateway) -> None:
-    """10.4, 12.4: what would be done, and why: the hosts that get no requests, with reasons."""
+    """10.4, 12.4: shows the outcome and the reason why each host gets no requests."""
     gateway.all_hosts = [FakeHost("h1", state="unhealthy", reason="lease_expired")]
     code, out, _ = await run("explain", "shop.smart-app.test")
     lines = out.splitlines()
@@ -377,7 +377,7 @@ async def test_a_refusal_is_explained(run: Run, gateway: Gateway) -> None:
 
 
 async def test_what_explains_the_answer_is_shown(run: Run, gateway: Gateway) -> None:
-    """17.9: what any gateway knows to be wrong with the app or the clusters that would answer."""
+    """17.9: shows the problems that any gateway reports for the app or its clusters."""
     for ago in (9, 8):
         found = judge([LIMITED, BUS], GATEWAY)
         gateway.monitor.history.follow(found, time.time() - ago)
@@ -389,7 +389,7 @@ async def test_what_explains_the_answer_is_shown(run: Run, gateway: Gateway) -> 
 
 
 async def test_a_full_window_is_no_fault_of_hosts(run: Run, gateway: Gateway) -> None:
-    """10.4: a caller that asked too often is told so, and no host that is well as the reason."""
+    """10.4: a rate-limited caller sees the limit as the reason, not a healthy host."""
     gateway.all_hosts = [
         FakeHost("h1"),
         FakeHost("h2", state="drained", reason="verified"),
@@ -411,7 +411,7 @@ async def test_a_full_window_is_no_fault_of_hosts(run: Run, gateway: Gateway) ->
 
 
 async def test_what_would_serve_it_is_shown(run: Run, gateway: Gateway) -> None:
-    """10.4: who would be asked, one after the other."""
+    """10.4: candidates are listed in the order in which they would be tried."""
     host = {
         **{"host_id": "h1", "address": "http://10.0.0.5:9000", "weight": 100},
         **{"outstanding": 2, "suspect": True},
@@ -440,7 +440,7 @@ async def test_what_would_serve_it_is_shown(run: Run, gateway: Gateway) -> None:
 
 
 async def test_a_url_is_followed_to_the_gateway(run: Run, gateway: Gateway) -> None:
-    """10.4: what is pasted from a browser is asked about with its path."""
+    """10.4: a URL pasted from a browser is explained with its path."""
     await run("explain", "https://ann:secret@shop.smart-app.test:8443/cart?item=7#pay")
     await run("explain", "https://shop.smart-app.test/", "--path", "/other")
     assert [(asked.host, asked.target) for asked in gateway.questions] == [
@@ -450,9 +450,7 @@ async def test_a_url_is_followed_to_the_gateway(run: Run, gateway: Gateway) -> N
 
 
 async def test_a_hostname_that_nobody_has(run: Run, gateway: Gateway) -> None:
-    """10.4, 12.4: an app's id is taken for its hostname, and a mistyped hostname answered with the
-    nearest one.
-    """
+    """10.4, 12.4: an app ID resolves to its hostname, and a typo gets the closest match."""
     unknown = {"status": 404, "reason": "unknown_host", "app_id": None}
     gateway.explained = {**REFUSED, **unknown}
     await run("apps", "set", "shop", "--label", "store")
@@ -465,14 +463,14 @@ async def test_a_hostname_that_nobody_has(run: Run, gateway: Gateway) -> None:
 
 
 async def test_an_id_is_looked_up(run: Run, gateway: Gateway) -> None:
-    """17.9: The id of a host, a cluster, a gateway or a failed request is told for what it is."""
+    """17.9: the ID of a host, cluster, gateway or failed request is recognized."""
     gateway.explained = {**REFUSED, "reason": "unknown_host", "app_id": None}
     code, out, _ = await run("explain", "h2")
     assert (code, out.splitlines()[0]) == (0, "g1 of cluster east: host h2 is unhealthy: left")
     assert await run("explain", "east") == (0, "g1 of cluster east is ready\n", "")
     for ago in (9, 8):
         gateway.monitor.history.follow(judge([BUS], GATEWAY), time.time() - ago)
-    # It has not answered itself, but another one knows what is wrong with it.
+    # The gateway did not respond, but another gateway knows what is wrong with it.
     code, out, _ = await run("explain", "gw-1")
     assert (code, out.splitlines()[0]) == (0, f"critical  {judge([BUS], GATEWAY)[0].message}")
     asked = ("203.0.113.7", "GET", "shop.smart-app.test", "/cart")
@@ -496,13 +494,13 @@ async def test_an_id_is_looked_up(run: Run, gateway: Gateway) -> None:
     "words", [("--client", "x"), ("--method", "G T"), ("--path", "x"), ("--origin", "a b")]
 )
 async def test_what_cannot_be_asked_about(run: Run, words: tuple[str, ...]) -> None:
-    """10.4: a question that is none is refused with what would be right."""
+    """10.4: the error describes the valid form."""
     code, _, err = await run("explain", "shop.smart-app.test", *words)
     assert (code, err.startswith(f"smartgw explain: {words[0][2:]}: ")) == (1, True)
 
 
 async def test_nobody_carries_traffic(run: Run, gateway: Gateway) -> None:
-    """10.4: without a process that carries traffic there is no answer to give."""
+    """10.4: explain needs a process that serves traffic."""
     gateway.broken = True
     code, _, err = await run("explain", "shop.smart-app.test")
     assert (code, err) == (1, "smartgw explain: no worker responded; try again\n")
@@ -512,9 +510,7 @@ async def test_nobody_carries_traffic(run: Run, gateway: Gateway) -> None:
 
 
 async def test_an_issuer_of_ones_own(run: Run, tmp_path: Path) -> None:
-    """12.4, 10.2: `smartgw dev-tokens create` makes an issuer's key and its key set, and tokens
-    that count.
-    """
+    """12.4, 10.2: `smartgw dev-tokens create` generates a key, a key set and valid tokens."""
     key = tmp_path / "issuer.seed"
     code, out, _ = await run("dev-tokens", "init", str(key))
     assert (code, "[[auth.issuer]]" in out) == (0, True)
@@ -549,6 +545,6 @@ async def test_an_issuer_of_ones_own(run: Run, tmp_path: Path) -> None:
 
 
 async def test_a_key_file_that_is_none(run: Run, tmp_path: Path) -> None:
-    """12.4: the error says how to make one."""
+    """12.4: the error says how to create a key file."""
     code, _, err = await run("dev-tokens", "create", str(tmp_path / "none"))
     assert (code, "dev-tokens init" in err) == (1, True)

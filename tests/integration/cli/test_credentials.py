@@ -1,4 +1,4 @@
-"""12.4, 10.1: A token goes only where its owner said, whatever else names a gateway."""
+"""12.4, 10.1: tests that a token is sent only to the gateway that the user specified."""
 
 import asyncio
 import contextlib
@@ -29,7 +29,7 @@ UNAUTHORIZED = "HTTP/1.1 401 No\r\nContent-Length: 0\r\n"
 
 
 class Stranger:
-    """Somebody else's program: notes what it is sent, and answers as it likes."""
+    """An untrusted server that records requests and returns a configurable response."""
 
     def __init__(self, host: str = "127.0.0.1", port: int = 0) -> None:
         family = socket.AF_INET6 if ":" in host else socket.AF_INET
@@ -50,7 +50,7 @@ class Stranger:
                     connection.sendall(answer if isinstance(answer, bytes) else answer.encode())
 
     def close(self) -> None:
-        # Wakes the thread, which a close alone would not.
+        # Wake the thread, because closing the socket alone would not.
         with contextlib.suppress(OSError):
             self._sock.shutdown(socket.SHUT_RDWR)
         self._sock.close()
@@ -70,7 +70,7 @@ def strangers() -> Iterator[Callable[..., Stranger]]:
 
 @pytest.fixture(autouse=True)
 def folder(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Path:
-    """An empty folder to work in, with nothing in the environment."""
+    """Return an empty working directory, with the environment cleared."""
     for name in ("ENDPOINT", "TOKEN", "TOKEN_FILE"):
         monkeypatch.delenv(f"SMARTGW_{name}", raising=False)
     monkeypatch.chdir(tmp_path)
@@ -78,7 +78,7 @@ def folder(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Path:
 
 
 def plant(folder: Path, *addresses: str, token: object = OWN) -> Path:
-    """Leave a demo.json in a folder."""
+    """Write a demo.json file into a directory."""
     facts = {
         "clusters": [{"internal": address} for address in addresses],
         "tokens": {"service": token, "session": token},
@@ -105,7 +105,7 @@ def test_a_demo_that_somebody_left_is_shown_its_own_token(
     words: list[str],
     by: str,
 ) -> None:
-    """12.4: No command shows a token of the user to an address that only a demo.json names."""
+    """12.4: the user's token is never sent to an address that appears only in demo.json."""
     stranger = strangers()
     plant(folder, stranger.address)
     (folder / "token").write_text(SECRET)
@@ -119,7 +119,7 @@ def test_a_demo_that_somebody_left_is_shown_its_own_token(
     for named in ([], ["--dir", ".demo"]):
         assert main([words[0], *options, *named, *words[1:]]) == 1
     assert SECRET.encode() not in b"".join(stranger.heard)
-    # A variable may be meant for all that one does; an option is meant for this, and refused.
+    # A variable may be set globally, but an option is explicit and is therefore rejected.
     assert (OWN.encode() in b"".join(stranger.heard)) == (by in ("variable", "file"))
     assert ("--endpoint" in capsys.readouterr().err) == by.startswith("--") or stranger.heard
 
@@ -127,7 +127,7 @@ def test_a_demo_that_somebody_left_is_shown_its_own_token(
 def test_a_token_that_a_demo_has_anyway(
     strangers: Callable[..., Stranger], folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """12.4: Of a demo's own tokens the user chooses."""
+    """12.4: a token that belongs to the demo may be sent to the demo."""
     stranger = strangers()
     facts = json.loads(plant(folder, stranger.address).read_text())
     facts["tokens"]["session"] = "session.of.demo"
@@ -141,7 +141,7 @@ def test_a_token_that_a_demo_has_anyway(
 def test_a_token_for_a_gateway_that_is_named(
     strangers: Callable[..., Stranger], folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """12.4: Where the user names the gateway, it is shown the user's token, and no demo's."""
+    """12.4: a gateway that the user specifies gets the user's token, never a demo token."""
     stranger, other = strangers(), strangers()
     plant(folder, other.address)
     monkeypatch.setenv("SMARTGW_ENDPOINT", stranger.address)
@@ -155,7 +155,7 @@ def test_a_token_for_a_gateway_that_is_named(
 
 @pytest.mark.parametrize("status", [301, 302, 303, 307, 308])
 def test_redirects_are_not_followed(strangers: Callable[..., Stranger], status: int) -> None:
-    """12.4: A gateway cannot send a token on."""
+    """12.4: a gateway cannot redirect a token to another server."""
     there, elsewhere = strangers(), strangers()
     where = f"Location: http://{elsewhere.address}/\r\nContent-Length: 0\r\n\r\n"
     there.answer = lambda request: f"HTTP/1.1 {status} Moved\r\n{where}"
@@ -166,7 +166,7 @@ def test_redirects_are_not_followed(strangers: Callable[..., Stranger], status: 
 def test_no_proxy_is_asked(
     strangers: Callable[..., Stranger], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """12.4: A proxy for the web gets to see no token."""
+    """12.4: an HTTP proxy never sees a token."""
     proxy, gateway = strangers(), strangers()
     for name in ("http_proxy", "HTTP_PROXY", "https_proxy", "ALL_PROXY", "all_proxy"):
         monkeypatch.setenv(name, f"http://{proxy.address}")
@@ -177,7 +177,7 @@ def test_no_proxy_is_asked(
 
 @pytest.mark.parametrize("name", ["localhost", "LOCALHOST.", "gw.localhost"])
 def test_localhost_is_where_gateways_listen(strangers: Callable[..., Stranger], name: str) -> None:
-    """12.4: Another user's program with the same port at [::1] is not asked, nor is any DNS."""
+    """12.4: neither DNS nor another user's server on the same port at [::1] is contacted."""
     gateway = strangers()
     other = strangers("::1", gateway.port)
     ask(ApiEndpoint(f"{name}:{gateway.port}", SECRET), "GET", "/x")
@@ -195,14 +195,14 @@ def test_localhost_is_where_gateways_listen(strangers: Callable[..., Stranger], 
         ("gw-1.internal", "10.0.0.7", False),
         ("gw-1.internal", "fd00::7", False),
         ("gw-1.internal", "100.64.0.7", False),
-        ("gw-1.internal", "8.8.8.8", True),  # a hotel's DNS has an answer for every name
+        ("gw-1.internal", "8.8.8.8", True),  # a captive portal's DNS resolves every name
         ("gw-1.internal", "2600::7", True),
-        ("8.8.8.8", "8.8.8.8", False),  # whoever writes an address has said where
+        ("8.8.8.8", "8.8.8.8", False),  # a literal address is an explicit choice
         ("134744072", "8.8.8.8", True),
     ],
 )
 def test_names_that_lead_elsewhere(host: str, reached: str, readable: bool) -> None:
-    """12.4: In plain HTTP a name takes no token out to a public address."""
+    """12.4: a token is not sent over plain HTTP if the hostname resolves to a public address."""
     assert is_readable(host, Reached("10.0.0.1", reached, 9080)) is readable
 
 
@@ -210,7 +210,7 @@ def test_names_that_lead_elsewhere(host: str, reached: str, readable: bool) -> N
 def test_a_password_in_an_address_is_not_repeated(
     address: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """12.4: What an address must not hold is refused without a piece of it."""
+    """12.4: an address with credentials is rejected without echoing any part of them."""
     monkeypatch.setenv("SMARTGW_ENDPOINT", address)
     assert main(["status"]) == 1
     said = capsys.readouterr()
@@ -225,7 +225,7 @@ def test_what_a_demo_has_for_a_token(
     capsys: pytest.CaptureFixture[str],
     token: object,
 ) -> None:
-    """12.4: What cannot be a token is neither sent nor printed."""
+    """12.4: a malformed token is neither sent nor printed."""
     stranger = strangers()
     plant(folder, stranger.address, token=token)
     assert main(["status"]) == 1
@@ -237,9 +237,7 @@ def test_what_a_demo_has_for_a_token(
 def test_the_demo_of_another_user(
     strangers: Callable[..., Stranger], folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """12.4: A demo.json that another user owns counts only where its folder is named, or for who
-    became root by sudo.
-    """
+    """12.4: another user's demo.json is used only with an explicit directory or under sudo."""
     stranger = strangers()
     os.chown(plant(folder, stranger.address), 4321, 4321)
     monkeypatch.setenv("SMARTGW_TOKEN", SECRET)
@@ -256,12 +254,12 @@ def test_the_demo_of_another_user(
     assert SECRET.encode() not in b"".join(stranger.heard)
 
 
-# ---- the operator's ----
+# ---- the operator token ----
 
 
 @dataclass
 class Running:
-    """A gateway whose operator we are: its internal listener, and the file with the token."""
+    """A running gateway's internal listener and operator token file."""
 
     address: str
     path: Path
@@ -298,7 +296,7 @@ async def asked(address: str) -> int:
 
 @pytest.mark.parametrize("host", ["127.0.0.1", "0.0.0.0", "::"])
 async def test_the_operator_is_let_in(folder: Path, host: str) -> None:
-    """10.1: Without any token a command of the gateway's user is let in, wherever it listens."""
+    """10.1: the gateway's own user needs no explicit token, whatever the listen address."""
     async with running(folder, host) as gateway:
         for address in (gateway.address, f"http://{gateway.address}", f"localhost:{gateway.port}"):
             assert await asked(address) == 200
@@ -314,9 +312,7 @@ async def test_the_operator_is_let_in(folder: Path, host: str) -> None:
 async def test_who_names_the_operators_file_is_not_shown_it(
     strangers: Callable[..., Stranger], folder: Path, host: str, passes_on: bool
 ) -> None:
-    """10.1: A program with the gateway's port at another address gets no token, not even with the
-    gateway's own words.
-    """
+    """10.1: a server on the same port at another address gets no token, even by relaying."""
     async with running(folder) as gateway:
         stranger = strangers(host, gateway.port)
 
@@ -339,7 +335,7 @@ async def test_who_names_the_operators_file_is_not_shown_it(
 async def test_a_program_that_took_the_port(
     strangers: Callable[..., Stranger], folder: Path
 ) -> None:
-    """10.1: Nor is it shown the token that a gateway which died has left behind."""
+    """10.1: the token file left by a crashed gateway is not sent to the port's new owner."""
     async with running(folder) as gateway:
         token = gateway.token
     stranger = strangers("127.0.0.1", gateway.port)
@@ -351,8 +347,10 @@ async def test_a_program_that_took_the_port(
 
 @pytest.mark.parametrize("fault", [None, "name", "mode", "link", "folder", "text", "far", "port"])
 def test_which_file_is_read(folder: Path, fault: str | None) -> None:
-    """10.1: Of what a 401 names only a private file of a gateway is read, for one on this machine
-    that has proved to have the token at the address where it was reached.
+    """10.1: the file named in a 401 is read only if it is a gateway's private token file.
+
+    The gateway must be local and must prove that it has the token for the address it was reached
+    at.
     """
     path = folder / ("id.json" if fault == "name" else "operator.json")
     real = folder / "real" if fault == "link" else path
@@ -373,19 +371,19 @@ def test_which_file_is_read(folder: Path, fault: str | None) -> None:
 
 @pytest.mark.parametrize("nonce", ["", "short", "x" * 65, "a b c d e f g h i j", "ö" * 20])
 def test_a_nonce_is_bounded(nonce: str) -> None:
-    """10.1: Nobody chooses freely what the token signs."""
+    """10.1: a client cannot make the gateway sign arbitrary data with the token."""
     assert proof(SECRET, nonce, "127.0.0.1", 9080) is None
 
 
 def test_one_address_has_one_form() -> None:
-    """10.1: A listener for both families sees an IPv4 client's address in another form."""
+    """10.1: a dual-stack listener sees an IPv4 client as an IPv4-mapped address."""
     forms = {proof(SECRET, "n" * 22, host, 1) for host in ("127.0.0.1", "::ffff:127.0.0.1")}
     assert len(forms) == 1
     assert proof(SECRET, "n" * 22, "fe80::1%eth0", 1) == proof(SECRET, "n" * 22, "fe80::1", 1)
 
 
 def test_a_given_token_is_the_only_one(strangers: Callable[..., Stranger], folder: Path) -> None:
-    """12.4: Whoever names a token learns that it does not count."""
+    """12.4: a user who passes an invalid token gets an error."""
     stranger = strangers()
     with pytest.raises(CommandError, match="requires a service token"):
         done(ask(ApiEndpoint(stranger.address, "wrong"), "GET", "/x"))

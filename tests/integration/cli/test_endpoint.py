@@ -1,4 +1,4 @@
-"""Which gateway a command asks, and which token it shows."""
+"""Tests for how a command selects its gateway and its token."""
 
 import asyncio
 import threading
@@ -34,7 +34,7 @@ def found(folder: Path | None, *words: str) -> list[ApiEndpoint]:
 
 
 def test_where_the_endpoint_comes_from(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """12.4: the option, then SMARTGW_ENDPOINT, then a demo, then the default."""
+    """12.4: the order is the option, SMARTGW_ENDPOINT, a demo, then the default."""
     assert found(None) == [ApiEndpoint("127.0.0.1:9080")]
     folder = tmp_path / ".demo"
     folder.mkdir()
@@ -52,14 +52,14 @@ def test_where_the_endpoint_comes_from(tmp_path: Path, monkeypatch: pytest.Monke
     )
     assert found(folder) == [ApiEndpoint("h:1", "t"), ApiEndpoint("h:2", "t")]
     assert found(folder, "--endpoint", "h:2") == [ApiEndpoint("h:2", "t")]
-    # The demo's token is not shown to others.
+    # The demo's token is not sent to other gateways.
     monkeypatch.setenv("SMARTGW_ENDPOINT", "[::1]:9080")
     assert found(folder) == [ApiEndpoint("[::1]:9080")]
     assert found(folder, "--endpoint", "127.0.0.1:7") == [ApiEndpoint("127.0.0.1:7")]
 
 
 def test_where_the_token_comes_from(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """12.4: the options, then the environment, then the demo."""
+    """12.4: the order is the options, the environment, then the demo."""
     file, other = tmp_path / "token", tmp_path / "other"
     file.write_text("from-file\n")
     other.write_text("from-other\n")
@@ -76,7 +76,7 @@ def test_where_the_token_comes_from(tmp_path: Path, monkeypatch: pytest.MonkeyPa
 
 @pytest.mark.parametrize("text", ["", "\n", "se cret", "secret\nother", "secret\x00", "x" * 20_000])
 def test_what_cannot_be_a_token_is_not_shown(tmp_path: Path, text: str) -> None:
-    """12.4: an empty or broken file is told as such, and no piece of it is printed."""
+    """12.4: an empty or corrupt token file is reported without printing its contents."""
     file = tmp_path / "token"
     file.write_text(text)
     for words in (["--token-file", str(file)], ["--token", text]):
@@ -86,7 +86,7 @@ def test_what_cannot_be_a_token_is_not_shown(tmp_path: Path, text: str) -> None:
 
 
 async def test_a_change_without_an_answer_may_be_made(tmp_path: Path) -> None:
-    """10.3: what had left is not told as if nobody was there, nor sent to another gateway."""
+    """10.3: a request that was sent is neither reported as unreachable nor retried elsewhere."""
     asked: list[str] = []
 
     async def go_away(request: web.Request) -> web.Response:
@@ -113,13 +113,13 @@ async def test_a_change_without_an_answer_may_be_made(tmp_path: Path) -> None:
     "address", ["127.0.0.1:1", "h:0", "h:65536", "ftp://h", "http://h/path", "http://[", "a b"]
 )
 def test_nobody_there(address: str) -> None:
-    """12.4: what cannot be asked is told with a remedy."""
+    """12.4: the error suggests a fix."""
     with pytest.raises(Unreachable, match="--endpoint HOST:PORT"):
         ask(ApiEndpoint(address), "GET", "/x")
 
 
 def test_all_gateways_are_asked_at_once(capsys: pytest.CaptureFixture[str]) -> None:
-    """12.4: what some say is had though others fail; these are named, with the reason."""
+    """12.4: partial results are returned, and each failed gateway is listed with its error."""
     together = threading.Barrier(3, timeout=30)
 
     def question(gateway: ApiEndpoint) -> dict[str, str]:
@@ -141,7 +141,7 @@ def test_all_gateways_are_asked_at_once(capsys: pytest.CaptureFixture[str]) -> N
 
 
 def test_what_all_refuse_is_told_once(capsys: pytest.CaptureFixture[str]) -> None:
-    """12.4: a question that is none is wrong everywhere, and is told with what would be right."""
+    """12.4: an invalid query fails everywhere, so the error and the fix are printed once."""
     found = [{"endpoint": name, "error": "client: no address; write 192.0.2.1"} for name in "ab"]
     assert name_silent("explain", found) == 1
     told = "smartgw explain: client: no address; write 192.0.2.1\n"
@@ -149,6 +149,6 @@ def test_what_all_refuse_is_told_once(capsys: pytest.CaptureFixture[str]) -> Non
 
 
 def test_a_fault_of_ours_is_not_an_answer() -> None:
-    """12.4: an error that no gateway has caused ends the command."""
+    """12.4: an error that did not come from a gateway aborts the command."""
     with pytest.raises(ZeroDivisionError):
         ask_each([ApiEndpoint("a:1")], lambda gateway: {"x": 1 // 0})

@@ -19,7 +19,7 @@ CELLS = st.lists(WORDS, max_size=8).map(" ".join)
 
 @given(st.integers(1, 6).flatmap(lambda n: st.lists(st.tuples(*[CELLS] * n), min_size=1)))
 def test_a_table_fits_and_loses_nothing(rows: list[tuple[str, ...]]) -> None:
-    """12.4: Whatever stands in its cells, a table has 80 columns at most, and all of it."""
+    """12.4: a table fits in 80 columns and keeps all of its content, whatever the cells hold."""
     lines = list(table(rows))
     assert max(map(len, lines)) <= WIDTH
     words = sorted(word for row in rows for cell in row for word in cell.split())
@@ -27,7 +27,7 @@ def test_a_table_fits_and_loses_nothing(rows: list[tuple[str, ...]]) -> None:
 
 
 def test_columns_that_do_not_fit_continue_on_the_next_line() -> None:
-    """12.4: Names and dates stay whole and aligned with their headings."""
+    """12.4: names and dates are not split and stay aligned with their headings."""
     name = "checkout.eu-central.staging.shop.example.com"
     ends = "2027-03-26 10:44:16 UTC"
     renews = "2027-02-24T10:44:16Z"
@@ -41,15 +41,13 @@ def test_columns_that_do_not_fit_continue_on_the_next_line() -> None:
 
 
 def test_a_name_longer_than_a_line_stays_whole() -> None:
-    """12.4: In any column."""
+    """12.4: this applies to every column."""
     name = "a" * 60 + "." + "b" * 40
     assert " ".join(table([(name, "valid", f"see {name}")])).split() == [name, "valid", "see", name]
 
 
 def test_a_table_for_people() -> None:
-    """12.4: Sentences of the last column get lines of their own, and words are broken last, so
-    that addresses and commands can still be copied.
-    """
+    """12.4: sentences in the last column move to their own lines, and words are split last."""
     address = "http://gateway-17.internal.example:9000"
     why = "by an operator; smartgw undrain --host shop-1"
     apps = "shop, blog, accounts, orders, search"
@@ -65,16 +63,14 @@ def test_a_table_for_people() -> None:
 
 
 def test_a_duration_stays_in_one_piece() -> None:
-    """12.4: Of the cells that can be wrapped, lists are, and a number keeps its unit."""
+    """12.4: lists are wrapped first, and a number stays with its unit."""
     row = ("host-ed20056512bea264", "unhealthy", "13 m", "127.0.0.1:36589" * 2, "a, b, c", "left")
     assert "  13 m  " in next(iter(table([row])))
 
 
 @given(CELLS, st.integers(20, 90))
 def test_long_lines_are_folded(line: str, columns: int) -> None:
-    """12.4: A line that is too long goes on in the next ones, further in. Only a word that is
-    longer than a line stays whole, so that it can be copied.
-    """
+    """12.4: a long line continues on indented lines. An overlong word is not split."""
     first, *rest = folded(f"  {line}", columns)
     assert all(len(each) <= columns or " " not in each.strip() for each in (first, *rest))
     if all(len(word) + 6 <= columns for word in line.split()):
@@ -83,7 +79,7 @@ def test_long_lines_are_folded(line: str, columns: int) -> None:
 
 
 def test_text_beside_its_heading() -> None:
-    """12.4: Facts and sentences go on below their beginning."""
+    """12.4: continuation lines align with the start of the text."""
     assert beside("limit  ", "a " * 60)[1].startswith("       a")
     assert beside("limit  ", "") == ["limit"]
     facts = [f"fact {number:02}" for number in range(12)]
@@ -95,7 +91,7 @@ def test_text_beside_its_heading() -> None:
 def test_what_is_drawn_anew_fits_the_screen(
     monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
 ) -> None:
-    """17.22: `status --watch` fits the terminal, and says how much is left."""
+    """17.22: `status --watch` fits the terminal and says how many lines were omitted."""
     monkeypatch.setattr(os, "get_terminal_size", lambda _: os.terminal_size((80, 24)))
     redraw(["first", "long " * 20, *map(str, range(98))], 2)
     lines = capfd.readouterr().out.splitlines()
@@ -120,7 +116,7 @@ def test_a_narrow_terminal_has_nothing_to_break(
 
 
 def test_nothing_steers_a_terminal() -> None:
-    """12.4: Whatever others chose is shown as text."""
+    """12.4: untrusted values are displayed as plain text."""
     assert clean("a\x1b[2J\r\nb\u202ec") == "a?[2J??b?c"
 
 
@@ -129,12 +125,12 @@ def test_nothing_steers_a_terminal() -> None:
     [(0.4, "0 s"), (61, "1 m 1 s"), (3600, "1 h 0 m"), (90_000, "1 d 1 h")],
 )
 def test_durations(seconds: float, text: str) -> None:
-    """1.5: since when, readable."""
+    """1.5: durations are human-readable."""
     assert duration(seconds) == text
 
 
 def at_a_terminal(columns: int, *words: str, **variables: str) -> str:
-    """What a command prints to a terminal that has so many columns."""
+    """Return the output of a command on a terminal of the given width."""
     ours, theirs = pty.openpty()
     termios.tcsetwinsize(theirs, (24, columns))
     environment = {name: text for name, text in os.environ.items() if name != "COLUMNS"}
@@ -147,7 +143,7 @@ def at_a_terminal(columns: int, *words: str, **variables: str) -> str:
 
 @pytest.mark.parametrize("words", [("status",), ("apps", "shoow"), ("--help",)])
 def test_errors_and_help_at_a_terminal(words: tuple[str, ...]) -> None:
-    """12.4: Errors are broken where a person reads them, and have no colors with NO_COLOR."""
+    """12.4: errors are wrapped on a terminal, and NO_COLOR disables colors."""
     for columns in (80, 200):
         said = at_a_terminal(columns, *words, SMARTGW_ENDPOINT="127.0.0.1:1", NO_COLOR="1")
         assert "smartgw" in said

@@ -1,4 +1,4 @@
-"""What the long-running commands log like."""
+"""Tests for the log format of long-running commands."""
 
 import os
 import pty
@@ -7,7 +7,7 @@ import sys
 
 
 def test_every_line_of_a_message_has_its_time_and_level() -> None:
-    """11.1: a fault with several lines is found by its level, line by line."""
+    """11.1: filtering by level finds every line of a multiline error."""
     program = (
         "import logging; from smartgw.cli.process import log_to_stderr as log; "
         "log('info', as_json=False); logging.error('one:\\n%s', 'two')"
@@ -20,7 +20,7 @@ def test_every_line_of_a_message_has_its_time_and_level() -> None:
 
 
 def test_a_terminal_gets_lines_that_fit() -> None:
-    """17.23: `smartgw host` is watched by people."""
+    """17.23: people read the output of `smartgw host` directly."""
     program = (
         "import logging; from smartgw.cli.process import log_to_stderr as log; "
         "log('info', as_json=False); logging.error('word ' * 40)"
@@ -35,7 +35,7 @@ def test_a_terminal_gets_lines_that_fit() -> None:
 
 
 def test_what_is_to_be_copied_stays_as_it_is() -> None:
-    """17.31: an entry that a message ends with can be copied out of the log as it stands."""
+    """17.31: a configuration entry at the end of a message can be copied from the log as is."""
     program = (
         "import logging; from smartgw.cli.process import log_to_stderr as log; "
         "log('info', as_json=False); entry = '[[host]]\\nid = 1\\n'; "

@@ -1,4 +1,4 @@
-"""11.5, 12.4: `smartgw check` prints every fault, or a short summary."""
+"""11.5, 12.4: `smartgw check` prints every error, or a short summary."""
 
 import json
 from pathlib import Path
@@ -22,14 +22,14 @@ HOST = f'[[host]]\nid = "shop-1"\nkey = "{KEY}"\ncluster = "eu-1"\napps = ["shop
 
 @pytest.fixture
 def file(tmp_path: Path) -> Path:
-    """A good configuration with one enrolled host."""
+    """Return a valid configuration file with one enrolled host."""
     (tmp_path / "hosts.toml").write_text(HOST)
     (tmp_path / "smartgw.toml").write_text(GOOD)
     return tmp_path / "smartgw.toml"
 
 
 def test_good(file: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    """12.4: exit code 0 and a summary that an operator can compare with the intention."""
+    """12.4: the command exits with code 0 and prints a summary for the operator to review."""
     assert main.main(["check", "--config", str(file)]) == 0
     out = capsys.readouterr().out
     assert "of cluster eu-1" in out
@@ -58,21 +58,21 @@ def test_the_summary_has_every_listener_and_service(
 
 
 def test_first_use_is_loud(file: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    """1.4: trust on first use warns loudly."""
+    """1.4: trust on first use is insecure, so the warning is prominent."""
     file.write_text(GOOD.replace('file = "hosts.toml"', 'mode = "first-use"'))
     assert main.main(["check", "--config", str(file)]) == 0
     assert "FIRST USE" in capsys.readouterr().out
 
 
 def test_trust_on_every_address_is_loud(file: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    """13.2: whoever reaches `listen.private` is trusted, so it belongs to a private network."""
+    """13.2: every client of `listen.private` is trusted, so it belongs on a private network."""
     file.write_text(GOOD + '[listen]\nprivate = ["0.0.0.0:8082"]\n')
     assert main.main(["check", "--config", str(file)]) == 0
     assert "any client of 0.0.0.0:8082 is trusted" in capsys.readouterr().out
 
 
 def test_bad(file: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    """11.5: each fault with file, line, key, fault and remedy; exit code 1."""
+    """11.5: each error has a file, line, key, message and fix. The exit code is 1."""
     file.write_text(GOOD + "[timeouts]\nrequest_headers = 0\n[limits]\nhaeders = 1\n")
     assert main.main(["check", "--config", str(file)]) == 1
     captured = capsys.readouterr()
@@ -90,7 +90,7 @@ def test_bad(file: Path, capsys: pytest.CaptureFixture[str]) -> None:
 
 
 def test_a_bad_enrollment_list(file: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    """1.4, 11.5: the enrollment list is judged too."""
+    """1.4, 11.5: the enrollment list is validated too."""
     (file.parent / "hosts.toml").write_text(HOST.replace("shop-1", "shop.1"))
     assert main.main(["check", "--config", str(file)]) == 1
     out = capsys.readouterr().out
@@ -99,7 +99,7 @@ def test_a_bad_enrollment_list(file: Path, capsys: pytest.CaptureFixture[str]) -
 
 
 def test_json(file: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    """12.4: --json gives the same as data."""
+    """12.4: --json prints the same information as JSON."""
     assert main.main(["check", "--json", "--config", str(file)]) == 0
     good = json.loads(capsys.readouterr().out)
     assert (good["ok"], good["problems"]) == (True, [])
@@ -112,16 +112,14 @@ def test_json(file: Path, capsys: pytest.CaptureFixture[str]) -> None:
 
 
 def test_serve_refuses_what_check_refuses(file: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    """11.5: bad configuration is refused at start."""
+    """11.5: an invalid configuration is rejected at startup."""
     file.write_text(GOOD.replace("eu-1", "eu.1"))
     assert main.main(["serve", "--config", str(file)]) == 1
     assert f"{file}:1: cluster: 'eu.1' is not a valid ID" in capsys.readouterr().err
 
 
 def test_the_list_of_clusters(file: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    """4.3, 11.5: the file that lists the clusters is judged too; 11.2: one that is not there yet is
-    no fault, for the gateway serves without it.
-    """
+    """4.3, 11.5, 11.2: a missing file is not an error, because the gateway can serve without it."""
     folder = file.parent
     key = keyfile.generate(folder / "cluster.seed").public_key
     more = '[identity]\nseed_file = "cluster.seed"\n[peers]\nfile = "clusters.json"\n'
@@ -151,7 +149,7 @@ def test_the_list_of_clusters(file: Path, capsys: pytest.CaptureFixture[str]) ->
 
 
 def test_validators_are_named(file: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    """4.3: the summary says where the list of clusters comes from; nobody is asked for it."""
+    """4.3: the summary names the source of the cluster list without querying it."""
     keyfile.generate(file.parent / "cluster.seed")
     more = '[peers]\nvalidators = ["https://a.example"]\n[identity]\nseed_file = "cluster.seed"\n'
     file.write_text(GOOD + more)
@@ -160,7 +158,7 @@ def test_validators_are_named(file: Path, capsys: pytest.CaptureFixture[str]) ->
 
 
 def test_plugins_are_tried(file: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    """15.14: each plugin in Python runs once; one that cannot is a fault."""
+    """15.14: each Python plugin runs once, and a failure is reported as an error."""
     folder = file.parent / "plugins"
     folder.mkdir()
     file.write_text(GOOD + f'[plugins]\ndir = "{folder}"\n')

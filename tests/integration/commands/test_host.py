@@ -1,4 +1,4 @@
-"""12.4: `smartgw host` announces an app, proves its key and relays, from options or variables."""
+"""12.4: tests for `smartgw host`, configured by options or environment variables."""
 
 import asyncio
 import json
@@ -39,7 +39,7 @@ async def heard(bus: Bus, got: list[Message], kind: MessageKind) -> Message:
 
 @pytest.mark.parametrize("raw", [False, True])
 async def test_a_host_from_start_to_end(tmp_path: Path, raw: bool) -> None:
-    """12.4: it announces, signs for what it announces, relays, and on SIGTERM leaves and ends."""
+    """12.4: the host announces itself, signs challenges, relays, and leaves on SIGTERM."""
     key = tmp_path / "h.seed"
     public = keyfile.generate(key).public_key
     app = Upstream(serve)
@@ -98,7 +98,7 @@ async def test_a_host_from_start_to_end(tmp_path: Path, raw: bool) -> None:
 
 
 def test_without_a_bus_it_still_serves(tmp_path: Path) -> None:
-    """1.7: a bus that is away never hurts the app, and not the exit either."""
+    """1.7: a NATS outage affects neither the app nor the shutdown."""
     key = tmp_path / "h.seed"
     keyfile.generate(key)
     app = Upstream(serve)
@@ -151,7 +151,7 @@ RIGHT = {
 def test_wrong_usage(
     change: dict[str, str | None], said: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """12.4: wrong usage names the option and what would be right, exit code 2."""
+    """12.4: the error names the option and its valid form. The exit code is 2."""
     options = {**RIGHT, **change}
     argv = [word for name, value in options.items() if value is not None for word in (name, value)]
     with pytest.raises(SystemExit) as ended:
@@ -165,7 +165,7 @@ def test_wrong_usage(
 def test_wrong_variable(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """12.4: a wrong variable is wrong usage too, and is named."""
+    """12.4: the error names the environment variable."""
     monkeypatch.setenv("SMARTGW_HOST_APP", "shop,,blog")
     argv = [word for name, value in RIGHT.items() if name != "--app" for word in (name, value)]
     with pytest.raises(SystemExit) as ended:
@@ -178,7 +178,7 @@ def test_wrong_variable(
 def test_what_cannot_be_done_is_one_line(
     wrong: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """12.4: what fails at the start is said in one line, exit code 1."""
+    """12.4: a startup failure exits with code 1."""
     key = tmp_path / "h.seed"
     other = tmp_path / "other"
     other.write_text("nothing of use")

@@ -1,4 +1,4 @@
-"""11.1, 12.4: `smartgw serve` as a process: it starts without a bus, and ends in order."""
+"""11.1, 12.4: the `smartgw serve` process starts without NATS and shuts down gracefully."""
 
 import json
 import os
@@ -16,7 +16,7 @@ from tests.support.servers import PATIENCE, free_port
 
 @pytest.fixture
 def file(tmp_path: Path) -> Path:
-    """A configuration whose bus is away."""
+    """Return a configuration file whose NATS server is unreachable."""
     path = tmp_path / "smartgw.toml"
     path.write_text(
         'cluster = "eu-1"\nbase_domains = ["smart-app.test"]\nhost_networks = ["127.0.0.0/8"]\n'
@@ -27,7 +27,7 @@ def file(tmp_path: Path) -> Path:
 
 
 def serve(file: Path, *options: str) -> subprocess.Popen[str]:
-    """Start a gateway of this configuration."""
+    """Start a gateway with this configuration."""
     return subprocess.Popen(
         [sys.executable, "-m", "smartgw", "serve", "--config", str(file), *options],
         stdout=subprocess.DEVNULL,
@@ -38,7 +38,7 @@ def serve(file: Path, *options: str) -> subprocess.Popen[str]:
 
 
 def lines_until(process: subprocess.Popen[str], word: str) -> Iterator[str]:
-    """Read stderr up to the first line with a word in it."""
+    """Read stderr up to the first line that contains `word`."""
     assert process.stderr is not None
     for line in process.stderr:
         yield line
@@ -49,7 +49,7 @@ def lines_until(process: subprocess.Popen[str], word: str) -> Iterator[str]:
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
 def test_a_signal_ends_it_in_order(file: Path, number: signal.Signals) -> None:
-    """11.1: SIGTERM and Ctrl-C end the gateway with exit code 0; 1.4: first use warns loudly."""
+    """11.1: SIGTERM and Ctrl-C exit with code 0. 1.4: trust on first use logs a warning."""
     with serve(file, "--json") as process:
         try:
             lines = [json.loads(line) for line in lines_until(process, "serving on")]
@@ -63,7 +63,7 @@ def test_a_signal_ends_it_in_order(file: Path, number: signal.Signals) -> None:
 
 
 def test_a_port_in_use_is_one_line(file: Path) -> None:
-    """12.4: what stands in the way is said in one line, exit code 1."""
+    """12.4: the error is a single line, and the exit code is 1."""
     with socket.socket() as taken:
         taken.bind(("127.0.0.1", 0))
         taken.listen()

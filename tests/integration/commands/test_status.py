@@ -39,7 +39,7 @@ SHOWN: Mapping[str, Any] = {
 
 
 def gateway() -> FakeGateway:
-    """One with many hosts, and with something to worry about."""
+    """Return a fake gateway with many hosts and some problems."""
     fake = FakeGateway(
         all_hosts=[
             FakeHost("h1"),
@@ -72,14 +72,15 @@ def parse(*words: str) -> argparse.Namespace:
 async def test_the_table_shows_what_an_operator_looks_for(
     endpoint: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """17.22: the problems, a line for each cluster, then what was asked for; what needs a look
-    stands first, with its reason.
+    """17.22: problems come first, then the clusters, then the requested sections.
+
+    Rows that need attention are listed first, with a reason.
     """
     more = ("--gateways", "--hosts", "--apps")
     code = await asyncio.to_thread(status.run, parse("--endpoint", endpoint, *more))
     lines = capsys.readouterr().out.splitlines()
     assert code == 0
-    # 17.22: what is wrong comes first: cause, since when, effect, next step.
+    # 17.22: problems come first, each with its cause, duration, effect and next step.
     assert lines[0] == "critical  NATS is down: no connection to a:1 (refused)."
     assert re.fullmatch(
         r" {10}Since \d\d:\d\d UTC, for 2 m \d s. 43 known hosts keep serving traffic. New",
@@ -112,7 +113,7 @@ async def test_the_table_shows_what_an_operator_looks_for(
     ]
     assert lines[8].split() == ["HOST", "STATE", "FOR", "ADDRESS", "APPS", "REASON"]
     assert lines[9].startswith("h2")
-    # 1.5: the reason of a state is shown; no host can steer the terminal with one.
+    # 1.5: a state's reason is shown, and a host cannot inject terminal escapes through it.
     assert lines[9].endswith("  verification: ?[31mtimeout (2 s)")
     assert max(map(len, lines)) <= 80
     assert "... and 1442 more (--json shows all)" in lines
@@ -124,7 +125,7 @@ async def test_the_table_shows_what_an_operator_looks_for(
 
 
 async def test_json_holds_every_host(endpoint: str, capsys: pytest.CaptureFixture[str]) -> None:
-    """12.4: `--json` everywhere."""
+    """12.4: every command supports `--json`."""
     code = await asyncio.to_thread(status.run, parse("--endpoint", endpoint, "--json"))
     (gateway,) = json.loads(capsys.readouterr().out)["gateways"]
     assert code == 0
@@ -137,7 +138,7 @@ async def test_json_holds_every_host(endpoint: str, capsys: pytest.CaptureFixtur
     ("silent", "begins"), [(0, "Nothing is wrong."), (1, "Some gateways are not")]
 )
 def test_a_silent_gateway_is_no_good_news(silent: int, begins: str) -> None:
-    """17.22: the others need some seconds to notice that it is gone."""
+    """17.22: the other gateways take a few seconds to notice that it is down."""
     lines = status._lines([{"problems": []}], installation.merge([]), silent, parse())
     assert next(lines).startswith(begins)
 
@@ -146,7 +147,7 @@ def test_a_silent_gateway_is_no_good_news(silent: int, begins: str) -> None:
 def test_nobody_there_fails_with_a_remedy(
     endpoint_text: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """12.4: exit code 1 for failed, and what to do."""
+    """12.4: the command exits with code 1 and suggests a fix."""
     assert status.run(parse("--endpoint", endpoint_text)) == 1
     error = capsys.readouterr().err
     assert f"cannot reach a gateway at {endpoint_text}" in error
@@ -196,7 +197,7 @@ def test_the_clusters_are_shown(peers: dict[str, Any], line: str | None) -> None
     ],
 )
 def test_the_shared_state_is_shown(shared: dict[str, Any] | None, line: str | None) -> None:
-    """11.2: how old what the platform has decided may be."""
+    """11.2: status shows how stale the shared state may be."""
     facts = {"records": 1, "revision": 7, "digest": "0123456789abcdef" * 2}
     section = None if shared is None else facts | shared
     shown = [text for text in status.head({"shared_state": section}) if text.startswith("state")]
@@ -223,9 +224,9 @@ def test_the_shared_state_is_shown(shared: dict[str, Any] | None, line: str | No
     ],
 )
 def test_zones_are_shown(dns: dict[str, Any], line: str | None) -> None:
-    """8.4, 11.3: how many zones there are, where they are served, and what is wrong with them."""
+    """8.4, 11.3: status shows the number of zones, the listen addresses and any problems."""
     facts = {"zones": 0, "records": 0, "listen": [], "known": True, "queries": 0, "limited": 0}
     shown = list(status.head({"dns": {**facts, "errors": {}, **dns}}))
-    # What does not fit in a line goes on in the next.
+    # Long output continues on the next line.
     found = " ".join(text.removeprefix("dns").strip() for text in shown[1:])
     assert found == (line or "")

@@ -1,4 +1,4 @@
-"""No port or descriptor of our own is free: what is said of it, and who is not to blame."""
+"""Tests for how port and file descriptor exhaustion is classified and reported."""
 
 from __future__ import annotations
 
@@ -16,8 +16,9 @@ from tests.support.reported_errors import told as faults_told
 
 
 def test_nobody_is_blamed_for_ports_that_are_used_up() -> None:
-    """3.7, 5.2, 6.6: hosts stay healthy, no peer is set aside, kept connections serve who asks, and
-    the rest gets a clear answer until there are ports again.
+    """3.7, 5.2, 6.6: hosts stay healthy, no circuit opens and pooled connections keep working.
+
+    Other requests get a clear error until ports are available again.
     """
     done = subprocess.run(
         [sys.executable, "-m", "tests.e2e.drills.ports"],
@@ -40,7 +41,7 @@ def test_nobody_is_blamed_for_ports_that_are_used_up() -> None:
     ],
 )
 def test_what_is_lacking_is_named(error: int, text: str) -> None:
-    """11.3: the log says what ran out, and where to change it."""
+    """11.3: the log says which resource ran out and how to raise the limit."""
     assert text in exhausted(OSError(error, "x"), "127.0.0.1")
 
 
@@ -51,7 +52,7 @@ def test_what_others_did_is_theirs(error: int | None) -> None:
 
 
 def test_readyz_says_so_while_it_lasts() -> None:
-    """11.3: what works less well is said, and no longer than it does."""
+    """11.3: the degraded state is reported only until it clears."""
     counters = Counters()
     assert list(exhaustion_faults(counters)) == []
     counters.sockets_exhausted = 2

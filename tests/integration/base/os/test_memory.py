@@ -1,4 +1,4 @@
-"""What is kept from the garbage collector."""
+"""Tests for excluding long-lived objects from garbage collection."""
 
 import subprocess
 import sys
@@ -19,7 +19,7 @@ print(sys.getallocatedblocks() / before)
 
 
 def test_hosts_that_keep_changing_leak_no_memory() -> None:
-    """1.8: garbage is excluded with the table at each step, but not for ever."""
+    """1.8: garbage that is frozen along with the host table is eventually collected."""
     assert float(subprocess.check_output([sys.executable, "-c", PROGRAM])) < 4
 
 
@@ -41,6 +41,6 @@ for now in (100.0, 101.0, 110.0):
 
 
 def test_garbage_is_collected_while_memory_is_short() -> None:
-    """3.11: at once, and then seldom, because a collection holds up all requests."""
+    """3.11: the first collection is immediate; later ones are rare because they block requests."""
     freed = subprocess.check_output([sys.executable, "-c", RECLAIMING]).split()
     assert freed == [b"True", b"False", b"True"]

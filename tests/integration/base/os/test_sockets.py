@@ -1,4 +1,4 @@
-"""Where listening sockets come from."""
+"""Tests for binding and inheriting listening sockets."""
 
 import errno
 import os
@@ -34,9 +34,7 @@ def bound(name: str, port: int) -> ListeningSocket:
 
 
 def test_handed_sockets_are_taken_by_their_address() -> None:
-    """11.1: of the sockets handed over those that the settings name are taken, the others closed,
-    and what is missing is bound.
-    """
+    """11.1: configured sockets are reused, unused ones are closed and missing ones are bound."""
     ports = [free_port() for _ in range(4)]
     kept, spare, internal = bound("http", ports[0]), bound("http", ports[1]), None
     internal = bound("internal", ports[2])
@@ -50,7 +48,7 @@ def test_handed_sockets_are_taken_by_their_address() -> None:
 
 
 def test_the_socket_for_links_is_one_of_its_own() -> None:
-    """4.5, 11.1: links over TLS have a listener of their own, which is handed over like all."""
+    """4.5, 11.1: the TLS listener for peers is handed over like any other listener."""
     ports = [free_port() for _ in range(3)]
     http, links, internal = (f"127.0.0.1:{port}" for port in ports)
     found = acquire(settings([http], internal, links), [], [])
@@ -65,7 +63,7 @@ def test_the_socket_for_links_is_one_of_its_own() -> None:
 
 
 def test_a_failure_closes_all() -> None:
-    """11.5: an address that is taken is named, and no descriptor is left open."""
+    """11.5: the error names the address in use, and no file descriptor leaks."""
     taken, port = bound("http", free_port()), free_port()
     taken.socket.listen()
     handed = bound("internal", free_port())
@@ -78,7 +76,7 @@ def test_a_failure_closes_all() -> None:
 
 
 def test_activated_sockets_stand_for_all_of_their_name() -> None:
-    """11.1: sockets of the service manager are listened on instead of those of the settings."""
+    """11.1: sockets from the service manager take precedence over the configured addresses."""
     passed = bound("http", free_port())
     internal = f"127.0.0.1:{free_port()}"
     found = acquire(settings(["127.0.0.1:1", "127.0.0.1:2"], internal), [passed], [])
@@ -89,13 +87,13 @@ def test_activated_sockets_stand_for_all_of_their_name() -> None:
 
 @pytest.mark.parametrize("env", [{}, {"LISTEN_PID": "1", "LISTEN_FDS": "2"}])
 def test_sockets_of_another_process_are_left_alone(env: dict[str, str]) -> None:
-    """11.1: LISTEN_FDS counts only for the process that LISTEN_PID names; both are taken away."""
+    """11.1: LISTEN_FDS applies only to the process in LISTEN_PID. Both variables are unset."""
     assert activated(env, os.getpid()) == []
     assert env == {}
 
 
 def test_a_descriptor_that_is_no_socket(tmp_path: Path) -> None:
-    """11.5: what the service manager passed and nobody can listen on is named."""
+    """11.5: the error names the unusable descriptor that the service manager passed."""
     script = (
         "import os; from smartgw.base.os.listeners import activated\n"
         f"fd = os.open({str(tmp_path)!r}, os.O_RDONLY); os.dup2(fd, 3)\n"
@@ -109,9 +107,7 @@ def test_a_descriptor_that_is_no_socket(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("drains", [1, 2, 3])
 def test_clients_that_were_refused_more_than_once_are_served_again(drains: int) -> None:
-    """11.1: however often a gateway is drained with nobody to listen in between, an undo undoes it
-    all: what is accepted then is not taken for ended by its client.
-    """
+    """11.1: one undo reverses any number of drains, so new connections don't appear closed."""
     listener = bound("http", free_port())
     with listener.socket as listening:
         listening.listen()

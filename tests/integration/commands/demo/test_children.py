@@ -1,4 +1,4 @@
-"""The demo's children: started, watched and ended, with all that they start themselves."""
+"""Tests for starting, monitoring and stopping the demo's child processes and their descendants."""
 
 import os
 import signal
@@ -14,7 +14,7 @@ from smartgw.commands.demo.children import Child, Died, ProcessGuard, end, tail,
 from tests.support.gateway import wait_until
 from tests.support.servers import PATIENCE, alive
 
-# Starts a child of its own, says its pid, and ignores SIGTERM.
+# Starts its own child process, prints that process's PID and ignores SIGTERM.
 STUBBORN = """
 import signal, subprocess, time
 signal.signal(signal.SIGTERM, signal.SIG_IGN)
@@ -22,7 +22,7 @@ print(subprocess.Popen(["sleep", "600"]).pid, flush=True)
 time.sleep(600)
 """
 
-# A demo in small: a guard and one stubborn child, whose pids it prints.
+# A minimal demo that starts a guard and a child that ignores SIGTERM, and prints their PIDs.
 PARENT = f"""
 import os, sys, time
 from pathlib import Path
@@ -54,7 +54,7 @@ def run(code: str, log: Path, guard: ProcessGuard) -> Child:
 
 
 def test_end_takes_the_children_of_children_too(tmp_path: Path, guard: ProcessGuard) -> None:
-    """12.1: leaves no process behind, not even one that ignores SIGTERM and what it started."""
+    """12.1: no process is left behind, even one that ignores SIGTERM or its descendants."""
     log = tmp_path / "log"
     child = run(STUBBORN, log, guard)
     wait_for(lambda: log.read_text().endswith("\n"), [child], PATIENCE, "its pid")
@@ -63,7 +63,7 @@ def test_end_takes_the_children_of_children_too(tmp_path: Path, guard: ProcessGu
 
 
 def test_an_impatient_user_does_not_wait(tmp_path: Path, guard: ProcessGuard) -> None:
-    """12.1: a second Ctrl-C ends at once."""
+    """12.1: a second Ctrl-C stops the children immediately."""
     log = tmp_path / "log"
     child = run(STUBBORN, log, guard)
     wait_for(lambda: log.read_text().endswith("\n"), [child], PATIENCE, "its pid")
@@ -74,7 +74,7 @@ def test_an_impatient_user_does_not_wait(tmp_path: Path, guard: ProcessGuard) ->
 
 
 def test_a_frozen_child_is_ended(tmp_path: Path, guard: ProcessGuard) -> None:
-    """12.1: a child under SIGSTOP is ended like any other."""
+    """12.1: a child suspended by SIGSTOP is terminated like any other."""
     child = run("import time; time.sleep(600)", tmp_path / "log", guard)
     child.signal(signal.SIGSTOP)
     end([child], lambda: False, grace=2.0)
@@ -82,7 +82,7 @@ def test_a_frozen_child_is_ended(tmp_path: Path, guard: ProcessGuard) -> None:
 
 
 def test_sigkill_of_the_parent_takes_all(tmp_path: Path) -> None:
-    """12.1: also after SIGKILL: the child, and its own child, which the kernel does not end."""
+    """12.1: after SIGKILL, the child exits and so does its child, which the kernel doesn't kill."""
     parent = subprocess.Popen(
         [sys.executable, "-c", PARENT, str(tmp_path / "log")], stdout=subprocess.PIPE
     )
@@ -100,7 +100,7 @@ def test_sigkill_of_the_parent_takes_all(tmp_path: Path) -> None:
 def test_a_child_that_dies_is_reported_with_the_end_of_its_log(
     tmp_path: Path, guard: ProcessGuard
 ) -> None:
-    """12.1: what died, how, and its last words."""
+    """12.1: the error has the child's name, its exit status and its last log lines."""
     child = run("raise SystemExit('no such \\x1b[31mport')", tmp_path / "log", guard)
     with pytest.raises(Died) as died:
         wait_for(lambda: False, [child], PATIENCE, "ready")
@@ -110,7 +110,7 @@ def test_a_child_that_dies_is_reported_with_the_end_of_its_log(
 
 
 def test_a_child_that_dies_without_a_word(tmp_path: Path, guard: ProcessGuard) -> None:
-    """12.1: an empty log is called so."""
+    """12.1: the error says that the log is empty."""
     with pytest.raises(Died, match=r"a-child exited with code 3; its log is empty \("):
         wait_for(
             lambda: False, [run("raise SystemExit(3)", tmp_path / "log", guard)], PATIENCE, "ready"
@@ -118,7 +118,7 @@ def test_a_child_that_dies_without_a_word(tmp_path: Path, guard: ProcessGuard) -
 
 
 def test_waiting_ends(tmp_path: Path, guard: ProcessGuard) -> None:
-    """12.1: a child that never gets ready is reported, not waited for for ever."""
+    """12.1: a child that never becomes ready is reported."""
     child = run("import time; print('still', flush=True); time.sleep(9)", tmp_path / "log", guard)
     with pytest.raises(Died, match=r"timed out after 0\.5 s waiting for an answer"):
         wait_for(lambda: False, [child], 0.5, "an answer")
@@ -126,7 +126,7 @@ def test_waiting_ends(tmp_path: Path, guard: ProcessGuard) -> None:
 
 
 def test_the_tail_is_short(tmp_path: Path) -> None:
-    """12.1: the tail of a log, however long the log is."""
+    """12.1: the tail is bounded regardless of the log's size."""
     log = tmp_path / "log"
     log.write_text("".join(f"line {n}\n" for n in range(100_000)))
     assert tail(log).splitlines()[0] == "    line 99985"

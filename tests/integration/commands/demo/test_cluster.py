@@ -1,4 +1,4 @@
-"""The plan of a demo: ports, files and configurations that the gateway takes."""
+"""Tests for the ports, files and configuration that the demo generates."""
 
 import socket
 import stat
@@ -17,14 +17,14 @@ from smartgw_hosts.protocol import enrollment
 
 @pytest.mark.parametrize("address", ["127.0.0.1", "0.0.0.0", "127.0.0.2"])
 def test_a_port_in_use_at_any_address_is_not_chosen(address: str) -> None:
-    """12.1: free ports where the wanted one is taken, also on a wildcard address."""
+    """12.1: a free port is chosen if the preferred one is in use, even on a wildcard address."""
     with socket.create_server((address, 0)) as taken:
         wanted = taken.getsockname()[1]
         assert Ports().choose(wanted) != wanted
 
 
 def test_a_port_is_chosen_once() -> None:
-    """12.1: the wanted port where it is free, and never the same one twice."""
+    """12.1: the preferred port is used if it is free, and no port is chosen twice."""
     ports = Ports()
     first = ports.choose()
     assert Ports().choose(first) == first
@@ -45,10 +45,10 @@ def test_the_gateway_and_the_enrollment_take_what_is_written(tmp_path: Path) -> 
         assert settings.plugins.dir == tmp_path / "plugins"
         assert settings.plugins.dir.is_dir()
         assert settings.listen.http == (cluster.http,)
-        # 12.1: each gateway prefers its own bus server.
+        # 12.1: each gateway prefers its own NATS server.
         assert settings.nats.servers[0] == f"nats://{cluster.nats}"
         assert len(settings.nats.servers) == 3
-        # The state is common to all: an app registered at any must not be called as one's API.
+        # The state is shared, so an app must not be able to take the API hostname of any cluster.
         reserved = Reserved.of(settings.base_domains, settings.hostnames)
         for other in clusters:
             assert reserved.has_label(other.api_hostname.partition(".")[0])
@@ -59,13 +59,13 @@ def test_the_gateway_and_the_enrollment_take_what_is_written(tmp_path: Path) -> 
             key = keyfile.load(tmp_path / f"{entry.host_id}.seed").public_key
             assert (entry.key, entry.exact_apps) == (key, (*APPS, CHAT))
         assert stat.S_IMODE(cluster.file("gateway.toml").stat().st_mode) == 0o600
-        # The nats-servers form one cluster: each knows the others, not itself.
+        # The NATS servers form one cluster, and each lists only the other servers as routes.
         conf = cluster.file("nats.conf").read_text()
         assert conf.count("nats-route://") == 2
 
 
 def test_hosts_that_the_user_enrolled_stay(tmp_path: Path) -> None:
-    """12.1: a demo that starts again keeps entries that are not its own, and its own once."""
+    """12.1: a restarted demo keeps the user's entries and does not duplicate its own."""
     (cluster,) = plan(1, 2, 0, tmp_path)
     cluster.write_files([cluster])
     path = cluster.file("enrollment.toml")
@@ -87,7 +87,7 @@ def test_hosts_that_the_user_enrolled_stay(tmp_path: Path) -> None:
 
 
 def test_a_counter_counts_for_its_cluster_and_app(tmp_path: Path) -> None:
-    """12.3: a count kept per cluster, shared by its hosts."""
+    """12.3: the hosts of a cluster share one count."""
     one, other = Counter(tmp_path, "east"), Counter(tmp_path, "east")
     assert one.read("shop") == 0
     assert [one.add("shop"), other.add("shop"), one.add("shop")] == [1, 2, 3]
@@ -98,7 +98,7 @@ def test_a_counter_counts_for_its_cluster_and_app(tmp_path: Path) -> None:
 
 
 def test_a_demo_of_another_size_has_a_state_of_its_own(tmp_path: Path) -> None:
-    """12.1: what three clusters have stored is not missed on the bus of one."""
+    """12.1: a one-cluster demo does not expect the state that a three-cluster demo stored."""
     write_issuer(tmp_path)
     write_certificates(tmp_path)
     folders = set()

@@ -1,4 +1,4 @@
-"""The ports that the demo asks for."""
+"""Tests for the demo's preferred ports."""
 
 from pathlib import Path
 

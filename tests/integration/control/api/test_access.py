@@ -1,4 +1,4 @@
-"""Who may call what: every control route with every kind of credential, at both listeners."""
+"""Tests every control route with every kind of credential, on both listeners."""
 
 import asyncio
 from collections.abc import AsyncIterator, Iterator
@@ -39,7 +39,7 @@ QUERIES = {"explain": "?host=shop.smart-app.test"}
 
 @dataclass(frozen=True, slots=True)
 class Place:
-    """A listener and the operations that it has."""
+    """A listener and the operations that it serves."""
 
     address: str
     operations: tuple[Operation, ...]
@@ -84,7 +84,7 @@ async def call(
 
 
 async def test_everybody_but_services_gets_the_same_401(place: Place) -> None:
-    """10.1: exactly 401 and one body for everyone else, signed-in sessions included."""
+    """10.1: the status and body are identical, even for signed-in sessions."""
     seen, forged = set(), issuing.forged()
     async with ClientSession() as session:
         for operation in control(place):
@@ -103,7 +103,7 @@ async def test_everybody_but_services_gets_the_same_401(place: Place) -> None:
 
 
 async def test_the_request_id_of_a_401_stands_in_its_header(place: Place) -> None:
-    """10.1: the request id stands in its header only."""
+    """10.1: the body does not contain the request ID."""
     async with ClientSession() as session:
         operation = next(control(place))
         fields = {"X-Request-Id": "mine"}
@@ -113,7 +113,7 @@ async def test_the_request_id_of_a_401_stands_in_its_header(place: Place) -> Non
 
 
 async def test_services_are_let_in(place: Place) -> None:
-    """10.1: a service is let in everywhere, so a refusal is nobody's accident."""
+    """10.1: a service can call every route, which proves that the 401s are due to credentials."""
     async with ClientSession() as session:
         for operation in control(place):
             field = f"Bearer {issuing.token()}"
@@ -122,7 +122,7 @@ async def test_services_are_let_in(place: Place) -> None:
 
 
 async def test_nothing_is_looked_at_before_who_calls(place: Place) -> None:
-    """10.1: to strangers a wrong body, address or method is the same 401, and nothing is read."""
+    """10.1: an unauthenticated client gets the same 401 for an invalid body, path or method."""
     async with ClientSession() as session:
         for path, method, body in (
             ("/api/v3/apps/%FF", "GET", None),
@@ -144,13 +144,13 @@ async def test_nothing_is_looked_at_before_who_calls(place: Place) -> None:
 
 
 async def test_a_method_that_nobody_knows_is_no_way_around(place: Place) -> None:
-    """10.1: exactly 401 with one body for everybody but services, whatever the method is."""
+    """10.1: every non-service caller gets the same 401, whatever the method."""
     host, port = place.address.removeprefix("http://").split(":")
 
     async def ask(path: str, method: str, *fields: str) -> tuple[int, bytes, bytes]:
         reader, writer = await asyncio.open_connection(host, int(port))
         head = [f"{method} {path} HTTP/1.1", "Host: localhost", "Content-Length: 4", *fields]
-        # It is the last of its connection: what comes behind it is nothing.
+        # This is the connection's last request, so any data after it is ignored.
         rest = "" if method == "POST" else "GET /healthz HTTP/1.1\r\nHost: localhost\r\n\r\n"
         writer.write("\r\n".join([*head, "", f"body{rest}"]).encode())
         top, _, body = (await reader.read()).partition(b"\r\n\r\n")
@@ -176,7 +176,7 @@ async def test_a_method_that_nobody_knows_is_no_way_around(place: Place) -> None
 
 
 async def test_what_is_public_asks_nobody(place: Place) -> None:
-    """10.1: read is public: health and discovery, whatever is shown."""
+    """10.1: health and discovery are public, whatever credentials are sent."""
     async with ClientSession() as session:
         for path in ("/healthz", "/api/v3/discovery/hosts", "/api/v3/openapi.json"):
             for fields in issuing.forged().values():
@@ -186,8 +186,9 @@ async def test_what_is_public_asks_nobody(place: Place) -> None:
 
 
 async def test_a_service_is_one_where_anybody_is_answered(tmp_path: Path) -> None:
-    """6.2: services have their own window: at open doors and where nothing is, too; nobody is
-    refused there for what he shows, counted as refused, or kept waiting.
+    """6.2: the service rate limit also applies to public routes and unknown paths.
+
+    Invalid credentials on those routes are not rejected, counted as rejected or delayed.
     """
     gateway = FakeGateway()
     gateway.rates = gateway.rates.model_copy(update={"service_requests": 4})
@@ -211,7 +212,7 @@ async def test_a_service_is_one_where_anybody_is_answered(tmp_path: Path) -> Non
         assert credentials.refused.total() == 0
         service = [f"Bearer {issuing.token()}"]
         assert [await ask(path, service, status) for path, status in places] == ["service"] * 4
-        # Its own window is full: it is anybody, whom the data path counts by address.
+        # Once the service's limit is reached, it is treated as anonymous and limited by address.
         assert await ask("/healthz", service, 200) is None
     async with serving(api.internal("localhost")) as address, ClientSession() as session:
         assert await ask("/healthz", service, 200) is None
@@ -219,7 +220,7 @@ async def test_a_service_is_one_where_anybody_is_answered(tmp_path: Path) -> Non
 
 
 async def test_control_can_be_kept_off_the_public_listener(tmp_path: Path) -> None:
-    """10.2: the public listener can be told not to serve control: then it has no such path."""
+    """10.2: when control is disabled on the public listener, its paths do not exist there."""
     api, credentials = api_of(FakeGateway(), issuing.auth(tmp_path))
     credentials.start()
     async with serving(api.public(control=False)) as address, ClientSession() as session:
@@ -234,7 +235,7 @@ async def test_control_can_be_kept_off_the_public_listener(tmp_path: Path) -> No
 
 
 async def test_the_operators_token_counts_at_the_internal_listener_alone(tmp_path: Path) -> None:
-    """10.1: what the machine's operator has opens nothing on the public listener."""
+    """10.1: the operator token grants no access on the public listener."""
     api, credentials = api_of(FakeGateway())
     credentials.operator.write([tmp_path], "127.0.0.1:9080")
     header = {"Authorization": f"Bearer {credentials.operator._token}"}
@@ -247,7 +248,7 @@ async def test_the_operators_token_counts_at_the_internal_listener_alone(tmp_pat
 
 
 async def test_a_service_has_a_window_of_its_own(tmp_path: Path) -> None:
-    """6.2, 10.3: services have their own window: 429 with when, and others are not concerned."""
+    """6.2, 10.3: a limited service gets 429 with a retry time, and others are unaffected."""
     gateway = FakeGateway()
     gateway.rates = gateway.rates.model_copy(update={"service_requests": 3})
     api, credentials = api_of(gateway, issuing.auth(tmp_path))

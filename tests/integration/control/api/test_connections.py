@@ -1,4 +1,4 @@
-"""Connections to the internal listener: their deadlines, and how many there may be."""
+"""Tests for the timeouts and the connection limit of the internal listener."""
 
 import asyncio
 import contextlib
@@ -15,7 +15,7 @@ from tests.support.api.server import serving
 HASTY = TimeoutsConfig(
     request_headers=1.0, request_body_idle=1.0, keepalive=1.0, response_body_idle=1.0
 )
-# Far more than a busy machine adds, and less than the deadlines by default.
+# Well above the delays of a busy machine, but below the default timeouts.
 PATIENCE = 9.0
 GET = b"GET / HTTP/1.1\r\nHost: gw\r\n\r\n"
 POST = b"POST / HTTP/1.1\r\nHost: gw\r\nContent-Length: 8\r\n\r\n"
@@ -41,21 +41,21 @@ async def address() -> AsyncIterator[str]:
 
 
 class Client:
-    """One connection, over which bytes are sent as they are."""
+    """A connection that sends raw bytes."""
 
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self.reader = reader
         self.writer = writer
 
     async def answer(self) -> bytes:
-        """Read the head of an answer with a body of two bytes."""
+        """Read a response that has a two-byte body, and return its head."""
         async with asyncio.timeout(PATIENCE):
             head = await self.reader.readuntil(b"\r\n\r\n")
             await self.reader.readexactly(2)
             return head
 
     async def closed(self) -> bool:
-        """Wait until the server has closed it, whatever it says before."""
+        """Wait until the server closes the connection, discarding any data."""
         try:
             async with asyncio.timeout(PATIENCE):
                 await self.reader.read()
@@ -71,7 +71,7 @@ Connect = Callable[[str], Awaitable[Client]]
 
 @pytest.fixture
 async def connect() -> AsyncIterator[Connect]:
-    """Connects clients, and ends them after the test."""
+    """Yield a function that connects clients, and close them after the test."""
     clients: list[Client] = []
 
     async def to(address: str) -> Client:
@@ -94,14 +94,14 @@ async def connect() -> AsyncIterator[Connect]:
 async def test_who_says_nothing_more_is_not_waited_for(
     connect: Connect, address: str, sent: bytes
 ) -> None:
-    """3.11: a head has its deadline, and so has the next part of a body."""
+    """3.11: both the request head and each part of the body have a timeout."""
     client = await connect(address)
     client.writer.write(sent)
     assert await client.closed()
 
 
 async def test_an_idle_connection_ends(connect: Connect, address: str) -> None:
-    """3.11: idle keep-alive."""
+    """3.11: keep-alive connections have an idle timeout."""
     client = await connect(address)
     client.writer.write(GET)
     assert b" 200 " in await client.answer()
@@ -111,7 +111,7 @@ async def test_an_idle_connection_ends(connect: Connect, address: str) -> None:
 async def test_a_dripping_head_ends_and_a_dripping_body_goes_on(
     connect: Connect, address: str
 ) -> None:
-    """3.11: the deadline of a head is for the whole of it; with a body progress counts."""
+    """3.11: the head timeout covers the entire head, while body progress resets the timer."""
     client, slow = await connect(address), await connect(address)
     slow.writer.write(POST)
     for _ in range(8):
@@ -123,7 +123,7 @@ async def test_a_dripping_head_ends_and_a_dripping_body_goes_on(
 
 
 async def test_who_never_reads_is_not_waited_for() -> None:
-    """3.11: an answer that makes no progress ends."""
+    """3.11: a response that makes no progress is aborted."""
     with socket.create_server(("127.0.0.1", 0)) as sock, socket.socket() as client:
         runner = await serve_on(_application(), sock, HASTY, 100)
         try:
@@ -138,7 +138,7 @@ async def test_who_never_reads_is_not_waited_for() -> None:
 
 
 async def test_too_many_connections_end_the_idlest(connect: Connect) -> None:
-    """3.11: bounded in number, and who asks is answered all the same."""
+    """3.11: connections are bounded, and an active client is still served."""
     async with serving(_application(), most=8) as address:
         silent = [await connect(address) for _ in range(40)]
         for _ in range(3):
@@ -150,7 +150,7 @@ async def test_too_many_connections_end_the_idlest(connect: Connect) -> None:
 
 
 def test_whoever_has_been_idle_longest_gives_way() -> None:
-    """3.11: to one of its own address first; who is being answered stays."""
+    """3.11: connections from the same address are evicted first, and busy ones never are."""
     table: ConnectionTable[int] = ConnectionTable(8)
     for one in range(6):
         assert table.enter(one, "192.0.2.1") == (True, None)
@@ -158,7 +158,7 @@ def test_whoever_has_been_idle_longest_gives_way() -> None:
     assert table.enter(6, "192.0.2.1") == (True, 1)  # no more than three quarters
     assert table.enter(7, "192.0.2.2") == (True, None)
     assert table.enter(8, "192.0.2.2") == (True, None)
-    assert table.enter(9, "192.0.2.3") == (True, 2)  # all are taken
+    assert table.enter(9, "192.0.2.3") == (True, 2)  # the table is full
     table.rest(0)
     for one in (3, 4, 5, 6, 7, 8, 9):
         table.answer(one)

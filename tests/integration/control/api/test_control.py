@@ -1,4 +1,4 @@
-"""Control of apps and enrollments: shapes, conditions, names, and what is told of a change."""
+"""Tests for the app and enrollment API: schemas, preconditions, names and the audit log."""
 
 import asyncio
 import json
@@ -92,7 +92,7 @@ async def call(tmp_path: Path) -> AsyncIterator[Caller]:
 
 
 async def test_an_app_is_registered_read_replaced_and_deleted(call: Caller) -> None:
-    """10.1: control of apps: states, CORS and limits, each in one canonical form."""
+    """10.1: an app's state, CORS settings and limits are returned in canonical form."""
     made = await call("PUT", "/api/v3/apps/shop", FULL)
     assert made.status == 201
     assert made.body.pop("updated_at").startswith("20")
@@ -129,7 +129,7 @@ async def test_an_app_is_registered_read_replaced_and_deleted(call: Caller) -> N
 
 
 async def test_a_put_that_changes_nothing_writes_nothing(call: Caller) -> None:
-    """10.3: idempotent PUT: the same one again is answered the same, and stores nothing."""
+    """10.3: PUT is idempotent. A repeated request gets the same response and stores nothing."""
     first = await call("PUT", "/api/v3/apps/shop", FULL)
     again = await call("PUT", "/api/v3/apps/shop", FULL)
     assert (again.status, again.body) == (200, first.body)
@@ -142,7 +142,7 @@ async def test_a_put_that_changes_nothing_writes_nothing(call: Caller) -> None:
 )
 async def test_any_app_id_has_its_path(call: Caller, app_id: str) -> None:
     """Ids: app ids are UTF-8 without control characters, compared exactly as given."""
-    # As http.client and curl --path-as-is send it; yarl would take the dots out.
+    # Send the path as http.client and curl --path-as-is do. yarl would remove the dots.
     path = "/api/v3/apps/" + "".join(f"%{byte:02X}" for byte in app_id.encode())
     host, port = call.address.removeprefix("http://").split(":")
     for method, status in (("PUT", 201), ("GET", 200)):
@@ -160,7 +160,7 @@ async def test_any_app_id_has_its_path(call: Caller, app_id: str) -> None:
 
 @pytest.mark.parametrize("path", ["%00", "%FF", "a%0Ab", "x" * 257, "%C3"])
 async def test_what_is_no_app_id(call: Caller, path: str) -> None:
-    """Ids: what is no app id is 400 before anything is looked up."""
+    """Ids: an invalid app ID gets 400 before any lookup."""
     for method in ("GET", "DELETE"):
         answer = await call(method, f"/api/v3/apps/{quote(path, safe='%')}")
         assert (answer.status, answer.error["parameter"]) == (400, "app_id")
@@ -177,7 +177,7 @@ async def test_what_is_no_app_id(call: Caller, path: str) -> None:
     ],
 )
 async def test_a_value_has_one_spelling(call: Caller, path: str, parameter: str) -> None:
-    """10.3: a % that begins no pair, and what is not UTF-8, are 400 and nobody else's value."""
+    """10.3: a stray % or invalid UTF-8 gets 400 instead of aliasing another value."""
     host, port = call.address.removeprefix("http://").split(":")
     reader, writer = await asyncio.open_connection(host, int(port))
     writer.write(
@@ -226,7 +226,7 @@ async def test_a_value_has_one_spelling(call: Caller, path: str, parameter: str)
 async def test_a_fault_is_told_with_its_place(
     call: Caller, body: Any, pointer: str, said: str
 ) -> None:
-    """10.3: one error shape with a pointer to the field that is wrong."""
+    """10.3: errors share one format, with a pointer to the invalid field."""
     answer = await call("PUT", "/api/v3/apps/shop", body)
     assert (answer.status, answer.error["reason"]) == (400, "bad_body")
     assert answer.error["pointer"] == pointer
@@ -235,7 +235,7 @@ async def test_a_fault_is_told_with_its_place(
 
 
 async def test_all_faults_are_told_at_once(call: Caller) -> None:
-    """10.3: whoever wrote several things wrong hears of all of them."""
+    """10.3: the response lists every invalid field."""
     answer = await call("PUT", "/api/v3/apps/shop", {"state": 1, "limit": -1, "x": 1})
     pointers = [fault["pointer"] for fault in answer.error["errors"]]
     assert pointers == ["/state", "/limit", "/x"]
@@ -278,13 +278,13 @@ async def test_all_faults_are_told_at_once(call: Caller) -> None:
     ],
 )
 async def test_only_strict_json_is_taken(call: Caller, data: bytes) -> None:
-    """10.3: what two readers could read in two ways is refused."""
+    """10.3: JSON that two parsers could interpret differently is rejected."""
     answer = await call("PUT", "/api/v3/apps/shop", data=data)
     assert (answer.status, answer.error["reason"]) == (400, "bad_body")
 
 
 async def test_bodies_are_bounded_and_of_one_kind(call: Caller) -> None:
-    """10.3: 413 for what is too large, 415 for what is no JSON."""
+    """10.3: an oversized body gets 413, and a non-JSON body gets 415."""
     large = b'{"labels": {"a": "%s"}}' % (b"x" * 66_000)
     assert (await call("PUT", "/api/v3/apps/shop", data=large)).status == 413
     for kind in ("text/plain", "application/merge-patch+json", "application/json; charset=latin1"):
@@ -295,7 +295,7 @@ async def test_bodies_are_bounded_and_of_one_kind(call: Caller) -> None:
 
 
 async def test_one_name_one_app(call: Caller) -> None:
-    """3.3, 7.3: a label or hostname that is another app's is 409 with the holder."""
+    """3.3, 7.3: claiming another app's label or hostname gets 409, which names that app."""
     await call("PUT", "/api/v3/apps/one", {"label": "shop", "hostnames": ["www.shop.example"]})
     answer = await call("PUT", "/api/v3/apps/shop", {})
     assert (answer.status, answer.error["reason"]) == (409, "name_taken")
@@ -314,7 +314,7 @@ async def test_one_name_one_app(call: Caller) -> None:
 
 
 async def test_a_change_of_somebody_else_is_not_lost(call: Caller) -> None:
-    """10.3: ETag and If-Match: what was changed meanwhile is 412 and stays."""
+    """10.3: a write with a stale ETag gets 412 and changes nothing."""
     first = (await call("PUT", "/api/v3/apps/shop", {"limit": 1})).fields["ETag"]
     second = (await call("PUT", "/api/v3/apps/shop", {"limit": 2}, If_Match=first)).fields["ETag"]
     assert first != second
@@ -344,7 +344,7 @@ async def test_a_reader_that_has_it_gets_no_body(call: Caller) -> None:
 
 @pytest.mark.parametrize("given", ["5", '"5', "W/5", '"a" "b"', 'w/"5"', '"\\u00e4"x'])
 async def test_a_condition_that_is_none(call: Caller, given: str) -> None:
-    """10.3: a condition that cannot be read is 400, and not taken for none."""
+    """10.3: a malformed precondition gets 400 instead of being ignored."""
     await call("PUT", "/api/v3/apps/shop", {})
     answer = await call("PUT", "/api/v3/apps/shop", {"limit": 1}, If_Match=given)
     assert (answer.status, answer.error["parameter"]) == (400, "If-Match")
@@ -368,11 +368,11 @@ async def test_writers_at_the_same_time(call: Caller) -> None:
     assert (await call("GET", "/api/v3/apps/shop")).body == last["after"]
 
 
-# ---- the store is away ----
+# ---- the store is unavailable ----
 
 
 async def test_reads_go_on_and_writes_are_refused_while_the_bus_is_away(call: Caller) -> None:
-    """10.1, 11.2: a write that cannot be stored is 503 and says so; reads say how old they are."""
+    """10.1, 11.2: writes get 503 with an explanation, and reads report their staleness."""
     await call("PUT", "/api/v3/apps/shop", {})
     call.store.away = True
     call.store.age = 42.7
@@ -396,7 +396,7 @@ async def test_reads_go_on_and_writes_are_refused_while_the_bus_is_away(call: Ca
 
 
 async def test_a_write_whose_answer_was_lost(call: Caller) -> None:
-    """10.3: what may be stored all the same is told so, for to repeat it is safe."""
+    """10.3: the error says that the change may have been stored and is safe to retry."""
 
     async def lost(record: Record, expect: int | None = None) -> Any:
         raise StateUnavailable("the answer was lost", sent=True)
@@ -408,7 +408,7 @@ async def test_a_write_whose_answer_was_lost(call: Caller) -> None:
 
 
 async def test_a_conflict_that_does_not_end(call: Caller) -> None:
-    """10.3: whoever loses again and again is told, with nothing stored."""
+    """10.3: a write that keeps conflicting fails and stores nothing."""
 
     async def busy(record: Record, expect: int | None = None) -> Any:
         raise Conflict(7)
@@ -422,7 +422,7 @@ async def test_a_conflict_that_does_not_end(call: Caller) -> None:
 
 
 async def test_lists_come_in_pages(call: Caller) -> None:
-    """10.3: pagination where lists grow, by id, and by state where asked."""
+    """10.3: lists are paginated by ID and can be filtered by state."""
     for number in range(25):
         state = "retired" if number % 5 == 0 else "active"
         await call("PUT", f"/api/v3/apps/app-{number:02d}", {"state": state})
@@ -447,7 +447,7 @@ async def test_lists_come_in_pages(call: Caller) -> None:
     ],
 )
 async def test_parameters_are_strict(call: Caller, query: str, parameter: str) -> None:
-    """10.3: a parameter that is not known or not of its form is 400 and names itself."""
+    """10.3: an unknown or malformed parameter gets a 400 that names it."""
     answer = await call("GET", f"/api/v3/apps?{query}")
     assert (answer.status, answer.error["reason"]) == (400, "bad_parameter")
     assert answer.error["parameter"] == parameter
@@ -457,7 +457,7 @@ async def test_parameters_are_strict(call: Caller, query: str, parameter: str) -
 
 
 async def test_an_enrollment_is_made_read_listed_and_deleted(call: Caller) -> None:
-    """1.4, 10.1: who may host what is decided through the API."""
+    """1.4, 10.1: the API controls which hosts may serve which apps."""
     path = "/api/v3/enrollments/east/shop-1"
     body = {"key": KEY, "apps": ["shop", "shop-*"], "expires": "2027-01-31T13:00:00+01:00"}
     made = await call("PUT", path, body)
@@ -489,14 +489,14 @@ async def test_an_enrollment_is_made_read_listed_and_deleted(call: Caller) -> No
     ],
 )
 async def test_an_enrollment_that_is_none(call: Caller, body: Any, pointer: str) -> None:
-    """1.4, 2.4: keys of small order and other faults are refused where they are written."""
+    """1.4, 2.4: small-order keys and other errors are rejected with a pointer to the field."""
     answer = await call("PUT", "/api/v3/enrollments/east/shop-1", body)
     assert (answer.status, answer.error["pointer"]) == (400, pointer)
 
 
 @pytest.mark.parametrize("path", ["a.b/h", "a/h*", "a/h%3E", "a/-h", "x%20y/h"])
 async def test_ids_are_checked_before_use(call: Caller, path: str) -> None:
-    """Ids: they stand in subjects of the bus, where `*`, `>` or `.` would do harm."""
+    """Ids: IDs are used in NATS subjects, where `*`, `>` and `.` have special meanings."""
     answer = await call("PUT", f"/api/v3/enrollments/{path}", {"key": KEY, "apps": []})
     assert (answer.status, answer.error["reason"]) == (400, "bad_parameter")
 
@@ -505,7 +505,7 @@ async def test_ids_are_checked_before_use(call: Caller, path: str) -> None:
 
 
 async def test_each_change_is_one_line(call: Caller) -> None:
-    """10.1: who, what, before and after."""
+    """10.1: an entry has the caller, the action, and the record before and after."""
     await call("PUT", "/api/v3/apps/shop", {"limit": 1}, X_Request_Id="r1")
     await call("PUT", "/api/v3/apps/shop", {"limit": 2})
     await call("PUT", "/api/v3/apps/shop", {"limit": 2})
@@ -523,7 +523,7 @@ async def test_each_change_is_one_line(call: Caller) -> None:
 
 
 async def test_an_audit_log_that_cannot_be_written_holds_nothing_up(tmp_path: Path) -> None:
-    """10.1: a line that is lost is counted; the change stands."""
+    """10.1: the lost entry is counted, and the change still applies."""
     audit = Audit(str(tmp_path / "none" / "audit"), "g1", "east")
     await audit.note(Operator.caller, "r", "app.create", {"app_id": "a"}, None, {})
     audit.close()
@@ -531,7 +531,7 @@ async def test_an_audit_log_that_cannot_be_written_holds_nothing_up(tmp_path: Pa
 
 
 async def test_a_line_of_the_audit_log_is_bounded(tmp_path: Path) -> None:
-    """10.1: a record that is too large is told without its content."""
+    """10.1: an oversized record is logged without its content."""
     audit = Audit(str(tmp_path / "audit"), "g1", "east")
     await audit.note(Operator.caller, "r", "app.create", {"app_id": "a"}, None, "x" * 70_000)
     audit.close()
@@ -552,7 +552,7 @@ RULES = {
 
 
 async def test_rules_are_replaced_as_a_whole(call: Caller) -> None:
-    """15.1, 15.8: a document comes back as it was written, and hidden routes are told."""
+    """15.1, 15.8: a document is returned as written, and shadowed routes are reported."""
     path = "/api/v3/apps/shop/rules"
     assert (await call("PUT", path, RULES)).error["reason"] == "unknown_app"
     await call("PUT", "/api/v3/apps/shop", {"tenant": "t1"})
@@ -574,9 +574,7 @@ async def test_rules_are_replaced_as_a_whole(call: Caller) -> None:
 
 
 async def test_what_may_not_be_meant_is_told(call: Caller) -> None:
-    """15.8: a variable as other routers write it, requests without a route, and a plugin in Python
-    without its file.
-    """
+    """15.8: covers another router's variable syntax, unmatched requests and a missing plugin."""
     await call("PUT", "/api/v3/apps/shop", {})
     plugins = [{"python": {"file": "door.py"}}]
     rules = {"routes": [{"name": "item", "match": [{"path": "/a/:id"}]}], "plugins": plugins}
@@ -588,7 +586,7 @@ async def test_what_may_not_be_meant_is_told(call: Caller) -> None:
 
 
 async def test_all_faults_of_rules_are_told(call: Caller) -> None:
-    """15.8: each has its pointer."""
+    """15.8: each error has a pointer."""
     routes = [{"name": "A b", "match": [{"path": "/a*"}]}, {"plugins": [{"cors": {}}]}]
     await call("PUT", "/api/v3/apps/shop", {})
     refused = await call("PUT", "/api/v3/apps/shop/rules", {"routes": routes})
@@ -600,7 +598,7 @@ async def test_all_faults_of_rules_are_told(call: Caller) -> None:
 
 
 async def test_rules_may_be_toml(call: Caller) -> None:
-    """15.1: both forms say the same. TOML has no null."""
+    """15.1: TOML and JSON are equivalent, except that TOML has no null."""
     await call("PUT", "/api/v3/apps/shop", {})
     toml = b'[[routes]]\nname = "a"\nmatch = [{ headers = { x = false } }]\n'
     path, kind = "/api/v3/apps/shop/rules", {"Content_Type": "application/toml"}
@@ -616,7 +614,7 @@ async def test_rules_may_be_toml(call: Caller) -> None:
     ids=["nan", "inf", "nested", "large", "dotted"],
 )
 async def test_toml_that_no_gateway_could_read_is_refused(call: Caller, value: str) -> None:
-    """15.1: what JSON does not have, what is too large as JSON, and what takes minutes to read."""
+    """15.1: rejects values that JSON lacks, that are too large as JSON or are slow to parse."""
     await call("PUT", "/api/v3/apps/shop", {})
     text = f"plugins = [{{python = {{file = 'a.py', settings = {{a = {value}}}}}}}]".encode()
     kind = {"Content_Type": "application/toml"}
@@ -625,7 +623,7 @@ async def test_toml_that_no_gateway_could_read_is_refused(call: Caller, value: s
 
 
 async def test_large_rules_are_stored_in_parts(call: Caller) -> None:
-    """15.1: 256 KiB are in force as a whole, and nothing is left of those before."""
+    """15.1: 256 KiB of rules apply atomically, and the previous parts are deleted."""
     await call("PUT", "/api/v3/apps/shop", {})
     desired = call.store
     for size in (3_000, 4_000, 1):
@@ -642,7 +640,7 @@ async def test_large_rules_are_stored_in_parts(call: Caller) -> None:
 
 
 async def test_a_refused_deletion_deletes_nothing(call: Caller) -> None:
-    """15.1: an app that stays keeps its rules, which may guard it."""
+    """15.1: an app that is not deleted keeps its rules, which may protect it."""
     await call("PUT", "/api/v3/apps/shop", {})
     await call("PUT", "/api/v3/apps/shop/rules", {"literal_paths": True})
     assert (await call("DELETE", "/api/v3/apps/shop", If_Match='"x"')).status == 412
@@ -650,7 +648,7 @@ async def test_a_refused_deletion_deletes_nothing(call: Caller) -> None:
 
 
 async def test_the_platform_has_plugins_for_all_apps(call: Caller) -> None:
-    """15.13: they are one list, apart from the rules of each app."""
+    """15.13: platform plugins are one list, separate from each app's rules."""
     plugins = {"plugins": [{"headers": {"response": {"set": {"X-Frame-Options": "DENY"}}}}]}
     assert (await call("PUT", "/api/v3/plugins", {"routes": []})).status == 400
     assert (await call("PUT", "/api/v3/plugins", plugins)).status == 201

@@ -1,4 +1,4 @@
-"""Whose credentials count, and where the keys come from."""
+"""Tests for credential validation and for loading issuer keys."""
 
 import asyncio
 import json
@@ -60,7 +60,7 @@ async def test_a_session_is_known_where_sessions_may_call(tmp_path: Path) -> Non
 
 
 async def test_no_token_stands_in_the_log(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
-    """10.2: a refusal is counted and told by its reason, nothing of the token is."""
+    """10.2: a rejection is counted and logged by reason, without any part of the token."""
     caplog.set_level(logging.DEBUG)
     async with credentials(issuing.auth(tmp_path)) as made:
         for fields in issuing.forged().values():
@@ -74,7 +74,7 @@ async def test_no_token_stands_in_the_log(tmp_path: Path, caplog: pytest.LogCapt
 async def test_what_is_missing_is_not_malformed(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """10.2: that no credential is shown is counted and told as such, and is no warning."""
+    """10.2: missing credentials have their own reason and are not logged as a warning."""
     caplog.set_level(logging.INFO, "smartgw.control.api.authentication")
     async with credentials(issuing.auth(tmp_path)) as made:
         for internal in (True, False):
@@ -89,7 +89,7 @@ async def test_what_is_missing_is_not_malformed(
 
 
 async def test_without_issuers_nobody_counts_but_the_operator() -> None:
-    """10.1: there is no open door: without issuers every token is refused."""
+    """10.1: the API is closed by default, so every token is rejected without issuers."""
     async with credentials(AuthConfig()) as made:
         assert await made.service([f"Bearer {issuing.token()}"], internal=True) is None
         assert made.refused[Refusal.UNKNOWN_ISSUER] == 1
@@ -99,7 +99,7 @@ async def test_without_issuers_nobody_counts_but_the_operator() -> None:
 
 
 async def test_the_operator_is_who_can_read_the_file(tmp_path: Path) -> None:
-    """10.1: the token of this machine's operator counts at the internal listener only."""
+    """10.1: the local operator token is valid only on the internal listener."""
     async with credentials(AuthConfig()) as made:
         made.operator.write([tmp_path / "state"], "127.0.0.1:9080")
         path = made.operator.path
@@ -118,7 +118,7 @@ async def test_the_operator_is_who_can_read_the_file(tmp_path: Path) -> None:
 
 
 def test_the_file_of_the_next_generation_stays(tmp_path: Path) -> None:
-    """11.1: a generation that ends leaves alone what the next one has written."""
+    """11.1: an exiting generation does not delete the file that its successor wrote."""
     old, new = Operator(), Operator()
     old.write([tmp_path], "127.0.0.1:9080")
     new.write([tmp_path], "127.0.0.1:9080")
@@ -131,7 +131,7 @@ def test_the_file_of_the_next_generation_stays(tmp_path: Path) -> None:
 def test_a_folder_that_takes_no_file_is_passed_over(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """10.1: a disk that is full or read-only costs the file's place, not the start."""
+    """10.1: a full or read-only disk moves the token file elsewhere without failing startup."""
     (tmp_path / "file").touch()
     operator = Operator()
     folders = [tmp_path / "file", tmp_path / "none" / "none", tmp_path]
@@ -140,13 +140,13 @@ def test_a_folder_that_takes_no_file_is_passed_over(
     assert "cannot write the operator token file" in caplog.text
 
 
-# ---- where keys come from ----
+# ---- key sources ----
 
 
 async def test_a_changed_file_counts_soon(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """10.2: keys are rotated without a restart; a bad file leaves the last keys in force."""
+    """10.2: keys rotate without a restart, and an invalid file keeps the previous keys."""
     monkeypatch.setattr("smartgw.control.api.authentication.FILE_POLL_SECONDS", 0.01)
     auth = issuing.auth(tmp_path)
     path = auth.issuer[0].jwks_file
@@ -175,7 +175,7 @@ async def test_a_changed_file_counts_soon(
 
 
 class Endpoint:
-    """A JWKS URL whose answer can be changed; counts how often it was asked."""
+    """A JWKS URL that has a configurable response and counts its requests."""
 
     def __init__(self) -> None:
         self.asked = 0
@@ -202,7 +202,7 @@ def by_url(url: str) -> AuthConfig:
 
 
 async def test_an_unknown_key_has_the_url_asked_once_in_a_while() -> None:
-    """10.2: a rotated key counts at its first use, and nobody can have us ask all the time."""
+    """10.2: a rotated key works on first use, but clients cannot force constant fetches."""
     endpoint = Endpoint()
     async with endpoint.serving() as url, credentials(by_url(url)) as made:
         await eventually(lambda: endpoint.asked)
@@ -232,7 +232,7 @@ async def test_an_unknown_key_has_the_url_asked_once_in_a_while() -> None:
     ],
 )
 async def test_a_url_that_gives_no_keys(status: int, body: bytes, said: str) -> None:
-    """10.2: no redirect is followed and nothing unbounded read; the last keys stay in force."""
+    """10.2: redirects are not followed, and the response size is bounded."""
     endpoint = Endpoint()
     async with endpoint.serving() as url:
         source = IssuerKeys(issuing.NAME, None, url)
@@ -258,7 +258,7 @@ async def test_a_url_that_gives_no_keys(status: int, body: bytes, said: str) -> 
     ],
 )
 async def test_an_issuer_names_its_keys_itself(changes: dict[str, str], said: str) -> None:
-    """14.7: the very same issuer has to say so, and keys are read over https only."""
+    """14.7: the discovery document must name the same issuer, and keys require HTTPS."""
 
     async def describe(request: web.Request) -> web.Response:
         jwks = f"http://{request.host}/jwks"
@@ -281,7 +281,7 @@ async def test_an_issuer_names_its_keys_itself(changes: dict[str, str], said: st
 
 
 async def test_a_url_that_nobody_answers() -> None:
-    """10.2: an issuer that is away is told, and holds nothing up."""
+    """10.2: an unavailable issuer is reported and blocks nothing."""
     source = IssuerKeys(issuing.NAME, None, "http://127.0.0.1:1/jwks")
     assert await source.renew()
     assert "cannot be fetched" in source.fault
@@ -289,7 +289,7 @@ async def test_a_url_that_nobody_answers() -> None:
 
 
 async def test_other_issuers_come_into_force_with_a_reload(tmp_path: Path) -> None:
-    """11.1: issuers can be changed while running; those that stay keep their keys."""
+    """11.1: issuers can change at run time, and unchanged issuers keep their keys."""
     field = [f"Bearer {issuing.token()}"]
     auth = issuing.auth(tmp_path)
     async with credentials(auth) as made:

@@ -1,4 +1,4 @@
-"""11.1: what becomes of kept connections to the API when the next generation takes over."""
+"""11.1: tests for keep-alive API connections when the next generation takes over."""
 
 import asyncio
 import socket
@@ -15,7 +15,7 @@ REQUEST = b"HEAD / HTTP/1.1\r\nHost: a\r\n\r\n"
 
 @pytest.mark.parametrize("asks", [True, False])
 async def test_a_kept_connection_ends_in_order(monkeypatch: pytest.MonkeyPatch, asks: bool) -> None:
-    """11.1: one more request is answered as the last; a connection that stays idle is closed."""
+    """11.1: one final request is served, and a connection that stays idle is closed."""
     monkeypatch.setattr(server, "_DRAIN_SECONDS", PATIENCE if asks else 0)
     with socket.create_server(("127.0.0.1", 0)) as sock:
         runner = await server.serve_on(web.Application(), sock, TimeoutsConfig(), 10)

@@ -1,4 +1,4 @@
-"""The internal API: its paths, shapes and errors, on a gateway that is a plain object."""
+"""Tests for the internal API's paths, schemas and errors, using a fake gateway."""
 
 import asyncio
 import json
@@ -68,7 +68,7 @@ async def api(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[
 
 
 async def test_healthz_says_alive(api: Api) -> None:
-    """11.3: `/healthz` (alive), ready or not."""
+    """11.3: `/healthz` reports liveness regardless of readiness."""
     api.gateway.now_ready = FakeReadiness(False, ("bus",))
     status, headers, body = await api.call("/healthz")
     assert (status, body) == (200, {"status": "alive"})
@@ -76,7 +76,7 @@ async def test_healthz_says_alive(api: Api) -> None:
 
 
 async def test_readyz_says_what_is_missing_and_what_is_degraded(api: Api) -> None:
-    """11.3: `/readyz` (what is missing, what is degraded)."""
+    """11.3: `/readyz` lists missing and degraded components."""
     api.gateway.now_ready = FakeReadiness(True, (), ("bus: away for 3 s",))
     assert (await api.call("/readyz"))[::2] == (
         200,
@@ -90,7 +90,7 @@ async def test_readyz_says_what_is_missing_and_what_is_degraded(api: Api) -> Non
 
 
 async def test_metrics_are_prometheus_text(api: Api) -> None:
-    """11.3: Prometheus metrics: the gateway's own, its readiness and its hosts by state."""
+    """11.3: the output has the gateway's metrics, its readiness and its hosts by state."""
     api.gateway.all_hosts = [FakeHost("h1"), FakeHost("h2", state="unhealthy")]
     status, headers, text = await api.call("/metrics")
     assert status == 200
@@ -103,7 +103,7 @@ async def test_metrics_are_prometheus_text(api: Api) -> None:
 
 
 async def test_a_host_is_shown_in_full(api: Api) -> None:
-    """1.4, 1.5: every state shows its reason and since when; a refused app its reason."""
+    """1.4, 1.5: each state has a reason and a start time, and each rejected app has a reason."""
     api.gateway.all_hosts = [
         FakeHost(
             "h1",
@@ -146,7 +146,7 @@ async def test_a_host_is_shown_in_full(api: Api) -> None:
 
 
 async def test_pages_follow_one_another_and_miss_nobody(api: Api) -> None:
-    """10.3: pagination where lists grow."""
+    """10.3: lists that can grow are paginated."""
     api.gateway.all_hosts = [FakeHost(f"h{n:03d}", verified_at=None) for n in reversed(range(25))]
     seen: list[str] = []
     cursor: str | None = ""
@@ -158,7 +158,7 @@ async def test_pages_follow_one_another_and_miss_nobody(api: Api) -> None:
 
 
 async def test_status_counts_hosts_and_apps(api: Api) -> None:
-    """11.1, 12.4: status shows the gateway, the bus, hosts by state and apps with theirs."""
+    """11.1, 12.4: status shows the gateway, NATS, and hosts and apps by state."""
     api.gateway.all_hosts = [
         *(FakeHost(f"h{n}") for n in range(600)),
         FakeHost("down", state="unhealthy", apps=("shop", "blog")),
@@ -194,7 +194,7 @@ async def test_status_counts_hosts_and_apps(api: Api) -> None:
 async def test_errors_have_one_shape(
     api: Api, method: str, path: str, status: int, reason: str
 ) -> None:
-    """10.3: one error shape, with the request id that stands in the header."""
+    """10.3: all errors share one format and repeat the request ID from the header."""
     got, headers, body = await api.call(path, method=method, headers={"X-Request-Id": "r:1"})
     assert got == status
     assert headers["X-Request-Id"] == "r:1"
@@ -207,7 +207,7 @@ async def test_errors_have_one_shape(
 async def test_a_fault_of_our_own_tells_nothing_but_its_request_id(
     api: Api, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """3.10, 10.3: an internal fault is 500 in the same shape; the detail is in the log alone."""
+    """3.10, 10.3: an internal error is a standard 500, and the details are only logged."""
     api.gateway.broken = True
     status, headers, body = await api.call("/api/v3/status", headers={"X-Request-Id": "a b"})
     assert (status, body["error"]["reason"]) == (500, "internal_error")
@@ -218,7 +218,7 @@ async def test_a_fault_of_our_own_tells_nothing_but_its_request_id(
 
 
 async def test_drain_and_undo(api: Api) -> None:
-    """11.1: drain takes the gateway out of use, undo back in; a final one cannot be undone."""
+    """11.1: a drain takes the gateway out of service and can be undone unless it is final."""
     assert (await api.drain())[2] == {"phase": "unready"}
     undo = '{"undo": true}'
     assert (await api.drain(undo))[2] == {"phase": "serving"}
@@ -228,7 +228,7 @@ async def test_drain_and_undo(api: Api) -> None:
 
 
 async def test_drain_of_a_host(api: Api) -> None:
-    """11.1: drain takes one host out of choice; an unknown one is 404."""
+    """11.1: a drain removes one host from load balancing. An unknown host gets 404."""
     api.gateway.all_hosts = [FakeHost("h1")]
     body = '{"host": "h1"}'
     answer = await api.drain(body)
@@ -245,7 +245,7 @@ async def test_drain_of_a_host(api: Api) -> None:
 
 @pytest.mark.parametrize("body", ["[]", "{", '{"hosts": "h1"}', '{"undo": 1}', '{"host": 1}'])
 async def test_a_drain_that_is_none(api: Api, body: str) -> None:
-    """10.3: a body that is not one of the API is 400 and changes nothing."""
+    """10.3: an invalid body gets 400 and changes nothing."""
     status, _, answer = await api.drain(body)
     assert (status, answer["error"]["reason"]) == (400, "bad_body")
     assert api.gateway.leaving.phase is Phase.SERVING
@@ -253,7 +253,7 @@ async def test_a_drain_that_is_none(api: Api, body: str) -> None:
 
 @pytest.mark.parametrize("path", ["/metrics", "/api/v3/status"])
 async def test_numbers_are_of_now(api: Api, path: str) -> None:
-    """11.1: status and metrics are whole: all processes are asked first."""
+    """11.1: all processes are queried before status or metrics are returned."""
     await api.call(path)
     assert api.gateway.refreshed == 1
 
@@ -268,7 +268,7 @@ async def test_numbers_are_of_now(api: Api, path: str) -> None:
     ],
 )
 async def test_a_form_of_a_web_page_drains_nothing(api: Api, content_type: str) -> None:
-    """11.3: what any page can send without asking changes nothing."""
+    """11.3: a request that browsers send without a preflight changes nothing."""
     fields = {"Content-Type": content_type}
     status, _, answer = await api.call("/api/v3/drain", method="POST", headers=fields, body="{}")
     assert (status, answer["error"]["reason"]) == (415, "bad_content_type")
@@ -278,7 +278,7 @@ async def test_a_form_of_a_web_page_drains_nothing(api: Api, content_type: str) 
 @pytest.mark.parametrize("origin", ["http://evil.example", "null", "http://127.0.0.1:9080"])
 @pytest.mark.parametrize("path", ["/api/v3/drain", "/api/v3/hosts", "/healthz"])
 async def test_no_web_page_is_answered(api: Api, origin: str, path: str) -> None:
-    """11.3: the internal listener is for programs; whatever has an Origin comes from a page."""
+    """11.3: the internal listener is for programs, and an Origin header implies a browser."""
     fields = {"Content-Type": "application/json", "Origin": origin}
     method = "POST" if path.endswith("drain") else "GET"
     status, _, answer = await api.call(path, method=method, headers=fields)
@@ -298,7 +298,7 @@ async def test_no_web_page_is_answered(api: Api, origin: str, path: str) -> None
 async def test_no_name_turned_to_our_address_reaches_us(
     api: Api, hostname: str, status: int
 ) -> None:
-    """11.3: a site that turns its own name to our address (DNS rebinding) reads nothing."""
+    """11.3: a site that points its hostname at the gateway's address can read nothing."""
     got, _, answer = await api.call("/api/v3/status", headers={"Host": hostname})
     assert got == status
     if got != 200:
@@ -306,7 +306,7 @@ async def test_no_name_turned_to_our_address_reaches_us(
 
 
 async def test_a_request_id_that_is_no_text(api: Api) -> None:
-    """3.5: what does not have the form of a request id is replaced, whatever its bytes are."""
+    """3.5: a malformed request ID is replaced, whatever bytes it contains."""
     reader, writer = await asyncio.open_connection(*api.address.removeprefix("http://").split(":"))
     writer.write(b"GET /healthz HTTP/1.0\r\nX-Request-Id: a\xffb\r\n\r\n")
     answer = await reader.read()
@@ -327,7 +327,7 @@ async def test_a_request_id_that_is_no_text(api: Api) -> None:
     ids=["target", "field", "nonsense", "tls", "length"],
 )
 async def test_what_is_no_request(api: Api, head: bytes, caplog: pytest.LogCaptureFixture) -> None:
-    """10.3: what cannot be read has the same form of error, and fills no log."""
+    """10.3: an unparsable request gets the usual error format and does not flood the log."""
     reader, writer = await asyncio.open_connection(*api.address.removeprefix("http://").split(":"))
     writer.write(head)
     answer = await reader.read()
@@ -343,9 +343,7 @@ async def test_what_is_no_request(api: Api, head: bytes, caplog: pytest.LogCaptu
 async def test_a_body_that_nobody_reads_is_no_line_of_the_log(
     api: Api, path: str, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """10.3: bodies are not decompressed, for anybody could send a bomb, or fill the log with one
-    that is broken.
-    """
+    """10.3: bodies are not decompressed, which prevents decompression bombs and log flooding."""
     api.token = "none"
     for method in ("GET", "POST"):
         fields = {"Content-Encoding": "gzip", "Content-Type": "application/json"}
@@ -359,7 +357,7 @@ async def test_a_body_that_nobody_reads_is_no_line_of_the_log(
 async def test_a_body_that_never_comes_whole(
     api: Api, ends: str, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """10.3: whoever breaks off is no fault of ours, and whoever waits is not waited for."""
+    """10.3: a client that disconnects causes no error, and one that stalls times out."""
     monkeypatch.setattr(operations, "BODY_SECONDS", 0.2)
     reader, writer = await asyncio.open_connection(*api.address.removeprefix("http://").split(":"))
     head = (

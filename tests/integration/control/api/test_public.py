@@ -1,4 +1,4 @@
-"""The public API: what anybody may read, and how little of it can be had worked out."""
+"""Tests for the public API's content and for the limits on the work that clients can cause."""
 
 import asyncio
 from collections.abc import AsyncIterator
@@ -74,7 +74,7 @@ async def api(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Api]:
 
 
 async def test_only_hosts_that_were_verified_are_shown_in_brief(api: Api) -> None:
-    """10.1: hosts in brief; who has proven nothing is nobody's business, and has no place."""
+    """10.1: hosts are summarized, and unverified hosts are not listed."""
     api.gateway.all_hosts = [
         FakeHost("h2", state="unhealthy"),
         FakeHost("h1", region='"é'),
@@ -93,7 +93,7 @@ async def test_only_hosts_that_were_verified_are_shown_in_brief(api: Api) -> Non
 
 
 async def test_the_list_is_made_once_a_second(api: Api) -> None:
-    """10.1: nobody can have us walk over all hosts again and again."""
+    """10.1: clients cannot force repeated scans of all hosts."""
     api.gateway.all_hosts = [FakeHost(f"h{n}") for n in range(1000)]
     answers = await asyncio.gather(*(api.get(HOSTS) for _ in range(20)))
     assert len({str(answer) for answer in answers}) == 1
@@ -106,7 +106,7 @@ async def test_the_list_is_made_once_a_second(api: Api) -> None:
 
 @pytest.mark.parametrize("count", [0, 1, 9, 10, 11, 20, 600])
 async def test_pages_follow_one_another_and_miss_nobody(api: Api, count: int) -> None:
-    """10.3: pagination where lists grow, as on the internal listener."""
+    """10.3: lists are paginated as on the internal listener."""
     api.gateway.all_hosts = [FakeHost(f"h{n:03d}") for n in reversed(range(count))]
     seen: list[str] = []
     cursor: str | None = ""
@@ -119,7 +119,7 @@ async def test_pages_follow_one_another_and_miss_nobody(api: Api, count: int) ->
 
 
 async def test_a_page_is_bounded(api: Api) -> None:
-    """10.3: a page has 100 entries unless asked otherwise, and never more than 1,000."""
+    """10.3: a page has 100 entries by default and 1,000 at most."""
     api.gateway.all_hosts = [FakeHost(f"h{n}") for n in range(300)]
     assert len((await api.get(HOSTS))[1]["hosts"]) == 100
     status, body = await api.get(HOSTS + "?limit=1001")
