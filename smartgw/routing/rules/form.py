@@ -50,7 +50,7 @@ class RulesForm:
         known = dict.fromkeys(self._known)
         for name in self._members:
             if name not in known:
-                self.refuse(name, f"is unknown; the members are {', '.join(known) or 'none'}")
+                self.refuse(name, f"is unknown; the valid fields are {', '.join(known) or 'none'}")
 
     def value(self, name: str) -> object:
         """Return a field's raw value, or None if it is missing."""

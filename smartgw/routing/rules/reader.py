@@ -256,7 +256,7 @@ class _RouteReader:
         for member in _OF_A_MATCH:
             if member in form:
                 form.value(member)
-                form.refuse(member, f'belongs into match; write match: [{{"{member}": ...}}]')
+                form.refuse(member, f'belongs in match; use match: [{{"{member}": ...}}]')
         route = Route(
             name=name if isinstance(name, str) else "",
             matches=tuple(matches) or (_ALL,),

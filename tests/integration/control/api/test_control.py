@@ -206,7 +206,7 @@ async def test_a_value_has_one_spelling(call: Caller, path: str, parameter: str)
         ),
         ({"timeouts": {"idle": 3601}}, "/timeouts/idle", "less than or equal to 3600"),
         ({"sticky": "cookies"}, "/sticky", 'must be "cookie", '),
-        ({"sticky": {"cookie": "a b"}}, "/sticky", "characters of a token"),
+        ({"sticky": {"cookie": "a b"}}, "/sticky", "must be a valid HTTP token"),
         ({"cors_passthrough": "yes"}, "/cors_passthrough", "valid boolean"),
         ({"origins": "https://a.example"}, "/origins", "valid array"),
         ({"origins": ["https://a.example", "a.example"]}, "/origins/1", "scheme://host"),

@@ -236,7 +236,7 @@ def test_faults_name_what_to_write() -> None:
         ({"match": {"path": "/a"}}, "match", 'write [{"path": "/a"}]'),
         ({"match": [{"path": ["/a"]}]}, "match/0/path", "write a text"),
         ({"match": [{"query": "a=1"}]}, "match/0/query", "write {"),
-        ({"to": ["hosts"]}, "to", "write an upstream"),
+        ({"to": ["hosts"]}, "to", "use an upstream"),
         ({"to": {"hosts": "95 %"}}, "to/hosts", "write a number"),
     ):
         with pytest.raises(RulesRefused) as refused:
