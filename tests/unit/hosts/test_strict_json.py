@@ -13,9 +13,9 @@ from smartgw_hosts.protocol.strict_json import parse_object
 @pytest.mark.parametrize(
     ("text", "fault"),
     [
-        (b'{"a":1,"a":2}', "twice"),
-        (b'{"a":{"b":1,"b":1}}', "twice"),
-        (b'{"a":1,"\\u0061":2}', "twice"),
+        (b'{"a":1,"a":2}', "duplicate field"),
+        (b'{"a":{"b":1,"b":1}}', "duplicate field"),
+        (b'{"a":1,"\\u0061":2}', "duplicate field"),
         (b'{"a":NaN}', "NaN"),
         (b'{"a":-Infinity}', "Infinity"),
         (b'{"a":1e400}', "range"),
