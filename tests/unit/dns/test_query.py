@@ -1,4 +1,6 @@
-"""What packets ask: those of the plain form are read as dnspython reads them, the rest safely."""
+"""Tests query parsing: the fast path agrees with dnspython, and other packets are
+handled safely.
+"""
 
 from __future__ import annotations
 
@@ -32,7 +34,7 @@ OPTIONS = st.sampled_from(
 
 @st.composite
 def packets(draw: st.DrawFn) -> bytes:
-    """Queries, nearly all of them well formed."""
+    """Generate queries, most of them well formed."""
     flags = draw(st.sampled_from([0, 0x0100, 0x0110, 0x0120, 0x8000, 0x2800, 0x0400]))
     options = draw(OPTIONS)
     counts = draw(
@@ -49,19 +51,19 @@ def packets(draw: st.DrawFn) -> bytes:
 
 
 def asked(counts: bytes) -> bytes:
-    """The header with these counts, and a question."""
+    """Build a header with the given section counts, followed by a question."""
     return bytes(4) + counts + b"\1a\0\0\1\0\1"
 
 
 def opt(options: bytes) -> bytes:
-    """An OPT record with an option of these octets."""
+    """Build an OPT record with one option containing the given bytes."""
     option = b"\xfd\xe9" + len(options).to_bytes(2, "big") + options
     return b"\0\0\x29\x04\xd0" + bytes(4) + len(option).to_bytes(2, "big") + option
 
 
 @given(packets())
 def test_the_plain_form_is_read_as_dnspython_reads_it(packet: bytes) -> None:
-    """8.3: what is read without dnspython is what it would have read."""
+    """8.3: fast path matches dnspython."""
     got = plain(packet)
     if got is None:
         return
@@ -82,8 +84,7 @@ def test_the_plain_form_is_read_as_dnspython_reads_it(packet: bytes) -> None:
 
 @given(packets())
 def test_every_other_form_is_read_as_dnspython_reads_it(packet: bytes) -> None:
-    """8.4: what dnspython can read, we can, but for faults in options that are not ours; and what
-    it refuses, we refuse."""
+    """8.4: the parser agrees with dnspython, except that it skips unknown options."""
     got = other(packet)
     if packet[2] & 0x80:
         assert got is None
@@ -97,7 +98,7 @@ def test_every_other_form_is_read_as_dnspython_reads_it(packet: bytes) -> None:
     try:
         message = dns.message.from_wire(packet)
     except dns.exception.DNSException:
-        # How the options of another version of EDNS are to be read nobody knows.
+        # The option format of other EDNS versions is undefined.
         assert got.error in (1, 16) or b"\0\x08\0\x04" in packet or b"\0\x03\0\0" in packet
         return
     if got.error in (0, 16) and got.qname:
@@ -112,7 +113,7 @@ def test_every_other_form_is_read_as_dnspython_reads_it(packet: bytes) -> None:
 
 @given(packets() | st.binary(max_size=80), st.integers(0, 90), st.binary(max_size=2))
 def test_no_packet_is_a_crash(packet: bytes, cut: int, more: bytes) -> None:
-    """8.4: whatever comes, it is a question, an error, or nothing."""
+    """8.4: any input yields a query, an error or None."""
     query = read(packet[:cut] + more)
     if query is None:
         return
@@ -133,7 +134,7 @@ def test_no_packet_is_a_crash(packet: bytes, cut: int, more: bytes) -> None:
 def test_what_is_no_query_by_its_size_is_not_read(
     packet: bytes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """8.4: a packet that takes long to read holds nobody up."""
+    """8.4: a packet that is expensive to parse cannot block other queries."""
     monkeypatch.setattr(dns.message, "from_wire", None)
     for flags, error in ((b"\1\0", 1), (b"\x28\0", 4)):
         got = read(packet[:2] + flags + packet[4:])
@@ -142,7 +143,7 @@ def test_what_is_no_query_by_its_size_is_not_read(
 
 
 def test_a_signed_query_is_told_that_we_have_no_such_key() -> None:
-    """8.4: AXFR only to TSIG keys; a key that nobody has is refused (RFC 8945 5.2.1)."""
+    """8.4: an unknown TSIG key is rejected (RFC 8945 5.2.1)."""
     query = dns.message.make_query("z.", "AXFR")
     query.use_tsig({dns.name.from_text("key."): b"secret"}, "key.")
     wire = query.to_wire()
@@ -150,7 +151,7 @@ def test_a_signed_query_is_told_that_we_have_no_such_key() -> None:
     assert got is not None
     assert got.error == 9
     assert got.tsig.startswith(b"\x03key\0\0\xfa\0\xff")
-    # Another record behind it, or a length that lies, makes it a fault.
+    # A trailing record or an incorrect length is a format error.
     for sent in (wire[:-1], wire + b"\0" * 11, wire[:11] + b"\2" + wire[12:] + bytes(11)):
         got = read(sent)
         assert got is not None
@@ -158,7 +159,7 @@ def test_a_signed_query_is_told_that_we_have_no_such_key() -> None:
 
 
 def test_a_name_is_not_followed_to_elsewhere() -> None:
-    """8.4: a pointer that leads nowhere is a fault in a question, one of a record is not."""
+    """8.4: a bad pointer is an error in the question but not in a record."""
     query = bytes(4) + b"\0\1\0\0\0\0\0\1" + b"\1a\0\0\1\0\1"
     record = b"\xc0\x0c" + b"\0\1\0\1" + bytes(4) + b"\0\4" + bytes(4)
     got = read(query + record)

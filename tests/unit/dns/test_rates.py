@@ -1,4 +1,4 @@
-"""Response-rate limiting: what counts as one network, and what a network gets in a second."""
+"""Tests response rate limiting: network grouping and the per-second allowance."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ ANSWER, CUT, NOTHING = RateVerdict.ANSWER, RateVerdict.TRUNCATED, RateVerdict.NO
     ],
 )
 def test_a_network(address: str, octets: str) -> None:
-    """8.4: response rates are those of an IPv4 /24 and an IPv6 /56."""
+    """8.4: rates are tracked per IPv4 /24 and IPv6 /56."""
     assert network(address).hex() == octets
 
 
@@ -37,7 +37,7 @@ def test_a_network(address: str, octets: str) -> None:
 def test_networks_of_ipv6_are_told_apart_by_56_bits(
     one: ipaddress.IPv6Address, other: ipaddress.IPv6Address
 ) -> None:
-    """8.4: two addresses are one network just when their first 56 bits are the same."""
+    """8.4: addresses share a network only if their first 56 bits match."""
     near = ipaddress.IPv6Address(int(one) >> 72 << 72 | int(other) & ((1 << 72) - 1))
     for second in (near, other):
         if one.ipv4_mapped or second.ipv4_mapped:
@@ -50,14 +50,14 @@ def test_networks_of_ipv6_are_told_apart_by_56_bits(
 def test_networks_of_ipv4_are_told_apart_by_24_bits(
     one: ipaddress.IPv4Address, other: ipaddress.IPv4Address
 ) -> None:
-    """8.4: through an IPv6 socket an IPv4 address counts as itself."""
+    """8.4: an IPv4-mapped address counts as the IPv4 address."""
     near = ipaddress.IPv4Address(int(one) >> 8 << 8 | int(other) & 255)
     assert network(str(one)) == network(str(near)) == network(f"::ffff:{near}")
     assert (network(str(one)) == network(str(other))) is (int(one) >> 8 == int(other) >> 8)
 
 
 def test_every_second_answer_beyond_the_rate_is_cut_and_the_others_are_left_out() -> None:
-    """8.4: slip: a client whose address is forged gets little, and still can come by TCP."""
+    """8.4: slip lets the victim of spoofing retry over TCP."""
     made = Rates(3)
     seen = [made.judge("192.0.2.1", "a", 10.9) for _ in range(9)]
     assert seen[:3] == [ANSWER] * 3
@@ -67,7 +67,7 @@ def test_every_second_answer_beyond_the_rate_is_cut_and_the_others_are_left_out(
 
 
 def test_networks_and_answers_are_counted_apart() -> None:
-    """8.4: what one network asks for, or one answer, takes nothing from others."""
+    """8.4: networks and answers are counted separately."""
     made = Rates(1)
     assert [made.judge("192.0.2.1", "a", 1.0), made.judge("192.0.2.9", "a", 1.0)] != [ANSWER] * 2
     assert made.judge("192.0.3.1", "a", 1.0) is ANSWER
@@ -81,7 +81,7 @@ def test_without_a_rate_nothing_is_counted() -> None:
 
 
 def test_what_is_counted_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
-    """8.4: a flood from forged addresses does not grow the memory."""
+    """8.4: a flood from spoofed addresses does not increase memory use."""
     monkeypatch.setattr(rates, "_MOST_KEPT", 10)
     made = Rates(1)
     for number in range(100):

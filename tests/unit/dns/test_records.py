@@ -1,4 +1,4 @@
-"""Proves smartgw_dns/zones/records.py: single records, read strictly."""
+"""Tests strict parsing of individual records."""
 
 import pytest
 
@@ -37,7 +37,7 @@ from tests.support.dns.zones import wire, zone
 def test_a_field_that_is_wrong_is_named(
     name: object, rdtype: object, ttl: object, rdata: object, field: str
 ) -> None:
-    """8.6: A record that is none is refused, with the field that is wrong."""
+    """8.6: An invalid record is rejected, naming the offending field."""
     with pytest.raises(RecordRefused) as refused:
         read_rrset(name, rdtype, ttl, [rdata])
     assert refused.value.field == field
@@ -64,16 +64,14 @@ def test_a_field_that_is_wrong_is_named(
 )
 @pytest.mark.parametrize("rdtype", ["TXT", "SPF"])
 def test_a_text_is_stored_as_it_was_written(rdtype: str, text: str, strings: list[bytes]) -> None:
-    """8.6: without quotes it is one text with its blanks; a long one is cut into strings, which
-    readers join (RFC 7208 3.3).
-    """
+    """8.6: unquoted text keeps its spaces, and long text is split into strings (RFC 7208 3.3)."""
     change = read_rrset("a.z.", rdtype, 1, [text])
     assert change.rrset is not None
     assert change.rrset.rdatas == (b"".join(bytes((len(one),)) + one for one in strings),)
 
 
 def test_a_name_may_have_any_octet_as_an_escape() -> None:
-    """8.6: Labels correctly escaped, in names that come in too."""
+    """8.6: Escaped labels are also accepted in input."""
     assert read_name(r"a\.b\032\000\@.z.") == b"\x06a.b \0@\x01z\0"
 
 
@@ -82,31 +80,31 @@ def test_a_name_may_have_any_octet_as_an_escape() -> None:
     [("a.z", "a.z."), ("a.z.", "a.z."), (".", "."), (r"a\.", r"a\.."), (r"a\\.", r"a\\.")],
 )
 def test_the_last_dot_of_a_name_may_be_missing(text: str, name: str) -> None:
-    """8.1: a name is absolute with or without its last dot, which is none that is escaped."""
+    """8.1: a name is absolute with or without an unescaped trailing dot."""
     assert absolute(text) == name
     assert read_name(absolute(text)) == wire(name)
 
 
 def test_names_in_other_letters_are_to_be_sent_as_a_labels() -> None:
-    """8.6: what is wrong, and what would be right."""
+    """8.6: the error suggests the correct form."""
     with pytest.raises(RecordRefused, match="xn--"):
         read_name("b\u00fccher.z.")
 
 
 def test_an_rrset_has_a_record_at_least() -> None:
-    """8.6: REST over rrsets: to send none is to delete, which has a call of its own."""
+    """8.6: deleting an RRset requires a separate API call."""
     with pytest.raises(RecordRefused, match="delete it instead"):
         read_rrset("a.z.", "A", 1, [])
 
 
 def test_a_record_that_is_sent_twice_is_one() -> None:
-    """8.6: REST over rrsets: the same record again changes nothing, also in another spelling."""
+    """8.6: resending a record changes nothing, even if it is spelled differently."""
     change = read_rrset("a.z.", "AAAA", 300, ["2001:db8::1", "2001:DB8:0::1"])
     before = zone("a AAAA 2001:db8::1\n")
     assert edit(before, [change]) is before
 
 
 def test_distinct_keeps_the_first_of_the_same() -> None:
-    """8.3: Two records that differ in the case of a name are one."""
+    """8.3: Records that differ only in the case of a name are duplicates."""
     names = [wire("A.z."), wire("a.Z."), wire("b.z.")]
     assert distinct(2, names) == (wire("A.z."), wire("b.z."))

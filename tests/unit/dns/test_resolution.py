@@ -1,4 +1,4 @@
-"""What is believed of resolvers (dns/smartgw_dns/resolution.py)."""
+"""Tests which parts of an upstream resolver's answer are trusted."""
 
 import dns.flags
 import dns.message
@@ -32,7 +32,7 @@ LIE = "192.0.2.66"
 
 
 def told(*lines: str, rcode: str = "NOERROR") -> dns.message.Message:
-    """What a resolver says: its records, those of the authority section behind `^`."""
+    """Build a resolver response. Lines starting with `^` go in the authority section."""
     message = dns.message.Message()
     message.flags |= dns.flags.QR | dns.flags.AD
     message.set_rcode(dns.rcode.from_text(rcode))
@@ -44,7 +44,7 @@ def told(*lines: str, rcode: str = "NOERROR") -> dns.message.Message:
 
 
 def resolve(question: str, *answers: dns.message.Message) -> tuple[str, list[str]]:
-    """The answer in a line, and what resolvers were asked for."""
+    """Return the answer as one line, and the queries sent to resolvers."""
     qname, rdtype = question.split()
     resolution = Resolution(CATALOG, wire(qname), dns.rdatatype.from_text(rdtype))
     coming, asked = iter(answers), []
@@ -60,7 +60,7 @@ def resolve(question: str, *answers: dns.message.Message) -> tuple[str, list[str
 
 
 def lines(rrset: dns.rrset.RRset) -> list[str]:
-    """Records as `owner type rdata`, of an SOA the first name only."""
+    """Format records as `owner type rdata`, showing only the first name of an SOA."""
     head = f"{rrset.name} {dns.rdatatype.to_text(rrset.rdtype)}"
     words = 1 if rrset.rdtype == dns.rdatatype.SOA else None
     return [f"{head} {' '.join(str(rdata).split()[:words])}" for rdata in rrset]
@@ -71,7 +71,7 @@ def lines(rrset: dns.rrset.RRset) -> list[str]:
     [
         ("x.test. A", told("x.test. A 1.2.3.4"), "NOERROR | AD | x.test. A 1.2.3.4"),
         ("X.test. A", told("x.TEST. A 1.2.3.4"), "NOERROR | AD | x.TEST. A 1.2.3.4"),
-        # Beside the answer.
+        # Extra records alongside the answer.
         (
             "x.test. A",
             told("x.test. A 1.2.3.4", f"www.z. A {LIE}"),
@@ -89,7 +89,7 @@ def lines(rrset: dns.rrset.RRset) -> list[str]:
             told("x.test. NS ns.test.", "z. NS ns.evil."),
             "NOERROR | AD | x.test. NS ns.test.",
         ),
-        # An alias into our zones: of what is there, of what is not, and of what nobody knows.
+        # Aliases into local zones: to an existing name, a missing name and an unreadable zone.
         (
             "x.test. A",
             told("x.test. CNAME www.z.", f"www.z. A {LIE}"),
@@ -116,19 +116,19 @@ def lines(rrset: dns.rrset.RRset) -> list[str]:
             told("x.test. CNAME any.lost.", f"any.lost. A {LIE}"),
             "SERVFAIL | x.test. CNAME any.lost.",
         ),
-        # To ask for an alias is not to follow it.
+        # A CNAME query does not follow the alias.
         (
             "x.test. CNAME",
             told("x.test. CNAME www.z.", f"www.z. A {LIE}"),
             "NOERROR | AD | x.test. CNAME www.z.",
         ),
-        # What our zones delegate, others say.
+        # Delegated names are answered by the resolver.
         (
             "x.test. A",
             told("x.test. CNAME a.sub.z.", "a.sub.z. A 1.2.3.4"),
             "NOERROR | AD | x.test. CNAME a.sub.z. | a.sub.z. A 1.2.3.4",
         ),
-        # A redirection stays with the alias that it makes, unless it says something of ours.
+        # A DNAME is kept with its synthesized CNAME unless it covers a local name.
         (
             "a.x.test. A",
             told("x.test. DNAME y.test.", "a.x.test. CNAME a.y.test.", "a.y.test. A 1.2.3.4"),
@@ -140,14 +140,14 @@ def lines(rrset: dns.rrset.RRset) -> list[str]:
             told("z. DNAME evil.", "x.test. A 1.2.3.4"),
             "NOERROR | AD | x.test. A 1.2.3.4",
         ),
-        # That there is nothing.
+        # Negative answers.
         (
             "x.test. A",
             told("^test. SOA ns. root. 1 2 3 4 5", "^z. SOA ns. root. 1 2 3 4 5", rcode="NXDOMAIN"),
             "NXDOMAIN | AD | ^test. SOA ns.",
         ),
         ("x.test. A", told(rcode="SERVFAIL"), "SERVFAIL | AD"),
-        # In a circle.
+        # Alias loops.
         (
             "x.test. A",
             told("x.test. CNAME y.test.", "y.test. CNAME x.test."),
@@ -158,14 +158,14 @@ def lines(rrset: dns.rrset.RRset) -> list[str]:
 def test_nobody_else_is_believed_about_our_names(
     question: str, answer: dns.message.Message, expected: str
 ) -> None:
-    """8.2: records of our zones come from our zones, whatever a resolver adds to an answer."""
+    """8.2: records in local zones always come from those zones."""
     shown, asked = resolve(question, answer)
     assert shown == expected
     assert [name.lower() for name in asked] == [question.split()[0].lower()]
 
 
 def test_a_chain_that_leaves_our_zones_again() -> None:
-    """8.2: resolvers are asked for the rest, and not without end."""
+    """8.2: the rest of the chain is resolved upstream, up to a limit."""
     shown, asked = resolve(
         "x.test. A",
         told("x.test. CNAME out.z.", f"out.z. A {LIE}", f"away.test. A {LIE}"),
@@ -202,7 +202,7 @@ RECORDS = st.one_of(
 def test_no_answer_says_of_our_names_what_we_do_not(
     rdtype: str, answers: list[list[str]], rcode: str
 ) -> None:
-    """8.2: however a resolver lies, each record of a name of ours is one that our zones have."""
+    """8.2: forged records for local names are dropped."""
     shown, _ = resolve(f"x.test. {rdtype}", *(told(*lines, rcode=rcode) for lines in answers))
     for part in shown.split(" | "):
         owner, *record = part.lstrip("^").split()

@@ -1,4 +1,4 @@
-"""The packets that answer: right for every name that shares one, never more than may be sent."""
+"""Tests DNS responses: cached responses are correct for every name, and size limits hold."""
 
 from __future__ import annotations
 
@@ -77,7 +77,7 @@ def content(wire: bytes) -> tuple[object, ...]:
 def test_an_answer_that_is_kept_is_the_answer_of_the_name(
     zone: Zone, below: list[Zone], questions: list[tuple[bytes, int]]
 ) -> None:
-    """8.3: what was written for one name is sent for another only where it is its answer too."""
+    """8.3: a cached response is reused only for names with the same answer."""
     kept = responder(zone, *below)
     packets = [
         dns.message.make_query(
@@ -103,7 +103,7 @@ def test_an_answer_that_is_kept_is_the_answer_of_the_name(
             assert {(r.name, r.rdtype, frozenset(r)) for r in ours} == {
                 (r.name, r.rdtype, frozenset(r)) for o in theirs for r in o.to_dnspython()
             }
-        # Names of the question come back as they were written (0x20).
+        # The case of the question name is preserved (0x20).
         assert parsed.question[0].name.labels == name_of(qname).labels
 
 
@@ -111,7 +111,7 @@ def test_an_answer_that_is_kept_is_the_answer_of_the_name(
 def test_a_datagram_from_what_was_kept_is_the_one_that_would_be_made(
     zone: Zone, below: list[Zone], questions: list[tuple[bytes, int]], edns: bool
 ) -> None:
-    """8.3: what was sent for a name is sent for its like, as often as it is asked, in its case."""
+    """8.3: repeated queries get identical answers in their own letter case."""
     kept, fresh = responder(zone, *below), {}
     for qname, qtype in questions:
         for name in [qname, qname.upper()] if b"\x01A" not in qname else [qname]:
@@ -128,12 +128,12 @@ def test_a_datagram_from_what_was_kept_is_the_one_that_would_be_made(
 @pytest.mark.parametrize(
     ("text", "asked_before", "question"),
     [
-        # The zone above has a name at the apex of the one below, without a cut.
+        # The parent zone has a name at the child's apex, without a delegation.
         ("x.in TXT t\n", "in.z. TXT", "in.z. DS"),
         ("x.in TXT t\n", "in.z. DS", "in.z. TXT"),
-        # A chain that comes back to the wildcard, whose name is as long as that asked for.
+        # A chain that returns to the wildcard through a name of the same length as the query.
         ("*.w CNAME b.w\n", "b.w.z. A", "c.w.z. A"),
-        # A target that looks like the name that stands for all others.
+        # A target that resembles the cache's placeholder name.
         (r"*.w MX 1 \255\255.w" + "\n", "ab.w.z. MX", "cd.w.z. MX"),
         (r"*.w MX 1 a.\255\255.w" + "\n", "ab.w.z. MX", "cd.w.z. MX"),
     ],
@@ -142,7 +142,7 @@ def test_a_datagram_from_what_was_kept_is_the_one_that_would_be_made(
 def test_what_was_asked_before_changes_no_answer(
     text: str, asked_before: str, question: str, way: str
 ) -> None:
-    """8.3: an answer is that of the name, whatever was asked of the same entry before."""
+    """8.3: earlier queries do not affect the answer."""
     found = zone_of(text), zone_of("", "in.z.")
     kept, packet = responder(*found), asked(*question.split(), use_edns=0)
     getattr(kept, way)(asked(*asked_before.split(), use_edns=0), CLIENT)
@@ -157,7 +157,7 @@ def test_what_was_asked_before_changes_no_answer(
 
 
 def test_a_zone_below_a_wildcard_has_its_own_answers() -> None:
-    """8.3: what was sent for names of a wildcard is not sent for one that is a zone itself."""
+    """8.3: a cached wildcard response is not reused for the apex of a child zone."""
     inner = master.read(
         "$ORIGIN in.smart-app.test.\n@ 60 SOA ns root 1 2 3 4 5\n@ 60 NS ns\n@ 60 A 192.0.2.200\n"
     )
@@ -170,7 +170,7 @@ def test_a_zone_below_a_wildcard_has_its_own_answers() -> None:
 
 
 def test_a_zone_that_cannot_be_read_is_servfail() -> None:
-    """11.2: a resolver then asks another name server."""
+    """11.2: SERVFAIL makes the resolver try another name server."""
     made = responder(zone_of("* A 192.0.2.1\n"), Zone.unknown(wire("u.z.")))
     for _ in range(3):
         for name, rcode in (("x.u.z", dns.rcode.SERVFAIL), ("x.z", dns.rcode.NOERROR)):
@@ -180,7 +180,7 @@ def test_a_zone_that_cannot_be_read_is_servfail() -> None:
 
 
 def test_names_below_a_cut_share_a_referral_and_the_cut_does_not() -> None:
-    """8.3: referrals of a name at and below a cut; a sibling of the cut is another name."""
+    """8.3: names below a zone cut share a referral; the cut and its siblings do not."""
     made = responder(CORNERS)
     for name in ("sub", "abc", "a.sub", "b.sub", "ns.sub", "sub"):
         packet = asked(f"{name}.smart-app.test", "A")
@@ -189,7 +189,7 @@ def test_names_below_a_cut_share_a_referral_and_the_cut_does_not() -> None:
 
 @pytest.mark.parametrize("case", PACKETS, ids=lambda case: str(case["file"]))
 def test_packets_of_all_kinds(case: dict[str, str]) -> None:
-    """8.4: malformed packets get FORMERR or nothing, odd ones what the best servers say."""
+    """8.4: malformed packets get FORMERR or no reply; unusual ones match reference servers."""
     packet, want = (DATA / "packets" / case["file"]).read_bytes(), case["want"]
     answer = responder(CORNERS).udp(packet, CLIENT)
     if want.startswith("ignored:") or want == "ignored":
@@ -216,7 +216,7 @@ def test_packets_of_all_kinds(case: dict[str, str]) -> None:
 
 @given(st.integers(0, 5000), st.sampled_from(["big", "dn", "missing.deep", "explicit"]))
 def test_no_datagram_is_longer_than_its_client_takes(payload: int, label: str) -> None:
-    """8.4: EDNS and truncation: 512 octets without it, at most 1,232 with it, TC when cut."""
+    """8.4: the limit is 512 octets, or 1,232 with EDNS; TC marks truncation."""
     made = responder(CORNERS)
     packet = asked(f"{label}.smart-app.test", "TXT", payload=payload)
     answer = made.udp(packet, CLIENT)
@@ -232,7 +232,7 @@ def test_no_datagram_is_longer_than_its_client_takes(payload: int, label: str) -
 
 
 def test_any_is_not_worth_forging_an_address_for() -> None:
-    """8.4: an answer to ANY is longer than its question only for who has shown that he is there."""
+    """8.4: only a client with a valid cookie gets a large answer to ANY."""
     made = responder(CORNERS)
     packet = asked("smart-app.test", "ANY", use_edns=0)
     answer = made.udp(packet, CLIENT)
@@ -255,7 +255,7 @@ def test_any_is_not_worth_forging_an_address_for() -> None:
     answer = made.udp(again, CLIENT)
     assert answer is not None
     assert len(dns.message.from_wire(answer).answer) == 1
-    # Another address has not shown anything by it.
+    # The cookie is not valid from another address.
     elsewhere = made.udp(again, "198.51.100.1")
     assert elsewhere is not None
     assert dns.message.from_wire(elsewhere).flags & dns.flags.TC
@@ -289,8 +289,9 @@ def test_a_cookie_is_taken_for_an_hour() -> None:
 def test_a_fault_in_an_option_is_told_by_one_that_knows_edns(
     options: bytes, rcode: dns.rcode.Rcode
 ) -> None:
-    """8.4: EDNS: options that are not ours are skipped; an answer without OPT would say that we
-    know no EDNS (RFC 6891 6.1.1, 7)."""
+    """8.4: unknown options are skipped; omitting OPT would signal no EDNS support (RFC 6891 6.1.1,
+    7).
+    """
     packet = asked("mail.smart-app.test", "A", use_edns=0)
     packet = packet[:-2] + len(options).to_bytes(2, "big") + options
     for answer in (responder(CORNERS).udp(packet, CLIENT), responder(CORNERS).tcp(packet, CLIENT)):
@@ -301,7 +302,7 @@ def test_a_fault_in_an_option_is_told_by_one_that_knows_edns(
 
 @pytest.mark.parametrize("opcode", [dns.opcode.NOTIFY, dns.opcode.STATUS, dns.opcode.Opcode(9)])
 def test_what_is_not_a_query_is_not_implemented(opcode: dns.opcode.Opcode) -> None:
-    """8.4: other opcodes: NOTIMP, with the question and an OPT as in the message."""
+    """8.4: the NOTIMP response echoes the question and OPT record."""
     query = dns.message.make_query("smart-app.test", "SOA", use_edns=0)
     query.set_opcode(opcode)
     got = dns.message.from_wire(responder(CORNERS).udp(query.to_wire(), CLIENT) or b"")
@@ -310,7 +311,7 @@ def test_what_is_not_a_query_is_not_implemented(opcode: dns.opcode.Opcode) -> No
 
 
 def test_who_asks_for_what_is_not_ours_is_told_so() -> None:
-    """8.4: no recursion: REFUSED, and where there is an OPT why (RFC 8914 4.21)."""
+    """8.4: the response is REFUSED, with an extended error (RFC 8914 4.21)."""
     for name, told in (("example.org", [20]), ("smart-app.test", [])):
         for options in ([], [dns.edns.CookieOption(b"12345678", b"")]):
             packet = asked(name, "A" if told else "AXFR", use_edns=0, options=options)
@@ -322,7 +323,7 @@ def test_who_asks_for_what_is_not_ours_is_told_so() -> None:
 
 
 def test_a_transfer_is_refused_without_a_key_and_with_one_that_nobody_has() -> None:
-    """8.4: AXFR/IXFR only to TSIG keys; an unknown key is told as BADKEY (RFC 8945 5.2.1)."""
+    """8.4: AXFR and IXFR need TSIG; unknown keys get BADKEY (RFC 8945 5.2.1)."""
     for rdtype in ("AXFR", "IXFR"):
         query = dns.message.make_query("smart-app.test", rdtype)
         if rdtype == "IXFR":
@@ -344,7 +345,7 @@ def test_a_transfer_is_refused_without_a_key_and_with_one_that_nobody_has() -> N
 
 
 def test_what_is_kept_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
-    """8.4: ever-new questions do not grow the memory, and are answered all the same."""
+    """8.4: unique queries are answered without increasing memory use."""
     for name in ("_MOST_KEPT", "_MOST_FAMILIES"):
         monkeypatch.setattr(respond, name, 10)
     monkeypatch.setattr(respond, "_MOST_KEPT_BYTES", 4_000)
@@ -370,7 +371,7 @@ def test_only_a_cookie_may_be_asked_for() -> None:
 
 
 def test_beyond_the_rate_answers_are_cut_or_left_out() -> None:
-    """8.4: response-rate limiting: like answers to one network, with a way out for real clients."""
+    """8.4: rate limiting still lets real clients retry over TCP."""
     made = responder(CORNERS, rate=5)
     seen = []
     for number in range(20):
@@ -385,7 +386,7 @@ def test_beyond_the_rate_answers_are_cut_or_left_out() -> None:
         )
     assert seen[:5] == ["whole"] * 5
     assert {"none", "cut"} == set(seen[5:])
-    # Others, other answers, and who comes over TCP are served.
+    # Other networks, other answers and TCP clients are still served.
     assert made.udp(asked("y.smart-app.test", "A"), "198.51.100.1") is not None
     other = made.udp(asked("mail.smart-app.test", "A"), CLIENT)
     assert other is not None
@@ -397,7 +398,7 @@ def test_beyond_the_rate_answers_are_cut_or_left_out() -> None:
 def test_an_alias_of_what_lacks_a_type_is_written_once(
     name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """8.4: who asks an alias for ever-new types, over TCP too, costs no dnspython."""
+    """8.4: querying an alias for many types does not invoke dnspython again."""
     written: list[int] = []
 
     def noted(*args: Any) -> tuple[EncodedAnswer, bool]:
@@ -415,13 +416,11 @@ def test_an_alias_of_what_lacks_a_type_is_written_once(
         fresh = responder(zone_of(text)).tcp(packet, CLIENT)
         assert made.tcp(packet, CLIENT) == fresh
     kept = [rdtype for rdtype in written if rdtype > 65_279]
-    assert len(kept) == 3  # each by the responder that is fresh alone
+    assert len(kept) == 3  # one for each fresh responder
 
 
 def test_what_is_beyond_the_rate_is_not_written(monkeypatch: pytest.MonkeyPatch) -> None:
-    """8.4: a flood of questions that each have an answer of their own costs little more than one
-    of a single question.
-    """
+    """8.4: a flood of unique queries costs little more than a repeated one."""
     written: list[bytes] = []
 
     def noted(*args: Any) -> tuple[EncodedAnswer, bool]:
@@ -435,12 +434,12 @@ def test_what_is_beyond_the_rate_is_not_written(monkeypatch: pytest.MonkeyPatch)
         cut = answer is not None and bool(dns.message.from_wire(answer).flags & dns.flags.TC)
         assert cut == (number > 1_001 and answer is not None)
         made.udp(asked(f"n{number}.d.z", "A"), CLIENT)
-    # The alias once, and the names below the DNAME as often as the rate says.
+    # The alias is encoded once, and names below the DNAME up to the rate limit.
     assert len(written) == 3
 
 
 def test_a_repeated_packet_is_limited_like_any_other() -> None:
-    """8.4: an answer that is kept as it was sent counts as well."""
+    """8.4: cached responses also count toward the rate limit."""
     made = responder(CORNERS, rate=3)
     answers = [made.udp(asked("mail.smart-app.test", "A", id=7), CLIENT) for _ in range(8)]
     whole = [a for a in answers if a is not None and dns.message.from_wire(a).answer]
@@ -448,7 +447,7 @@ def test_a_repeated_packet_is_limited_like_any_other() -> None:
 
 
 def test_packets_that_take_long_get_half_of_the_time(monkeypatch: pytest.MonkeyPatch) -> None:
-    """8.4: a flood of packets that only dnspython reads keeps nobody else from an answer."""
+    """8.4: a flood of slow-path packets does not starve other clients."""
     clock = [1e9]
     made = Responder(bytes(32), 0, lambda: clock[0])
     made.catalog = Catalog.of([CORNERS])
@@ -469,7 +468,7 @@ def test_packets_that_take_long_get_half_of_the_time(monkeypatch: pytest.MonkeyP
 
 
 def test_a_change_of_zones_is_seen_at_once() -> None:
-    """8.6: nothing that was kept outlives the zones that it was made from."""
+    """8.6: cached responses are invalidated when the zones change."""
     made = responder(CORNERS)
     packet = asked("mail.smart-app.test", "A")
     before = made.udp(packet, CLIENT)
@@ -483,14 +482,14 @@ def test_a_change_of_zones_is_seen_at_once() -> None:
 
 @given(st.binary(max_size=60), st.sampled_from([CLIENT, "2001:db8::1"]))
 def test_whatever_comes_the_answer_is_a_message_that_fits(packet: bytes, client: str) -> None:
-    """8.4: no crash, no answer longer than allowed."""
+    """8.4: any input gets a valid bounded response."""
     query = asked("Mail.smart-app.test", "A", use_edns=0)
     for sent in (packet, query[: len(packet)] + packet, packet[:12] + query[12:]):
         answer = responder(CORNERS).udp(sent, client)
         if answer is None:
             continue
         assert answer[:2] == sent[:2]
-        # An UPDATE has other rules for what stands as a question in it.
+        # UPDATE messages use different rules for the question section.
         plain = answer[:2] + bytes((answer[2] & 0x87,)) + answer[3:]
         try:
             dns.message.from_wire(plain)

@@ -1,4 +1,4 @@
-"""Proves the lookup on the examples of RFC 1034 6, RFC 4592 and RFC 6672, zone for zone."""
+"""Tests lookups against the examples in RFC 1034 6, RFC 4592 and RFC 6672."""
 
 import pytest
 
@@ -93,13 +93,13 @@ NIC = "SRI-NIC.ARPA. A 26.0.0.73", "SRI-NIC.ARPA. A 10.0.0.51"
     ],
 )
 def test_the_examples_of_rfc_1034(question: str, answer: list[str]) -> None:
-    """8.3: The standard queries of RFC 1034 6.2, asked of C.ISI.EDU."""
+    """8.3: The standard queries of RFC 1034 6.2, sent to C.ISI.EDU."""
     parts = [part for part in ask(question, ROOT, EDU, ISI).split(" | ") if part[0] != "+"]
     assert parts == answer
 
 
 def test_the_additional_data_of_rfc_1034() -> None:
-    """8.3: Referrals with glue: of MIL (RFC 1034 6.2.6) and UCI, below the cut."""
+    """8.3: Referrals to MIL (RFC 1034 6.2.6) and UCI include glue."""
     referral = ask("BRL.MIL. A", ROOT, EDU, ISI)
     assert set(referral.split(" | ")) >= {"+A.ISI.EDU. A 26.3.0.103", *(f"+{line}" for line in NIC)}
     assert ask("x.UCI.EDU. A", ROOT, EDU, ISI) == (
@@ -141,7 +141,7 @@ GLUE = "+host1.example. A 192.0.2.1"
             "NOERROR | ^subdel.example. NS ns.example.com. | ^subdel.example. NS ns.example.net.",
         ),
         ("ghost.*.example. MX", f"NXDOMAIN | AA | {NONE}"),
-        # The owner of the wildcard itself, and the empty names of the zone (2.2.2).
+        # The wildcard owner itself, and empty non-terminals (2.2.2).
         ("*.example. TXT", 'NOERROR | AA | *.example. TXT "this is a wildcard"'),
         ("_tcp.host1.example. SRV", f"NOERROR | AA | {NONE}"),
         ("host2.example. TXT", f"NOERROR | AA | {NONE}"),
@@ -170,7 +170,7 @@ def test_the_closest_enclosers_of_rfc_4592(name: str, fit: Fit, key: str) -> Non
 
 
 def test_a_zone_at_a_wildcard() -> None:
-    """8.3: RFC 4592 4.1: at the apex of a zone the asterisk has no other sense."""
+    """8.3: An asterisk at the zone apex has no special meaning (RFC 4592 4.1)."""
     at = zone('www TXT "the www txt record"\n', "*.example.")
     assert ask("www.*.example. TXT", at) == (
         'NOERROR | AA | www.*.example. TXT "the www txt record"'
@@ -181,27 +181,28 @@ def test_a_zone_at_a_wildcard() -> None:
 @pytest.mark.parametrize(
     ("text", "question", "answer"),
     [
-        # 4.2 leaves the NS of a wildcard undefined: data like other data, as NSD and PowerDNS do.
+        # 4.2 leaves wildcard NS undefined, so it is treated as ordinary data, as in NSD and
+        # PowerDNS.
         ("* NS ns.y.\n", "a.z. NS", "NOERROR | AA | a.z. NS ns.y."),
         ("* NS ns.y.\n", "a.z. A", "NOERROR | AA | ^z. SOA 60"),
         ("* NS ns.y.\n", "a.*.z. A", "NOERROR | ^*.z. NS ns.y."),
-        # 4.3, a CNAME: with another type it leads on, and to itself it ends.
+        # 4.3: a CNAME is followed for other types, and stops if it points to itself.
         (
             "* CNAME t\nt A 192.0.2.1\n",
             "a.z. A",
             "NOERROR | AA | a.z. CNAME t.z. | t.z. A 192.0.2.1",
         ),
         ("* CNAME t\nt A 192.0.2.1\n", "a.z. CNAME", "NOERROR | AA | a.z. CNAME t.z."),
-        # 4.4, a DNAME, which redirects nothing that the wildcard stands for.
+        # 4.4: a wildcard DNAME does not redirect matching names.
         ("* DNAME y.\n", "a.z. DNAME", "NOERROR | AA | a.z. DNAME y."),
         ("* DNAME y.\n", "b.a.z. A", "NOERROR | AA | ^z. SOA 60"),
-        # 4.5, SRV, and 4.6, DS, are data like other data.
+        # 4.5 and 4.6: SRV and DS are ordinary data.
         ("* SRV 0 0 1 t\n", "_a._b.z. SRV", "NOERROR | AA | _a._b.z. SRV 0 0 1 t.z."),
         ("* A 192.0.2.1\n", "a.z. DS", "NOERROR | AA | ^z. SOA 60"),
-        # 4.7 and 4.8, an empty non-terminal below which the names are: 3.3.2 in other words.
+        # 4.7 and 4.8: an empty non-terminal wildcard, as in 3.3.2.
         ("a.* A 192.0.2.1\n", "b.z. A", "NOERROR | AA | ^z. SOA 60"),
         ("a.* A 192.0.2.1\n", "a.b.z. A", "NOERROR | AA | ^z. SOA 60"),
-        # 2.1.3: an asterisk in the middle stands for itself.
+        # 2.1.3: an asterisk in the middle of a name is literal.
         ("a.*.c A 192.0.2.1\n", "a.b.c.z. A", "NOERROR | AA | ^z. SOA 60"),
         # 2.1.1: a wildcard below a wildcard.
         ("*.* A 192.0.2.1\n", "a.*.z. A", "NOERROR | AA | a.*.z. A 192.0.2.1"),
@@ -209,7 +210,7 @@ def test_a_zone_at_a_wildcard() -> None:
     ],
 )
 def test_types_at_a_wildcard(text: str, question: str, answer: str) -> None:
-    """8.3: Wildcards by the types that they own: RFC 4592 4."""
+    """8.3: Each record type at a wildcard behaves as in RFC 4592 4."""
     assert ask(question, zone(text)) == answer
 
 
@@ -278,6 +279,6 @@ def test_a_dname_into_a_delegation() -> None:
 
 
 def test_the_ttl_of_a_made_cname() -> None:
-    """8.3: RFC 6672 3.1: the CNAME that is made has the TTL of the DNAME."""
+    """8.3: A synthesized CNAME has the TTL of the DNAME (RFC 6672 3.1)."""
     answer = look("a.d.z. A", zone("d 77 DNAME y.\n")).answer
     assert [owned.rrset.ttl for owned in answer] == [77, 77]

@@ -1,4 +1,4 @@
-"""Names that hide a wildcard and lead nowhere, as operators are told them."""
+"""Tests reporting names that shadow a wildcard but have no address."""
 
 import pytest
 
@@ -18,6 +18,6 @@ from tests.support.dns.zones import wire, zone
     ],
 )
 def test_what_hides_a_wildcard(records: str, hidden: list[tuple[str, tuple[str, ...]]]) -> None:
-    """17.6: a TXT record beside the wildcard takes an app's hostname from it."""
+    """17.6: a TXT record at an app's hostname stops the wildcard from matching."""
     found = shadows(zone(records), wire("z."))
     assert [shadow for shadow in found if shadow is not None] == hidden

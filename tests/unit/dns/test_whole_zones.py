@@ -1,4 +1,4 @@
-"""What the beginning and end of a zone changes (dns/smartgw_dns/zones/changes.py)."""
+"""Tests which answers change when a zone is created or deleted."""
 
 from smartgw_dns.doh_json import difference_json
 from smartgw_dns.zones.catalog import Catalog
@@ -11,7 +11,7 @@ SUB = zone("www A 192.0.2.2\nnew A 192.0.2.4\n", "sub.z.")
 
 
 def told(differences: Differences) -> tuple[list[str], list[str]]:
-    """Names and types of what differs, of its own and of others."""
+    """Return the names and types of the direct and indirect changes."""
     own, others = (
         [f"{difference_json(d)['name']} {type_text(d.rdtype)}" for d in some]
         for some in (differences.own, differences.others)
@@ -20,7 +20,7 @@ def told(differences: Differences) -> tuple[list[str], list[str]]:
 
 
 def test_a_new_zone_takes_names_over_from_the_one_above() -> None:
-    """8.6: a write that changes answers of other names says which."""
+    """8.6: the affected names are reported."""
     found = compare_whole(Catalog.of([ABOVE]), None, SUB)
     assert told(found) == (
         ["sub.z. NS", "sub.z. SOA", "new.sub.z. A"],
@@ -38,7 +38,7 @@ def test_a_new_zone_takes_names_over_from_the_one_above() -> None:
 
 
 def test_a_zone_that_ends_leaves_names_to_the_one_above() -> None:
-    """8.6: and the other way round; without one above they are refused."""
+    """8.6: without a parent zone, its names are refused."""
     both = Catalog.of([ABOVE, SUB])
     own, others = told(compare_whole(both, SUB, None))
     assert own == ["sub.z. NS", "sub.z. SOA", "new.sub.z. A"]
@@ -49,7 +49,7 @@ def test_a_zone_that_ends_leaves_names_to_the_one_above() -> None:
 
 
 def test_a_large_zone_is_told_in_part() -> None:
-    """8.6: what is listed is bounded, and it is said that there is more."""
+    """8.6: the list of changes is bounded and flagged as incomplete."""
     large = zone("".join(f"h{n} A 192.0.2.1\n" for n in range(600)))
     found = compare_whole(Catalog(), None, large)
     assert (len(found.own), found.complete) == (500, False)

@@ -1,4 +1,4 @@
-"""Answers as bytes: readable by everybody, within what a packet holds."""
+"""Tests encoding answers: standard wire format and message size limits."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from tests.support.dns.zones import zone as zone_of
 
 
 def test_all_record_types_are_written_so_that_everybody_can_read_them() -> None:
-    """8.4: names in rdata are compressed in the types of RFC 1035 alone (RFC 3597 4)."""
+    """8.4: only RFC 1035 types use name compression in rdata (RFC 3597 4)."""
     zone = master.read(
         f"$ORIGIN z.\n$TTL 300\n{SOA}{NS}"
         "a MX 10 mail.a\n@ MX 20 mail.a\na PTR x.a\na SRV 1 2 3 mail.a\na NAPTR 1 2 u s . mail.a\n"
@@ -36,7 +36,7 @@ def test_all_record_types_are_written_so_that_everybody_can_read_them() -> None:
 
 @pytest.mark.parametrize(("kind", "rdata"), [("A", "192.0.2.{}"), ("MX", "{} mail.many.z.")])
 def test_long_answers_are_whole(kind: str, rdata: str) -> None:
-    """8.4: many records, and names of many labels, which dnspython would write too slowly."""
+    """8.4: covers large RRsets and long names, which dnspython encodes slowly."""
     expected = {rdata.format(number) for number in range(200)}
     many = "".join(f"many {kind} {one}\n" for one in expected)
     text = f"$ORIGIN z.\n$TTL 300\n{SOA}{NS}{many}alias CNAME many\nd DNAME few\nx.few TXT x\n"
@@ -60,7 +60,7 @@ def test_long_answers_are_whole(kind: str, rdata: str) -> None:
 
 
 def test_signatures_of_several_types_stand_in_one_answer() -> None:
-    """8.3: RRSIG and SIG records are one rrset, whatever they cover (RFC 4034 3)."""
+    """8.3: RRSIG and SIG records form one RRset each (RFC 4034 3)."""
     signed = "8 2 300 20300101000000 20200101000000 1 z. AAAA"
     text = "".join(f"a RRSIG {kind} {signed}\n" for kind in ("A", "MX", "TXT"))
     zone = master.read(f"$ORIGIN z.\n$TTL 300\n{SOA}{NS}a A 192.0.2.1\n{text}", b"\x01z\0")
@@ -89,7 +89,7 @@ def test_signatures_of_several_types_stand_in_one_answer() -> None:
 def test_answers_are_like_by_what_serves_them(
     name: str, rdtypes: tuple[str, ...], accounts: int
 ) -> None:
-    """8.4: the rate is of like answers: of an alias alike for whatever type is asked for."""
+    """8.4: all query types for one alias share a rate limit."""
     zone = zone_of("a A 192.0.2.1\na MX 1 a\nalias CNAME a\n*.w CNAME a\nd DNAME a\nc NS n.\n")
     catalog, key = Catalog.of([zone]), wire(name)
     found = {
@@ -100,7 +100,7 @@ def test_answers_are_like_by_what_serves_them(
 
 
 def test_what_a_message_cannot_hold_is_left_out() -> None:
-    """8.4: truncation: addresses that can be asked for first, without TC; then all, with it."""
+    """8.4: additional records are dropped first without TC, then all with TC."""
     answer, qname = many(2_400, "host{number} A 192.0.2.1\n")
     found = write(answer, qname, "account")
     assert (found.flags & 0x0200, found.counts) == (0, (2_400, 1, 0))
@@ -112,7 +112,7 @@ def test_what_a_message_cannot_hold_is_left_out() -> None:
 
 
 def many(count: int, more: str) -> tuple[Answer, bytes]:
-    """The answer with so many MX records, and the name that was asked for."""
+    """Return an answer with `count` MX records, and the query name."""
     lines = (
         f"m MX {number} host{number}\n" + more.format(number=number) for number in range(count)
     )

@@ -8,7 +8,7 @@ from smartgw.features.apps.app_counts import MAX_APPS, OTHER, AppCounts
 
 
 def counted(*app_ids: str) -> TrafficCounts:
-    """One fast answer and one error of the gateway for each app."""
+    """Record one fast response and one gateway error for each app."""
     counts = TrafficCounts()
     for app_id in app_ids:
         counts.count(app_id, "shop-1", 204, 0.003)
@@ -19,9 +19,7 @@ def counted(*app_ids: str) -> TrafficCounts:
 
 
 def test_apps_that_are_registered() -> None:
-    """17.24: Each registered app has its requests, errors and durations, until it is deleted; all
-    others have them together. Nothing is counted before somebody asks.
-    """
+    """17.24: Unregistered apps share one series. Counting starts at the first scrape."""
     apps, registered = AppCounts(), {"shop", "blog"}
     apps.add(counted("shop"), registered.__contains__)
     assert "shop" not in render(app_families(apps.read()))
@@ -45,8 +43,8 @@ def test_apps_that_are_registered() -> None:
 
 
 def test_there_are_not_more_than_a_thousand() -> None:
-    """17.24: the apps after the first 1,000 share one name, so the series cannot grow until
-    Prometheus runs out of memory (linkerd2 2922).
+    """17.24: apps beyond the first 1,000 share a label, which bounds cardinality
+    (linkerd2 2922).
     """
     apps = AppCounts()
     apps.read()

@@ -1,4 +1,4 @@
-"""Which apps a catalog closes, and which ways around it are reported (contract 13.14)."""
+"""Tests which apps a catalog makes internal, and which bypasses are reported (contract 13.14)."""
 
 from typing import Any
 
@@ -83,7 +83,7 @@ def test_an_unreadable_catalog_still_closes_its_apps() -> None:
 async def test_a_peer_reaches_a_deployed_app_only_through_a_catalog(
     by_route: bool, deployment: bytes | None, outcome: str
 ) -> None:
-    """A peer that has not heard of the catalog yet may still forward other requests."""
+    """A peer that has not received the catalog yet may still forward other requests."""
     gateway = InProcessProxy()
     gateway.put_app("gpu")
     update = routing_update(state(app("one", "gpu"), app("gpu")), "gpu")

@@ -1,4 +1,4 @@
-"""Errors that began with a change, and errors that only look like it (contract 17.8)."""
+"""Tests attributing errors to a configuration change (contract 17.8)."""
 
 import pytest
 

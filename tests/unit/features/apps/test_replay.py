@@ -1,4 +1,4 @@
-"""replay.py: which route a request of the access log would get under other rules."""
+"""Tests replaying access log entries against different rules."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from tests.support.rule_strategies import REQUESTS, ROUTES
 def test_the_real_route_is_among_those_told(
     routes: list[dict[str, Any]], asked: dict[str, Any]
 ) -> None:
-    """15.8: a log has no headers and no text of queries, so several routes may be possible."""
+    """15.8: logs omit headers and queries, so several routes may match."""
     named = [{"name": f"r{number}", **route} for number, route in enumerate(routes)]
     try:
         table = RouteTable("shop", read({"routes": named}))
@@ -46,7 +46,7 @@ def test_the_real_route_is_among_those_told(
 
 
 def test_what_was_refused_before_its_route_is_left_out() -> None:
-    """15.8: such a request would be refused again."""
+    """15.8: such a request would be rejected again."""
     assert past_outcome({"route": None, "reason": "rate_limited"}) is None
     assert past_outcome({"route": None, "reason": "no_route"}) == "no_route"
     assert past_outcome({"route": "api", "reason": "upstream_reset"}) == "api"

@@ -1,4 +1,4 @@
-"""forecast.py: what a change of clusters moves, against counting."""
+"""Compares the forecast of moved apps with an actual count."""
 
 import math
 
@@ -13,7 +13,7 @@ IDS = st.lists(st.sampled_from([f"c{n}" for n in range(9)]), min_size=1, unique=
 
 @given(IDS, IDS)
 def test_the_share_is_that_of_many_apps(before: list[str], after: list[str]) -> None:
-    """4.1: which share of apps would move: exact, so it is what a count of many apps comes to."""
+    """4.1: forecast matches a count of many apps."""
     apps = [f"app-{number}" for number in range(2000)]
     moving = moves(apps, before, after)
     deviation = math.sqrt(0.25 / len(apps))
@@ -24,7 +24,7 @@ def test_the_share_is_that_of_many_apps(before: list[str], after: list[str]) -> 
 
 
 def test_a_change_of_the_number_moves_most() -> None:
-    """4.1: a change of N moves most apps: three quarters when the fourth of four comes."""
+    """4.1: adding a fourth cluster moves three quarters of the apps."""
     assert share(["c1", "c2", "c3"], ["c1", "c2", "c3", "c4"]) == 0.75
     assert share(["c2", "c1"], ["c1", "c2"]) == 0
     assert share(["a"], ["b"]) == 1
@@ -32,7 +32,7 @@ def test_a_change_of_the_number_moves_most() -> None:
 
 
 def test_what_stays_is_not_named() -> None:
-    """4.1: which of the known ones would move, in their order."""
+    """4.1: the known apps that would move are listed in order."""
     clusters = ["c1", "c2", "c3"]
     assert moves(["shop", "blog", "a"], clusters, [*clusters, "c4"]) == [
         Move("shop", "c3", "c4"),

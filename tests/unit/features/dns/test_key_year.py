@@ -1,7 +1,7 @@
-"""A year of a signed zone on a fast clock, with the gateway's real steps and store (8.9, 8.10).
+"""Simulates a year of DNSSEC key management with the real logic and a fake clock (8.9, 8.10).
 
-The parent, a secondary and the resolvers are models. Resolvers keep all that they could have seen
-for its whole TTL, in any combination.
+The parent zone, a secondary and the resolvers are modeled. Resolvers may cache any combination
+of the records they could have seen, each for its full TTL.
 """
 
 import itertools
@@ -123,7 +123,7 @@ def _signatures(version: Zone) -> tuple[frozenset[int], int, int]:
 @pytest.fixture
 async def world(tmp_path: Any) -> AsyncIterator[World]:
     made = World(with_vault(tmp_path))
-    await made.dns.release()  # its own upkeep would follow the real clock
+    await made.dns.release()  # its background task would use the real clock
     await made.store.put(None, made.copy)
     await made.live(1)
     yield made
@@ -154,7 +154,7 @@ async def test_a_year_has_no_bogus_answer(world: World, delay: int, forgets: int
 
 @pytest.mark.parametrize("action", ["sign", "roll", "unsign"])
 async def test_force_skips_a_wait_that_was_needed(world: World, action: str) -> None:
-    """8.10: the model finds the bogus answers that each wait prevents."""
+    """8.10: the model detects the bogus answers that each wait prevents."""
     if action != "sign":
         await world.anchor()
         await world.attempt("roll")
@@ -164,7 +164,7 @@ async def test_force_skips_a_wait_that_was_needed(world: World, action: str) -> 
 
 
 async def test_a_renewal_raises_the_serial(world: World) -> None:
-    """8.9: else signatures end at secondaries (PowerDNS issue 12505)."""
+    """8.9: otherwise signatures would expire on secondaries (PowerDNS issue 12505)."""
     await world.anchor()
     serial = world.copy.serial
     await world.live(70)
@@ -172,7 +172,7 @@ async def test_a_renewal_raises_the_serial(world: World) -> None:
 
 
 async def test_a_rollover_waits_for_the_old_ds(world: World) -> None:
-    """8.10: at each server of the parent, and then for its TTL (PowerDNS issue 11865)."""
+    """8.10: the DS must leave every parent server and its TTL must pass (PowerDNS issue 11865)."""
     await world.anchor()
     await world.attempt("roll")
     states = []
@@ -183,7 +183,7 @@ async def test_a_rollover_waits_for_the_old_ds(world: World) -> None:
 
 
 async def test_a_ds_left_at_the_parent_keeps_the_zone_signed(world: World) -> None:
-    """8.10: however long it stays (dnscontrol issue 2055)."""
+    """8.10: this holds however long the DS remains (dnscontrol issue 2055)."""
     await world.anchor()
     await world.keys.withdraw(ORIGIN)
     await world.live(60, forgetting=True)

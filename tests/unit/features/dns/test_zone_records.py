@@ -1,4 +1,4 @@
-"""The forms of a zone in the store (smartgw/features/dns/records.py)."""
+"""Tests how zones are stored as records."""
 
 import json
 from typing import Any
@@ -45,12 +45,12 @@ PARTS = st.builds(ZonePart, ORIGINS, NAMES, st.binary(max_size=200))
 
 @given(HEADS | PARTS)
 def test_what_is_stored_of_a_zone_is_read_as_it_was(record: ZoneHead | ZonePart) -> None:
-    """7.5: two gateways never read a record differently."""
+    """7.5: every gateway decodes a record the same way."""
     assert decode(key_of(record), encode(record)) == record
 
 
 def test_the_largest_that_there_can_be_fit_into_a_value_of_the_bus() -> None:
-    """8.6: no zone is too large for the store, whatever its names are."""
+    """8.6: largest records fit in a NATS value."""
     longest = wire_of_longest()
     names = [part_name(number.to_bytes(10, "big")) for number in range(MOST_PLACES)]
     head = ZoneHead(longest, 1, 1, 1, bytes(600), tuple((name,) for name in names))
@@ -61,13 +61,13 @@ def test_the_largest_that_there_can_be_fit_into_a_value_of_the_bus() -> None:
 
 
 def wire_of_longest() -> bytes:
-    """A name of 255 octets, every one of them to be escaped."""
+    """Return a 255-octet name in which every octet needs escaping."""
     labels = [bytes([63]) + b"\x01" * 63] * 3 + [bytes([61]) + b"\x02" * 61]
     return b"".join(labels) + b"\0"
 
 
 def test_zones_are_listed_by_name() -> None:
-    """10.3: keys sort as names do."""
+    """10.3: keys sort in the same order as names."""
     names = ["a.example.", "a-b.example.", "b.example.", "example.", "."]
     keys = [head_key(wire(name)) for name in names]
     assert [name for _, name in sorted(zip(keys, names, strict=True))] == sorted(names)
@@ -97,7 +97,7 @@ def test_zones_are_listed_by_name() -> None:
     ids=str,
 )
 def test_a_record_of_another_form_is_left_as_it_is(change: dict[str, Any]) -> None:
-    """7.5: what this version cannot read it does not serve in part."""
+    """7.5: a record from another version is never partially served."""
     head = ZoneHead(ORIGIN, 1, 2, 3, b"abc")
     value = {**json.loads(encode(head)), **change}
     with pytest.raises(Unreadable) as raised:
@@ -106,7 +106,7 @@ def test_a_record_of_another_form_is_left_as_it_is(change: dict[str, Any]) -> No
 
 
 def test_what_is_written_of_a_zone_is_told_as_a_change_of_it() -> None:
-    """8.4: whoever serves zones hears of heads and parts, and nobody else."""
+    """8.4: heads and parts notify only the DNS server."""
     part = ZonePart(ORIGIN, part_name(bytes(10)), b"abc")
     head = ZoneHead(ORIGIN, 1, 2, 3, b"abc", ((part.name,),))
     draft = Draft(Desired())
@@ -124,7 +124,7 @@ def test_what_is_written_of_a_zone_is_told_as_a_change_of_it() -> None:
 
 @pytest.mark.parametrize("origin", [ORIGIN, b"\x00", wire("a\\.b.example."), wire("EXAMPLE.")])
 def test_a_zone_that_cannot_be_read_is_told_by_its_key(origin: bytes) -> None:
-    """8.4: whoever serves zones hears of one whose record is spoilt, and that it is no more."""
+    """8.4: the DNS server is notified when a record is corrupt or deleted."""
     origin = origin.lower()
     draft = Draft(Desired())
     draft.take(KeyValueEntry(head_key(origin), b"{}", 1, 1.0))
@@ -139,5 +139,5 @@ def test_a_zone_that_cannot_be_read_is_told_by_its_key(origin: bytes) -> None:
     "key", ["zones.x", "zones.!", "zones.", "zones", "apps.00", "zones.é", "a"]
 )
 def test_keys_of_no_zone(key: str) -> None:
-    """10.3: a key that no gateway made is of no zone, and harms nobody."""
+    """10.3: invalid keys match no zone."""
     assert origin_of_key(key) is None

@@ -1,4 +1,4 @@
-"""How apps share the looks that there may be at once (turns.py)."""
+"""Tests how apps share the concurrent domain checks."""
 
 from collections import Counter
 
@@ -10,9 +10,7 @@ from smartgw.features.domains.scheduler import LookTurns
 
 @given(st.lists(st.tuples(st.sampled_from("abcd"), st.integers(0, 30), st.booleans())))
 def test_an_app_without_a_look_always_gets_one(events: list[tuple[str, int, bool]]) -> None:
-    """7.6: whatever three others wait for, a fourth app that has no look under way begins one at
-    once; each claim has one turn for each time that it waits.
-    """
+    """7.6: an app with no running check starts one at once; each queued claim runs once."""
     turns, under_way, waiting = LookTurns(8), Counter[str](), set[tuple[str, str]]()
     for app, n, ends in events:
         if ends and under_way[app]:
@@ -29,7 +27,7 @@ def test_an_app_without_a_look_always_gets_one(events: list[tuple[str, int, bool
 
 
 def test_apps_take_turns() -> None:
-    """7.6: an app with many domains does not stand before one that has come later."""
+    """7.6: an app with many domains does not block an app that queued later."""
     turns = LookTurns(3)
     for n in range(3):
         turns.wait("many", str(n))

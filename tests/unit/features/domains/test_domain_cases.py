@@ -1,4 +1,4 @@
-"""Custom domains by tables: names, looks, verdicts, lives, contests (smartgw/domains)."""
+"""Table-driven tests of custom domain names, verification, lifecycle and conflicts."""
 
 import pytest
 
@@ -27,14 +27,14 @@ VALUE = f"smartgw-verify={TOKEN}".encode()
 
 @pytest.mark.parametrize("part", domain_cases.PARTS, ids=lambda part: part.__name__)
 def test_cases(part: domain_cases.Part) -> None:
-    """7.2 to 7.8: every case of tests/data/domains comes out as it says."""
+    """7.2 to 7.8: every case in tests/data/domains produces its expected result."""
     outcomes = list(part(REPO / "tests/data/domains"))
     assert outcomes
     assert [(name, got) for name, want, got in outcomes if got != want] == []
 
 
 def test_a_name_in_its_form_keeps_it() -> None:
-    """7.3: names are kept in one form, so reading it again changes nothing."""
+    """7.3: canonicalization is idempotent."""
     for _, want, got in domain_cases.names(REPO / "tests/data/domains"):
         if "." in str(want):
             again = canonical_domain(str(got), domain_cases.RESERVED, is_public_suffix)
@@ -42,7 +42,7 @@ def test_a_name_in_its_form_keeps_it() -> None:
 
 
 def test_a_server_of_another_zone_says_nothing() -> None:
-    """7.6: only name servers of the zone count; one that refuses or is lame does not answer."""
+    """7.6: a server that refuses or is lame counts as not answering."""
     there = DnsAnswer(texts=(VALUE,))
     lame = DnsAnswer(authoritative=False)
     assert judge_servers(TOKEN, {"a": there, "b": lame, "c": DnsAnswer("REFUSED")}) is None
@@ -52,7 +52,7 @@ def test_a_server_of_another_zone_says_nothing() -> None:
 
 
 def test_what_was_altered_is_told_before_what_stands_elsewhere() -> None:
-    """7.7: the record at the right name needs one change less."""
+    """7.7: the record at the right name is closer to being correct."""
     finding = judge_servers(TOKEN, {"a": DnsAnswer(texts=(b" " + VALUE,))})
     assert finding is not None
     assert finding.reason is ProofFault.ALTERED
@@ -60,7 +60,7 @@ def test_what_was_altered_is_told_before_what_stands_elsewhere() -> None:
 
 
 def test_aliases_that_servers_disagree_about_prove_nothing() -> None:
-    """7.6: servers that differ are unclear, for aliases too, and the resolver must agree."""
+    """7.6: disagreement is inconclusive, and the resolver must agree too."""
     target = f"{TOKEN}.verify.{domain_cases.BASE}"
     look = AliasLook("shop.example.com", [target], domain_cases.RESERVED)
     differ = {"a": DnsAnswer(target=target), "b": DnsAnswer(addresses=("198.51.100.7",))}
@@ -89,7 +89,7 @@ def test_aliases_that_servers_disagree_about_prove_nothing() -> None:
     ],
 )
 def test_a_redirect_stays_at_the_host_and_its_ports(location: str) -> None:
-    """7.2: 3 redirects on that host, to ports 80 and 443 only."""
+    """7.2: up to 3 redirects are followed, on the same host and only to ports 80 and 443."""
     look = proof_file("shop.example.com", TOKEN, "shop")
     found = look.take(HttpAnswer(302, location))
     assert found is not None
@@ -119,7 +119,7 @@ def test_a_wrong_file_is_reported_before_missing_records(
 
 
 def test_the_proof_that_was_there_decides() -> None:
-    """7.4: a web server that is down says nothing of a TXT record that is gone."""
+    """7.4: an unreachable web server does not mask a deleted TXT record."""
     gone = ProofFinding(ProofVerdict.GONE, ProofFault.NOTHING_THERE)
     down = ProofFinding(ProofVerdict.UNCLEAR, ProofFault.HTTP_UNREACHABLE)
     findings = {DomainProof.TXT: gone, DomainProof.FILE: down}

@@ -1,4 +1,4 @@
-"""The life of claims in any order of events (smartgw/features/domains/lifecycle.py)."""
+"""Tests the lifecycle of domain claims under any order of events."""
 
 from dataclasses import dataclass, field
 
@@ -15,7 +15,7 @@ APPS = ("one", "two", "three")
 
 @dataclass
 class World:
-    """One domain, the apps that claim it, and whose record its DNS has."""
+    """Models one domain, the apps that claim it and the records in its DNS."""
 
     now: float = 0.0
     claims: dict[str, Life] = field(default_factory=dict)
@@ -26,13 +26,13 @@ class World:
 
     @property
     def holder(self) -> str | None:
-        """The app that is served the domain."""
+        """Return the app that currently serves the domain."""
         served = [app for app, claim in self.claims.items() if claim.served]
         assert len(served) <= 1, "one domain, one app"
         return served[0] if served else None
 
     def verdict(self, app: str) -> ProofVerdict:
-        """What a look at the proof of an app says now."""
+        """Return the current result of checking an app's proof."""
         if self.silent:
             return ProofVerdict.UNCLEAR
         if app in self.records:
@@ -43,7 +43,7 @@ class World:
         return ProofVerdict.GONE
 
     def held(self, app: str) -> bool:
-        """Settle who has the domain, as for an app that has just proven it: False, it may."""
+        """Resolve ownership after `app` proves its claim. Return False if it may take over."""
         other = self.holder
         if other is None or other == app:
             return False
@@ -53,7 +53,7 @@ class World:
         return False
 
     def ask(self, app: str, mapped: bool) -> None:
-        """An app claims the domain, as the API does it."""
+        """Claim the domain for an app, as the API does."""
         claim = self.claims.get(app)
         proven = claim is not None and claim.state is ClaimState.PROVEN and mapped
         held = proven and self.held(app)
@@ -62,7 +62,7 @@ class World:
         )
 
     def look(self, app: str) -> None:
-        """Look at the claim of an app."""
+        """Check the claim of an app."""
         claim = self.claims.get(app)
         if claim is None or claim.state in lifecycle.OVER:
             return
@@ -75,7 +75,7 @@ class World:
             self.claims[app] = after
 
     def pass_time(self, seconds: float) -> None:
-        """Do each look when it is due, for so long."""
+        """Advance the clock, running each check when it is due."""
         end = self.now + seconds
         while True:
             due = [(c.next_look, a) for a, c in self.claims.items() if c.next_look is not None]
@@ -88,7 +88,7 @@ class World:
         self.now = end
 
     def check(self) -> None:
-        """Nobody is served who has not proven it, or misses the proof for longer than 7 days."""
+        """Assert that every served claim was proven and has not lacked proof for over 7 days."""
         if (app := self.holder) is not None:
             assert app in self.seen
             assert self.now - self.missed.get(app, self.now) <= EXPIRES + lifecycle.HOUR
@@ -106,8 +106,8 @@ EVENTS = st.lists(
 
 @given(EVENTS)
 def test_one_app_is_served_and_by_a_proof(events: list[tuple[str, str, float]]) -> None:
-    """7.4, 7.8: for any order of looks, claims and releases one app at most is served a domain,
-    none without a proof, and who alone has the record has it after the next look.
+    """7.4, 7.8: in any event order, the only app with the record gets the domain at the
+    next check.
     """
     world = World()
     for event, app, seconds in events:
@@ -134,7 +134,7 @@ def test_one_app_is_served_and_by_a_proof(events: list[tuple[str, str, float]]) 
 
 @given(st.lists(st.floats(1, 10 * DAY), min_size=1, max_size=20))
 def test_a_silent_dns_moves_nothing(waits: list[float]) -> None:
-    """7.6: while nobody answers an active domain stays active, however long that is."""
+    """7.6: an active domain stays active for as long as DNS is unreachable."""
     claim = lifecycle.look(lifecycle.ask(None, 0, "t", mapped=True), 0, ProofVerdict.PROVEN)
     now = 0.0
     for wait in waits:
@@ -147,7 +147,7 @@ def test_a_silent_dns_moves_nothing(waits: list[float]) -> None:
 
 @given(st.sampled_from([s for s in ClaimState if s not in lifecycle.OVER]), st.floats(0, 40 * DAY))
 def test_a_restart_keeps_the_row_of_looks(state: ClaimState, later: float) -> None:
-    """7.4: what was not written down is made again: the next look comes within the longest wait."""
+    """7.4: the schedule is rebuilt, with the next check within the maximum delay."""
     claim = Life(state, True, 1_000.0, None, "t")
     due = lifecycle.resume(claim, 1_000.0 + later).next_look
     assert due is not None
@@ -156,7 +156,7 @@ def test_a_restart_keeps_the_row_of_looks(state: ClaimState, later: float) -> No
 
 
 def test_a_claim_of_any_age_is_soon_resumed(monkeypatch: pytest.MonkeyPatch) -> None:
-    """7.4: a record may say any time, and traffic waits while it is taken in."""
+    """7.4: resuming blocks traffic, so it must be fast for any stored timestamp."""
     pause, asked = lifecycle._pause, list[int]()
 
     def counted(looks: int) -> float:

@@ -1,4 +1,4 @@
-"""What looks make of claims: when something is written, and what several clusters decide."""
+"""Tests how checks update claims: when records are written, and how clusters reach a quorum."""
 
 import asyncio
 import time
@@ -34,7 +34,7 @@ SILENT = ProofFinding(ProofVerdict.UNCLEAR, ProofFault.NO_ANSWER)
 
 @dataclass
 class Dns:
-    """What one cluster sees of the proofs, by app. Apps that start with `slow` never answer."""
+    """One cluster's view of the proofs by app. Apps with the `slow` prefix never answer."""
 
     findings: dict[str, ProofFinding] = field(default_factory=dict)
     slow: str = ""
@@ -54,7 +54,7 @@ class Dns:
 
 
 class World:
-    """A state, clusters that look by their own DNS, and a clock that is set by hand."""
+    """Shared state, clusters with their own DNS views and a manual clock."""
 
     def __init__(self, *clusters: str, quorum: int = 1) -> None:
         self.now = 1_000_000.0
@@ -74,19 +74,18 @@ class World:
         self.store.watchers = list(self.watchers.values())
 
     async def claim(self, app_id: str = "shop", tenant: str | None = None) -> None:
-        """An app asks for the domain."""
+        """Claim the domain for an app."""
         await self.store.write(register(app_id=app_id, tenant=tenant))
         state = ClaimState.PENDING
         await self.store.write(DomainClaim(DOMAIN, app_id, TOKEN, state, True, self.now, self.now))
 
     def at(self, app_id: str = "shop") -> DomainClaim:
-        """The claim of an app."""
         claim = get_claim(self.store.desired, DOMAIN, app_id)
         assert claim is not None
         return claim
 
     async def look(self, *clusters: str, app_id: str = "shop") -> ClaimState:
-        """Have clusters look; returns the state after it."""
+        """Run a check in each cluster and return the resulting state."""
         for name in clusters or tuple(self.watchers):
             await self.watchers[name].look(self.at(app_id))
         return self.at(app_id).state
@@ -97,7 +96,7 @@ class World:
 
 
 async def test_a_look_that_finds_nothing_new_is_not_written() -> None:
-    """7.6: a hundred days of an active domain cost no write."""
+    """7.6: a domain that is active for a hundred days causes no writes."""
     world = World("eu")
     world.dns["eu"].findings["shop"] = PROVEN
     await world.claim()
@@ -111,7 +110,7 @@ async def test_a_look_that_finds_nothing_new_is_not_written() -> None:
 
 
 async def test_a_record_at_the_wrong_name_is_told() -> None:
-    """17.6: the cause, and which record is right; who has just begun has no problem yet."""
+    """17.6: the problem names the correct record; new claims get a grace period."""
     world = World("east")
     await world.claim()
     watcher = world.watchers["east"]
@@ -126,7 +125,7 @@ async def test_a_record_at_the_wrong_name_is_told() -> None:
 
 
 async def test_one_cluster_alone_proves_nothing_and_loses_nothing() -> None:
-    """7.6: a network that lies to one cluster of two decides nothing."""
+    """7.6: forged DNS answers in one of two clusters have no effect."""
     world = World("eu", "us", quorum=2)
     await world.claim()
     world.dns["eu"].findings["shop"] = PROVEN
@@ -143,7 +142,7 @@ async def test_one_cluster_alone_proves_nothing_and_loses_nothing() -> None:
 
 
 async def test_a_domain_moves_when_its_holder_has_no_record() -> None:
-    """7.8: a proven claim has to wait for the holder's record to go, and no look longer."""
+    """7.8: a proven claim takes over as soon as the holder's record is gone."""
     world = World("eu")
     world.dns["eu"].findings = {"shop": PROVEN, "blog": PROVEN}
     await world.claim("shop")
@@ -157,7 +156,7 @@ async def test_a_domain_moves_when_its_holder_has_no_record() -> None:
 
 
 async def test_a_slow_look_undoes_nothing_that_was_seen_since() -> None:
-    """7.4: what another gateway of the cluster saw later counts, whoever is done first."""
+    """7.4: the later observation wins, whichever check finishes first."""
     world = World("eu")
     dns, watcher = world.dns["eu"], world.watchers["eu"]
     await world.claim()
@@ -185,7 +184,7 @@ async def test_a_slow_look_undoes_nothing_that_was_seen_since() -> None:
 
 
 async def test_many_race_for_one_domain() -> None:
-    """7.8: of several at the same time one has it."""
+    """7.8: exactly one of several concurrent claims wins."""
     world = World("eu", "us")
     apps = [f"app-{n}" for n in range(10)]
     for dns in world.dns.values():
@@ -198,7 +197,7 @@ async def test_many_race_for_one_domain() -> None:
 
 
 async def test_the_claims_of_a_deleted_app_end() -> None:
-    """7.4: with the app goes its token, also where the app was deleted past the API."""
+    """7.4: the token is removed with the app, even if the deletion bypassed the API."""
     world = World("eu")
     world.dns["eu"].findings["shop"] = PROVEN
     await world.claim()
@@ -213,7 +212,7 @@ async def test_the_claims_of_a_deleted_app_end() -> None:
 
 
 async def test_a_claim_that_is_never_proven_says_so_to_the_end() -> None:
-    """7.4: it expires after 7 days, and for 30 more it tells what was missing."""
+    """7.4: the claim expires after 7 days and shows the reason for 30 more."""
     world = World("eu")
     await world.claim()
     assert await world.look() is ClaimState.PENDING
@@ -227,7 +226,7 @@ async def test_a_claim_that_is_never_proven_says_so_to_the_end() -> None:
 
 @pytest.mark.parametrize(("finding", "wait"), [(PROVEN, DAY), (SILENT, HOUR), (GONE, HOUR)])
 async def test_the_next_look_comes_by_itself(finding: ProofFinding, wait: float) -> None:
-    """7.4: daily, and hourly while something is unclear or missing."""
+    """7.4: checks run daily, or hourly if inconclusive or missing."""
     world = World("eu")
     dns, watcher = world.dns["eu"], world.watchers["eu"]
     dns.findings["shop"] = PROVEN
@@ -240,13 +239,13 @@ async def test_the_next_look_comes_by_itself(finding: ProofFinding, wait: float)
     world.now = due + 10
     watcher.hurry(domain_key(DOMAIN, "shop"))
     async with asyncio.timeout(30):
-        while dns.looks == looks:  # noqa: ASYNC110 - what is awaited has no event
+        while dns.looks == looks:  # noqa: ASYNC110 - there is no event to wait for
             await asyncio.sleep(0.01)
     await world.stop()
 
 
 async def test_the_gateways_of_a_cluster_share_out_the_daily_looks() -> None:
-    """7.6: each active domain is looked at by one gateway, and each gateway has its share."""
+    """7.6: each active domain is checked by exactly one gateway."""
     store, now = FollowedStore(), time.time()
     await store.write(register(app_id="shop"))
     every = [Dns({"shop": PROVEN}) for _ in range(3)]
@@ -257,13 +256,12 @@ async def test_the_gateways_of_a_cluster_share_out_the_daily_looks() -> None:
     store.watchers = watchers
     for n in range(3):
         await store.write(DomainProber("eu", f"gw-{n}", now))
-    # One that has ended, and one of another cluster, have no share.
+    # Stopped gateways and gateways of other clusters get no share.
     await store.write(DomainProber("eu", "gw-9", now - DAY))
     await store.write(DomainProber("us", "gw-8", now))
     keys = []
     for n in range(60):
-        # Due in a moment, a day after it became active; what was due before it is taken in is not
-        # made up for.
+        # Due shortly, one day after activation. Checks that were due before loading are skipped.
         since = time.time() - DAY + 2.0
         claim = DomainClaim(f"{n}.example.com", "shop", TOKEN, ClaimState.ACTIVE, True, since, now)
         await store.write(claim)
@@ -274,7 +272,7 @@ async def test_the_gateways_of_a_cluster_share_out_the_daily_looks() -> None:
         return any((one.next_look(key) or 0) < soon for one in watchers for key in keys)
 
     async with asyncio.timeout(60):
-        while waiting():  # noqa: ASYNC110 - what is awaited has no event
+        while waiting():  # noqa: ASYNC110 - there is no event to wait for
             await asyncio.sleep(0.05)
     looks = [dns.looks for dns in every]
     assert sum(looks) == 60
@@ -284,7 +282,7 @@ async def test_the_gateways_of_a_cluster_share_out_the_daily_looks() -> None:
 
 
 async def test_slow_name_servers_hold_up_their_own_app_alone() -> None:
-    """7.6: whoever has many domains that nobody answers for takes no look from others."""
+    """7.6: slow name servers delay only their own app."""
     world = World("eu")
     dns = world.dns["eu"]
     dns.slow, dns.findings["blog"] = "shop", PROVEN
@@ -303,7 +301,7 @@ async def test_slow_name_servers_hold_up_their_own_app_alone() -> None:
 
 
 async def test_a_look_that_is_wanted_meanwhile_follows() -> None:
-    """7.8: whoever waits for a domain hears that it is free also while a look is under way."""
+    """7.8: a waiting claim learns that the domain is free even mid-check."""
     world = World("eu")
     dns, watcher = world.dns["eu"], world.watchers["eu"]
     dns.findings["shop"] = PROVEN
@@ -323,7 +321,7 @@ async def test_a_look_that_is_wanted_meanwhile_follows() -> None:
 
 
 async def test_a_claim_as_another_gateway_wrote_it_is_followed() -> None:
-    """7.5: a gateway that starts knows when to look at what is there already."""
+    """7.5: existing claims are scheduled at startup."""
     world = World("eu")
     await world.claim()
     key = domain_key(DOMAIN, "shop")
@@ -354,7 +352,7 @@ async def test_a_tenant_with_many_slow_apps_does_not_delay_another_tenant() -> N
 
 
 async def test_a_tenant_runs_few_requested_checks_at_once() -> None:
-    """Requested checks bypass the queue, and share the rate of questions to each name server."""
+    """Requested checks bypass the queue but share each name server's rate limit."""
     world = World("eu")
     dns = world.dns["eu"]
     dns.slow = "noisy"

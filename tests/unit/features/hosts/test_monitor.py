@@ -1,4 +1,4 @@
-"""What is told of lost hosts, and of apps without one."""
+"""Tests the problems reported for lost hosts and for apps without hosts."""
 
 from collections.abc import Iterator
 from dataclasses import replace
@@ -17,7 +17,7 @@ from tests.support.reported_errors import GATEWAY
 
 
 def test_a_host_with_two_processes() -> None:
-    """17.7: the older one is named, to be found."""
+    """17.7: the problem identifies the older process."""
     faults = HostWatch("east", EventLog()).faults(
         0.0,
         skewed=(),
@@ -47,7 +47,7 @@ def test_a_host_with_two_processes() -> None:
                 )
             ],
         ),
-        # Hosts that fail for one reason are one problem, and explain that the app is down.
+        # Hosts that fail for the same reason form one problem, which also explains the app outage.
         (
             ["verification: unreachable", "lease_expired"],
             True,
@@ -86,7 +86,7 @@ def test_a_host_with_two_processes() -> None:
     ],
 )
 def test_hosts_that_are_lost(reasons: list[str], owner: bool, told: list[str]) -> None:
-    """17.3, 17.6: one cause is one problem, with the hosts, the reason and the effect."""
+    """17.3, 17.6: each cause is one problem that lists the hosts, the reason and the impact."""
     watch = HostWatch("east", EventLog())
     names = [f"h{number}" for number in range(len(reasons))]
     watch.follow([host(name) for name in names], [], 0.0)
@@ -98,7 +98,9 @@ def test_hosts_that_are_lost(reasons: list[str], owner: bool, told: list[str]) -
 
 
 def test_an_app_without_hosts_is_down_until_it_has_one() -> None:
-    """17.2: it counts without requests, and after its hosts are forgotten; a restart does not."""
+    """17.2: the problem needs no traffic and outlasts host expiry; a host restart is
+    not reported.
+    """
     watch = HostWatch("east", EventLog())
     watch.follow([host("h0")], [], 0.0)
     watch.follow([host("h0", "left")], [], 10.0)
@@ -138,7 +140,7 @@ def test_an_app_without_hosts_is_down_until_it_has_one() -> None:
     ],
 )
 def test_nobody_is_sent_to_the_gateway_that_a_host_dials(reason: str, following: str) -> None:
-    """17.3, 13.1: it has no address of its own, so the next step names none."""
+    """17.3, 13.1: a tunnel host has no address of its own."""
     watch = HostWatch("east", EventLog())
     watch.follow([replace(host("h0"), address="")], [], 0.0)
     watch.follow([replace(host("h0", reason), address="")], [], 10.0)
@@ -147,7 +149,7 @@ def test_nobody_is_sent_to_the_gateway_that_a_host_dials(reason: str, following:
 
 
 def test_an_app_whose_owner_never_had_a_host() -> None:
-    """17.7: it is down while clients ask for it, until a host joins; a start takes some seconds."""
+    """17.7: after a startup grace period, the app is down while it has requests and no host."""
     watch, traffic, counts = HostWatch("east", EventLog()), TrafficWatch(0.0), TrafficCounts()
     counts.fail("shop", "no_upstream")
     counts.fail("blog", "rate_limited")
@@ -181,7 +183,7 @@ def test_an_app_whose_owner_never_had_a_host() -> None:
 
 
 def test_apps_that_lose_their_last_host_are_one_problem() -> None:
-    """17.3: they have one cause, and one next step."""
+    """17.3: the apps share one cause and one next step."""
     watch = HostWatch("east", EventLog())
     both = replace(host("h0"), apps=("blog", "shop"))
     watch.follow([both], [], 0.0)
@@ -194,7 +196,7 @@ def test_apps_that_lose_their_last_host_are_one_problem() -> None:
 
 
 def test_a_wrong_clock_explains_a_lost_host() -> None:
-    """17.3: whose messages are ignored loses its lease, which is no second problem."""
+    """17.3: a lease that expires because messages are ignored is not a second problem."""
     watch = HostWatch("east", EventLog())
     watch.follow([host("h0")], [], 0.0)
     gone = host("h0", "lease_expired")
@@ -204,7 +206,7 @@ def test_a_wrong_clock_explains_a_lost_host() -> None:
 
 
 def test_strangers_are_no_hosts_of_an_app() -> None:
-    """1.4, 17.2: what somebody announces without enrollment neither serves nor is missed."""
+    """1.4, 17.2: an unenrolled host neither serves an app nor is reported as lost."""
     watch = HostWatch("east", EventLog())
     watch.follow([replace(host("x", "not_enrolled"), verified_at=None)], [], 0.0)
     (problem,) = problems(watch, 100.0)
@@ -213,7 +215,7 @@ def test_strangers_are_no_hosts_of_an_app() -> None:
 
 @pytest.mark.parametrize("reason", ["lease_expired", "left"])
 def test_many_apps_are_looked_at_in_steps(reason: str) -> None:
-    """1.8, 17.2, 17.3: all count, the last one decides the severity, and hosts may return."""
+    """1.8, 17.2, 17.3: every app counts toward the severity, and hosts may return mid-scan."""
     watch, asked = HostWatch("east", EventLog()), list[str]()
     apps = tuple(f"app-{number:04}" for number in range(3 * STEP))
     for how in ("verified", reason):

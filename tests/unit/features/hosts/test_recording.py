@@ -1,4 +1,4 @@
-"""The recording on disk: bounded, whole after a kill, and never in the way."""
+"""Tests the on-disk recording: bounded size, crash safety and no impact on the gateway."""
 
 import errno
 import os
@@ -24,7 +24,7 @@ MOST = 64 << 10
 
 
 class Session:
-    """One run of a gateway: a recorded pool that hears one host."""
+    """One gateway run, with a recorded pool that receives heartbeats from one host."""
 
     def __init__(self, path: Path, most: int = MOST) -> None:
         self.recording = Recording(path, most)
@@ -44,7 +44,7 @@ class Session:
                 self.pool.verdict(action.ticket, Verdict(Proof.OK), now)
 
     def written(self) -> None:
-        """Wait until everything was taken out of the queue and written."""
+        """Wait until the queue is drained and written to disk."""
         wait_until(lambda: not self.recording._queue)
         time.sleep(2 * recording.FLUSH)
 
@@ -64,7 +64,7 @@ def path(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 
 def test_two_files_in_turn(path: Path) -> None:
-    """1.9: A recording is bounded; each of its two files can be played by itself."""
+    """1.9: A recording is bounded, and each of its two files can be replayed on its own."""
     session = Session(path)
     for _ in range(30):
         for _ in range(10):
@@ -83,7 +83,7 @@ def test_two_files_in_turn(path: Path) -> None:
 
 
 def test_a_restart_goes_on_in_the_same_file(path: Path) -> None:
-    """1.9: A gateway that was killed within a line begins anew after the last whole one."""
+    """1.9: After a crash mid-line, recording resumes after the last complete line."""
     first = Session(path)
     first.beat()
     first.recording.stop()
@@ -101,7 +101,7 @@ def test_a_restart_goes_on_in_the_same_file(path: Path) -> None:
 
 
 def test_a_cut_beginning(path: Path) -> None:
-    """1.9: However long the line that was cut off, what stands before it is kept."""
+    """1.9: Earlier lines are kept, however long the truncated line is."""
     path.write_bytes(b"x" * 200_000)
     session = Session(path, 10 << 20)
     session.recording.stop()
@@ -114,7 +114,7 @@ def test_a_cut_beginning(path: Path) -> None:
 
 
 def test_a_file_of_another_version(path: Path) -> None:
-    """1.9: What another version wrote is kept as the file before, and not mixed with ours."""
+    """1.9: A file from another version is rotated out rather than appended to."""
     path.write_bytes(b'["begin",1.5,1800000000.0,99,"c1",{},{},"start","0123456789abcdef"]\n')
     session = Session(path)
     session.recording.stop()
@@ -123,8 +123,7 @@ def test_a_file_of_another_version(path: Path) -> None:
 
 
 def test_a_disk_that_does_not_keep_up(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """1.9: When inputs come faster than they are written, memory is bounded and the recording
-    begins anew, so that it still gives the same table."""
+    """1.9: If writes fall behind, memory stays bounded and recording restarts from a snapshot."""
     monkeypatch.setattr(recording, "QUEUED", 50)
     session = Session(path, 10 << 20)
     session.written()
@@ -148,7 +147,9 @@ def test_a_disk_that_does_not_keep_up(path: Path, monkeypatch: pytest.MonkeyPatc
 
 @pytest.mark.parametrize("code", [errno.ENOSPC, errno.EIO])
 def test_a_disk_that_fails(path: Path, monkeypatch: pytest.MonkeyPatch, code: int) -> None:
-    """1.9: A full disk costs the recording, never the gateway; later it begins anew."""
+    """1.9: A full disk interrupts the recording but not the gateway, and recording
+    resumes later.
+    """
     monkeypatch.setattr(recording, "RETRY", 0.1)
     session = Session(path)
     session.written()
@@ -173,7 +174,7 @@ def test_a_disk_that_fails(path: Path, monkeypatch: pytest.MonkeyPatch, code: in
 
 
 def test_more_hosts_than_fit(path: Path) -> None:
-    """1.9: A bound that cannot hold the state is told; nothing beyond it is written."""
+    """1.9: A size limit too small for the state is reported and never exceeded."""
     session = Session(path, 600)
     session.beat()
     wait_until(lambda: "increase discovery.record_max_bytes" in session.recording.fault)
@@ -182,7 +183,7 @@ def test_more_hosts_than_fit(path: Path) -> None:
 
 
 def test_one_process_writes(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """1.9, 11.1: In a handover the old generation records to its end, then the new one."""
+    """1.9, 11.1: During a handover, the new process records only after the old one stops."""
     monkeypatch.setattr(recording, "RETRY", 0.1)
     old = Session(path)
     old.written()

@@ -1,4 +1,4 @@
-"""Where trust comes from: a changed enrollment list reaches whoever must hear of it."""
+"""Tests that enrollment changes reach their subscribers."""
 
 import asyncio
 import contextlib
@@ -22,7 +22,7 @@ Told = asyncio.Queue[list[str]]
 
 @pytest.fixture(autouse=True)
 def soon(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Look at the file often; as often as the product does is often enough for 2 s."""
+    """Poll the file frequently. The production interval already meets the 2 s limit."""
     assert 2 * POLL_SECONDS < 2
     monkeypatch.setattr("smartgw.features.hosts.trust.POLL_SECONDS", SOON)
 
@@ -65,7 +65,7 @@ async def heard(told: Told) -> list[str]:
 
 
 async def test_a_removed_enrollment_is_passed_on_in_time(path: Path) -> None:
-    """1.4: a removed enrollment ends routing within 2 s; its apps are declared before."""
+    """1.4: routing ends within 2 s, and the host's apps are declared first."""
     declared: list[set[str]] = []
     async with watching(Trust(path, "eu", declared.append)) as told:
         for ids in (["h2"], []):
@@ -76,7 +76,7 @@ async def test_a_removed_enrollment_is_passed_on_in_time(path: Path) -> None:
 
 @pytest.mark.parametrize("who", ["the pool", "the table"])
 async def test_a_revocation_is_told_until_it_was_heard(path: Path, who: str) -> None:
-    """1.4: who cannot take a list now is told again, though the file changes no more."""
+    """1.4: a failed subscriber is retried even if the file is unchanged."""
     failures = 0
 
     def fails() -> bool:
@@ -98,7 +98,7 @@ async def test_a_revocation_is_told_until_it_was_heard(path: Path, who: str) -> 
 
 
 async def test_another_file_is_told_at_once(path: Path) -> None:
-    """11.1: a reload may name another file; a receiver that fails then is told again."""
+    """11.1: a reload may switch files, and failed subscribers are retried."""
     failing = True
     other = path.with_suffix(".new")
     other.write_text(text_of("h9"))
@@ -117,7 +117,7 @@ def enrollment(host_id: str, cluster: str = "eu", *apps: str) -> Enrollment:
 
 
 async def test_the_platform_enrolls_what_the_file_does_not_name(path: Path) -> None:
-    """1.4: of a host that both name, the operator's file counts; the store adds the others."""
+    """1.4: the store adds only hosts that the file does not list."""
     declared: list[set[str]] = []
     trust = Trust(path, "eu", declared.append)
     async with watching(trust) as told:
@@ -125,7 +125,7 @@ async def test_the_platform_enrolls_what_the_file_does_not_name(path: Path) -> N
         assert sorted(await heard(told)) == ["h1", "h2", "h3", "h4"]
         assert {e.host_id: e.key for e in trust.current}["h1"] == KEY
         assert declared[-1] == {"app-h1", "app-h2", "stored-h3", "stored-h4"}
-        # Taken off the file, it is the store's to say; and the other way round.
+        # A host removed from the file falls back to the store, and vice versa.
         await asyncio.to_thread(path.write_text, text_of("h2", "h3"))
         assert sorted(await heard(told)) == ["h1", "h2", "h3", "h4"]
         assert {e.host_id: e.key == KEY for e in trust.current} == {
@@ -136,7 +136,7 @@ async def test_the_platform_enrolls_what_the_file_does_not_name(path: Path) -> N
 
 
 async def test_trust_without_a_file() -> None:
-    """1.4: what the platform enrolled will do; a host of our cluster counts before a namesake."""
+    """1.4: the store is sufficient; a local host wins over one with the same ID."""
     trust = Trust(None, "eu", lambda apps: None)
     async with watching(trust) as told:
         for order in (1, -1):

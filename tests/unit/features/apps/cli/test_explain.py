@@ -1,4 +1,4 @@
-"""10.4, 12.4: What `smartgw explain` takes, and what it makes of a slip."""
+"""10.4, 12.4: input handling and typo suggestions in `smartgw explain`."""
 
 import pytest
 
@@ -25,12 +25,12 @@ NAMES = ("shop.smart-app.example", "blog.smart-app.example", "www.shoes.example"
         ("http://[2001:db8::1]:8080/a", "[2001:db8::1]:8080", "/a"),
         ("https://bücher.example:1/ß ?q=ä b", "xn--bcher-kva.example:1", "/%C3%9F%20?q=%C3%A4%20b"),
         ("https://faß.example/", "xn--fa-hia.example", "/"),
-        ("a b", "a b", "/"),  # what is no hostname is the gateway's to refuse
+        ("a b", "a b", "/"),  # the gateway rejects invalid hostnames
         ("", "", "/"),
     ],
 )
 def test_what_an_address_bar_gives(pasted: str, host: str, path: str) -> None:
-    """10.4: A pasted URL is asked about as a browser would ask for it, without its password."""
+    """10.4: A URL is interpreted as a browser would send it, without its password."""
     assert requested(pasted) == (host, path)
 
 
@@ -38,7 +38,7 @@ def test_what_an_address_bar_gives(pasted: str, host: str, path: str) -> None:
     "pasted", ["ftp://shop.example/", "file:///etc", "https://\u0300a.example/"]
 )
 def test_what_no_browser_would_send_here(pasted: str) -> None:
-    """10.4: What no gateway is asked for is told as such."""
+    """10.4: unsupported URL is rejected."""
     with pytest.raises(CommandError):
         requested(pasted)
 
@@ -51,18 +51,18 @@ def test_what_no_browser_would_send_here(pasted: str) -> None:
         ("blgo", "blog.smart-app.example"),
         ("shop.smart-ap.example", "shop.smart-app.example"),
         ("www.shoe.example", "www.shoes.example"),
-        # Alike for their domain alone.
+        # Similar only in their domain.
         ("zebra.smart-app.example", None),
         ("", None),
     ],
 )
 def test_the_nearest_hostname(typed: str, meant: str | None) -> None:
-    """12.4: A mistyped hostname is answered with the nearest one."""
+    """12.4: A mistyped hostname suggests the closest match."""
     assert nearest_hostname(typed, NAMES) == meant
 
 
 def test_who_answers_comes_first() -> None:
-    """10.4: A request is followed to the cluster that answers it, whose word is the first line."""
+    """10.4: The first line shows the result from the cluster that answers."""
     attempts = [{"cluster": "west", "role": "owner"}, {"cluster": "east", "role": "local"}]
     sent_on = {"outcome": "forwarded", "reason": None, "attempts": attempts}
     east, north = ({"cluster": cluster, **sent_on} for cluster in ("east", "north"))
@@ -74,7 +74,7 @@ def test_who_answers_comes_first() -> None:
 
 
 def test_no_cluster_has_a_host() -> None:
-    """10.4: Where all clusters would send it on, the client gets 503 and not the next cluster."""
+    """10.4: If every cluster would forward the request, the client gets 503."""
     west, east = (
         {
             "cluster": here,
@@ -87,5 +87,5 @@ def test_no_cluster_has_a_host() -> None:
     first, second = followed([west, east])
     assert (first["cluster"], first["status"], first["reason"]) == ("west", 503, "no_upstream")
     assert second is east
-    # Of a cluster that was not asked nobody knows.
+    # The outcome is unknown for a cluster that was not queried.
     assert followed([west]) == [west]

@@ -1,4 +1,4 @@
-"""9.3: Who has an order writes each of its steps, and loses none of them to another write."""
+"""9.3: the holder of an order persists every step, even with concurrent writes."""
 
 import asyncio
 import contextlib
@@ -12,7 +12,7 @@ from smartgw.state.interface import Conflict, StateUnavailable
 
 
 class SlowBucket:
-    """Stores at once, and answers later, but for the first `lost` writes."""
+    """Stores immediately but replies later, dropping the replies to the first `lost` writes."""
 
     def __init__(self, lost: int = 0) -> None:
         self.values: list[CertificateRecord] = []
@@ -40,9 +40,7 @@ ISSUED = CertificateRecord(("shop.example",), chain="chain")
 
 
 async def test_a_step_is_not_written_over() -> None:
-    """9.3: what an authority is to find stays, though the holder shows at the same time that it is
-    there.
-    """
+    """9.3: the challenge response survives a concurrent heartbeat."""
     bucket = SlowBucket()
     order = HeldOrder(cast(RecordBucket, bucket), BEGAN, 0)
     step = asyncio.create_task(order.write(PROVING))
@@ -55,7 +53,7 @@ async def test_a_step_is_not_written_over() -> None:
 
 
 async def test_a_certificate_is_not_lost_to_the_last_sign_of_life() -> None:
-    """9.3: the certificate is written at the revision that the write under way has made."""
+    """9.3: the certificate is written after the in-flight write."""
     bucket = SlowBucket()
     order = HeldOrder(cast(RecordBucket, bucket), BEGAN, 0)
     keeping = asyncio.create_task(order.keep(0.0))
@@ -69,7 +67,7 @@ async def test_a_certificate_is_not_lost_to_the_last_sign_of_life() -> None:
 
 
 async def test_a_lost_answer_does_not_end_an_order() -> None:
-    """9.3: given up, the name would wait for a minute until another gateway may order."""
+    """9.3: abandoning the order would delay the certificate by a minute."""
     bucket = SlowBucket(lost=1)
     bucket.answer.set()
     order = HeldOrder(cast(RecordBucket, bucket), BEGAN, 0)

@@ -1,4 +1,4 @@
-"""Files of the operator's certificates, which are read whole when one is needed (contract 9.7)."""
+"""Tests lazy loading of operator-provided certificate files (contract 9.7)."""
 
 import contextlib
 import shutil
@@ -13,9 +13,7 @@ NAME = "shop.smart-app.test"
 
 
 def shown(certificates: ServerCertificates, name: str) -> frozenset[str]:
-    """The names of the certificate that a client gets, whether its name is known at once or comes
-    in several records.
-    """
+    """Return the names in the served certificate, for a whole or fragmented ClientHello."""
     found = {_shown(certificates, name, whole=whole) for whole in (False, True)}
     assert len(found) == 1
     return found.pop()
@@ -37,7 +35,7 @@ def _shown(certificates: ServerCertificates, name: str, *, whole: bool) -> froze
 
 
 def test_a_faulty_one_of_many_is_told_and_another_serves(tmp_path: Path) -> None:
-    """9.7, 9.8: only the names are known at the start; its fault shows when it is first needed."""
+    """9.7, 9.8: only names are read at startup, so errors appear on first use."""
     wildcard, own = write_certificate(tmp_path), write_certificate(tmp_path, "own", [NAME])
     shutil.copy(wildcard["key"], own["key"])
     paths = [(Path(one["certificate"]), Path(one["key"])) for one in (wildcard, own)]
@@ -53,7 +51,7 @@ def test_a_faulty_one_of_many_is_told_and_another_serves(tmp_path: Path) -> None
 
 
 def test_all_are_read_while_nobody_asks(tmp_path: Path) -> None:
-    """9.7: so a fault is told before a client meets it."""
+    """9.7: errors are reported before they affect a client."""
     files = write_certificate(tmp_path)
     Path(files["key"]).write_text("none")
     followed = FollowedCertificates([(Path(files["certificate"]), Path(files["key"]))])

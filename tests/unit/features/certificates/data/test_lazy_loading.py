@@ -1,4 +1,4 @@
-"""Certificates that lie in a file until a client asks for one (contract 9.8, 9.9)."""
+"""Tests certificates that stay on disk until a client needs them (contract 9.8, 9.9)."""
 
 import time
 from pathlib import Path
@@ -16,7 +16,7 @@ from tests.support.tls import authority
 
 
 class CountingVault(Vault):
-    """Counts the keys that it has opened."""
+    """Counts how many keys it has decrypted."""
 
     opened = 0
 
@@ -26,7 +26,7 @@ class CountingVault(Vault):
 
 
 class Kept:
-    """Certificates in a file, as a gateway has them when it starts."""
+    """Certificates stored on disk, as they are at gateway startup."""
 
     def __init__(self, path: Path) -> None:
         self.vault = CountingVault([identity_of("vault")])
@@ -44,7 +44,7 @@ class Kept:
 
 
 def test_only_what_clients_ask_for_is_opened(tmp_path: Path) -> None:
-    """9.9: else a gateway with thousands of names starts late (caddyserver/caddy 3678)."""
+    """9.9: this keeps startup fast with many names (caddyserver/caddy 3678)."""
     kept = Kept(tmp_path / "records.db")
     for number in range(50):
         kept.put(f"n{number}.test")
@@ -58,7 +58,7 @@ def test_only_what_clients_ask_for_is_opened(tmp_path: Path) -> None:
 def test_the_first_client_after_renewals_gets_the_last(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """9.4: however long nobody has asked for the name (caddyserver/caddy 7589)."""
+    """9.4: this holds however long the name was idle (caddyserver/caddy 7589)."""
     monkeypatch.setattr(cache, "_MEMORY", 0.0)
     kept = Kept(tmp_path / "records.db")
     certificates = SleepingCertificates(tmp_path / "records.db", kept.vault)

@@ -172,7 +172,7 @@ def events(*data: object) -> bytes:
 
 
 def charged(operation: str, answer: bytes, step: int = 1_000, **options: Any) -> int:
-    """Return the cost of an answer to a call that reserved 90 units of prompt and 10 of output."""
+    """Return the cost of a response to a call that reserved 90 prompt and 10 output units."""
     reader = UsageReader(format_of(operation), streamed=answer.startswith(b"data:"))
     for start in range(0, len(answer), step):
         reader.feed(answer[start : start + step])

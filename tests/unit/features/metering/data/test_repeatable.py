@@ -15,5 +15,5 @@ from smartgw.features.metering.data.fallback import is_repeatable
     ],
 )
 def test_operations_with_an_unparsed_body(target: bytes, repeatable: bool) -> None:
-    """An operation that the operator has added may be a write, which no host gets twice."""
+    """An operator-defined operation may be a write, so it must not be sent twice."""
     assert is_repeatable(None, target, None) is repeatable
