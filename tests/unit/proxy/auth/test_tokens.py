@@ -291,7 +291,7 @@ def test_two_keys_serve_while_one_replaces_the_other() -> None:
         (b"[]", "not a JWK set"),
         (b'{"keys": {}}', "not a JWK set"),
         (b'{"keys": [1]}', "not a JWK set"),
-        (b'{"keys": [], "keys": []}', "twice"),
+        (b'{"keys": [], "keys": []}', "duplicate field"),
         (b'{"keys": []}', "no usable signing key"),
         (b" " * 65_537, "larger"),
         (jwks(*([jwk()] * 33)), "more than 32"),
