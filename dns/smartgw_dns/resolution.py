@@ -1,7 +1,7 @@
-"""Removes data about the gateway's own zones from resolvers' answers (contract 8.2).
+"""Strips data about the gateway's own zones from resolver responses (contract 8.2).
 
-It follows the aliases from the question, and drops all other records. If an alias leads into the
-gateway's zones, they answer the rest.
+Only the alias chain that starts at the queried name is kept. If an alias points into the gateway's
+zones, the rest of the chain is resolved locally.
 """
 
 from collections.abc import Sequence
@@ -20,10 +20,10 @@ _Rrsets = list[dns.rrset.RRset]
 
 
 class Resolution:
-    """One question about a name outside the gateway's zones.
+    """The resolution of one name outside the gateway's zones.
 
-    While `name` is not None, ask the resolvers for it and pass the answer to `take`. Then `message`
-    is the answer. `qname` is in wire format. `rdtype` is a single type.
+    While `name` is not None, query the resolvers for it and pass the response to `feed`. The final
+    answer is then in `message`. `qname` is in wire format, and `rdtype` is a single type.
     """
 
     def __init__(self, catalog: Catalog, qname: bytes, rdtype: int) -> None:
@@ -61,7 +61,7 @@ class Resolution:
                 return
 
     def _go_on_here(self, name: dns.name.Name) -> None:
-        """Answer the rest of an alias chain from the gateway's zones. It may leave them again."""
+        """Continue an alias chain in the gateway's zones. The chain may leave them again."""
         made = self.message
         made.flags &= ~dns.flags.AD
         found = self._catalog.lookup_wire(wire_of(name), self._rdtype)
@@ -77,7 +77,7 @@ class Resolution:
         made.authority = _as_dnspython(found.authority)
 
     def _is_new(self, name: dns.name.Name) -> bool:
-        """Return whether to follow an alias: it is no loop, and the chain is not too long."""
+        """Return whether an alias can be followed without a loop or an overlong chain."""
         key = wire_of(name).lower()
         if key in self._seen or len(self._seen) > MOST_STEPS:
             return False
@@ -85,7 +85,7 @@ class Resolution:
         return True
 
     def _is_ours(self, name: dns.name.Name) -> bool:
-        """Return whether the gateway's zones have a name, and do not delegate it."""
+        """Return whether a name is in the gateway's zones and is not delegated."""
         key = wire_of(name).lower()
         zone = self._catalog.find(key, self._rdtype)
         if zone is None or not zone.known:

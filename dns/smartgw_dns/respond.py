@@ -1,4 +1,4 @@
-"""Answers packets: flags, sections, EDNS, truncation and the cache of encoded answers.
+"""Builds DNS responses: flags, sections, EDNS, truncation and response caching.
 
 The rules for UDP are in RFC 1035 4.2, RFC 6891, RFC 7873 and RFC 8482.
 """
@@ -51,12 +51,12 @@ from smartgw_dns.zones.zone import (
 )
 
 PAYLOAD = 1_232
-"""Octets of UDP that pass unfragmented nearly everywhere, which we take and send at most."""
+"""The maximum UDP payload in bytes, chosen to avoid fragmentation on nearly all networks."""
 _PLAIN_PAYLOAD = 512
 LATER = b""
-"""Instead of an answer: there is no time for the message now."""
-# Whatever is not of the plain form takes ten times as long to read, so a flood of it gets half of
-# the time.
+"""Returned instead of a response when the time budget is exhausted and the query must wait."""
+# Queries that miss the fast path take ten times as long to parse, so they are limited to half of
+# the available time.
 _SLICE, _MOST_SPENT, _FOR_SECONDARIES = 0.2, 0.1, 0.02
 _MOST_KEPT = 32_768
 _MOST_FAMILIES = 8_192
@@ -68,8 +68,8 @@ _NOT_OURS = write(OFF_ZONE, b"\0", "not ours")
 _UNKNOWN = write(UNKNOWN, b"\0", "unknown")
 _CUT = write(Answer(NOERROR, authoritative=True), b"\0", "cut")
 _Known = tuple[bytes, bytes, int, Fit, int, bool]
-"""What a written answer is kept by: zone, place, type, fit, length of the name. The apex of a zone
-is a name of the zone above, too, which answers for its DS. The last is the DO bit.
+"""The cache key of an encoded answer: zone, entry, type, match kind, name length and DO bit. The
+zone is included because its apex is also a name in the parent zone, which answers for its DS.
 """
 Transfer = Iterator[bytes | None]
 """The messages of a zone transfer. None stands for a short step of work without a message."""
@@ -83,18 +83,18 @@ class SignedQueries(Protocol):
     def respond(
         self, packet: bytes, query: Query, address: str, most: int, *, tcp: bool
     ) -> bytes | Transfer | None:
-        """Return a response of at most `most` octets, a transfer, or None for an unknown key."""
+        """Return a size-limited response, a zone transfer, or None for an unknown key."""
 
 
 @dataclass(frozen=True, slots=True)
 class _Splice:
-    """How the response of a family takes the proof for the gap of each name.
+    """The data needed to insert a per-name NSEC proof into a cached response.
 
     Attributes:
         above: the rank of the name without its first label.
-        head: the header after the id, which counts the proof.
+        head: the header after the id, with record counts that include the proof.
         body, opt: the parts before and after the proof.
-        room: the most octets of a proof that fits.
+        room: the maximum size of the proof in bytes.
     """
 
     gap: OpenGap
@@ -127,9 +127,7 @@ class _Family:
 
 @dataclass(frozen=True, slots=True)
 class _Sought:
-    """An answer that is not encoded yet: its place, its cache key and its group for rate
-    limiting.
-    """
+    """A cache miss: the matched entry, the cache key and the rate limiting group."""
 
     zone: Zone
     place: Match
@@ -138,16 +136,16 @@ class _Sought:
 
 
 class Responder:
-    """Answers packets from a catalog. `wall` returns Unix seconds. Not thread-safe.
+    """Answers DNS packets from a catalog. `wall` returns Unix seconds. Not thread-safe.
 
     Args:
-        secret: secret of server cookies, 32 bytes. All processes at one address must share it.
-        rate: maximum number of similar UDP answers a second for a network, 0 for no limit.
+        secret: the 32-byte server cookie secret. All processes at one address must share it.
+        rate: maximum number of similar UDP responses per second and network, 0 for no limit.
 
     Attributes:
-        odd: number of packets that took long: without the usual form, or with a new proof.
-        unread: number of unusual UDP packets that were dropped for lack of time.
-        signed: answers secondaries; None if there are none.
+        slow_packets: the number of packets that missed the fast path or needed a new proof.
+        unread: the number of unusual UDP packets dropped because the time budget was exhausted.
+        signed: the handler for queries from secondaries, or None if there are none.
     """
 
     def __init__(self, secret: bytes, rate: int, wall: Callable[[], float]) -> None:
@@ -156,8 +154,8 @@ class Responder:
         self._secret = secret
         self._wall = wall
         self._catalog = Catalog()
-        # Three ways to an answer, each slower and for more questions than the one before: by the
-        # packet but for its id, by the packet but for its first label, too, and by what decides.
+        # Three caches, each slower but more general than the last. They are keyed by the packet
+        # without its id, by the packet without its id and first label, and by the matched entry.
         self._packets: dict[bytes, tuple[bytes, object]] = {}
         self._families: dict[bytes, _Family] = {}
         self._written: dict[_Known, EncodedAnswer] = {}
@@ -170,7 +168,7 @@ class Responder:
 
     @property
     def catalog(self) -> Catalog:
-        """The zones in force."""
+        """The zones currently being served."""
         return self._catalog
 
     @catalog.setter
@@ -198,9 +196,9 @@ class Responder:
         return self._datagram(packet, address, verdict)
 
     def _by_family(self, packet: bytes) -> tuple[bytes, object] | None:
-        """Return the cached response to a packet without its id, or None.
+        """Return the cached response (without its id) to a similar packet, or None.
 
-        A packet that equals a usual one except for its first label has the usual form too.
+        A packet that differs from a valid fast-path query only in its first label is also valid.
         """
         if len(packet) <= HEADER:
             return None
@@ -249,13 +247,13 @@ class Responder:
         if not isinstance(found, _Sought):
             written = found
         else:
-            # What is not sent is not written either, for that takes dnspython 300 us.
+            # Skip encoding an answer that will not be sent, because it takes dnspython 300 us.
             written = self._write(found, query) if verdict is _ANSWER else _CUT
         most = _PLAIN_PAYLOAD
         if edns is not None:
             most = min(max(edns.payload, _PLAIN_PAYLOAD), PAYLOAD)
         if query.qtype == ANY and not verified:
-            # Whoever forges an address gets no more sent there than was sent here.
+            # Prevent amplification: the response must not be larger than the query.
             most = len(packet)
         if query.signature is not None:
             room = most if verdict is _ANSWER else 0
@@ -296,19 +294,17 @@ class Responder:
         return self.answer(query, address)
 
     def answer(self, query: Query, address: str, most: int = MOST_BYTES) -> bytes:
-        """Return the response to a parsed query, of at most `most` octets."""
+        """Return the response to a parsed query, limited to `max_bytes`."""
         return self.message(query, self._look(query), address, most)
 
     def is_secondary(self, address: str) -> bool:
-        """Return whether the settings name this address as that of a secondary."""
+        """Return whether this address belongs to a configured secondary."""
         return self.signed is not None and address in self.signed.addresses
 
-    # ---- what is kept ----
+    # ---- Caching ----
 
     def _keep(self, asked: bytes, answer: tuple[bytes, object]) -> None:
-        """Cache an answer when it is used for the second time, because most questions are asked
-        only once.
-        """
+        """Cache an answer on its second use, because most queries occur only once."""
         digest = hash(asked)
         if digest not in self._seen:
             if len(self._seen) >= _MOST_KEPT:
@@ -356,12 +352,13 @@ class Responder:
         self._written.clear()
         self._written_bytes = 0
 
-    # ---- what is asked ----
+    # ---- Query processing ----
 
     def _has_time(self, address: str, *, tcp: bool) -> bool:
-        """Return whether there is time for a packet without the usual form.
+        """Return whether the time budget allows parsing a packet that missed the fast path.
 
-        Secondaries get more, so a flood cannot cut them off. Over UDP their address may be forged.
+        Secondaries get a larger budget, so that a flood cannot lock them out. It is still limited
+        over UDP, where their address can be spoofed.
         """
         now = int(self._wall() / _SLICE)
         if now != self._slice:
@@ -381,7 +378,7 @@ class Responder:
     def _verify(
         self, packet: bytes, query: Query, address: str, most: int, *, tcp: bool
     ) -> bytes | Transfer | None:
-        """Answer a signed query. A refused one uses up time, since anybody can name a key."""
+        """Answer a signed query. Rejections use up budget, because anyone can name a key."""
         if self.signed is None:
             return None
         began = self._wall()
@@ -402,7 +399,7 @@ class Responder:
         return written and self._closed(written, query)
 
     def _closed(self, written: EncodedAnswer, query: Query) -> EncodedAnswer:
-        """Return an answer with the proof for the gap of this query's name, if it needs one."""
+        """Add the NSEC proof for the queried name, if the answer needs one."""
         if written.gap is None:
             return written
         zone, key = written.gap.zone, query.qname.lower()
@@ -411,7 +408,7 @@ class Responder:
         return written.closed(proof or self._gaps.make(zone, key))
 
     def _seek(self, query: Query) -> EncodedAnswer | _Sought | None:
-        """Return the cached answer to a question, or where to find it.
+        """Return the cached answer to a query, or the information needed to build it.
 
         Return None if there is nothing to look up.
         """
@@ -427,7 +424,7 @@ class Responder:
         if not zone.known:
             return _UNKNOWN
         place = zone.place(key)
-        # What has not this type at all is told alike of every type that is not there.
+        # All missing types of a name share one cached answer.
         lacks = _lacks(place, key, qtype) or self._leads_nowhere(place, qname, qtype)
         kind = 0 if lacks and qtype not in (NSEC, RRSIG) else qtype
         dnssec = query.edns is not None and query.edns.dnssec_ok
@@ -435,9 +432,7 @@ class Responder:
         return self._written.get(known) or _Sought(zone, place, known, account_of(place, qtype))
 
     def _leads_nowhere(self, place: Match, qname: bytes, qtype: int) -> bool:
-        """Return whether an alias leads to a name without this type, so that all missing types
-        share the answer.
-        """
+        """Return whether an alias ends at a name without this type, so the answer is shared."""
         if place.fit is Fit.DNAME or qtype in (ANY, CNAME, DS) or place.entry.get(qtype):
             return False
         last = self._catalog.lookup_wire(qname, qtype).steps[-1].place
@@ -453,7 +448,7 @@ class Responder:
             self._keep_written(sought.known, written)
         return written
 
-    # ---- the message ----
+    # ---- Message encoding ----
 
     def message(
         self,
@@ -464,7 +459,7 @@ class Responder:
         *,
         cut: bool = False,
     ) -> bytes:
-        """Return a response with these records, or with TC if they exceed `most` octets."""
+        """Return a response with these records, or a truncated one if they exceed `max_bytes`."""
         edns = query.edns
         opt = b""
         if edns is not None:
@@ -476,7 +471,7 @@ class Responder:
             )
         room = most - HEADER - len(question)
         if edns is not None and len(opt) > room:
-            # ANY, whose answer has no more octets than it: the cookie is given over TCP.
+            # An ANY response cannot exceed the query's size, so the cookie is sent over TCP.
             opt = _opt(query.error, edns.dnssec_ok, not_ours=False, with_cookie=False)
         room -= len(opt)
         tsig = query.tsig if len(query.tsig) <= room else b""
@@ -506,9 +501,7 @@ class Responder:
         )
 
     def _opt(self, query: Query, edns: Edns, address: str, *, not_ours: bool) -> bytes:
-        """Return the OPT record of a response (RFC 6891 6.1.2), with a server cookie if the client
-        has a cookie.
-        """
+        """Return a response's OPT record (RFC 6891 6.1.2), with a cookie if the client sent one."""
         cookie = edns.cookie[:CLIENT_BYTES]
         opt = _opt(query.error, edns.dnssec_ok, not_ours=not_ours, with_cookie=bool(cookie))
         if not cookie:
@@ -537,7 +530,7 @@ def _opt(error: int, dnssec_ok: bool, *, not_ours: bool, with_cookie: bool) -> b
     message = dns.message.QueryMessage(0)
     options: list[dns.edns.Option] = []
     if not_ours:
-        # Tells the REFUSED of a lame delegation from that of an access list, RFC 8914 4.21.
+        # Distinguishes a lame delegation from an access list rejection, RFC 8914 4.21.
         options.append(dns.edns.EDEOption(dns.edns.EDECode.NOT_AUTHORITATIVE))
     if with_cookie:
         options.append(dns.edns.CookieOption(bytes(CLIENT_BYTES), bytes(SERVER_BYTES)))
@@ -548,8 +541,7 @@ def _opt(error: int, dnssec_ok: bool, *, not_ours: bool, with_cookie: bool) -> b
 
 
 def _family_key(packet: bytes, key: bytes, end: int) -> bytes:
-    """Return the cache key of a packet: everything except its id and first label, with the name in
-    lower case.
+    """Return a packet's cache key: all but its id and first label, with a lowercase name.
 
     `key` ends at `end`. The length of the first label is included.
     """

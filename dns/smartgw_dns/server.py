@@ -18,10 +18,10 @@ from smartgw_dns.rates import network
 from smartgw_dns.respond import LATER, Responder, Transfer
 
 _MOST_PACKET = 4_096
-"""Octets of a datagram that are read; a query that is longer is cut, and then malformed."""
+"""Maximum bytes read per datagram. A longer query is truncated and treated as malformed."""
 _PACKETS_A_TURN = 64
 _ODD_A_TURN = 2
-"""Packets of other forms than the plain one, which take ten times as long to read."""
+"""Limit for packets that miss the fast path, which take ten times as long to parse."""
 _MESSAGES_A_TURN = 32
 _OCTETS_A_TURN = 16_384
 _LENGTH_BYTES = 2
@@ -29,18 +29,19 @@ _READ_BYTES = 16_384
 CONNECTIONS, _CONNECTIONS_OF_NETWORK = 1_000, 100
 _IDLE_SECONDS = 10.0
 _LEAST_IDLE_SECONDS = 1.0
-"""Where there is no room for a new connection, one that was silent for so long gives way."""
+"""At the connection limit, a connection that has been idle this long is closed to make room."""
 _SWEEP_SECONDS = 1.0
 _LATER_SECONDS = 0.1
-"""Until a message is tried again that there was no time for."""
+"""Delay before retrying a message that was deferred because the time budget was exhausted."""
 TRANSFER_SECONDS = 900.0
-"""A zone transfer is aborted after so long."""
+"""The timeout for a zone transfer."""
 _LEAST_SLICE, _MOST_SLICE, _TRANSFER_SHARE = 0.000_02, 0.025, 0.25
-"""In each turn of the loop, transfers get this share of the time that all else took, within these
-seconds. So a query waits little, and transfers advance under load."""
+"""In each loop iteration, transfers get this share of the time spent on other work, clamped to
+these bounds in seconds. This keeps query latency low while transfers progress under load.
+"""
 _BACKLOG = 256
 _UDP_BUFFER = 4 << 20
-# Of Linux; the first two have no names before Python 3.12 and 3.14.
+# Linux constants; the first two are not exposed before Python 3.12 and 3.14.
 _IP_PKTINFO, _IP_MTU_DISCOVER, _IPV6_MTU_DISCOVER, _PMTUDISC_OMIT = 8, 10, 23, 5
 _PKTINFO_ROOM = socket.CMSG_SPACE(20)
 _ALL_ADDRESSES = frozenset(("0.0.0.0", "::"))
@@ -50,7 +51,7 @@ _log = logging.getLogger(__name__)
 
 @dataclass(slots=True)
 class Counts:
-    """The numbers of queries and answers since the start."""
+    """Counters of queries and responses since startup."""
 
     queries_udp: int = 0
     queries_tcp: int = 0
@@ -90,7 +91,7 @@ def bind(host: str, port: int) -> tuple[socket.socket, socket.socket]:
                 raise
             continue
         return datagram, stream
-    raise OSError(f"no port of {host} is free for UDP and TCP")
+    raise OSError(f"no port on {host} is free for both UDP and TCP")
 
 
 def _prepare(sock: socket.socket) -> None:
@@ -124,10 +125,10 @@ class Server:
         self.responder = responder
         self.counts = Counts()
         self.idle = idle
-        # In the order of their deadlines, the longest silent first.
+        # Ordered by deadline, so the longest idle connection is first.
         self.connections: dict[_Connection, None] = {}
         self.of_network: Counter[bytes] = Counter()
-        # Read and worked off at once, so one is enough for all connections.
+        # Data is processed as soon as it is read, so all connections can share one buffer.
         self.incoming = bytearray(_READ_BYTES)
         self._most = connections
         self._datagram = [pair[0] for pair in sockets]
@@ -138,7 +139,7 @@ class Server:
         self._sending: dict[_Connection, None] = {}
 
     async def start(self) -> None:
-        """Start to serve."""
+        """Start serving."""
         self.loop = asyncio.get_running_loop()
         for sock in self._datagram:
             self.loop.add_reader(sock, _reader(sock, self.responder, self.counts))
@@ -164,16 +165,17 @@ class Server:
             connection.end()
         for sock in self._stream:
             sock.close()
-        # What was ended is closed in the next turn of the loop.
+        # Aborted connections are closed in the next loop iteration.
         await asyncio.sleep(0)
 
     def has_room(self, address: str) -> bool:
         """Return whether an address may open another connection.
 
-        If possible, an idle one is closed for it. Other networks cannot keep a secondary out.
+        An idle connection is closed to make room if possible. Other networks cannot lock out a
+        secondary.
         """
         name = network(address)
-        # Where there are few places, a quarter is for others.
+        # With a low connection limit, reserve a quarter for other networks.
         share = min(_CONNECTIONS_OF_NETWORK, max(2, self._most - self._most // 4))
         has_share = self.of_network[name] >= share
         if not has_share and len(self.connections) < self._most:
@@ -186,7 +188,7 @@ class Server:
         return True
 
     def send_soon(self, connection: "_Connection") -> None:
-        """Let the transfer of a connection take turns with the others."""
+        """Schedule a connection's zone transfer in round-robin order with the others."""
         if not self._sending:
             self.loop.call_soon(self._send, time.perf_counter())
         self._sending[connection] = None
@@ -227,12 +229,12 @@ def _reader(sock: socket.socket, responder: Responder, counts: Counts) -> Callab
             except (BlockingIOError, InterruptedError):
                 return
             except OSError as error:
-                # An ICMP error of an earlier answer, which says nothing of this socket.
+                # An ICMP error for an earlier response; the socket itself is fine.
                 _log.debug("DNS over UDP: %s", error)
                 return
             counts.queries_udp += 1
             if not peer[1]:
-                continue  # nobody can be reached at port 0
+                continue  # port 0 cannot receive a response
             answer = respond(packet, peer[0])
             if answer is None:
                 continue
@@ -248,10 +250,10 @@ def _reader(sock: socket.socket, responder: Responder, counts: Counts) -> Callab
 def _ways(
     sock: socket.socket,
 ) -> tuple[Callable[[int], tuple[bytes, Any]], Callable[[bytes, Any], object]]:
-    """Return functions to receive a packet with its source, and to answer it.
+    """Return the functions for receiving a packet and sending its response.
 
-    The answer must come from the address that was asked. A socket for all addresses must set it
-    explicitly, which takes a microsecond.
+    The response must come from the address that was queried. A wildcard socket has to set the
+    source explicitly, which takes a microsecond.
     """
     if sock.getsockname()[0] not in _ALL_ADDRESSES:
         return sock.recvfrom, sock.sendto
@@ -282,7 +284,7 @@ def _source(level: int, kind: int, info: bytes) -> tuple[int, int, bytes]:
 
 
 class _Connection(asyncio.BufferedProtocol):
-    """One TCP connection. Messages with their length are answered in order."""
+    """A TCP connection that answers length-prefixed messages in order."""
 
     __slots__ = (
         "_address",
@@ -340,8 +342,8 @@ class _Connection(asyncio.BufferedProtocol):
         self._work()
 
     def eof_received(self) -> bool | None:
-        # Whoever has only closed its sending side still gets its answers: there are no whole
-        # messages left when this is read, and what was written is sent before it closes.
+        # A half-closed client still gets its responses: all complete messages have been processed
+        # by now, and buffered data is flushed before the connection closes.
         return None
 
     def pause_writing(self) -> None:
@@ -354,9 +356,9 @@ class _Connection(asyncio.BufferedProtocol):
             self._work()
 
     def send_transfer(self, until: float) -> bool:
-        """Go on with the transfer until a time of `perf_counter`. Return whether more can be sent.
+        """Continue the transfer until a `perf_counter` deadline. Return whether more remains.
 
-        Only a client that does not read counts as idle.
+        The client counts as idle only if it stops reading.
         """
         if self._transfer is None or self._choked or self.transport.is_closing():
             return False
@@ -430,7 +432,7 @@ class _Connection(asyncio.BufferedProtocol):
                 break
             server.counts.queries_tcp += 1
             if answer is None:
-                # Not one that speaks DNS: nothing that follows can be trusted.
+                # The client is not speaking DNS, so the rest of the stream cannot be trusted.
                 self.end()
                 return
             answers.append(len(answer).to_bytes(_LENGTH_BYTES, "big") + answer)

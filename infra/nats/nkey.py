@@ -1,7 +1,7 @@
-"""Make an NKey for a user of the bus: `python infra/nats/nkey.py FILE`.
+"""Generate an NKey for a NATS user: `python infra/nats/nkey.py FILE`.
 
-Owns nothing but the two halves' places: the seed (SU...) goes into FILE, which only its owner can
-read and which must not exist; the public key (U...), for nats.conf, is printed.
+The seed (SU...) is written to FILE, which must not exist yet and is readable only by its owner. The
+public key (U...) for nats.conf is printed.
 """
 
 import os
@@ -11,7 +11,7 @@ import nkeys
 
 
 def main(argv: list[str]) -> int:
-    """Make one key; returns an exit code."""
+    """Generate one key and return the exit code."""
     if len(argv) != 1 or argv[0].startswith("-"):
         print("usage: python infra/nats/nkey.py FILE", file=sys.stderr)
         return 2

@@ -1,11 +1,11 @@
-"""A plugin for Smart Gateway. Copy it into the folder `plugins.dir`, and keep what you need.
+"""A Smart Gateway plugin template. Copy it into `plugins.dir` and keep the hooks you need.
 
-Rules name it: `python = { file = "template.py", settings = { key = "sesame" } }`.
+Enable it in an app's rules: `python = { file = "template.py", settings = { key = "sesame" } }`.
 """
 
 
 def before_request(request):
-    """Return None to let the request pass, or an answer in place of the app's."""
+    """Return None to let the request through, or a response to send instead of the app's."""
     if request.headers.get("x-key") != request.settings.get("key"):
         return request.answer(403, "The key is missing.\n")
     # The app gets these changes.
@@ -14,11 +14,11 @@ def before_request(request):
 
 
 def response(request, response):
-    """Change the header fields of a response. Its status and body stay."""
+    """Modify the response headers. The status and body cannot be changed."""
     response.headers["x-served"] = f"{request.method} {response.status}"
 
 
 def error(request, response):
-    """Change the page of an error that the gateway itself has made."""
+    """Customize an error page that the gateway generated."""
     response.headers["content-type"] = "text/plain; charset=utf-8"
     response.body = f"Sorry, this did not work: {response.reason}\n"

@@ -1,7 +1,7 @@
-"""`./run release`: builds a candidate from the last commit, and passes it through the gate.
+"""`./run release`: builds a release candidate from the last commit and runs the security gate.
 
-A candidate's folder is named after the verdict. Only one that has passed has the plain name of its
-version, and no folder replaces another.
+A candidate's directory is named after the verdict. Only a candidate that passes gets the plain
+version name, and existing directories are never overwritten.
 """
 
 import argparse
@@ -95,7 +95,7 @@ def build(pythons: Sequence[str], base: str | None, dist: Path) -> Path:
 
 
 def verify(folder: Path) -> None:
-    """Raise ValueError unless a candidate has just the files that were built."""
+    """Raise ValueError unless a candidate contains exactly the files that were built."""
     if not (folder / SUMS).exists():
         raise ValueError(f"{folder} has no {SUMS}; name a folder that `./run release build` made")
     built = set((folder / SUMS).read_text().splitlines())
@@ -105,9 +105,9 @@ def verify(folder: Path) -> None:
 
 
 def file_away(folder: Path, verdict: gate.Verdict, report: str) -> Path:
-    """Put the report above earlier ones, and name a candidate after its verdict.
+    """Prepend the report to earlier reports, and rename the candidate after its verdict.
 
-    A release keeps its name, because others may refer to it.
+    A release keeps its name, because other things may refer to it.
     """
     file = folder / REPORT
     file.write_text(f"{report}\n{file.read_text()}" if file.exists() else report)

@@ -21,9 +21,9 @@ from packaging.utils import canonicalize_name
 
 LOCK = "requirements-dev.lock"
 EXTRAS = ("gateway", "embedded", "terminal", "tunnel")
-"""All that users run, so all that the gate has to see."""
+"""Every extra that users run, all of which the gate must scan."""
 COMPONENTS = "usr/share/smartgw/components.cdx.json"
-"""Where the image has its list."""
+"""The path of the component list inside the image."""
 
 
 def call(*command: str | Path, env: Mapping[str, str] | None = None) -> str:
@@ -34,14 +34,14 @@ def call(*command: str | Path, env: Mapping[str, str] | None = None) -> str:
 
 
 def environment(python: str, folder: Path, *install: str | Path) -> Path:
-    """Make an environment with these arguments of `pip install`. Return its Python."""
+    """Create a virtual environment, run `pip install` in it, and return its Python."""
     call(python, "-m", "venv", folder)
     call(folder / "bin/python", "-m", "pip", "install", "--no-compile", *install)
     return folder / "bin/python"
 
 
 class Builder:
-    """One Python with the locked build tools, in a new folder below `work`."""
+    """A virtual environment with the locked build tools, in a new directory under `work`."""
 
     def __init__(self, python: str, source: Path, work: Path) -> None:
         lock = ("--no-deps", "--require-hashes", "-r", source / "infra/release/requirements.lock")
@@ -54,7 +54,7 @@ class Builder:
         return self._build("--wheel", source, out, compiled=compiled)
 
     def locked_wheels(self, lock: Path, out: Path) -> list[Path]:
-        """Fetch the packages of a lock file. The locked tools build those that have no wheel."""
+        """Download the packages in a lock file, building wheels for those that have none."""
         options = ("--no-deps", "--no-build-isolation", "--require-hashes")
         call(self._python, "-m", "pip", "wheel", *options, "-r", lock, "-w", out)
         return [*out.iterdir()]
@@ -81,7 +81,7 @@ def chart(clone: Path, version: str, out: Path) -> None:
 
 
 def requirements(source: Path) -> str:
-    """Return the lock's entries, with hashes, for what the extras need on any version of Python."""
+    """Return the hashed lock entries that the extras need on any Python version."""
     project = tomllib.loads((source / "pyproject.toml").read_text())["project"]
     groups = (project["dependencies"], *map(project["optional-dependencies"].get, EXTRAS))
     needed = [Requirement(line) for group in groups for line in group]
@@ -104,11 +104,11 @@ def _dependencies(package: Requirement) -> Iterator[Requirement]:
 
 
 def components(builder: Builder, source: Path, wheel: Path, out: Path) -> None:
-    """List what a wheel needs, for pip and as CycloneDX."""
+    """List a wheel's dependencies as pip requirements and as CycloneDX."""
     pins = requirements(source)
     (out / "requirements.txt").write_text(pins)
     with tempfile.TemporaryDirectory() as work:
-        # Without markers, for the gate must also see what only another Python installs.
+        # Strip markers, so that the gate also scans packages for other Python versions.
         every = Path(work, "every.txt")
         every.write_text(re.sub(r";[^\\]+", "", pins))
         wheels = builder.locked_wheels(every, Path(work, "wheels"))
@@ -134,7 +134,7 @@ def image(buildah: Callable[..., str], source: Path, base: str, version: str, ou
     built = json.loads((source / "smartgw/installation/record.json").read_bytes())
     buildah(
         "build",
-        "--format=docker",  # HEALTHCHECK is a word of Docker's format alone.
+        "--format=docker",  # Only Docker's format supports HEALTHCHECK.
         f"--file={source}/infra/docker/Dockerfile",
         f"--build-arg=BASE={pinned}",
         f"--label=org.opencontainers.image.version={version}",

@@ -1,8 +1,8 @@
-"""Hatchling's build hook: adds the build record and the compiled data path.
+"""Hatchling build hook that adds the build record and the compiled data path.
 
-A wheel that is made from the sdist, as by `python -m build`, is compiled if the machine can. One
-from a clone is not, so `pip install .` takes seconds. SMARTGW_COMPILE=1 or 0 decides otherwise.
-An editable install gets neither.
+A wheel built from the sdist, as `python -m build` does, is compiled if the toolchain is available.
+A wheel built from a clone is not, so `pip install .` takes seconds. Set SMARTGW_COMPILE to 1 or 0
+to override this. Editable installs get neither addition.
 """
 
 import os
@@ -24,7 +24,7 @@ sys.path.insert(0, str(Path(__file__).parents[2]))
 from smartgw.base.build import compiler, native, record
 
 OLDEST_GLIBC = 17
-"""2.17: installers know no older tag for Arm."""
+"""glibc 2.17, the oldest manylinux tag that installers support on Arm."""
 
 
 class BuildHook(BuildHookInterface):  # type: ignore[type-arg]

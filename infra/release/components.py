@@ -40,7 +40,7 @@ def bill(components: Iterable[Component]) -> dict[str, Any]:
 
 
 def python_packages() -> Iterator[Component]:
-    """Yield what is installed beside the project."""
+    """Yield the installed Python packages, excluding the project itself."""
     for package in metadata.distributions():
         name = re.sub(r"[-_.]+", "-", package.name).lower()
         if name != PROJECT:
@@ -48,14 +48,14 @@ def python_packages() -> Iterator[Component]:
 
 
 def page_libraries() -> Iterator[Component]:
-    """Yield the JavaScript of others that the operators' page includes."""
+    """Yield the third-party JavaScript libraries bundled with the dashboard."""
     table = (record.ROOT / "smartgw/features/dashboard/files/README.md").read_text()
     for name, version, license in re.findall(r"^\| (\S+) \| ([\d.]+) \| ([^,]+),", table, re.M):
         yield _component("npm", name, version, [{"expression": license}])
 
 
 def debian_packages(root: Path) -> Iterator[Component]:
-    """Yield the packages of an image. Advisories name their source, so that is a property."""
+    """Yield an image's Debian packages, with the source package that advisories refer to."""
     for status in (root / "var/lib/dpkg/status.d").iterdir():
         control = email.message_from_string(status.read_text())
         name, version = control["Package"], control["Version"]

@@ -1,7 +1,7 @@
-"""Decides whether known vulnerabilities stop a release (contract 17.35).
+"""Decides whether known vulnerabilities block a release (contract 17.35).
 
-OSV-Scanner matches components with advisories. To it, a missing or empty database can look like a
-clean result. So each scan includes controls: packages that every database knows as vulnerable.
+OSV-Scanner matches components against advisories, but a missing or empty database can produce a
+clean result. Each scan therefore includes controls: packages that are known to be vulnerable.
 """
 
 import json
@@ -19,9 +19,9 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 HIGH = 7.0
-"""The lowest CVSS score that stops a release. So does an advisory that nobody has rated."""
+"""The lowest CVSS score that blocks a release. Unrated advisories also block it."""
 RATINGS = {"LOW": 0.1, "MODERATE": 4.0, "MEDIUM": 4.0, "HIGH": HIGH, "CRITICAL": 9.0}
-"""The lowest score of each word, for advisories that give a word."""
+"""The lowest score for each severity label, for advisories that have only a label."""
 DATABASE_DAYS = 7
 SCAN_SECONDS = 600
 UNSEEN = "not checked: what packages have built in, such as NATS, Valkey and nghttp2"
@@ -43,7 +43,7 @@ CONTROLS = {
 
 
 class Verdict(StrEnum):
-    """Only `passed` is a release."""
+    """The result of the gate. Only a `passed` candidate becomes a release."""
 
     PASSED = "passed"
     REFUSED = "refused"
@@ -51,12 +51,12 @@ class Verdict(StrEnum):
 
 
 class Unchecked(Exception):
-    """The scan says nothing about some components. The message tells why."""
+    """Some components could not be scanned. The message explains why."""
 
 
 @dataclass(frozen=True, slots=True)
 class Finding:
-    """One vulnerability of a package, with all its ids. `accepted`: why it does no harm."""
+    """A vulnerability in a package, with all of its ids. `accepted` explains a waiver."""
 
     package: Package
     ids: tuple[str, ...]
@@ -77,9 +77,9 @@ class Finding:
 def check(
     folder: Path, database: Path | None, accepted: Mapping[str, str], today: date
 ) -> tuple[Verdict, str]:
-    """Return verdict and report for all lists of components in a folder.
+    """Return the verdict and report for all component lists in a directory.
 
-    `database` is a local copy of OSV. Without one, the scanner asks the service.
+    `database` is a local copy of OSV. Without it, the scanner queries the online service.
     """
     bills = (json.loads(path.read_bytes()) for path in folder.glob("*.cdx.json"))
     packages = {_package(component) for bill in bills for component in bill["components"]}
@@ -101,7 +101,7 @@ def check(
 def findings(
     packages: Collection[Package], scanned: Mapping[str, Any], accepted: Mapping[str, str]
 ) -> list[Finding]:
-    """Return what the scanner's JSON says of `packages`. Raises Unchecked if it has gaps."""
+    """Extract the findings for `packages`. Raises Unchecked if the scan is incomplete."""
     entries = {
         Package(*(entry["package"][field] for field in Package._fields)): entry
         for result in scanned["results"]
@@ -119,7 +119,7 @@ def findings(
 
 
 def read_accepted(text: str, today: date) -> dict[str, str]:
-    """Return the reasons in `accepted.toml` that still hold, by id. Raises ValueError."""
+    """Return the unexpired waivers in `accepted.toml`, by id. Raises ValueError."""
     reasons = {}
     for name, entry in tomllib.loads(text).items():
         match entry:
@@ -165,12 +165,12 @@ def _controls(packages: Collection[Package]) -> set[Package]:
 
 
 def _exports(database: Path, packages: Collection[Package], today: date) -> Iterator[str]:
-    """Describe each export that is needed. Raises Unchecked if one is missing, damaged or old."""
+    """Describe each required export. Raises Unchecked if any is missing, corrupt or stale."""
     for name in sorted({package.ecosystem.partition(":")[0] for package in packages}):
         file = database / "osv-scanner" / name / "all.zip"
         if not file.exists():
             raise Unchecked(f"{file} is missing")
-        # The scanner skips advisories that it cannot read. And a copied file looks new.
+        # Read every advisory: the scanner skips corrupt ones, and file times are unreliable.
         try:
             with zipfile.ZipFile(file) as export:
                 days = [json.loads(export.read(one))["modified"][:10] for one in export.namelist()]
@@ -202,7 +202,7 @@ def _scan(packages: Collection[Package], database: Path | None) -> Any:
             raise Unchecked("osv-scanner is not on the PATH; install version 2") from None
         except subprocess.TimeoutExpired:
             raise Unchecked(f"osv-scanner gave no answer within {SCAN_SECONDS} s") from None
-    # 1 says that it has found something.
+    # Exit code 1 means that vulnerabilities were found.
     if done.returncode not in (0, 1) or not done.stdout.startswith("{"):
         said = done.stderr.strip().rpartition("\n")[2]
         raise Unchecked(f"the database is out of reach, or osv-scanner has failed: {said}")

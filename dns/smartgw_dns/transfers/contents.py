@@ -1,7 +1,7 @@
-"""The records of a zone transfer: a whole version (RFC 5936), or a difference (RFC 1995).
+"""Generates the records of full (RFC 5936) and incremental (RFC 1995) zone transfers.
 
-Everything here is an iterator with short steps, so that its caller can answer queries in between.
-A step may yield nothing.
+All functions are iterators that work in short steps, so that the caller can answer queries in
+between. A step may yield no records.
 """
 
 import heapq
@@ -23,7 +23,7 @@ Body = tuple[int, bytes]
 
 
 def soa_alone(zone: Zone) -> Steps:
-    """Yield the answer for a secondary that needs nothing, or has to ask over TCP."""
+    """Yield only the SOA, for a secondary that is up to date or must retry over TCP."""
     yield zone.soa.records(_QUESTION)
 
 
@@ -103,7 +103,7 @@ def _records(zone: Zone, key: bytes, rrset: RRset) -> Sequence[bytes]:
 
 
 def bodies(steps: Steps) -> Iterator[Body | None]:
-    """Pack records into messages. Yield None for a step that completes none."""
+    """Pack records into messages, yielding None for steps that do not complete a message."""
     records: list[bytes] = []
     size = 0
     for step in steps:
@@ -119,7 +119,7 @@ def bodies(steps: Steps) -> Iterator[Body | None]:
 
 
 class SharedBodies:
-    """Makes the messages of a transfer once for all secondaries that read them at the same time."""
+    """Builds a transfer's messages once and shares them among concurrent secondaries."""
 
     def __init__(self, source: Iterator[Body | None]) -> None:
         self._source = source
@@ -139,7 +139,7 @@ class SharedBodies:
                 body = next(self._source)
             except StopIteration:
                 return
-            except Exception as error:  # the other readers must not take it for the end
+            except Exception as error:  # other readers must not mistake this for the end
                 self._fault = error
                 raise
             if body is None:

@@ -1,8 +1,8 @@
-"""Tells one server of changed zones until it has them (RFC 1996; contract 8.8).
+"""Notifies a secondary of zone changes until it is up to date (RFC 1996; contract 8.8).
 
-An answered NOTIFY is not enough: the server may have asked a gateway that did not have the change
-yet. So the notifier also asks for the serial. One gateway notifies at once. The others look a
-little later, and notify only a server that is still behind.
+An acknowledged NOTIFY is not enough, because the secondary may have queried a gateway that did not
+have the change yet, so the notifier also polls the serial. One gateway notifies immediately. The
+others poll a little later, and notify only if the secondary is still behind.
 """
 
 import asyncio
@@ -27,11 +27,11 @@ from smartgw_dns.zones.edits import is_higher
 from smartgw_dns.zones.zone import Zone, name_of
 
 STANDBY: Final = 2.0
-"""Seconds that a gateway leaves to the one that notifies first."""
+"""Seconds that standby gateways wait for the first gateway to notify the secondary."""
 FIRST_PAUSE: Final = 1.0
 LONGEST_PAUSE: Final = 60.0
 RECHECK: Final = 600.0
-"""Seconds between two looks at a zone that the server has."""
+"""Seconds between polls of a zone that is up to date."""
 SILENT: Final = "does not answer"
 _ANSWER_SECONDS: Final = 1.0
 _AT_ONCE: Final = 8
@@ -45,14 +45,14 @@ _TSIG_FAULTS: Final[dict[type, str]] = {
 
 @dataclass(slots=True)
 class ZoneCopy:
-    """What is known of a zone at the server.
+    """The known state of a zone on the secondary.
 
     Attributes:
         wanted: the lowest serial that is up to date.
-        serial: its last answer, or None.
-        fault: why it did not answer or take NOTIFY, or empty.
-        pause: seconds between the last two looks.
-        timer, planned: the next look, and its time in the loop.
+        serial: the last serial that the secondary reported, or None.
+        error: why the secondary did not respond or accept NOTIFY, or empty.
+        pause: seconds between the last two polls.
+        timer, planned: the timer for the next poll, and its event loop time.
     """
 
     wanted: int
@@ -64,17 +64,17 @@ class ZoneCopy:
 
 
 class Notifier:
-    """Create it in its loop, and `run` it.
+    """Sends NOTIFY messages to one secondary. Create it on its event loop and call `run`.
 
     Args:
         source: the IP address to send from, or None.
-        zone_of: returns a zone if this secondary may have it.
-        turn: shared by all notifiers, so that a turn of the loop begins one message at most.
+        zone_of: returns a zone if this secondary may transfer it.
+        send_lock: shared by all notifiers, so that at most one message starts per loop iteration.
 
     Attributes:
-        copies: by origin.
-        behind: the monotonic time since which the server lacks a zone, the oldest first.
-        sent: the number of NOTIFY messages.
+        copies: the state of each zone, by origin.
+        behind: the monotonic time at which each zone became outdated, oldest first.
+        sent: the number of NOTIFY messages sent.
     """
 
     def __init__(
@@ -93,18 +93,18 @@ class Notifier:
         self._source = source
         self._zone_of = zone_of
         self._turn = turn
-        # A change does not wait for the looks at thousands of other zones.
+        # Changes take priority over the routine polls of thousands of other zones.
         self._urgent: dict[bytes, None] = {}
         self._due: dict[bytes, None] = {}
         self._wake = asyncio.Event()
 
     @property
     def lag(self) -> float:
-        """The longest time in seconds for which the server lacks a zone."""
+        """Seconds since the oldest change that the secondary has not applied."""
         return next((time.monotonic() - since for since in self.behind.values()), 0.0)
 
     def changed(self, origin: bytes, *, first: bool) -> None:
-        """Follow a new version of a zone, or its deletion. `first`: notify at once."""
+        """Handle a changed or deleted zone. With `first`, send NOTIFY immediately."""
         zone, copy = self._zone_of(origin), self.copies.get(origin)
         if zone is None or not zone.known:
             self.copies.pop(origin, None)
@@ -122,7 +122,7 @@ class Notifier:
             self._plan(origin, copy, FIRST_PAUSE if first else STANDBY)
 
     async def run(self) -> None:
-        """Work until cancelled."""
+        """Process notifications and polls until canceled."""
         try:
             async with asyncio.TaskGroup() as group:
                 for _ in range(_AT_ONCE):
@@ -133,7 +133,7 @@ class Notifier:
                     copy.timer.cancel()
 
     def _plan(self, origin: bytes, copy: ZoneCopy, seconds: float) -> None:
-        """Look at a zone after some time, unless an earlier look is planned."""
+        """Schedule a poll of a zone, unless an earlier poll is already scheduled."""
 
         def due() -> None:
             copy.timer = None
@@ -170,7 +170,7 @@ class Notifier:
             return
         serial = copy.serial = None if isinstance(answer, str) else serial_in(answer)
         if serial is None and origin == self.secondary.catalog:
-            # Knot answers no query for a catalog zone. Its members show whether it has arrived.
+            # Knot does not answer queries for a catalog zone; its members show that it arrived.
             await self._notify(origin, copy)
             serial = None if copy.fault else wanted
         ahead = serial is not None and is_higher(serial, zone.serial)
@@ -182,10 +182,10 @@ class Notifier:
                 self._plan(origin, copy, RECHECK)
                 return
             if before is not None and is_higher(serial, before):
-                self.behind.pop(origin, None)  # it follows a zone that changes all the time
+                self.behind.pop(origin, None)  # it is keeping up with a busy zone
         self.behind.setdefault(origin, time.monotonic())
         if wanted != copy.wanted and serial == wanted:
-            return  # the newer version has its own look
+            return  # the newer version has its own poll scheduled
         copy.pause = min(2 * copy.pause, LONGEST_PAUSE)
         self._plan(origin, copy, began + copy.pause - time.monotonic())
         if ahead:
@@ -210,7 +210,7 @@ class Notifier:
             copy.fault = ""
 
     async def _exchange(self, message: dns.message.Message) -> dns.message.Message | str:
-        """Send a signed message. Return the answer, or why there is none."""
+        """Send a signed message. Return the response or an error description."""
         async with self._turn:
             await asyncio.sleep(0)
         message.use_tsig(self.secondary.key)

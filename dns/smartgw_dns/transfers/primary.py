@@ -78,7 +78,7 @@ class Secondary:
         return dns.tsig.Key(self.name, self.secret, self.algorithm)
 
     def takes(self, origin: bytes) -> bool:
-        """Return whether it may have a zone of the gateway."""
+        """Return whether this secondary may transfer a zone."""
         if origin == self.catalog:
             return False
         if self.zones is None or origin in self.zones:
@@ -98,7 +98,7 @@ def empty_catalog(origin: bytes) -> Zone:
 
 
 def member_changes(catalog: Zone, members: Iterable[tuple[bytes, bool]]) -> list[Change]:
-    """Return the changes after which a catalog zone lists these origins (True), or does not."""
+    """Return the changes that add (True) or remove (False) origins in a catalog zone."""
     changes = []
     for origin, listed in members:
         label = blake2b(origin, digest_size=16).hexdigest().encode()
@@ -110,24 +110,25 @@ def member_changes(catalog: Zone, members: Iterable[tuple[bytes, bool]]) -> list
 
 _ANY, _TSIG = dns.rdataclass.ANY, dns.rdatatype.TSIG
 _FUDGE: Final = 300
-"""Seconds that two clocks may differ, whatever the query allows (RFC 8945 10)."""
+"""Maximum clock skew in seconds, even if the query allows more (RFC 8945 10)."""
 _library: Any = dns.tsig  # its functions have no types
 
 
 def has_algorithm(packet: bytes, found: QuerySignature, algorithm: str) -> bool:
-    """Return whether a query names this algorithm. dnspython takes milliseconds for a long name."""
+    """Return whether a query uses this algorithm. dnspython is slow to parse long names."""
     wanted = len(algorithm).to_bytes() + algorithm.encode() + ROOT
     return packet[found.rdata_at : found.rdata_at + len(wanted)].lower() == wanted
 
 
 class TsigExchange:
-    """One query that `has_algorithm` of the key. Raises ValueError for a malformed signature.
+    """Verifies a TSIG-signed query and signs its responses.
 
-    `now` is in Unix seconds.
+    The query must have passed `has_algorithm`, and `now` is in Unix seconds. Raises ValueError for
+    a malformed signature.
 
     Attributes:
         error: 0, BADSIG or BADTIME.
-        size: octets that `sign` adds to the response to a valid query.
+        size: the number of bytes that `sign` adds to the response to a valid query.
     """
 
     _asked: Any
@@ -141,7 +142,7 @@ class TsigExchange:
             self._asked = dns.rdata.from_wire(
                 _ANY, _TSIG, packet, found.rdata_at, len(packet) - found.rdata_at
             )
-            # The MAC comes first, whatever the library does: BADTIME is signed (RFC 8945 5.2).
+            # Verify the MAC before the time, because BADTIME responses are signed (RFC 8945 5.2).
             signed_at = self._asked.time_signed
             _library.validate(packet, key, key.name, self._asked, signed_at, b"", found.at)
             if abs(signed_at - now) > min(_FUDGE, self._asked.fudge):
@@ -173,7 +174,7 @@ class TsigExchange:
         return bytes(rdata.to_wire())
 
     def _later(self, message: bytes, now: int) -> bytes:
-        """RFC 8945 5.3.1. Queries wait meanwhile, and `dns.tsig.sign` takes far longer."""
+        """Sign a subsequent message (RFC 8945 5.3.1), much faster than `dns.tsig.sign` does."""
         ident = self._asked.original_id.to_bytes(2)
         timers = now.to_bytes(6) + self._asked.fudge.to_bytes(2)
         context = _library.get_context(self._key)
@@ -187,12 +188,12 @@ def _sized(mac: bytes) -> bytes:
 
 
 VERSIONS: Final = 10
-"""Former versions of a zone from which a secondary gets a difference."""
+"""The number of previous zone versions retained for incremental transfers."""
 AT_ONCE: Final = 64
-"""Transfers for one key."""
+"""Maximum number of concurrent transfers per key."""
 OUTCOMES: Final = ("axfr", "ixfr", "aborted", "refused", "busy", "badkey", "badsig", "badtime")
 _SHARED: Final = 4
-"""Running transfers whose messages stay in memory for other secondaries."""
+"""Maximum number of running transfers whose messages are cached for other secondaries."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -230,7 +231,7 @@ class Primary:
         self._shared = WeakValueDictionary[tuple[Zone | None, Zone], SharedBodies]()
 
     def follow(self, origin: bytes) -> None:
-        """Remember the version of a zone that has come into force, or forget a deleted zone."""
+        """Record the active version of a zone, or drop the history of a deleted zone."""
         zone = self._responder.catalog.zones.get(origin)
         if zone is None or not zone.known:
             self._versions.pop(origin, None)
@@ -244,7 +245,7 @@ class Primary:
             self._versions[origin] = deque((*former, zone), VERSIONS + 1)
 
     def list_zones(self, present: Mapping[bytes, bool], serial: int) -> list[Secondary]:
-        """Update the catalog zones. Return the secondaries whose catalog has other members now."""
+        """Update the catalog zones. Return the secondaries whose catalog membership changed."""
         changed = []
         for secondary, zone in self._catalogs.items():
             members = (member for member in present.items() if secondary.takes(member[0]))

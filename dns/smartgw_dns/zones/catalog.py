@@ -1,7 +1,7 @@
-"""All zones of one server as an immutable value, and the answers from them.
+"""An immutable collection of a server's zones, and the logic for answering queries from it.
 
-The zone with the longest matching origin answers (RFC 1034 4.3.2). For the DS of a delegation, it
-is the parent zone (RFC 4035 3.1.4.1).
+The zone with the longest matching origin answers (RFC 1034 4.3.2), except that the parent zone
+answers for the DS of a delegation (RFC 4035 3.1.4.1).
 """
 
 from collections.abc import Callable, Iterable, Iterator
@@ -36,17 +36,17 @@ REFUSED, YXDOMAIN = int(dns.rcode.REFUSED), int(dns.rcode.YXDOMAIN)
 ANY, DS = int(dns.rdatatype.ANY), int(dns.rdatatype.DS)
 A, AAAA = int(dns.rdatatype.A), int(dns.rdatatype.AAAA)
 SIGNATURES = frozenset({int(dns.rdatatype.SIG), int(dns.rdatatype.RRSIG)})
-# Of messages and transfers (RFC 6895 3.1): no name has such records, nor could it.
+# Meta types for messages and transfers (RFC 6895 3.1), which never occur as zone data.
 NOT_ASKED = frozenset({0, int(dns.rdatatype.OPT), *range(249, 255)})
-# How often a question is asked anew by a CNAME or DNAME; a resolver goes on from the last one. BIND
-# has the same (max-query-restarts); more could chain more compression pointers than readers follow.
+# Maximum CNAME or DNAME restarts; resolvers continue from the last alias. BIND has the same limit
+# (max-query-restarts). More could chain more compression pointers than clients follow.
 MOST_STEPS = 11
-# Records behind the alias that a DNAME makes. Such an answer is written for one name alone, 100 us
-# a record. Where there are more, a client asks for the alias's target, whose answer is kept.
+# Maximum records after a CNAME synthesized from a DNAME. These answers are encoded per name, at 100
+# us per record. Above the limit, the client queries the target, whose answer is cached.
 MOST_BELOW_DNAME = 16
-# Records of an answer whose targets are looked up for their addresses.
+# Maximum records per answer whose targets are looked up for additional addresses.
 MOST_TARGETS = 300
-# Where in the rdata the name stands whose addresses a client asks for next: RFC 1035 3.3.9 and
+# The rdata offset of the target name whose addresses a client needs next: RFC 1035 3.3.9 and
 # 3.3.11, RFC 2782, RFC 9460 4.1.
 TARGET_AT = {
     NS: 0,
@@ -65,9 +65,7 @@ class Owned:
     rrset: RRset
 
     def to_dnspython(self) -> list[dns.rrset.RRset]:
-        """Return the rrset for dnspython, which needs separate rrsets for signatures of different
-        types.
-        """
+        """Convert to dnspython RRsets, with a separate RRset for each signature."""
         name, ttl, rdatas = name_of(self.owner), self.rrset.ttl, self.rrset.to_dnspython()
         sets = [[rdata] for rdata in rdatas] if self.rrset.rdtype in SIGNATURES else [rdatas]
         return [dns.rrset.from_rdata_list(name, ttl, one) for one in sets]
@@ -75,10 +73,10 @@ class Owned:
 
 @dataclass(frozen=True, slots=True)
 class Served:
-    """One step of an answer: the zone and the entry that decided about a name.
+    """One step of a lookup: the zone and the entry that matched a name.
 
     Attributes:
-        name: the name in wire format: that of the question, then the targets of CNAMEs.
+        name: the queried name or a CNAME target, in wire format.
     """
 
     name: bytes
@@ -113,12 +111,12 @@ UNKNOWN = Answer(SERVFAIL, authoritative=False)
 
 
 def answer(find: Callable[[bytes, int], Zone | None], qname: bytes, qtype: int) -> Answer:
-    """Answer a question of class IN.
+    """Answer a query of class IN.
 
     Args:
         find: returns the zone for a name (its key) and type, or None.
-        qname: the name in wire format. The answer keeps its case.
-        qtype: type code. A type in NOT_ASKED is refused.
+        qname: the name in wire format. The answer preserves its case.
+        qtype: the type code. Types in `META_TYPES` are refused.
     """
     name, key = qname, qname.lower()
     zone = find(key, qtype)
@@ -141,7 +139,7 @@ def answer(find: Callable[[bytes, int], Zone | None], qname: bytes, qtype: int) 
 
 
 class _Made:
-    """An answer while it is built."""
+    """An answer under construction."""
 
     __slots__ = (
         "added",
@@ -163,7 +161,7 @@ class _Made:
         self.answer: list[Owned] = []
         self.authority: list[Owned] = []
         self.additional: list[Owned] = []
-        # Which rrsets these are: an MX may have thousands of targets.
+        # Ids of the RRsets added so far, because an MX can have thousands of targets.
         self.added: set[int] = set()
         self.steps: list[Served] = []
 
@@ -174,7 +172,8 @@ class _Made:
             self.answer = self.answer[: self.made_aliases]
             self.authority = []
             self.additional = []
-        # AA speaks of the first owner in the answer, RFC 1035 4.1.1: ours where a CNAME led away.
+        # AA refers to the first owner in the answer, even if a CNAME leaves the zone (RFC 1035
+        # 4.1.1).
         return Answer(
             self.rcode,
             authoritative=bool(self.answer) or not self.referral,
@@ -186,7 +185,7 @@ class _Made:
         )
 
     def _records(self) -> int:
-        """Return how many records stand behind the last alias that a DNAME has made."""
+        """Count the records after the last CNAME that was synthesized from a DNAME."""
         behind = (*self.answer[self.made_aliases :], *self.authority, *self.additional)
         return sum(len(owned.rrset.rdatas) for owned in behind)
 
@@ -199,7 +198,7 @@ def _step(made: _Made, zone: Zone, place: Match, name: bytes, qtype: int) -> byt
         return None
     if fit is Fit.DNAME:
         target = _redirect(made, entry, name)
-        # The CNAME that was made is itself the answer to a question for one.
+        # The synthesized CNAME is itself the answer to a CNAME query.
         return None if qtype in (CNAME, ANY) else target
     if fit is Fit.MISSING:
         made.rcode = NXDOMAIN
@@ -218,7 +217,7 @@ def _step(made: _Made, zone: Zone, place: Match, name: bytes, qtype: int) -> byt
         or fit is Fit.WILDCARD
         or all(owned.rrset is not found for owned in made.answer)
     ):
-        # A chain may come to the DNAME that it began with. A wildcard gives it another owner.
+        # Avoid repeating the DNAME that started the chain, unless a wildcard renames it.
         made.answer.append(Owned(name, found))
     _add_addresses(made, zone, found)
     servers = zone.apex.get(NS)
@@ -259,8 +258,7 @@ def _smallest(entry: Entry) -> RRset | None:
 
 
 def _add_addresses(made: _Made, zone: Zone, rrset: RRset) -> None:
-    """Add the addresses of the targets of NS, MX, SRV and SVCB records, including glue below a
-    delegation.
+    """Add the addresses of NS, MX, SRV and SVCB targets, including glue.
 
     Addresses below a DNAME do not exist (RFC 6672 2.4).
     """
@@ -307,9 +305,7 @@ class Catalog:
         return cls().changed(zones)
 
     def changed(self, zones: Iterable[Zone] = (), gone: Iterable[bytes] = ()) -> "Catalog":
-        """Return the catalog with these zones added or replaced, and without the origins in
-        `gone`.
-        """
+        """Return a catalog with `zones` added or replaced and the `removed` origins deleted."""
         changes: dict[bytes, Zone | None] = dict.fromkeys(gone)
         changes.update((zone.origin, zone) for zone in zones)
         deepest = max((len(starts(origin)) for origin in changes), default=0)
@@ -333,11 +329,11 @@ class Catalog:
         return zone
 
     def lookup(self, qname: dns.name.Name, rdtype: int) -> Answer:
-        """Answer a question of class IN. Owner names in the answer keep the case of `qname`.
+        """Answer a query of class IN. Owner names in the answer preserve the case of `qname`.
 
         Args:
             qname: an absolute name.
-            rdtype: type code. A type in NOT_ASKED is refused.
+            rdtype: the type code. Types in `META_TYPES` are refused.
         """
         return answer(self.find, wire_of(qname), rdtype)
 

@@ -1,7 +1,7 @@
-"""Finds the answers that a write to a zone changes, for other names too.
+"""Finds the answers that a zone write changes, including side effects on other names.
 
-These are names that a wildcard answered, new empty non-terminals, names below a delegation or a
-DNAME, and aliases of changed names. `*.x` stands for all names below x that do not exist.
+Side effects involve names that a wildcard answered, new empty non-terminals, names below a
+delegation or DNAME, and aliases of changed names. `*.x` stands for all nonexistent names below x.
 """
 
 from collections.abc import Iterable, Iterator, Sequence
@@ -31,17 +31,17 @@ from smartgw_dns.zones.zone import (
     within,
 )
 
-# A larger write is compared in part: a name costs two lookups a type, some 10 us each.
+# Larger writes are compared only in part, because each name and type costs two 10 us lookups.
 MOST_NAMES = 20_000
 MOST_LISTED = 500
-# A DNAME that leads to itself makes ever longer names of each name.
+# A DNAME that points to itself generates ever longer names.
 MOST_LED = 1_000
 _Leading = dict[bytes, list[tuple[bytes, int]]]
 _HIDDEN = (Fit.CUT, Fit.DNAME)
 
 
 class Effect(Enum):
-    """Why an answer changes that the write does not set. The API shows the value."""
+    """Why an answer changes as a side effect of a write. The API exposes the value."""
 
     SHADOWED = "wildcard_shadowed"
     CAUGHT = "wildcard_answers"
@@ -56,12 +56,12 @@ class Effect(Enum):
 _WORDS = {
     Effect.SHADOWED: "is no longer answered by {by}",
     Effect.CAUGHT: "is now answered by {by}",
-    Effect.EMPTY: "exists now, without records, for there is a name below it",
-    Effect.GONE: "does not exist any more, for nothing is left below it",
+    Effect.EMPTY: "now exists without records, because there is a name below it",
+    Effect.GONE: "no longer exists, because no names remain below it",
     Effect.OCCLUDED: "is now hidden by the delegation or DNAME at {by}",
     Effect.UNCOVERED: "is no longer hidden by the delegation or DNAME at {by}",
-    Effect.FOLLOWS: "leads to what changes",
-    Effect.MOVED: "is in the zone {by} no longer, or only now",
+    Effect.FOLLOWS: "points to a name that changes",
+    Effect.MOVED: "moves into or out of the zone {by}",
 }
 
 
@@ -87,7 +87,7 @@ class Difference:
     def __str__(self) -> str:
         question = f"{text_of(self.name)} {type_text(self.rdtype)}"
         if self.effect is None:
-            return f"{question} is what the write sets"
+            return f"{question} is set by this change"
         return f"{question} {_WORDS[self.effect].format(by=text_of(self.by))}"
 
 
@@ -141,9 +141,7 @@ def compare(
 
 
 def _essence(answer: Answer) -> tuple[object, ...]:
-    """Return the part of an answer to compare, without the apex NS and SOA, which most answers
-    have.
-    """
+    """Return the part of an answer to compare, omitting the common apex NS and SOA."""
     apexes = {step.zone.origin for step in answer.steps}
     cuts = tuple(owned for owned in answer.authority if owned.owner.lower() not in apexes)
     glue: tuple[Owned, ...] = answer.additional if cuts else ()
@@ -151,7 +149,7 @@ def _essence(answer: Answer) -> tuple[object, ...]:
 
 
 def _names(before: Zone, after: Zone, changes: Sequence[Change]) -> tuple[dict[bytes, bytes], bool]:
-    """Return the names whose answers may differ, by key, and whether these are all."""
+    """Return the names whose answers may differ, by key, and whether the list is complete."""
     names: dict[bytes, bytes] = {}
     covers: set[bytes] = set()
     for change in changes:
@@ -185,17 +183,17 @@ def _add_below(names: dict[bytes, bytes], name: bytes) -> None:
 
 
 def _add_leading(names: dict[bytes, bytes], before: Zone, after: Zone) -> bool:
-    """Add the names whose CNAME, DNAME or delegation leads to a present one.
+    """Add the names whose CNAME, DNAME or delegation points to a name already in `names`.
 
     Return False if there are too many.
     """
     leading: _Leading = {}
     _index(leading, after.leading.items(), after.origin)
-    # What is only in the version before leads from a name that was written.
+    # A record that exists only in the old version belongs to a name that was written.
     old = [(key, entry) for key in names if (entry := before.entries.get(key))]
     _index(leading, old, before.origin)
     most, fresh = len(names) + MOST_LED, list(names)
-    # No chain is followed further, and a delegation may stand at its end.
+    # Lookups follow at most this many aliases, plus a delegation at the end.
     for _ in range(MOST_STEPS + 1):
         last, fresh = fresh, []
         for name in _led(last, leading):
@@ -209,7 +207,7 @@ def _add_leading(names: dict[bytes, bytes], before: Zone, after: Zone) -> bool:
 
 
 def _led(names: Sequence[bytes], leading: _Leading) -> Iterator[bytes]:
-    """Yield the names that lead to one of these."""
+    """Yield the names that point to any of `names`."""
     below = {name[len(ASTERISK) :] for name in names if name.startswith(ASTERISK)}
     touched = leading.keys() & set(names)
     for target in leading if below else ():
@@ -247,7 +245,7 @@ def _index(leading: _Leading, entries: Iterable[tuple[bytes, Entry]], origin: by
 def _types(
     name: bytes, versions: tuple[Catalog, Catalog], set_here: set[int], kinds: set[int]
 ) -> set[int]:
-    """Return the types to compare at a name: those that it has, leads to, or gets."""
+    """Return the types to compare at a name: existing, reached through aliases, or written."""
     types: set[int] = set()
     for catalog in versions:
         steps = catalog.lookup_wire(name, A).steps
@@ -258,7 +256,7 @@ def _types(
                 types.add(NS)
         if len(steps) > 1:
             types |= {A, *kinds}
-    # The serial rises with every write, so an SOA differs always.
+    # Every write increments the serial, so the SOA always differs.
     return ((types | set_here) - ({SOA} - set_here)) or {A}
 
 

@@ -1,7 +1,7 @@
-"""Applies changes to a zone: checks its rules and raises the serial.
+"""Applies changes to a zone, validating them and incrementing the serial.
 
-The rules are in RFC 1034 3.6.2, RFC 2181 and RFC 6672 2.3, those for serials in RFC 1982. The cost
-depends on the change, not on the zone.
+The rules are in RFC 1034 3.6.2, RFC 2181 and RFC 6672 2.3, and serial arithmetic is in RFC 1982.
+The cost depends on the size of the change, not of the zone.
 """
 
 from collections.abc import Iterable
@@ -22,21 +22,21 @@ from smartgw_dns.zones.zone import (
     within,
 )
 
-# DNSSEC data about the name itself may stand beside a CNAME: RFC 2181 10.1, RFC 4034 2.5.
+# DNSSEC records may coexist with a CNAME: RFC 2181 10.1, RFC 4034 2.5.
 BESIDE_CNAME = frozenset({CNAME, 24, 25, 30, 46, 47})  # SIG, KEY, NXT, RRSIG, NSEC
-# Of these a name has one record: RFC 2181 10.1, RFC 6672 2.4, RFC 1035 5.2; NXT, NSEC: RFC 4034 4.
+# Types limited to one record per name: RFC 2181 10.1, RFC 6672 2.4, RFC 1035 5.2, RFC 4034 4.
 SINGLE = frozenset({CNAME, DNAME, SOA, 30, 47})
-# What of a message of 65,535 octets is left for one rrset beside header, question, OPT and TSIG.
+# Bytes left for one RRset in a 65,535-byte message after the header, question, OPT and TSIG.
 LARGEST = 64_000
-# The types of a name are looked through one by one. BIND has the same (max-types-per-name).
+# A name's types are searched linearly. BIND has the same limit (max-types-per-name).
 MOST_TYPES = 100
-# A record makes up to 126 names, most of them empty, of 300 octets of memory each.
+# One record can create up to 126 names, mostly empty, that take 300 bytes of memory each.
 MOST_NAMES = 2_000_000
 _HALF = 1 << 31
 
 
 class Why(Enum):
-    """The rule of zones that a change breaks. The API shows the value."""
+    """The zone rule that a change violates. The API exposes the value."""
 
     OUT_OF_ZONE = "out_of_zone"
     CNAME_AND_OTHER_DATA = "cname_and_other_data"
@@ -61,16 +61,18 @@ class Why(Enum):
 
 
 _WORDS = {
-    Why.OUT_OF_ZONE: "does not lie in the zone",
-    Why.CNAME_AND_OTHER_DATA: "has a CNAME, beside which no other data stands (RFC 1034 3.6.2)",
-    Why.SEVERAL: "has several records of a type of which a name has one",
-    Why.SOA_ELSEWHERE: "is not the apex of the zone, where alone an SOA stands",
+    Why.OUT_OF_ZONE: "is not in the zone",
+    Why.CNAME_AND_OTHER_DATA: (
+        "has a CNAME, which cannot coexist with other records (RFC 1034 3.6.2)"
+    ),
+    Why.SEVERAL: "has several records of a type that allows only one",
+    Why.SOA_ELSEWHERE: "is not the zone apex, so it cannot have an SOA record",
     Why.SOA_MISSING: "has no SOA record",
     Why.NS_MISSING: "has no NS record",
-    Why.DNAME_AND_NS: "has NS and DNAME, of which it can have one below the apex (RFC 6672 2.3)",
-    Why.TOO_LARGE: f"has records of one type that fit in no answer, {LARGEST} octets",
+    Why.DNAME_AND_NS: "has both NS and DNAME, which is only allowed at the apex (RFC 6672 2.3)",
+    Why.TOO_LARGE: f"has an RRset that exceeds the response limit of {LARGEST} bytes",
     Why.TOO_MANY: f"has records of more than {MOST_TYPES} types",
-    Why.ZONE_TOO_LARGE: "has more names or records, or longer ones, than can be kept of a zone",
+    Why.ZONE_TOO_LARGE: "exceeds the maximum zone size; use fewer or shorter names and records",
     Why.DNSSEC_RECORDS: "has keys, signatures or NSEC records; remove them, because the gateway "
     "makes those of a signed zone",
     Why.DS_WITHOUT_NS: "has a DS, which a signed zone allows only at a delegation (RFC 4035 2.4)",
@@ -82,7 +84,7 @@ _WORDS = {
 
 
 class EditRefused(ValueError):
-    """A change breaks a rule of zones. It has the rule and the name in wire format."""
+    """A change violates a zone rule. Carries the rule and the name in wire format."""
 
     def __init__(self, why: Why, owner: bytes) -> None:
         super().__init__(f"{text_of(owner)} {why.words}")
@@ -115,10 +117,10 @@ def build(origin: bytes, changes: Iterable[Change]) -> Zone:
 
 
 def edit(zone: Zone, changes: Iterable[Change]) -> Zone:
-    """Return the zone with these changes and a higher serial, or the same object if nothing
-    changes.
+    """Apply changes and increase the serial; return the same object if nothing changes.
 
-    A higher serial in the changes is used, otherwise the next one. Raises EditRefused.
+    A higher serial in the changes is used as is. Otherwise the serial is incremented. Raises
+    `EditRefused`.
     """
     draft = _Draft(zone)
     made = _finish(draft, changes)
@@ -212,7 +214,7 @@ def _check(entry: Entry, *, at_apex: bool) -> None:
     for rrset in entry.rrsets:
         if rrset.rdtype in SINGLE and len(rrset.rdatas) > 1:
             why = Why.SEVERAL
-        # Owner by reference, type, class, TTL and length stand before each: 12 octets.
+        # Each record has 12 bytes of overhead: owner pointer, type, class, TTL and length.
         if sum(len(rdata) + 12 for rdata in rrset.rdatas) > LARGEST:
             why = Why.TOO_LARGE
     if why:
@@ -259,15 +261,12 @@ class _Draft:
             rrsets.append(rrset)
             rrsets.sort(key=lambda r: r.rdtype)
             self.records += len(rrset.rdatas)
-        # The case of a name is that of its oldest records.
+        # A name keeps the case of its oldest records.
         name = entry.owner if entry.rrsets else owner
         self._set(key, Entry(key if key == name else name, tuple(rrsets), entry.children))
 
     def _set(self, key: bytes, entry: Entry) -> None:
-        """Set an entry.
-
-        Remove it if it has no records and nothing below it, and then its empty parents.
-        """
+        """Set an entry, pruning it and its empty ancestors if it has no records or children."""
         if entry.rrsets or entry.children:
             self.changed[key] = entry
             return

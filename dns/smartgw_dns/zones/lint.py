@@ -43,7 +43,7 @@ _PROVIDERS: Final = re.compile(
     r"|dnsmadeeasy\.com|porkbun\.com|name\.com|squarespacedns\.com|wixdns\.net|vercel-dns\.com)\.\Z",
     re.IGNORECASE,
 )
-"""Name servers of DNS providers, which serve no zone of ours unless they copy it."""
+"""Name servers of DNS providers, which serve our zones only if they act as secondaries."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -74,7 +74,7 @@ def lint(zone: Zone) -> Iterator[Finding]:
         if entry.get(CNAME):
             yield from _alias(catalog, entry)
         if key.startswith(ASTERISK) and (entry.get(NS) or entry.get(DNAME)):
-            words = "is a wildcard with NS or DNAME, which servers take differently (RFC 4592 4.2)"
+            words = "is a wildcard with NS or DNAME, whose behavior is undefined (RFC 4592 4.2)"
             yield _finding(Advice.UNDEFINED_WILDCARD, entry, words)
         if not entry.rrsets:
             yield from _shadowed(zone, key, entry)
@@ -94,14 +94,14 @@ def _alias(catalog: Catalog, entry: Entry) -> Iterator[Finding]:
     if answer.rcode == NXDOMAIN:
         target = answer.steps[-1].name
         yield _finding(
-            Advice.LEADS_NOWHERE, entry, f"leads to {text_of(target)}, which is not there"
+            Advice.LEADS_NOWHERE, entry, f"points to {text_of(target)}, which does not exist"
         )
         return
     last = answer.answer[-1].rrset
     if last.rdtype == CNAME and any(
         last.rdatas[0].lower() == step.name.lower() for step in answer.steps
     ):
-        yield _finding(Advice.LOOP, entry, "leads round in a circle")
+        yield _finding(Advice.LOOP, entry, "is part of a CNAME loop")
 
 
 def _providers(zone: Zone) -> Iterator[Finding]:
@@ -112,8 +112,8 @@ def _providers(zone: Zone) -> Iterator[Finding]:
         if _PROVIDERS.match(server):
             name = text_of(zone.origin)[:-1] or "."
             words = (
-                f"says that {server} serves it, of a DNS provider: to name your own, smartgw zones "
-                f"create {name} --nameserver NAME"
+                f"lists {server}, a DNS provider's name server; to use your own, run: smartgw "
+                f"zones create {name} --nameserver NAME"
             )
             yield _finding(Advice.PROVIDER, zone.apex, words)
             return
@@ -123,7 +123,7 @@ def _shadowed(zone: Zone, key: bytes, entry: Entry) -> Iterator[Finding]:
     """Warn of an empty name that hides a wildcard."""
     wildcard = zone.entries.get(ASTERISK + parent(key)) if key != zone.origin else None
     if wildcard is not None and wildcard.rrsets and not key.startswith(ASTERISK):
-        words = f"has no records, and {text_of(wildcard.owner)} does not answer for it: it exists"
+        words = f"exists without records, so {text_of(wildcard.owner)} does not answer for it"
         yield _finding(Advice.SHADOWED, entry, words)
 
 
@@ -141,7 +141,7 @@ def _targets(zone: Zone, key: bytes, entry: Entry) -> Iterator[Finding]:
             if rrset.rdtype == NS and key != zone.origin and within(target.lower(), key):
                 glue = zone.entries.get(target.lower())
                 if glue is None or not (glue.get(A) or glue.get(AAAA)):
-                    yield _finding(Advice.NO_GLUE, entry, f"has {name}, whose address nobody finds")
+                    yield _finding(Advice.NO_GLUE, entry, f"has {name}, which has no glue record")
             elif found is not None and found.get(CNAME):
                 yield _finding(Advice.TARGET_IS_ALIAS, entry, f"has {name}, which is an alias")
             elif place.fit is Fit.MISSING or (found and not (found.get(A) or found.get(AAAA))):
@@ -155,9 +155,9 @@ Shadow = tuple[str, tuple[str, ...]]
 
 
 def shadows(zone: Zone, base: bytes) -> Iterator[Shadow | None]:
-    """Yield the names one label below `base` that lead nowhere because of their own records.
+    """Yield the names directly below `base` that shadow its wildcard without resolving.
 
-    It also yields None for each other name, so that the caller can pause in a large zone.
+    None is yielded for every other name, so that the caller can pause in a large zone.
     """
     wildcard = zone.entries.get(ASTERISK + base)
     if wildcard is None or not _leads(wildcard):

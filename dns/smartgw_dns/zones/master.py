@@ -30,14 +30,14 @@ from smartgw_dns.zones.records import (
 from smartgw_dns.zones.zone import SOA, RRset, Zone, name_of, text_of, type_text, wire_of, within
 
 MOST_RECORDS = 1_000_000
-# A short line must not cost more than a long file: BIND has no bound, and a /16 is enough.
+# Stops a short line from costing more than a long file. BIND has no limit, but a /16 is enough.
 MOST_GENERATED = 65_536
 MOST_GENERATED_TEXT = 32 << 20  # characters of their owners and rdata
-_LONGEST_TEMPLATE = 300_000  # no rdata is longer, were each of its octets written as \\ddd
-# Each string of a TXT takes an octet at least; of types in an NSEC there are 65,536.
+_LONGEST_TEMPLATE = 300_000  # the longest rdata, with every byte escaped as \\ddd
+# Each TXT string takes at least one byte, and an NSEC can list 65,536 types.
 _MOST_WORDS = 70_000
 _FAMILIES = {A: dns.inet.AF_INET, AAAA: dns.inet.AF_INET6}
-_WIDEST = 127  # of a number in $GENERATE, as in BIND
+_WIDEST = 127  # digits in a $GENERATE number, as in BIND
 _CLASSES = re.compile(r"(?:IN|CH|HS|CS|NONE|ANY|CLASS\d{1,5})\Z", re.IGNORECASE)
 _OURS = {"IN", "CLASS1"}
 _RANGE = re.compile(r"(\d{1,10})-(\d{1,10})(?:/(\d{1,10}))?")
@@ -47,16 +47,16 @@ _COUNTER = re.compile(
     re.DOTALL,
 )
 _STEP = 10_000
-_FEW = 8  # records of one type at a name, whose octets are summed up each time
+_FEW = 8  # RRsets up to this many records are summed again on each addition
 
 
 class MasterRefused(ValueError):
-    """An invalid master file.
+    """A master file is invalid.
 
     Attributes:
-        line: number of the line, from 1; 0 if the error concerns the whole file.
-        told: the message without the line.
-        why: the broken rule of zones, None for a syntax error.
+        line: the 1-based line number, or 0 if the error concerns the whole file.
+        detail: the message without the line number.
+        rule: the violated zone rule, or None for a syntax error.
     """
 
     def __init__(self, line: int, message: str, why: Why | None = None) -> None:
@@ -73,11 +73,11 @@ def read(
     most_records: int = MOST_RECORDS,
     progress: Callable[[int], None] | None = None,
 ) -> Zone:
-    """Return the zone in a master file. Raises MasterRefused.
+    """Parse a master file into a zone. Raises `MasterRefused`.
 
     Args:
-        origin: its apex in wire format. None uses the owner of the SOA, which must be first.
-        most_records: maximum number of records.
+        origin: the apex in wire format. None uses the owner of the SOA, which must be first.
+        max_records: maximum number of records.
         progress: called with the number of records after every 10,000.
     """
     reader = Reader(BoundedTokenizer(text, idna_codec=ASCII_NAMES), origin, most_records, progress)
@@ -99,7 +99,7 @@ def write(zone: Zone) -> Iterator[str]:
         name = name_of(entry.owner)
         owner = name.relativize(apex).to_text()
         if owner.lower().endswith(end):
-            # It would be taken for a name without its last dot.
+            # It would be mistaken for an absolute name that lacks its trailing dot.
             owner = name.to_text()
         # The SOA comes first in a file (RFC 1035 5.2).
         for rrset in sorted(zone.published(key), key=lambda r: r.rdtype != SOA):
@@ -109,11 +109,11 @@ def write(zone: Zone) -> Iterator[str]:
 
 
 def rdata_text(rdtype: int, wire: bytes) -> str:
-    """Return rdata in presentation format, or in that of RFC 3597 if only this can be read back."""
+    """Format rdata as text, using the RFC 3597 form if the normal one does not round-trip."""
     code = dns.rdatatype.RdataType.make(rdtype)
     family = _FAMILIES.get(rdtype)
     if family is not None:
-        # Most records of most zones: 2 us instead of 100.
+        # Fast path for the most common records: 2 us instead of 100.
         return dns.inet.inet_ntop(family, wire)
     text = dns.rdata.from_wire(dns.rdataclass.IN, code, wire, 0, len(wire)).to_text()
     try:
@@ -159,9 +159,9 @@ class Reader:
         self.generated = self.generated_text = 0
         self.records = 0
         self.line = 0
-        # By key of the owner; kept as what is made of them, for a large zone in little memory.
+        # Keyed by owner, and stored directly as changes to save memory in large zones.
         self.sets: dict[bytes, tuple[Change, ...]] = {}
-        # Octets of the sets that have more than a few records.
+        # Running byte totals of the larger RRsets.
         self.sizes: dict[tuple[bytes, int], int] = {}
         # One object for each TTL, not one for each record.
         self.ttls: dict[int, int] = {}
@@ -195,7 +195,7 @@ class Reader:
         """Parse one entry. Return False at the end of the file."""
         self.tok.count = 0
         token = self.tok.get(want_leading=True)
-        # The end of a line is counted when it is looked at.
+        # The tokenizer counts a newline as soon as it peeks at it.
         self.line = self.tok.line_number - (self.tok.ungotten_char == "\n")
         if token.is_whitespace():
             token = self.tok.get()
@@ -213,7 +213,7 @@ class Reader:
     def _name(self, token: dns.tokenizer.Token) -> dns.name.Name:
         name = self.tok.as_name(token, self.origin)
         if not name.is_absolute():
-            raise self._fault(f"{name} is not absolute, and no $ORIGIN says what it is relative to")
+            raise self._fault(f"{name} is a relative name, but there is no $ORIGIN")
         return name
 
     def _directive(self, word: str) -> None:
@@ -225,7 +225,7 @@ class Reader:
             self._generate()
             return
         elif word == "$INCLUDE":
-            raise self._fault("$INCLUDE is refused; put the records into this file")
+            raise self._fault("$INCLUDE is refused; put the records in this file")
         else:
             raise self._fault(f"there is no directive {word[:64]}")
         self.tok.get_eol()
@@ -244,7 +244,7 @@ class Reader:
                 ttl = self.last_ttl = self._ttl(token.value)
             elif not seen_class and _CLASSES.match(token.value):
                 if token.value.upper() not in _OURS:
-                    raise self._fault(f"the class is {token.value}; a zone of ours is IN")
+                    raise self._fault(f"the class is {token.value}, but only IN is supported")
                 seen_class = True
             else:
                 return ttl, self._type(token.value)
@@ -265,7 +265,7 @@ class Reader:
             rdata = parse_rdata(rdtype, tok, self.origin).to_wire()
         except (dns.exception.DNSException, ValueError) as error:
             words = str(error) or type(error).__name__
-            raise self._fault(f"this is no rdata of {type_text(rdtype)}: {words}") from error
+            raise self._fault(f"invalid {type_text(rdtype)} rdata: {words}") from error
         assert rdata is not None, "rdata written to no file is returned"
         return rdata
 
@@ -274,7 +274,7 @@ class Reader:
         if ttl is None:
             ttl = self.default_ttl if self.default_ttl is not None else self.last_ttl
         if ttl is None and rdtype == SOA:
-            # RFC 1035 3.3.13: MINIMUM was the TTL of whatever states none.
+            # RFC 1035 3.3.13: MINIMUM was originally the default TTL.
             ttl = self.last_ttl = min(int.from_bytes(rdata[-4:], "big"), LONGEST_TTL)
         if ttl is None:
             raise self._fault("the record has no TTL, and there is no $TTL")
@@ -294,14 +294,12 @@ class Reader:
         if rdtype in SINGLE and len(distinct(rdtype, rdatas)) > 1:
             message = f"{text_of(owner)} has a second {type_text(rdtype)} record"
             raise self._fault(message, Why.SEVERAL)
-        # RFC 2181 5.2: one TTL for all; the lowest is right for each of them.
+        # RFC 2181 5.2: an RRset has a single TTL, so use the lowest.
         made = Change(sets[0].owner, rdtype, RRset(rdtype, min(ttl, before.ttl), rdatas))
         self.sets[key] = tuple(made if found.rdtype == rdtype else found for found in sets)
 
     def _weigh(self, key: bytes, rdtype: int, rdatas: tuple[bytes, ...]) -> None:
-        """Refuse an rrset that does not fit into an answer: 12 bytes and the rdata of each
-        record.
-        """
+        """Reject an RRset that is too large for a response, at 12 bytes plus rdata per record."""
         if len(rdatas) <= _FEW:
             size = sum(len(rdata) + 12 for rdata in rdatas)
         else:

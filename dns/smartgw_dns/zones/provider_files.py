@@ -35,7 +35,7 @@ _ALIASES: Final = frozenset(("ALIAS", "ANAME", "AWS", "AZURE"))
 _REDIRECTS: Final = frozenset(
     ("FRAME", "HTTPRED", "MXE", "POOL", "URL", "URL301", "URL302", "URLFWD", "WINS", "WINSR", "WR")
 )
-"""Types of single providers: answers that they look up, and services that are no answers."""
+"""Provider-specific record types: resolved aliases, and services that are not DNS data."""
 _PUBLIC: Final = frozenset(
     (
         "app",
@@ -71,20 +71,20 @@ _PUBLIC: Final = frozenset(
         "xyz",
     )
 )
-"""Ends of names that are read as whole ones, beside all of two letters."""
+"""Top-level domains that make a name look absolute, in addition to all two-letter ones."""
 _AUTOMATIC_TTL: Final = 300
-"""What Cloudflare means by 1."""
+"""The TTL that Cloudflare exports as 1 ("automatic")."""
 _OCTAL_ASTERISK: Final = "\\052."
-"""As Route 53 writes `*.`; in a master file it would be a 4."""
+"""Route 53's octal escape for `*.`, which a master file would read as "4"."""
 _MICROSOFT: Final = re.compile(r"[;\s]*Database file ")
 _STAMP: Final = re.compile(r"\[AGE:\d+\]")
 _TAG: Final = re.compile(r"\s?[a-z]{1,6}=")
 """What follows a `;` in DKIM and DMARC records."""
 _PLACEHOLDER: Final = r"YOUR\@NAMESERVER"
-"""Stands in old exports of Cloudflare for the name servers."""
+"""The name server placeholder in old Cloudflare exports."""
 _CLOUDFLARE: Final = "\n;; Domain:", "; cf_tags="
 _LINES, _SHOWN = 20, 1_000
-"""Lines and characters that a refusal tells."""
+"""Maximum line numbers and characters to include in an error message."""
 _RECORD: Final = r"^([^\s;$\"()][^\s;]*)(?:[ \t]+(?:IN|\d\w*|\[AGE:\d+\]))*[ \t]+{}[ \t(]"
 _SOA_LINE: Final = re.compile(_RECORD.format("SOA"), re.IGNORECASE | re.MULTILINE)
 _NS_LINE: Final = re.compile(_RECORD.format("NS"), re.IGNORECASE | re.MULTILINE)
@@ -92,9 +92,9 @@ _ORIGIN_LINE: Final = re.compile(r"^\$ORIGIN[ \t]+([^\s;]+)", re.IGNORECASE | re
 
 
 def read(text: str, origin: bytes, present: Zone | None = None) -> Zone:
-    """Return the zone `origin` (wire format) in a file. Raises MasterRefused.
+    """Parse the zone `origin` (wire format) from a file. Raises `MasterRefused`.
 
-    `present` is the zone that it replaces. Its SOA and name servers stay if the file has none.
+    `present` is the zone being replaced. Its SOA and name servers are kept if the file has none.
     """
     tokenizer = _Tokenizer(text, origin)
     zone = _read(text, tokenizer, origin, present)
@@ -104,15 +104,17 @@ def read(text: str, origin: bytes, present: Zone | None = None) -> Zone:
     servers = zone.apex.get(NS)
     assert servers is not None, "a zone has name servers"
     if {rdata.lower() for rdata in servers.rdatas} <= {name.key for name in lacking}:
-        # So read nobody could ever have found the zone: this provider leaves out all last dots.
+        # No name server would be reachable, so this provider must omit all trailing dots.
         tokenizer = _Tokenizer(text, origin, frozenset(name.text for name in lacking))
         return _read(text, tokenizer, origin, present)
     first, lines = lacking[0], sorted({name.line for name in lacking})[1 : _LINES + 1]
-    more = f"; look at line {', '.join(map(str, lines))} too" if lines else ""
+    more = f"; also check line {', '.join(map(str, lines))}" if lines else ""
     raise MasterRefused(
         first.line,
-        f"{first.text} has no dot at its end, so that it means {text_of(first.key)}, which is not "
-        f"there: write {first.text}. or, if you mean that, all of it{more}",
+        (
+            f"{first.text} has no trailing dot, so it means {text_of(first.key)}, which does not "
+            f"exist: write {first.text}. or spell out the full name{more}"
+        ),
     )
 
 
@@ -132,7 +134,7 @@ def apex_of(text: str) -> str | None:
         else:
             owner = f"{owner}.{origin}"
     if owner == ".":
-        # Cloudflare once wrote so whatever the zone.
+        # Old Cloudflare exports use the root as the SOA owner for every zone.
         server = _NS_LINE.search(text)
         return server[1] if server is not None and server[1].endswith(".") else owner
     return owner
@@ -150,12 +152,12 @@ class _Relative:
 
 
 class _Tokenizer(BoundedTokenizer):
-    """Completes names. `whole` are further names that are absolute.
+    """A tokenizer that completes names. `absolute_names` lists extra names to treat as absolute.
 
     Attributes:
-        rdtype: type of the present record's rdata, or None.
-        line: first line of the record.
-        relative: names that can only be decided at the end of the file.
+        rdtype: the type of the rdata being parsed, or 0.
+        line: the first line of the record.
+        relative: ambiguous names that can only be resolved at the end of the file.
     """
 
     def __init__(self, text: str, zone: bytes, whole: frozenset[str] = frozenset()) -> None:
@@ -164,7 +166,7 @@ class _Tokenizer(BoundedTokenizer):
         self.relative: list[_Relative] = []
         self._zone = zone.lower()
         self._whole = whole
-        # A single label may as well be a name within the zone.
+        # A single label could equally be a name within the zone.
         self._suffix = text_of(self._zone)[:-1] if len(starts(zone)) > 1 else None
 
     def as_name(
@@ -219,9 +221,13 @@ class _Reader(Reader):
         kind = word.upper()
         if kind in _ALIASES:
             assert self.owner is not None, "a record has an owner"
-            raise self._fault(f"{word} is of one provider only: {_addresses(self.owner)}")
+            raise self._fault(
+                f"{word} is a provider-specific record type: {_addresses(self.owner)}"
+            )
         if kind in _REDIRECTS:
-            raise self._fault(f"{word} is a service of one provider, no record: delete this line")
+            raise self._fault(
+                f"{word} is a provider-specific service, not a DNS record: delete this line"
+            )
         return super()._type(word)
 
     def _rdata(self, rdtype: int, tok: dns.tokenizer.Tokenizer) -> bytes:
@@ -234,7 +240,7 @@ class _Reader(Reader):
         except MasterRefused as error:
             if rdtype not in (A, AAAA) or self.owner is None:
                 raise
-            # GoDaddy has the name of its own site there.
+            # GoDaddy exports the name of its own hosting product instead of an address.
             kind, name = type_text(rdtype), text_of(self.owner)[:-1]
             told = error.told.rstrip(".")
             message = f"{told}; `dig {name} {kind}` shows which address {name} has now"
@@ -243,7 +249,7 @@ class _Reader(Reader):
             self.tok.rdtype = 0
 
     def _text(self, rdtype: int) -> bytes:
-        """Parse a text, which some providers write without quotes."""
+        """Parse a text record, which some providers write without quotes."""
         found = records.strings(self.tok)
         if found is None:
             return super()._rdata(rdtype, self.tok)
@@ -264,19 +270,19 @@ class _Reader(Reader):
 
     def _add(self, owner: bytes, ttl: int | None, rdtype: int, rdata: bytes) -> None:
         if rdtype == SOA and owner == ROOT:
-            # Behind `$ORIGIN .`, whatever the zone: there alone an SOA stands.
+            # After `$ORIGIN .`, the SOA still belongs to the zone apex.
             owner = self._apex
         if rdtype == SOA and self.microsoft:
-            # It writes a TTL only where that is another.
+            # Microsoft DNS writes a TTL only if it differs from the SOA's MINIMUM.
             self.default_ttl = int.from_bytes(rdata[-4:], "big")
         if rdtype == CNAME and owner.lower() == self._apex:
-            words = (
-                "has a CNAME, beside which its SOA cannot stand, for its provider made addresses"
-            )
-            message = f"{text_of(owner)} {words} of it: {_addresses(owner)}"
+            words = "has a CNAME, which cannot coexist with the SOA; the provider flattened it"
+            message = f"{text_of(owner)} {words}: {_addresses(owner)}"
             raise self._fault(message, Why.CNAME_AND_OTHER_DATA)
         if rdtype == NS and _PLACEHOLDER in text_of(rdata):
-            raise self._fault(f"{text_of(rdata)} is no server: write the name of yours")
+            raise self._fault(
+                f"{text_of(rdata)} is a placeholder: replace it with your name server"
+            )
         super()._add(owner, ttl, rdtype, rdata)
 
 
@@ -290,15 +296,14 @@ def _read(text: str, tok: _Tokenizer, origin: bytes, present: Zone | None) -> Zo
         if error.why in (Why.SOA_MISSING, Why.NS_MISSING):
             name = text_of(origin)[:-1]
             message = (
-                f"{message}: make the zone first, smartgw zones create {name} --nameserver NAME, "
-                "and "
-                "import the file again"
+                f"{message}: create the zone first with smartgw zones create {name} --nameserver "
+                "NAME, then import the file again"
             )
         raise MasterRefused(0, message, error.why) from error
 
 
 def _kept(reader: Reader, present: Zone | None) -> Iterator[Change]:
-    """Yield the present SOA and name servers that the file does not have."""
+    """Yield the current SOA and name servers if the file does not contain them."""
     if present is None:
         return
     said = {found.rdtype for found in reader.sets.get(present.origin, ())}
@@ -319,7 +324,7 @@ def _quote(text: bytes, what: str) -> str:
     shown = text.decode(errors="replace").rstrip()
     if len(shown) > _SHOWN:
         shown = f"{shown[:_SHOWN]}..."
-    return f'a text with {what} stands in quotes: write "{shown}"'
+    return f'text containing {what} must be quoted: write "{shown}"'
 
 
 def _addresses(owner: bytes) -> str:

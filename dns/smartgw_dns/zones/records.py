@@ -38,9 +38,9 @@ class Strings:
 
 
 def strings(tok: dns.tokenizer.Tokenizer) -> Strings | None:
-    """Parse the rest of a record. Return None, and parse nothing, if it has the format of RFC 3597.
+    """Parse a record's remaining strings, or return None if it uses the RFC 3597 format.
 
-    Raises SyntaxError of dnspython.
+    Raises dnspython's SyntaxError.
     """
     token = tok.get()
     if token.is_identifier() and token.value == _GENERIC:
@@ -118,7 +118,7 @@ def absolute(text: str) -> str:
 def read_name(text: object) -> bytes:
     """Return the wire format of an absolute name. Raises RecordRefused."""
     if not isinstance(text, str):
-        raise RecordRefused("name", "the name is not a text")
+        raise RecordRefused("name", "the name is not a string")
     if not text.isascii():
         raise RecordRefused("name", "the name is not ASCII; write its A-labels (xn--...)")
     if not all("!" <= char <= "~" for char in text):
@@ -137,13 +137,15 @@ def read_name(text: object) -> bytes:
 def read_type(text: object) -> int:
     """Return the code of a record type. Raises RecordRefused."""
     if not isinstance(text, str) or not text.isascii():
-        raise RecordRefused("type", "the type is not a text such as A or TYPE65280")
+        raise RecordRefused("type", "the type must be a string such as A or TYPE65280")
     try:
         rdtype = dns.rdatatype.from_text(text)
     except (dns.exception.DNSException, ValueError) as error:
         raise RecordRefused("type", f"there is no record type {text[:64]!r}") from error
     if rdtype in (0, 65_535) or dns.rdatatype.is_metatype(rdtype):
-        raise RecordRefused("type", f"{text[:64]} is for questions and messages, not for zones")
+        raise RecordRefused(
+            "type", f"{text[:64]} is a query or meta type and cannot be stored in a zone"
+        )
     return int(rdtype)
 
 
@@ -164,7 +166,7 @@ def read_question_type(text: str) -> int:
 
 def read_ttl(value: object) -> int:
     """Return a TTL. Raises RecordRefused."""
-    # To Python True is a number, and 1e400 in JSON an infinite one.
+    # In Python, True is an integer, and the JSON number 1e400 is infinite.
     if not isinstance(value, int) or isinstance(value, bool) or not 0 <= value <= LONGEST_TTL:
         message = f"the TTL is not a whole number of seconds from 0 to {LONGEST_TTL} (RFC 2181 8)"
         raise RecordRefused("ttl", message)
@@ -174,7 +176,7 @@ def read_ttl(value: object) -> int:
 def read_rdata(rdtype: int, text: object) -> bytes:
     """Return the wire format of rdata with absolute names. Raises RecordRefused."""
     if not isinstance(text, str):
-        raise RecordRefused("rdata", "the rdata is not a text")
+        raise RecordRefused("rdata", "the rdata is not a string")
     if any(char < " " or char == "\x7f" for char in text):
         raise RecordRefused("rdata", "the rdata has a control character; write it as \\010")
     try:
@@ -185,11 +187,13 @@ def read_rdata(rdtype: int, text: object) -> bytes:
         message = f"a name in {text[:300]!r} is not absolute; end it with a dot"
         raise RecordRefused("rdata", message) from error
     except (dns.exception.DNSException, ValueError) as error:
-        message = f"{text[:300]!r} is no rdata of {type_text(rdtype)}: {_words(error)}"
+        message = f"{text[:300]!r} is invalid {type_text(rdtype)} rdata: {_words(error)}"
         raise RecordRefused("rdata", message) from error
     if rdata.rdcomment is not None:
-        # As a comment the rest of an unquoted SPF or DKIM record would be lost in silence.
-        raise RecordRefused("rdata", "what follows ; is a comment; put the string in quotes")
+        # Otherwise the rest of an unquoted SPF or DKIM record would be silently dropped.
+        raise RecordRefused(
+            "rdata", "the text after ; would be a comment; put the string in quotes"
+        )
     assert wire is not None, "rdata written to no file is returned"
     return wire
 
@@ -223,7 +227,7 @@ def read_rrset(name: object, rdtype: object, ttl: object, rdatas: Sequence[objec
     """
     owner, code = read_name(name), read_type(rdtype)
     if not rdatas:
-        raise RecordRefused("rdata", "an rrset has a record at least; delete it instead")
+        raise RecordRefused("rdata", "an RRset needs at least one record; delete it instead")
     rrset = RRset(code, read_ttl(ttl), distinct(code, (read_rdata(code, r) for r in rdatas)))
     _refuse_self_loop(owner, rrset)
     return Change(owner, code, rrset)
@@ -252,7 +256,7 @@ def _refuse_self_loop(owner: bytes, rrset: RRset) -> None:
     if rrset.rdtype == CNAME and target == owner.lower():
         raise RecordRefused("rdata", f"{text_of(owner)} would be an alias of itself")
     if rrset.rdtype == DNAME and name_of(target).is_subdomain(name_of(owner)):
-        raise RecordRefused("rdata", f"{text_of(owner)} would redirect to itself without end")
+        raise RecordRefused("rdata", f"{text_of(owner)} would redirect to itself in a loop")
 
 
 def _words(error: Exception) -> str:

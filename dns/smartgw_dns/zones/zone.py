@@ -104,10 +104,10 @@ def key_of_rank(ranked: bytes) -> bytes:
 
 V = TypeVar("V")
 
-# A part holds up to this many entries on average before there are four times as many parts.
+# When the average shard exceeds this many entries, the number of shards is quadrupled.
 _FULL = 64
 _GROWTH = 4
-# Within a dict the low bits of the hash choose the place, so parts are chosen by high ones.
+# Dicts index by the low bits of the hash, so shards are selected by the high bits.
 _HIGH = 32
 
 
@@ -133,7 +133,7 @@ class BytesMap(Generic[V]):
             yield from part.items()
 
     def differing(self, other: "BytesMap[V]") -> Iterator[bytes]:
-        """Yield the keys for which two maps do not have the same object. It skips shared parts."""
+        """Yield the keys whose values are not identical in both maps, skipping shared shards."""
         mine, theirs = self._parts, other._parts
         if len(mine) == len(theirs):
             unshared = [*compress(range(len(mine)), map(is_not, mine, theirs))]
@@ -182,7 +182,7 @@ NS, SOA = int(dns.rdatatype.NS), int(dns.rdatatype.SOA)
 CNAME, DNAME = int(dns.rdatatype.CNAME), int(dns.rdatatype.DNAME)
 RRSIG, NSEC, DNSKEY = int(dns.rdatatype.RRSIG), int(dns.rdatatype.NSEC), int(dns.rdatatype.DNSKEY)
 LEADING = frozenset({CNAME, DNAME, NS})
-"""The types that lead an answer to other names."""
+"""The record types that redirect a lookup to another name."""
 RECORD_HEAD = struct.Struct("!HHIH")
 """Type, class, TTL and length of the rdata, which follow the owner of a record (RFC 1035 4.1.3)."""
 _IN = int(dns.rdataclass.IN)
@@ -250,15 +250,15 @@ class Fit(Enum):
 
 @dataclass(frozen=True, slots=True)
 class Match:
-    """The entry that decides about a name.
+    """The zone entry that determines the answer for a name.
 
-    All names with the same match, except EXACT, have the same answer apart from their own name. So
-    answers are cached by match (see docs/dns.md).
+    Except for EXACT, all names with the same match get the same answer apart from the owner name,
+    so answers are cached by match (see docs/dns.md).
 
     Attributes:
         fit: how the name matches.
-        entry: the deciding entry.
-        key: key of that entry.
+        entry: the matched entry.
+        key: the key of that entry.
     """
 
     fit: Fit
@@ -325,7 +325,7 @@ class Zone:
 
     @property
     def expire(self) -> int:
-        """Seconds for which a secondary answers without reaching its primary."""
+        """Seconds for which a secondary keeps serving the zone without reaching its primary."""
         return int.from_bytes(self.soa.rdatas[0][-8:-4], "big")
 
     def rrset(self, place: Match, rdtype: int) -> RRset | None:
@@ -338,7 +338,7 @@ class Zone:
         yield from entry.rrsets if entry else ()
 
     def place(self, key: bytes) -> Match:
-        """Return the entry that decides about a name, given by its key. It must be in the zone."""
+        """Return the entry that matches a name's key. The name must be inside the zone."""
         starts, at, end = [], 0, len(key) - len(self.origin)
         while at < end:
             starts.append(at)
@@ -363,7 +363,7 @@ class Zone:
     def sorted(self) -> Iterator[tuple[bytes, Entry]]:
         """Yield all entries in canonical order of names (RFC 4034 6.1)."""
         items = [(order(key), key, entry) for key, entry in self.entries.items()]
-        # A sort of 100,000 names in one piece keeps other threads waiting for 100 ms.
+        # Sort in chunks, because sorting 100,000 names at once blocks other threads for 100 ms.
         runs = (sorted(items[at : at + _RUN]) for at in range(0, len(items), _RUN))
         return ((key, entry) for _, key, entry in heapq.merge(*runs))
 

@@ -1,4 +1,4 @@
-"""Packs a zone into small values for a store, so that a change rewrites few of them."""
+"""Packs a zone into small shards for storage, so that a change rewrites only a few of them."""
 
 import struct
 from collections.abc import Callable, Iterable, Iterator, Mapping
@@ -15,26 +15,26 @@ from smartgw_dns.zones.edits import Change
 from smartgw_dns.zones.zone import LONGEST, SOA, RRset, Zone
 
 MOST_LEAD = 40_000
-"""Octets of a zone that has no places."""
+"""Maximum size in bytes of a zone that is stored without shards."""
 _FULL, _USUAL, _EMPTY = 36_000, 18_000, 6_000
-"""Octets of a place on average: above and below the others the zone is spread anew."""
+"""Maximum, target and minimum average shard size. Outside this range the zone is resharded."""
 MOST_PLACES = 2_048
 _HEAD = struct.Struct("!HIH")
 _SIZES = {A: 4, AAAA: 16}
 
 Item = tuple[bytes, int]
-"""What names an rrset in a zone: its owner's key and its type."""
+"""Identifies an RRset within a zone by its owner's key and its type."""
 
 
 @dataclass(frozen=True, slots=True)
 class Packed:
-    """A packed zone, or the changed part of one.
+    """A packed zone, or the changed part of a zone.
 
     Attributes:
-        lead: the SOA, or all of a zone without places.
-        places: the content of each place by number. For a change, only the changed ones.
-        count: number of places: a power of two, or 0.
-        size: size of the whole zone in bytes.
+        lead: the SOA, or the entire zone if it has no shards.
+        shards: the content of each shard by number; for a change, only the changed shards.
+        count: the number of shards, which is a power of two or 0.
+        size: the size of the entire zone in bytes.
     """
 
     lead: bytes
@@ -44,7 +44,7 @@ class Packed:
 
 
 def pack(zone: Zone) -> Packed:
-    """Return a whole zone."""
+    """Pack an entire zone."""
     lead, rest, size = b"", [], 0
     for key, entry in zone.entries.items():
         for rrset in entry.rrsets:
@@ -69,11 +69,11 @@ def pack(zone: Zone) -> Packed:
 def repack(
     before: Packed, place: Callable[[int], bytes], zone: Zone, touched: Iterable[bytes]
 ) -> Packed:
-    """Return the changed part of a packed zone. If `count` changes, this is the whole zone.
+    """Return the changed part of a packed zone, or the entire zone if `count` changes.
 
     Args:
-        before: the previous version, without its places.
-        place: returns the content of a place.
+        before: the previous version, without its shards.
+        shard: returns the content of a shard.
         touched: keys of the changed names in `zone`.
     """
     if not before.count:
@@ -105,7 +105,7 @@ def repack(
 
 
 def with_serial(lead: bytes, serial: int) -> bytes:
-    """Return the lead of a zone with another serial in its SOA. Raises ValueError."""
+    """Return a zone's lead value with a new SOA serial. Raises ValueError."""
     return b"".join(
         packed[:-20] + serial.to_bytes(4, "big") + packed[-16:] if rdtype == SOA else packed
         for (_, rdtype), packed in parts(lead).items()
@@ -113,33 +113,33 @@ def with_serial(lead: bytes, serial: int) -> bytes:
 
 
 def place_of(key: bytes, count: int) -> int:
-    """Return the place of a name's rrsets among `count` places."""
+    """Return the number of the shard that holds a name's RRsets."""
     return int.from_bytes(blake2b(key, digest_size=4).digest(), "big") % count
 
 
 def parts(content: bytes) -> dict[Item, bytes]:
-    """Return the packed rrsets of a content. Raises ValueError if it is incomplete."""
+    """Split a stored value into packed RRsets. Raises ValueError if it is truncated."""
     found: dict[Item, bytes] = {}
     at = 0
     while at < len(content):
         start, owner_end = at, at + 1 + content[at]
         at = owner_end + _HEAD.size
         if at > len(content):
-            raise ValueError("cut off within an rrset")
+            raise ValueError("truncated RRset")
         rdtype, _, count = _HEAD.unpack_from(content, owner_end)
         for _ in range(count):
             at += 2 + int.from_bytes(content[at : at + 2], "big")
         if at > len(content):
-            raise ValueError("cut off within a record")
+            raise ValueError("truncated record")
         item = content[start + 1 : owner_end].lower(), rdtype
         if item in found:
-            raise ValueError("an rrset is there twice")
+            raise ValueError("duplicate RRset")
         found[item] = content[start:at]
     return found
 
 
 def unpack(packed: bytes) -> Change:
-    """Return the checked rrset of one of `parts`. Raises ValueError if it is invalid."""
+    """Unpack and validate one RRset from `parts`. Raises ValueError if it is invalid."""
     at = 1 + packed[0]
     owner = packed[1:at]
     rdtype, ttl, count = _HEAD.unpack_from(packed, at)
@@ -159,13 +159,13 @@ def unpack(packed: bytes) -> Change:
 
 @dataclass(frozen=True, slots=True)
 class StoredDifference:
-    """The difference between two contents.
+    """The difference between two stored values.
 
-    Iterate over it to get the changes, which may raise ValueError.
+    Iterating yields the changes, and may raise ValueError.
 
     Attributes:
-        gone: rrsets that the new content does not have, or has changed.
-        packed: rrsets that are new or changed.
+        removed: RRsets that were deleted or changed.
+        packed: RRsets that are new or changed.
     """
 
     gone: tuple[Item, ...]
@@ -177,14 +177,14 @@ class StoredDifference:
         return sum(_HEAD.unpack_from(packed, 1 + packed[0])[2] for packed in self.packed)
 
     def __iter__(self) -> Iterator[Change]:
-        # Deletions first, so that of a name that is written otherwise nothing of the old is left.
+        # Apply deletions first, so that a name rewritten in another case keeps no old data.
         for key, rdtype in self.gone:
             yield Change(key, rdtype, rrset=None)
         yield from map(unpack, self.packed)
 
 
 def difference(before: bytes, after: bytes) -> StoredDifference:
-    """Return the changes from one content to the other. Raises ValueError."""
+    """Return the changes between two stored values. Raises ValueError."""
     old, new = parts(before), parts(after)
     return StoredDifference(
         tuple(item for item, packed in old.items() if new.get(item) != packed),
@@ -207,25 +207,25 @@ def _check_name(wire: bytes) -> None:
             raise ValueError("a label of more than 63 octets")
         at += wire[at] + 1
     if at != len(wire) - 1 or len(wire) > LONGEST:
-        raise ValueError("a name that is not one")
+        raise ValueError("malformed name")
 
 
 def _check(rdtype: int, rdata: bytes) -> None:
     """Refuse rdata that would cause an error in an answer."""
     size = _SIZES.get(rdtype)
     if size is not None:
-        # dnspython takes 20 us to find that out, of which most zones have most.
+        # Fast path for the most common records, which take dnspython 20 us to validate.
         if len(rdata) != size:
-            raise ValueError("an address of another length")
+            raise ValueError("invalid address length")
         return
     try:
         code = dns.rdatatype.RdataType.make(rdtype)
         read = dns.rdata.from_wire(dns.rdataclass.IN, code, rdata, 0, len(rdata))
         same = read.to_wire() == rdata
     except (dns.exception.DNSException, ValueError) as error:
-        raise ValueError(f"rdata of type {rdtype} that is none") from error
+        raise ValueError(f"invalid rdata of type {rdtype}") from error
     if not same:
-        raise ValueError(f"rdata of type {rdtype} in another form")
+        raise ValueError(f"non-canonical rdata of type {rdtype}")
 
 
 _TTLS: dict[int, int] = {}

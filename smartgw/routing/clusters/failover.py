@@ -1,8 +1,6 @@
-"""Decides which cluster gets a request next: failover, circuit breakers and the retry budget
-(contract 5).
+"""Failover between clusters, circuit breakers and the retry budget (contract 5).
 
-The tables below are those of the contract. They take times in monotonic seconds, and return
-attempts.
+The decision tables below mirror those in the contract. Times are monotonic seconds.
 """
 
 import copy
@@ -17,15 +15,15 @@ from smartgw_hosts.ownership.clusters import ClusterState
 _FAILURES = 5
 """Consecutive failures that open the circuit breaker of a peer."""
 _SHORTEST_TERM, _LONGEST_TERM = 1.0, 10.0
-# What has no other place to go still tries a peer that is set aside, but never piles up there; nor
-# does one app take all the room, for then its being slow would keep others from finding the peer.
+# Requests with no alternative may still try a peer whose circuit is open, but only a few at a time.
+# The per-app limit stops one slow app from hiding the peer's recovery from other apps.
 _FEW, _FEW_OF_ONE = 8, 4
 _RETRY_SHARE, _RETRY_SECONDS, _RETRIES_A_SECOND = 0.2, 10, 10
 _APPS_KEPT = 4_096
 
 
 class Place(IntEnum):
-    """The destination of an attempt. It is a number, because numbers are faster in the tables."""
+    """The destination of an attempt. An IntEnum makes the table lookups faster."""
 
     LOCAL = auto()
     OWNER = auto()
@@ -40,9 +38,9 @@ class Outcome(IntEnum):
     FAILED = auto()
     """A response of 500 and above from the app."""
     SUSPENDED = auto()
-    """The app is suspended or retired there (contract 3.4)."""
+    """The app is suspended or retired in that cluster (contract 3.4)."""
     MISPLACED = auto()
-    """A host refused with 421, and did nothing (contract 4.8)."""
+    """A host rejected the request with 421 without processing it (contract 4.8)."""
     NOTHING = auto()
     """No host or gateway to try."""
     REFUSED = auto()
@@ -78,16 +76,16 @@ _FAILURE = (
 _IS_AN_ANSWER = {Outcome.ANSWERED: NextAction.RETURN, Outcome.FAILED: NextAction.RETURN}
 _NOBODY_IS_ASKED = {Outcome.SUSPENDED: NextAction.RETURN}
 _ASK_ANOTHER = dict.fromkeys(_FAILURE, NextAction.NEXT)
-# It may have been done there; only the client knows whether twice is harmful.
+# The write may have been processed, and only the client knows whether a repeat is safe.
 _NEVER_TWICE = dict.fromkeys(_FAILURE, NextAction.END)
-# A forward travels one hop, so its 421 is not followed.
+# A forwarded request travels only one hop, so its 421 is not followed.
 _ONE_HOP = {Outcome.MISPLACED: NextAction.END}
 _PROVES_NOTHING_DONE = {Outcome.MISPLACED: NextAction.FOLLOW}
 
 READ: dict[Place, dict[Outcome, NextAction]] = {
     Place.LOCAL: _IS_AN_ANSWER | _NOBODY_IS_ASKED | _ASK_ANOTHER | _PROVES_NOTHING_DONE,
     Place.OWNER: _IS_AN_ANSWER | _NOBODY_IS_ASKED | _ASK_ANOTHER | _ONE_HOP,
-    # Another cluster may do better than a peer that was asked in need only.
+    # Another cluster may succeed where a fallback peer failed.
     Place.PEER: _IS_AN_ANSWER
     | {Outcome.FAILED: NextAction.NEXT, Outcome.MISPLACED: NextAction.NEXT}
     | _NOBODY_IS_ASKED
@@ -98,15 +96,16 @@ WRITE: dict[Place, dict[Outcome, NextAction]] = {
     Place.LOCAL: _IS_AN_ANSWER | _NOBODY_IS_ASKED | _NEVER_TWICE | _PROVES_NOTHING_DONE,
     Place.OWNER: _IS_AN_ANSWER | _NOBODY_IS_ASKED | _NEVER_TWICE | _ONE_HOP,
 }
-"""The next action for all other methods. Of all peers, only the owner gets a write."""
+"""The next action for all other methods. The owner is the only peer that receives writes."""
 _NOT_BEGUN = {Outcome.NOTHING: NextAction.NEXT, Outcome.REFUSED: NextAction.NEXT}
 _OWNERLESS = _IS_AN_ANSWER | _NOBODY_IS_ASKED | _NEVER_TWICE | _ONE_HOP | _NOT_BEGUN
 OWNERLESS_WRITE: dict[Place, dict[Outcome, NextAction]] = {
     Place.LOCAL: _OWNERLESS,
     Place.PEER: _OWNERLESS,
 }
-"""The next action for writes to apps without an owner (contract 13.17). Any peer gets those that no
-host has begun."""
+"""The next action for writes to apps without an owner (contract 13.17). Any peer may receive a
+write that no host has started to process.
+"""
 
 
 class Attempt:
@@ -134,8 +133,8 @@ def owner_elsewhere(view: ClusterView, app_id: str) -> str | None:
 class Breaker:
     """The circuit breaker of one peer.
 
-    When it is open, one trial request passes after a delay. A failed trial doubles the delay. Any
-    response closes it. A slow app does not open it.
+    While it is open, one probe request is allowed after a delay, and a failed probe doubles the
+    delay. Any response closes the breaker. A slow app does not open it.
     """
 
     __slots__ = (
@@ -155,7 +154,7 @@ class Breaker:
         self._on_trial = False
         self._few = 0
         self._few_of: dict[str, int] = {}
-        # Counts openings and closings, so that what began before one says nothing after it.
+        # Incremented on each state change, so that results of earlier requests are ignored.
         self._era = 0
 
     @property
@@ -164,11 +163,11 @@ class Breaker:
         return self._deadline is not None
 
     def admits(self, now: float) -> bool:
-        """Return whether a request may go to this peer, if it could also go elsewhere."""
+        """Return whether a request that has other options may go to this peer."""
         return self._deadline is None or (now >= self._deadline and not self._on_trial)
 
     def admits_few(self, app_id: str) -> bool:
-        """Return whether a request may go to this peer, if it could not go elsewhere."""
+        """Return whether a request that has no other option may go to this peer."""
         if self._deadline is None:
             return True
         return self._few < _FEW and self._few_of.get(app_id, 0) < _FEW_OF_ONE
@@ -182,10 +181,10 @@ class Breaker:
         return self._era
 
     def end(self, era: int, now: float, app_id: str, outcome: Outcome | None, spoke: bool) -> bool:
-        """Record the end of a request. Return whether the breaker is open now.
+        """Record the end of a request. Return whether this opened the breaker.
 
-        `outcome` None: the client left. `spoke`: the peer's gateway responded, possibly with an
-        error.
+        `outcome` is None if the client disconnected. `responded` is true if the peer's gateway sent
+        any response, including an error.
         """
         same = era == self._era
         if same and self._deadline is not None:
@@ -200,7 +199,7 @@ class Breaker:
         return False
 
     def heard(self) -> None:
-        """Record a response of the peer's gateway."""
+        """Record a response from the peer's gateway."""
         self._failures = 0
         if self._deadline is not None:
             self._deadline = None
@@ -229,9 +228,9 @@ class Breaker:
 
 
 class RetryBudget:
-    """Limits the retries of an app, so that a dead cluster does not double the traffic.
+    """Limits an app's retries, so that a dead cluster does not double the traffic.
 
-    A request that moves to another host before anything was sent is no retry.
+    Moving a request to another host before anything was sent does not count as a retry.
     """
 
     __slots__ = ("_edge", "_past", "_retries", "_second", "_traffic")
@@ -278,9 +277,7 @@ class RetryBudget:
 
 
 class Failover:
-    """The state that requests share: the breakers of peers, and each app's retry budget, owner
-    and peer order.
-    """
+    """Shared failover state: peer breakers, and each app's retry budget, owner and peer order."""
 
     def __init__(self) -> None:
         self._budgets: dict[str, RetryBudget] = {}
@@ -329,7 +326,7 @@ class Failover:
             self.keep(view)
 
     def owner(self, view: ClusterView, app_id: str) -> str | None:
-        """Return the result of `owner_elsewhere`, which each request needs."""
+        """Return the cached result of `owner_elsewhere`."""
         self._follow(view)
         owner = self._owners.get(app_id)
         if owner is None:
@@ -363,13 +360,13 @@ class Failover:
 
 
 class RetryPlan:
-    """The attempts of one request at several clusters.
+    """Tracks one request's attempts across clusters.
 
     Attributes:
-        attempt: the present attempt, None before the first.
-        made: number of attempts so far, including those before this plan.
+        attempt: the current attempt, None before the first.
+        attempt_count: the number of attempts so far, including those before this plan.
         intended: the cluster that should serve the request.
-        under_way: the present attempt is at a peer, and has not ended.
+        in_flight: whether the current attempt is at a peer and has not ended.
     """
 
     __slots__ = (
@@ -414,7 +411,7 @@ class RetryPlan:
         self._table = READ if read else WRITE if owned else OWNERLESS_WRITE
         self._deadline = 0.0
         self._local = False
-        # Made when the first attempt has failed, which is rare.
+        # Built only after the first attempt fails, which is rare.
         self._queue: deque[tuple[Place, str]] | None = None
         self._aside: list[tuple[Place, str]] = []
         self._followed = False
@@ -427,8 +424,8 @@ class RetryPlan:
     def to_owner(self, owner: str, deadline: float, now: float, *, local: bool) -> Attempt | None:
         """Return the first attempt, or None if no cluster may be tried.
 
-        It goes to the owner, or elsewhere if the owner's breaker is open. `local`: a host here
-        serves the app too.
+        The attempt goes to the owner unless the owner's breaker is open. `local` is true if a local
+        host also serves the app.
         """
         self.intended = owner
         self._deadline = deadline
@@ -439,12 +436,12 @@ class RetryPlan:
         return self.next(now)
 
     def only_at(self, peer: str, deadline: float, now: float) -> Attempt | None:
-        """Return the one attempt of a request that no other cluster can serve, or None."""
+        """Return the only attempt for a request that just one peer can serve, or None."""
         self._queue = deque()
         return self.to_owner(peer, deadline, now, local=False)
 
     def after_local(self, deadline: float, *, made: bool) -> None:
-        """Start the plan after the local hosts failed. `made`: there was a local host to try."""
+        """Start the plan after the local hosts failed. `attempted` is true if one was tried."""
         self._deadline = deadline
         self.attempt = Attempt(Place.LOCAL, self._view.own_id)
         self.made = int(made)
@@ -464,7 +461,7 @@ class RetryPlan:
         return queue
 
     def then(self, outcome: Outcome) -> NextAction:
-        """Return the next action after this outcome of the present attempt."""
+        """Return the next action for this outcome of the current attempt."""
         assert self.attempt is not None
         return self._table[self.attempt.place][outcome]
 
@@ -477,9 +474,10 @@ class RetryPlan:
         return any(self._admitted(place, name, now) for place, name in self._others())
 
     def next(self, now: float, *, again: bool = True, sent: bool = False) -> Attempt | None:
-        """Return the next attempt, or None. Call `end` for the last one first.
+        """Return the next attempt, or None. Call `end` for the previous attempt first.
 
-        `again`: the whole request is still available. `sent`: a part of it was sent.
+        `replayable` is true if the complete request is still buffered, and `sent` is true if any
+        part of it was sent.
         """
         if (
             now >= self._deadline
@@ -511,10 +509,9 @@ class RetryPlan:
         return self._begin(Place.OWNER, owner, now)
 
     def end(self, outcome: Outcome | None, now: float, *, spoke: bool) -> bool:
-        """End the present attempt. Return whether the breaker of its cluster is open now.
+        """End the current attempt. Return whether this opened its cluster's breaker.
 
-        `outcome` None: the client left. `spoke`: the peer's gateway responded, possibly with an
-        error. Further calls for the same attempt do nothing.
+        See `Breaker.end` for the arguments. Further calls for the same attempt do nothing.
         """
         attempt, under_way = self.attempt, self.under_way
         self.under_way = False
@@ -533,7 +530,7 @@ class RetryPlan:
             if self._admitted(place, cluster, now):
                 return place, cluster
             self._aside.append((place, cluster))
-        # A peer that is set aside is better than nobody.
+        # As a last resort, try the peers whose circuit is open.
         while self._aside:
             place, cluster = self._aside.pop(0)
             if self._failover.breaker(cluster).admits_few(self._app):

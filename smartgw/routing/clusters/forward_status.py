@@ -1,7 +1,7 @@
-"""The response field that tells a forwarding gateway about failures (4.6, 4.7).
+"""The response header that reports failures to the forwarding gateway (4.6, 4.7).
 
-`x-smartgw-answer` says that the response is an error of the gateway and not of the app, how much of
-the request was sent, and the gateway's epoch if it differs. Hosts and clients never see it.
+`x-smartgw-answer` says whether the error came from the gateway instead of the app, how much of the
+request was sent, and the gateway's epoch if it differs. Hosts and clients never see it.
 """
 
 import re
@@ -14,9 +14,8 @@ _VALUE = re.compile(
     rb"(?:epoch=([0-9a-f]{16}|none))?"
 )
 _FAILURE = (502, 503, 504)
-"""Statuses of the gateway that mean that this cluster could not serve the request (contract
-4.7)."""
-# A reason of a later version than ours.
+"""Gateway error statuses that mean this cluster could not serve the request (contract 4.7)."""
+# Fallbacks for reasons that a newer gateway version introduced.
 _UNKNOWN = {503: Reason.NO_UPSTREAM, 504: Reason.UPSTREAM_TIMEOUT}
 # Gateways of the previous version parse the header, so it keeps their names for these reasons.
 _WIRE_NAMES = {
@@ -33,13 +32,13 @@ _REASONS_BY_WIRE_NAME = {name.encode(): reason for reason, name in _WIRE_NAMES.i
 
 @dataclass(frozen=True, slots=True)
 class ForwardStatus:
-    """The parsed field.
+    """The parsed `x-smartgw-answer` header.
 
     Attributes:
-        failed: why the gateway could not serve the request, None for a response of the app.
+        failed: why the gateway could not serve the request, None for a response from the app.
         sent: how much of the request was sent to a host, as in `x-smartgw-request-sent`.
-        other_epoch: the gateway has a list of clusters with another epoch than the sender.
-        declined: a model server declined the call, which cost nothing and may go elsewhere (13.27).
+        other_epoch: the gateway's cluster list has a different epoch than the sender's.
+        declined: a model server declined the call at no cost, so it may go elsewhere (13.27).
     """
 
     failed: Reason | None
@@ -60,10 +59,10 @@ def line(
     *,
     declined: bool = False,
 ) -> bytes | None:
-    """Return the field line for a response to a forwarded request, or None if it is not needed.
+    """Return the header line for a response to a forwarded request, or None if not needed.
 
     Args:
-        reason: the reason of an error response of this gateway, else None.
+        reason: the reason for a gateway error response, or None.
         other_epoch: our epoch if it differs from the sender's: 16 hex digits, or `none`.
         declined: see `ForwardStatus`.
     """
@@ -85,7 +84,7 @@ def ends_link(value: bytes) -> bool:
 
 
 def parse(value: bytes | None, status: int) -> ForwardStatus:
-    """Parse the value of the field. `value` is None if the response has none."""
+    """Parse the header value, which is None if the response lacks the header."""
     match = None if value is None else _VALUE.fullmatch(value)
     if match is None:
         return NOTHING

@@ -30,15 +30,15 @@ MAX_COUNTER: Final = (1 << 64) - 1
 _PLAIN: Final = 1
 _CHOSEN: Final = 2
 _CALLED: Final = 3
-"""Versions of a token. The second also says which hosts are asked, the third who calls. Only routes
-and apps that are not for everybody need them, so gateways that know only the first still serve all
-others."""
+"""Token versions. Version 2 adds the host selector and version 3 the caller. Only routes and
+restricted apps need them, so gateways that support only version 1 can still serve other apps.
+"""
 _CONTEXT = b"smartgw/forward-key/v1"
-# Uses of one key, kept apart by BLAKE2's personalisation.
+# BLAKE2 personalization strings that separate the uses of one key.
 _FOR_MARKS, _FOR_LINKS = b"smartgw-mark", b"smartgw-link"
-# A mark is: version, key id; then how the request came, which is the same for many (kind, scheme,
-# epoch); numbers of its own; and who asks for what (client, audience, app, and the version and
-# region of the chosen hosts and of those that are left out), each with its length.
+# Token layout: version and key id; fields that many requests share (kind, scheme, epoch);
+# per-request numbers; and length-prefixed identities (client, audience, app, and the version and
+# region of the selected and excluded hosts).
 _KEY = Struct(">B8s")
 _HOW = Struct(">BB8s")
 _NUMBERS = Struct(">QIQ")
@@ -55,9 +55,9 @@ _are_equal: Final = hmac.compare_digest
 _MOST_TEXTS = 2 * (1 + MAX_WITHOUT)
 _CONSUMER_KINDS = (None, ConsumerKind.KEY, ConsumerKind.TOKEN, ConsumerKind.SESSION)
 _INSIDE = 128
-"""Of the byte with the kind of consumer: the client may call any app."""
+"""A flag in the consumer kind byte, set if the client may call any app."""
 _MAX_NAME = 1_024
-"""Bytes of a name, an issuer and a role each."""
+"""Maximum size in bytes of a name, issuer or role."""
 _SHORTEST: Final[int] = _WHO_AT + 1 + 4 + 1 + 1 + 2 + 1 + TAG_BYTES
 _MOST_OF_CALLER = 1 + 3 * (2 + _MAX_NAME)
 _MOST_OF_WHO = 1 + 16 + 1 + 64 + 2 + APP_ID_BYTES
@@ -67,7 +67,7 @@ _LAST_OF_TWO: Final = b"AEIMQUYcgkosw048"
 """The last character of base64 before its padding, for one byte and for two (RFC 4648 3.5)."""
 _ANY: Glob = (b"", b"")
 _ALL_HOSTS = SomeHosts()
-"""What a route to another app asks for. One to some hosts of its own app names them."""
+"""The selector for a route to another app. A route to a host subset names the subset."""
 _MAX_VALUE: Final[int] = (_LONGEST + 2) // 3 * 4
 
 
@@ -78,22 +78,21 @@ _SCHEME_CODES = {scheme: code for code, scheme in _SCHEMES.items()}
 
 
 class ForwardToken:
-    """The facts about a forwarded request that its sender signs.
+    """The signed metadata of a forwarded request.
 
-    Immutable, but not a dataclass: one is created for each forwarded request.
+    Immutable, but not a dataclass, because one is created for each forwarded request.
 
     Attributes:
-        sender, audience: ids of the forwarding and of the serving cluster.
+        sender, audience: ids of the forwarding cluster and the serving cluster.
         client: IP address of the original client, in canonical form.
         scheme: b"http" or b"https", as the client connected.
         epoch: the sender's epoch, 16 hex digits (contract 4.3).
-        time_ms: time of the signature, Unix milliseconds.
+        time_ms: the signing time in Unix milliseconds.
         remaining_ms: time left until the request's deadline.
-        counter: number of the request on its connection, from 1.
-        hosts: which hosts of the app are asked, if a route has chosen them. None: all, and the
-            hostname leads to the app.
-        consumer: who calls, None if only the address is known.
-        inside: the client may call any app, because it is a part of the platform.
+        counter: the request's sequence number on its connection, starting at 1.
+        hosts: the hosts that a route selected. None means all hosts of the hostname's app.
+        consumer: the authenticated caller, or None if only the address is known.
+        inside: the client is part of the platform and may call any app.
     """
 
     __slots__ = (
@@ -144,9 +143,7 @@ class ForwardToken:
 
     @property
     def by_route(self) -> bool:
-        """Whether a route of another app leads to this one, so that its own callers do not count
-        (15.9).
-        """
+        """Whether another app's route selected this app, bypassing its access policy (15.9)."""
         return self.hosts == _ALL_HOSTS
 
 
@@ -164,7 +161,7 @@ class PairKey:
         self.key_id = key_id
         self.sender = sender
         self.receiver = receiver
-        # Hashes that have taken the key in: half of what a tag costs.
+        # Pre-keyed hash states, which halve the cost of a tag.
         self._marks = hashlib.blake2b(key=secret, digest_size=TAG_BYTES, person=_FOR_MARKS)
         self._links = hashlib.blake2b(key=secret, digest_size=TAG_BYTES, person=_FOR_LINKS)
 
@@ -218,10 +215,12 @@ class Keyring:
         peers: Mapping[str, Sequence[PublicKey]],
         before: "Keyring | None" = None,
     ) -> None:
-        """Args:
-        identities: this cluster's keys, with the key for sending first.
-        peers: the other clusters' keys by id, with the preferred key first.
-        before: the previous ring, whose secrets are reused.
+        """Build the keyring.
+
+        Args:
+            identities: this cluster's keys, with the key for sending first.
+            peers: the other clusters' keys by id, with the preferred key first.
+            before: the previous keyring, whose secrets are reused.
         """
         self.cluster = cluster
         self._to: dict[str, tuple[bytes, ...]] = {}
@@ -297,7 +296,7 @@ class TokenSigner:
         Raises ValueError for a value that every receiver would refuse.
         """
         if not 0 < counter <= MAX_COUNTER or not 0 <= remaining_ms <= MAX_REMAINING_MS:
-            raise ValueError("mark: its counter or remaining time is out of bounds")
+            raise ValueError("forward token: the counter or remaining time is out of bounds")
         version = _PLAIN if hosts is None else _CHOSEN
         if consumer is not None or inside:
             version = _CALLED
@@ -322,11 +321,11 @@ def verify(
     last_counter: int,
     now_ms: int,
 ) -> ForwardToken | TokenFault:
-    """Return the forward token of a request, or why it is refused.
+    """Verify a request's forward token. Return the token, or why it was rejected.
 
     Args:
-        value: the value of the field, without surrounding white space.
-        nonce: the nonce of the connection; empty if it is no peer connection.
+        value: the header value, without surrounding white space.
+        nonce: the connection's nonce; empty if this is not a peer connection.
         last_counter: counter of the last valid token on this connection, 0 before the first.
         now_ms: Unix time in ms.
     """
@@ -345,7 +344,7 @@ def verify(
     time_ms, remaining_ms, counter = _unpack_numbers(fields, _NUMBERS_AT)
     template = _template(fields[:_NUMBERS_AT] + fields[_WHO_AT:])
     if template is None:
-        # Its tag was good: a gateway made it, of this version or another.
+        # The tag is valid, so the token came from a gateway, possibly of another version.
         return TokenFault.MALFORMED
     if template.audience != keys.cluster:
         return TokenFault.WRONG_AUDIENCE
@@ -380,14 +379,14 @@ def _decoded(value: bytes) -> bytes | None:
         return None
     if not _SHORTEST <= len(raw) <= _LONGEST or raw[0] not in (_PLAIN, _CHOSEN, _CALLED):
         return None
-    # Bits that the last character does not need, where it is padded, could be anything.
+    # Reject padded input whose last character has unused bits set.
     odd = len(raw) % 3
     if odd and value[odd - 4] not in (_LAST_OF_ONE if odd == 1 else _LAST_OF_TWO):
         return None
     return raw if len(value) == (len(raw) + 2) // 3 * 4 else None
 
 
-# Callers, apps and epochs come again, and what they are costs more to read than all else here.
+# Callers, apps and epochs repeat, and encoding them is the most expensive step.
 
 
 @lru_cache(maxsize=4_096)
@@ -401,7 +400,7 @@ def _encoded(
     audience: str,
     app_id: str,
 ) -> tuple[bytes, bytes]:
-    """Return the parts of a token before its numbers, and behind them."""
+    """Return the parts of a token before and after its numeric fields."""
     how = _HOW.pack(_KIND_CODES[kind], _SCHEME_CODES[scheme], bytes.fromhex(epoch))
     return _KEY.pack(version, key) + how, _who(client, audience, app_id)
 
@@ -426,7 +425,7 @@ def _who(client: str, audience: str, app_id: str) -> bytes:
 
 @lru_cache(maxsize=4_096)
 def _called_by(consumer: Consumer | None, inside: bool) -> bytes:
-    """Encode who calls: the kind, then name, issuer and role, each with its length."""
+    """Encode the caller: the kind, then the length-prefixed name, issuer and role."""
     kind = 0 if consumer is None else _CONSUMER_KINDS.index(consumer.kind)
     code = b"%c" % (kind | (_INSIDE if inside else 0))
     if consumer is None:
@@ -436,7 +435,7 @@ def _called_by(consumer: Consumer | None, inside: bool) -> bytes:
 
 
 def _caller_of(raw: bytes) -> tuple[Consumer | None, bool, bytes]:
-    """Decode the result of `_called_by`, and return what follows it. Raises ValueError."""
+    """Decode an encoded caller and return the remaining bytes. Raises ValueError."""
     code, inside, start = raw[0] & (_INSIDE - 1), raw[0] >= _INSIDE, 1
     if code >= len(_CONSUMER_KINDS):
         raise ValueError("the kind of consumer is not known")
@@ -448,26 +447,26 @@ def _caller_of(raw: bytes) -> tuple[Consumer | None, bool, bytes]:
         size, start = int.from_bytes(raw[start : start + 2], "big"), start + 2
         text, start = raw[start : start + size], start + size
         if len(text) != size or size > _MAX_NAME:
-            raise ValueError("who calls is cut off")
+            raise ValueError("the caller is truncated")
         texts.append(text.decode())
     return Consumer(kind, texts[0], texts[1], texts[2]), inside, raw[start:]
 
 
 @lru_cache(maxsize=1_024)
 def _which(hosts: SomeHosts) -> bytes:
-    """Encode versions and regions: of the hosts, and of those that are left out."""
+    """Encode the version and region patterns of the selected and excluded hosts."""
     globs = [glob for some in (hosts, *hosts.without) for glob in (some.version, some.region)]
     texts = [b"*".join(_ANY if glob is None else glob) for glob in globs]
     return b"".join([b"%c%b" % (len(text), text) for text in texts])
 
 
 def _which_of(raw: bytes) -> SomeHosts:
-    """Decode the result of `_which`. Raises ValueError."""
+    """Decode an encoded host selector. Raises ValueError."""
     globs: list[Glob | None] = []
     while raw:
         end = 1 + raw[0]
         if len(raw) < end:
-            raise ValueError("a version or a region is cut off")
+            raise ValueError("a version or region is truncated")
         globs.append(_glob(raw[1:end]))
         raw = raw[end:]
     if len(globs) % 2 or not 2 <= len(globs) <= _MOST_TEXTS:
