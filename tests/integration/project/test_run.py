@@ -140,7 +140,7 @@ def test_only_development_installs_its_tools(
     for program in ("python", "smartgw"):
         (tmp_path / ".venv/bin" / program).chmod(0o755)
     done = run(tmp_path, *argv)
-    assert ("installing the tools of development" in done.stderr) is installs
+    assert ("installing development tools" in done.stderr) is installs
     assert installs or done.stdout == "served\n"
 
 

@@ -39,7 +39,7 @@ def test_a_name_below_takes_the_name_above_from_its_wildcard() -> None:
         )
     ]
     found = compare(before, edit(before, [tlsa]), [tlsa])
-    assert [str(d) for d in found.own] == ["_443._tcp.www.z. TLSA is what the write sets"]
+    assert [str(d) for d in found.own] == ["_443._tcp.www.z. TLSA is set by this change"]
     assert str(found.others[0]) == "www.z. A is no longer answered by *.z."
     assert (len(found.others[0].before.answer), len(found.others[0].after.answer)) == (1, 0)
 

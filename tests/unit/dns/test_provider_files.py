@@ -27,7 +27,9 @@ ADDRESSES = (
 )
 MENDED = {
     "azure-alias": [(16, ADDRESSES.format("shop"), "shop 60 IN A 192.0.2.10")],
-    "cloudflare-2017": [(15, "write the name of yours", "example.org. 300 IN NS ns1.example.net.")],
+    "cloudflare-2017": [
+        (15, "replace it with your name server", "example.org. 300 IN NS ns1.example.net.")
+    ],
     "cloudflare-flattened": [(13, "`dig example.org A", "example.org. 300 IN A 192.0.2.10")],
     "godaddy-parked": [(16, "`dig example.org A`", "@ 600 IN A 192.0.2.10")],
     "openprovider": [
@@ -128,11 +130,11 @@ def test_a_record_is_read_as_it_is_meant(record: str, written: str) -> None:
 @pytest.mark.parametrize(
     ("records", "line", "told"),
     [
-        ("a CNAME b.example.net", 5, "b.example.net.example.org., which is not there: write"),
+        ("a CNAME b.example.net", 5, "b.example.net.example.org., which does not exist: write"),
         ("* A 192.0.2.1\na CNAME b.example.net", 6, "write b.example.net. or"),
-        ("a CNAME x.com\n\nb MX 1 y.eu\nc CNAME x.com", 5, "; look at line 7, 8 too"),
-        ("a ALIAS x.example.net.", 5, "ALIAS is of one provider only"),
-        ("a URL https://example.net/", 5, "URL is a service of one provider"),
+        ("a CNAME x.com\n\nb MX 1 y.eu\nc CNAME x.com", 5, "; also check line 7, 8"),
+        ("a ALIAS x.example.net.", 5, "ALIAS is a provider-specific record type"),
+        ("a URL https://example.net/", 5, "URL is a provider-specific service"),
         ("a TXT k=rsa; p=abc", 5, 'write "k=rsa; p=abc"'),
         ("a TXT one two", 5, 'write "one two"'),
         (f"a TXT {'x ' * 9_000}", 5, "x ..."),
@@ -151,7 +153,7 @@ def test_what_may_mean_two_things_is_refused(records: str, line: int, told: str)
 def test_a_file_without_soa_or_servers_keeps_those_of_the_zone() -> None:
     """8.6: a records-only export can be imported into an existing zone."""
     told = str(refused("a 60 A 192.0.2.1\n"))
-    assert "smartgw zones create example.org --nameserver NAME, and import the file again" in told
+    assert "smartgw zones create example.org --nameserver NAME, then import the file again" in told
     for head in HEAD.splitlines()[:2], HEAD.splitlines()[:1]:
         text = "\n".join([*head, "a 60 A 192.0.2.1", ""])
         made = provider_files.read(text, ORIGIN, PRESENT)

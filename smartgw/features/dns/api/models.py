@@ -370,7 +370,7 @@ class AnswerChange(Model):
         examples=[None],
         description="The wildcard, delegation, DNAME or zone that causes the change.",
     )
-    message: str = Field(examples=["www.example.com. A is what the write sets"])
+    message: str = Field(examples=["www.example.com. A is set by this change"])
     before: AnswerSummary
     after: AnswerSummary
 
@@ -380,7 +380,9 @@ class ZoneAdvice(Model):
 
     advice: str = Field(examples=["leads_nowhere"])
     name: str = Field(examples=["www.example.com."])
-    message: str = Field(examples=["www.example.com. leads to x.example.com., which is not there"])
+    message: str = Field(
+        examples=["www.example.com. points to x.example.com., which does not exist"]
+    )
 
 
 class ZoneWriteResult(Model):

@@ -291,6 +291,6 @@ async def test_wrong_usage_is_told(run: Run) -> None:
     )
     code, _, err = await run("zones", "set", "example.com", "www", "A", "::1")
     assert code == 1
-    assert err.startswith("smartgw zones: /rdata/0: '::1' is no rdata of A: ")
+    assert err.startswith("smartgw zones: /rdata/0: '::1' is invalid A rdata: ")
     code, _, err = await run("zones", "set", "example.com", "www", "A", "192.0.2.1")
     assert (code, err) == (1, "smartgw zones: zone example.com. does not exist\n")
