@@ -1,4 +1,4 @@
-"""What holds for every test of the zones."""
+"""Shared configuration for the DNS tests."""
 
 import asyncio
 from collections.abc import Callable, Mapping
@@ -7,7 +7,5 @@ import uvloop
 
 
 def pytest_asyncio_loop_factories() -> Mapping[str, Callable[[], asyncio.AbstractEventLoop]]:
-    """Run what has sockets under both loops: the gateway has uvloop, other programs asyncio's,
-    and the two do some things in another order.
-    """
+    """Run socket tests on both uvloop and asyncio, which order some events differently."""
     return {"asyncio": asyncio.new_event_loop, "uvloop": uvloop.new_event_loop}

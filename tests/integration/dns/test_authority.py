@@ -1,4 +1,4 @@
-"""Name servers asked each by itself, over real sockets (dns/smartgw_dns/authority.py)."""
+"""Tests for querying each authoritative name server directly, over real sockets."""
 
 from collections.abc import AsyncIterator
 
@@ -18,7 +18,7 @@ NAME = "_smartgw-challenge.shop.example.com"
 
 
 class Server:
-    """A server at an address of loopback that answers by a table: name and type to records."""
+    """A loopback DNS server that answers from a table of records keyed by name and type."""
 
     def __init__(self, at: tuple[str, int], *, recursive: bool = False) -> None:
         self.records: dict[tuple[str, str], list[str]] = {}
@@ -56,7 +56,7 @@ class Server:
 
 
 class Net:
-    """A resolver, and two name servers of example.com at one port."""
+    """A resolver and two name servers for example.com that use the same port."""
 
     def __init__(self) -> None:
         self.resolver = Server(("127.0.0.1", 0), recursive=True)
@@ -86,7 +86,7 @@ async def net() -> AsyncIterator[Net]:
 
 
 async def test_each_name_server_is_asked_and_the_resolver_is_not(net: Net) -> None:
-    """7.6: a resolver that was asked too early would remember that nothing is there."""
+    """7.6: a resolver that is queried too early would cache the negative answer."""
     net.one.records[NAME, "TXT"] = ['"smartgw-" "verify=abc"']
     told = await net.authority.ask(NAME, "TXT", "example.com")
     assert told.zone == "example.com"
@@ -99,7 +99,7 @@ async def test_each_name_server_is_asked_and_the_resolver_is_not(net: Net) -> No
 
 
 async def test_a_delegation_is_followed(net: Net) -> None:
-    """7.6: the name servers of the zone that has the name are asked, not of the one above."""
+    """7.6: the child zone's name servers are queried, not the parent's."""
     net.one.cuts = net.two.cuts = {"shop.example.com": "ns.shop.example.com."}
     third = Server(("127.0.0.4", net.one.address[1]))
     try:
@@ -113,15 +113,16 @@ async def test_a_delegation_is_followed(net: Net) -> None:
 
 
 async def test_a_server_inside_is_not_asked(net: Net) -> None:
-    """7.2: a tenant's DNS names no machine of ours."""
+    """7.2: a tenant's DNS records cannot direct queries to internal machines."""
     net.resolver.records["ns2.example.com", "A"] = ["10.0.0.5"]
     told = await net.authority.ask(NAME, "TXT", "example.com")
     assert list(told.servers) == ["ns1.example.com"]
 
 
 async def test_wrong_signatures_are_told_from_silence(net: Net) -> None:
-    """7.7: `dnssec_bogus` and `no_answer` have different remedies, so the name servers of such a
-    domain are found and asked all the same.
+    """7.7: `dnssec_bogus` and `no_answer` need different fixes.
+
+    The name servers of a domain with bogus signatures are therefore still found and queried.
     """
     net.resolver.rcode = dns.rcode.SERVFAIL
     said = await net.authority.resolve(NAME, "TXT")
@@ -131,7 +132,7 @@ async def test_wrong_signatures_are_told_from_silence(net: Net) -> None:
 
 
 async def test_a_zone_of_ours_is_answered_without_the_wire(net: Net) -> None:
-    """8.4: what is in force here needs nobody else."""
+    """8.4: zones that this gateway serves need no external query."""
     net.catalog = Catalog.of([zone(f'{NAME}. 60 TXT "ours"', "example.com.")])
     told = await net.authority.ask(NAME, "TXT", "example.com")
     assert told.servers[OURS].texts == (b"ours",)

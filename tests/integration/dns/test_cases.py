@@ -1,4 +1,4 @@
-"""Proves the lookup core on answers on which authoritative servers agree."""
+"""Tests the lookup logic against answers on which established authoritative servers agree."""
 
 from pathlib import Path
 
@@ -11,12 +11,12 @@ DATA = DATA_DIR / "dns"
 
 
 def test_every_case_of_the_ferret_dataset() -> None:
-    """8.3: Encoded answers are those of the best authoritative servers, in all sections."""
+    """8.3: every section of an encoded answer matches the reference servers."""
     assert run(ferret_cases(DATA / "ferret.jsonl"), Packets(Core())) == (2_000, 0)
 
 
 def test_every_question_to_the_zone_of_corners(capsys: pytest.CaptureFixture[str]) -> None:
-    """8.3: Wildcards, empty non-terminals, chains, loops, referrals, case and escapes."""
+    """8.3: covers wildcards, empty non-terminals, chains, loops, referrals, case and escapes."""
     arguments = ["queries.tsv", "--zone", "smart-app.test.zone", "--udp"]
     assert main([a if a.startswith("-") else str(DATA / a) for a in arguments]) == 0
     assert capsys.readouterr().out == "21 passed, 0 failed\n"
@@ -25,7 +25,7 @@ def test_every_question_to_the_zone_of_corners(capsys: pytest.CaptureFixture[str
 def test_questions_of_which_not_all_is_known(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """12.5: `*` is any answer, and one of several response codes is enough."""
+    """12.5: `*` matches any answer, and any one of several response codes may match."""
     zone, queries = tmp_path / "z.zone", tmp_path / "queries.tsv"
     zone.write_text("z.\t60\tIN\tSOA\tns.z. root.z. 1 2 3 4 5\nz.\t60\tIN\tNS\tns.z.\n")
     rows = [

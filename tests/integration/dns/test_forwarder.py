@@ -1,4 +1,4 @@
-"""Questions that are asked of resolvers, over real sockets (dns/smartgw_dns/forwarder.py)."""
+"""Tests for forwarding queries to upstream resolvers, over real sockets."""
 
 import asyncio
 from collections.abc import Iterator
@@ -18,14 +18,14 @@ from tests.support.dns.zones import wire
 
 @pytest.fixture
 def resolver(request: pytest.FixtureRequest) -> Iterator[Resolver]:
-    """A resolver that answers by the test's parameter."""
+    """Yield a resolver whose response function is the test's parameter."""
     made = Resolver(getattr(request, "param", address))
     yield made
     made.close()
 
 
 async def test_an_answer_of_a_resolver_is_passed_on(resolver: Resolver) -> None:
-    """8.2: for services, to configured upstream resolvers."""
+    """8.2: queries from services are forwarded to the configured upstream resolvers."""
     asking = Forwarder([resolver.address])
     answer = await asking.ask(wire("www.elsewhere.test."), 1)
     shown = message_json(wire("www.elsewhere.test."), 1, answer)
@@ -40,14 +40,14 @@ async def test_an_answer_of_a_resolver_is_passed_on(resolver: Resolver) -> None:
 
 @pytest.mark.parametrize("resolver", [missing], indirect=True)
 async def test_a_name_that_is_not_there_is_one(resolver: Resolver) -> None:
-    """8.2: NXDOMAIN is an answer, with the SOA that says how long it holds."""
+    """8.2: NXDOMAIN is a valid answer and includes the SOA for negative caching."""
     answer = await Forwarder([resolver.address]).ask(wire("no.test."), 1)
     assert answer.rcode() == dns.rcode.NXDOMAIN
     assert kept_seconds(message_json(wire("no.test."), 1, answer)) == 60
 
 
 async def test_any_is_not_asked_of_others(resolver: Resolver) -> None:
-    """8.2: ANY is no question for a resolver (RFC 8482): that is told, and nobody is asked."""
+    """8.2: an ANY query is rejected without contacting a resolver (RFC 8482)."""
     asking = Forwarder([resolver.address])
     for rdtype in (255, 128):
         assert (await asking.ask(wire("www.elsewhere.test."), rdtype)).rcode() == dns.rcode.NOTIMP
@@ -59,7 +59,7 @@ async def test_any_is_not_asked_of_others(resolver: Resolver) -> None:
 async def test_who_gets_no_answer_is_told_so_in_time(
     resolver: Resolver, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """8.2: no question waits for ever, and not too many wait at once."""
+    """8.2: every query has a timeout, and the number of pending queries is bounded."""
     monkeypatch.setattr(forwarder, "SECONDS", 0.4)
     asking = Forwarder([resolver.address], at_once=2)
     answers = await asyncio.gather(*(asking.ask(wire("x.test."), 1) for _ in range(5)))
@@ -68,7 +68,7 @@ async def test_who_gets_no_answer_is_told_so_in_time(
 
 
 async def test_the_answer_to_a_packet_is_of_its_id_and_question(resolver: Resolver) -> None:
-    """8.1: RFC 8484: the answer of a resolver is put into a message for whoever asked."""
+    """8.1: the resolver's answer is wrapped in a message for the client (RFC 8484)."""
     query = dns.message.make_query("WWW.elsewhere.test.", "A", use_edns=True)
     answer = await Forwarder([resolver.address]).ask(wire("WWW.elsewhere.test."), 1)
     packet = reply(query.to_wire(), answer)
@@ -84,7 +84,7 @@ async def test_the_answer_to_a_packet_is_of_its_id_and_question(resolver: Resolv
 
 
 def test_an_answer_that_no_message_holds_is_cut() -> None:
-    """8.1: a resolver may say as much as a message holds, and the question has an OPT besides."""
+    """8.1: a resolver's answer can fill a message, leaving no room for the OPT record."""
     query = dns.message.make_query("x.", "A", use_edns=True)
     answer = dns.message.make_response(query)
     addresses = [f"10.0.{number >> 8}.{number & 255}" for number in range(5_000)]

@@ -1,4 +1,4 @@
-"""A short run of the fuzzing on every change, and faults planted to see that it finds them."""
+"""A short fuzzing run, plus injected bugs that verify that the fuzzer detects them."""
 
 from __future__ import annotations
 
@@ -14,12 +14,12 @@ SECONDS = 2.0
 
 
 def test_two_seconds() -> None:
-    """8.4: no crash, no answer longer than allowed, over sockets too."""
+    """8.4: there are no crashes or oversized answers, including over sockets."""
     assert list(run(SECONDS, 20_261)) == []
 
 
 def test_packets_are_no_mere_noise() -> None:
-    """8.4: enough of what is sent is a question, an error and nothing to answer; a seed repeats."""
+    """8.4: packets mix valid, malformed and ignorable input, and a seed reproduces them."""
     one, two = Packets(7), Packets(7)
     sent = [one.next() for _ in range(600)]
     assert sent == [two.next() for _ in range(600)]
@@ -48,7 +48,7 @@ QUERY = bytes((1, 2, 1, 0, 0, 1, 0, 0, 0, 0, 0, 0)) + b"\4mail\x09smart-app\4tes
     ],
 )
 def test_a_planted_fault_is_found(change: Callable[[bytes], bytes | None], found: str) -> None:
-    """8.4: the fuzzing tells an answer that is wrong."""
+    """8.4: the fuzzer detects an incorrect answer."""
     answer = made_responder().udp(QUERY, "192.0.2.7")
     assert answer is not None
     assert fault(QUERY, answer, udp=True) == ""
@@ -56,7 +56,7 @@ def test_a_planted_fault_is_found(change: Callable[[bytes], bytes | None], found
 
 
 def test_what_depends_on_earlier_questions_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
-    """8.3: an answer that was kept and is another one's is told; so is a crash."""
+    """8.3: the fuzzer detects a cached answer that belongs to another query, and a crash."""
     made = made_responder()
     assert directly(made, QUERY, "192.0.2.7") == ""
     tcp = Responder.tcp

@@ -1,5 +1,4 @@
-"""Proves on some commands that we answer dig and kdig as Knot does; `./run prove
-dns-beside` takes all."""
+"""Compares answers to dig and kdig with Knot's. `./run prove dns-beside` runs all commands."""
 
 from __future__ import annotations
 
@@ -14,7 +13,7 @@ PAGE = REPO / "docs/dns.md"
 
 
 def test_we_answer_as_knot_does(capsys: pytest.CaptureFixture[str]) -> None:
-    """8.4: EDNS, truncation, and whatever else dig and kdig can send."""
+    """8.4: covers EDNS, truncation and the other features that dig and kdig can exercise."""
     system("knotd")
     for tool in ("dig", "kdig"):
         find_binary(tool, f"SMARTGW_TEST_{tool.upper()}")
@@ -23,7 +22,7 @@ def test_we_answer_as_knot_does(capsys: pytest.CaptureFixture[str]) -> None:
 
 
 def test_all_options_are_among_the_commands() -> None:
-    """8.4: what an authoritative server meets: each option of the tools is tried."""
+    """8.4: every tool option that affects an authoritative server is exercised."""
     words = {word.partition("=")[0] for line in commands([]) for word in line}
     assert {
         *("+tcp", "+edns", "+bufsize", "+cookie", "+nsid", "+subnet", "+padding", "+keepopen"),
@@ -33,7 +32,7 @@ def test_all_options_are_among_the_commands() -> None:
 
 
 def test_what_the_tools_print_is_read_alike() -> None:
-    """8.4: the same answer, shown by two tools, is the same to us where they name it alike."""
+    """8.4: both tools' output for the same answer parses to the same result."""
     (by_dig,) = heard(
         ";; ->>HEADER<<- opcode: QUERY, status: NOERROR, id: 17\n"
         ";; flags: qr aa; QUERY: 1, ANSWER: 1, AUTHORITY: 0, ADDITIONAL: 0\n\n"
@@ -51,7 +50,7 @@ def test_what_the_tools_print_is_read_alike() -> None:
 
 
 def test_what_is_meant_to_differ_is_told() -> None:
-    """8.4: every difference that is allowed stands in the docs with its reason."""
+    """8.4: the docs list every allowed difference with its reason."""
     text = PAGE.read_text()
     for meant in MEANT:
         assert f"| {meant.what} |" in text

@@ -1,5 +1,4 @@
-"""Proves that we agree with the four servers, on a few zones; `./run prove dns-oracle`
-takes 500."""
+"""Compares a few zones with four reference servers. `./run prove dns-oracle` compares 500."""
 
 import pytest
 
@@ -9,7 +8,7 @@ from tests.support.dns.servers import FOUR, system
 
 
 def test_we_answer_as_the_four_do_where_they_agree(capsys: pytest.CaptureFixture[str]) -> None:
-    """8.3: Answers are those of the best authoritative servers."""
+    """8.3: answers match those of BIND, NSD, Knot and PowerDNS."""
     for name in ("named", "nsd", "knotd", "pdns_server"):
         system(name)
     assert main(["--zones", "8"]) == 0
@@ -19,7 +18,7 @@ def test_we_answer_as_the_four_do_where_they_agree(capsys: pytest.CaptureFixture
 
 
 def test_generated_zones_are_as_varied_as_the_lookup() -> None:
-    """8.3: Wildcards, delegations and chains are all among what is compared."""
+    """8.3: the comparison includes wildcards, delegations and chains."""
     zones = [generate(1, number) for number in range(60)]
     lines = [line for zone in zones for line in zone.text.splitlines()]
     for rdtype in ("CNAME", "DNAME", "NS", "DS", "MX"):

@@ -1,4 +1,4 @@
-"""The sockets of the wire server, over loopback: order, deadlines, bounds, and their end."""
+"""Tests for the DNS server's sockets over loopback: ordering, timeouts, limits and shutdown."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from tests.support.servers import PATIENCE, die_with, free_port
 
 
 async def over_udp(made: Server, name: str = "a.z.") -> dns.message.Message:
-    """Ask over UDP, which also has the server's loop look at all that came before."""
+    """Query over UDP, which also lets the server's event loop process all earlier input."""
     host, port = made.addresses[0]
     query = dns.message.make_query(name, "A", flags=0)
     return await dns.asyncquery.udp(query, host, 20, port)
@@ -54,12 +54,12 @@ async def test_all_addresses_are_served_over_udp_and_tcp() -> None:
     ("host", "asked_at"), [("0.0.0.0", "127.0.0.1"), ("0.0.0.0", "127.8.9.10"), ("::", "::1")]
 )
 async def test_an_answer_comes_from_the_address_that_was_asked(host: str, asked_at: str) -> None:
-    """8.4: a server at all addresses answers from the one that the question went to."""
+    """8.4: a server on a wildcard address replies from the query's destination address."""
     async with serving(host) as made:
         family = socket.AF_INET6 if ":" in host else socket.AF_INET
         with socket.socket(family, socket.SOCK_DGRAM) as client:
             client.setblocking(False)
-            # Bound first: whoever is only connected would take answers from one address alone.
+            # Bind instead of connecting, because a connected socket receives from only one address.
             client.bind(("::1" if ":" in host else "127.0.0.1", 0))
             port = made.addresses[0][1]
             client.sendto(asked()[2:], (asked_at, port))
@@ -73,12 +73,12 @@ async def test_an_answer_comes_from_the_address_that_was_asked(host: str, asked_
 
 
 async def test_what_is_no_query_gets_no_datagram() -> None:
-    """8.4: malformed packets are dropped or FORMERR, and the next one is answered."""
+    """8.4: malformed packets are dropped or get FORMERR, and the next query is answered."""
     async with serving() as made:
         with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as client:
             client.setblocking(False)
             client.connect(made.addresses[0])
-            # None, no whole header, an answer, a header alone, too long to be read as a whole.
+            # An empty packet, a partial header, a response, a bare header and an oversized packet.
             for packet in (b"", b"x", asked()[2:4] + b"\x80\0", bytes(12), bytes(60_000)):
                 client.send(packet)
             assert (await over_udp(made)).answer
@@ -94,7 +94,7 @@ async def test_what_is_no_query_gets_no_datagram() -> None:
 
 
 async def test_many_messages_in_one_segment_are_answered_in_order() -> None:
-    """8.4: TCP pipelining (RFC 7766 6.2.1.1), more than are worked off in one turn."""
+    """8.4: TCP pipelining (RFC 7766 6.2.1.1) with more queries than one loop iteration handles."""
     async with serving() as made, connected(made) as (reader, writer):
         writer.write(b"".join(asked(f"n{ident}.z.", "A", ident) for ident in range(500)))
         for ident in range(500):
@@ -106,7 +106,7 @@ async def test_many_messages_in_one_segment_are_answered_in_order() -> None:
 async def test_messages_that_take_long_are_answered_when_there_is_time(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """8.4: TCP pipelining, also of messages that only dnspython reads, which none is lost of."""
+    """8.4: no pipelined message is lost, even if it needs the slow dnspython parser."""
     monkeypatch.setattr(server, "_LATER_SECONDS", 0.01)
     options: list[dns.edns.Option] = [dns.edns.GenericOption(dns.edns.NSID, b"")]
     async with serving() as made, connected(made) as (reader, writer):
@@ -122,7 +122,7 @@ async def test_messages_that_take_long_are_answered_when_there_is_time(
 
 
 async def test_a_message_may_come_in_any_two_parts() -> None:
-    """8.4: TCP has no packets; a message cut at each octet is answered when it is whole."""
+    """8.4: a TCP message that is split at any offset is answered once it is complete."""
     async with serving() as made, connected(made) as (reader, writer):
         message = asked() + asked("b.z.")
         for cut in range(1, len(message)):
@@ -134,7 +134,7 @@ async def test_a_message_may_come_in_any_two_parts() -> None:
 
 
 async def test_a_client_that_closes_its_side_gets_its_answers() -> None:
-    """8.4: half-close: all that was asked before is answered, then the connection ends."""
+    """8.4: after a half-close, all pending queries are answered before the connection closes."""
     async with serving() as made, connected(made) as (reader, writer):
         writer.write(b"".join(asked("big.z.", "TXT", ident) for ident in range(100)))
         writer.write_eof()
@@ -144,7 +144,7 @@ async def test_a_client_that_closes_its_side_gets_its_answers() -> None:
 
 @pytest.mark.parametrize("packet", [b"\0\0", b"\0\3abc", b"\0\x0c" + b"\0\0\x80" + bytes(9)])
 async def test_what_is_no_query_ends_a_connection(packet: bytes) -> None:
-    """8.4: who does not speak DNS over TCP is not listened to any longer; others are."""
+    """8.4: a client that does not speak DNS is disconnected, and others are unaffected."""
     async with serving() as made, connected(made) as (reader, writer):
         writer.write(packet + asked())
         assert await ended(reader)
@@ -154,8 +154,8 @@ async def test_what_is_no_query_ends_a_connection(packet: bytes) -> None:
 
 
 async def test_a_client_that_does_not_read_costs_little() -> None:
-    """8.4: what is kept for a client that asks and does not read is bounded, and none is lost."""
-    count = 400  # of 50 KiB: far more than the system takes
+    """8.4: buffering for a client that does not read is bounded, and no answer is lost."""
+    count = 400  # 50 KiB each, far more than the kernel buffers
     async with serving() as made, connected(made) as (reader, writer):
         asking = b"".join(asked("big.z.", "TXT", ident % 65_536) for ident in range(count))
         writer.write(asking * 20)
@@ -170,7 +170,7 @@ async def test_a_client_that_does_not_read_costs_little() -> None:
             assert (await answer(reader)).id == ident
 
 
-# ---- deadlines and bounds ----
+# ---- timeouts and limits ----
 
 
 @pytest.mark.parametrize("answered", [0, 3])
@@ -178,7 +178,7 @@ async def test_a_client_that_does_not_read_costs_little() -> None:
 async def test_a_silent_connection_is_ended(
     monkeypatch: pytest.MonkeyPatch, answered: int, drips: bytes
 ) -> None:
-    """8.4: idle deadline (RFC 7766 6.2.3), which runs from the last answer, whatever comes."""
+    """8.4: the idle timeout (RFC 7766 6.2.3) runs from the last answer, despite partial input."""
     monkeypatch.setattr(server, "_SWEEP_SECONDS", 0.01)
     async with serving(idle=0.2) as made, connected(made) as (reader, writer):
         writer.write(asked() * answered)
@@ -194,7 +194,7 @@ async def test_a_silent_connection_is_ended(
 
 
 async def test_one_network_has_its_share_of_connections(monkeypatch: pytest.MonkeyPatch) -> None:
-    """8.4: connection caps: a network that has its share leaves the others theirs."""
+    """8.4: a network that reaches its connection limit does not affect other networks."""
     monkeypatch.setattr(server, "_CONNECTIONS_OF_NETWORK", 3)
     monkeypatch.setattr(server, "_LEAST_IDLE_SECONDS", 60.0)
     async with serving() as made, contextlib.AsyncExitStack() as stack:
@@ -219,7 +219,7 @@ async def test_one_network_has_its_share_of_connections(monkeypatch: pytest.Monk
 async def test_where_there_is_no_room_the_longest_silent_gives_way(
     monkeypatch: pytest.MonkeyPatch, patience: float
 ) -> None:
-    """8.4: connection caps in all: silence does not keep others out, but has its second."""
+    """8.4: idle connections cannot lock others out, but each gets a one-second grace period."""
     monkeypatch.setattr(server, "_LEAST_IDLE_SECONDS", patience)
     async with (
         serving(connections=2) as made,
@@ -244,8 +244,8 @@ async def test_where_there_is_no_room_the_longest_silent_gives_way(
 async def test_connections_that_say_nothing_do_not_stop_udp(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """8.4: with every connection taken, UDP goes on, and so do connections that ask."""
-    # On a slow machine the first ones would be old enough to make room for the last.
+    """8.4: at the connection limit, UDP and active connections keep working."""
+    # On a slow machine, the first connections would become old enough to be evicted.
     monkeypatch.setattr("smartgw_dns.server._LEAST_IDLE_SECONDS", 2 * PATIENCE)
     async with (
         serving(connections=200, idle=2 * PATIENCE) as made,
@@ -257,18 +257,18 @@ async def test_connections_that_say_nothing_do_not_stop_udp(
             await stack.enter_async_context(connected(made, source))
         assert (await over_udp(made)).answer
         async with asyncio.timeout(PATIENCE):
-            while made.counts.turned_away < 61:  # noqa: ASYNC110 - it has no event
+            while made.counts.turned_away < 61:  # noqa: ASYNC110 - there is no event to wait for
                 await asyncio.sleep(0.01)
         assert len(made.connections) == 200
         writer.write(asked())
         assert (await answer(reader)).answer
 
 
-# ---- start and end ----
+# ---- startup and shutdown ----
 
 
 def files() -> set[str]:
-    """What this process has open, but for the folder that is read here."""
+    """Return this process's open files, excluding the directory that is being listed."""
     return {
         os.readlink(f"/proc/self/fd/{fd}")
         for fd in os.listdir("/proc/self/fd")
@@ -277,7 +277,7 @@ def files() -> set[str]:
 
 
 async def test_the_end_leaves_nothing_open() -> None:
-    """8.4: stop() ends all sockets and connections, whatever they are in."""
+    """8.4: stop() closes all sockets and connections, whatever their state."""
     before = files()
     made = None
     async with contextlib.AsyncExitStack() as stack:
@@ -305,7 +305,7 @@ async def test_a_server_that_did_not_start_can_be_ended() -> None:
 
 
 def test_an_address_that_is_not_ours_cannot_be_bound() -> None:
-    """8.4: the fault is said; no socket is left behind."""
+    """8.4: the error is reported, and no socket leaks."""
     before = files()
     for port in (0, 53_535):
         with pytest.raises(OSError, match=r"192\.0\.2\.1|assign"):
@@ -333,7 +333,7 @@ asyncio.run(main())
 
 @pytest.fixture
 def sharing() -> Iterator[tuple[int, list[subprocess.Popen[str]]]]:
-    """Two processes that serve one port."""
+    """Yield two processes that serve the same port."""
     port, parent = free_port(), os.getpid()
     processes = [
         subprocess.Popen(
@@ -358,7 +358,7 @@ def sharing() -> Iterator[tuple[int, list[subprocess.Popen[str]]]]:
 def test_two_processes_share_an_address(
     sharing: tuple[int, list[subprocess.Popen[str]]],
 ) -> None:
-    """8.4: SO_REUSEPORT: each process has its part of the clients, and every client an answer."""
+    """8.4: with SO_REUSEPORT, both processes get clients and every client gets an answer."""
     port, processes = sharing
     for kind in (socket.SOCK_DGRAM, socket.SOCK_STREAM):
         for _ in range(40):

@@ -41,12 +41,14 @@ def responder_of(*zones: Zone) -> Responder:
 
 @given(st.lists(_NAMES))
 def test_ranks_are_in_canonical_order(keys: list[bytes]) -> None:
-    """8.9: names sort as RFC 4034 6.1 says, whatever octets they have."""
+    """8.9: names with arbitrary octets sort as specified in RFC 4034 6.1."""
     assert [*map(key_of_rank, sorted(map(rank, keys)))] == sorted(keys, key=name_of)
 
 
 def test_the_order_follows_changes() -> None:
-    """8.9: the order stays right while its runs split and vanish, and former versions stay."""
+    """8.9: the order stays correct as its chunks split and empty, and old versions
+    are unchanged.
+    """
     keys = [wire(f"n{number}.z.") for number in range(1_500)]
     random.Random(1).shuffle(keys)
     full = NameOrder.of([ORIGIN]).changed(dict.fromkeys(keys, True))
@@ -57,7 +59,7 @@ def test_the_order_follows_changes() -> None:
 
 
 def test_signatures_are_those_of_dnspython() -> None:
-    """8.9: a signature follows from records, key and week alone (RFC 6979)."""
+    """8.9: a signature depends only on the records, the key and the week (RFC 6979)."""
     made = signed(zone("Www MX 2 B.z.\nWww MX 2 a.z.\n* TXT b\n* TXT aa\nc CNAME WWW\n"))
     read = dns.zone.from_text("".join(master.write(made)), relativize=False)
     private = PrivateECDSAP256SHA256.from_pem(KEYS[0].sealed.encode())
@@ -92,7 +94,7 @@ GAPS = "".join(f"{label} TXT x\n" for label in ("b", "d", "f.e", "h")) + "g NS g
 
 @pytest.mark.parametrize("wildcard", ["", "* A 192.0.2.1", "* CNAME x.d", "* CNAME x.g"])
 def test_each_gap_has_its_own_proof_once(wildcard: str) -> None:
-    """8.9: an answer from shared parts has the records that its own name needs, or else TC."""
+    """8.9: an answer built from shared parts has the proof for its own name, or sets TC."""
     responder = responder_of(signed(zone(f"{GAPS}{wildcard}\n"), None, replace(SIGNING, keys=KEYS)))
     for label in ("!!", "aa", "cc", "CD", "ee", "gg", "gh", "ab", "zz"):
         query = dns.message.make_query(f"{label}.z.", "A", want_dnssec=True)
@@ -107,7 +109,7 @@ def test_each_gap_has_its_own_proof_once(wildcard: str) -> None:
 
 
 def test_a_dname_that_leads_to_its_own_wildcard_answers_there() -> None:
-    """8.3, 8.9: as Knot, BIND, NSD and PowerDNS answer, and with the wildcard's proof."""
+    """8.3, 8.9: the answer matches Knot, BIND, NSD and PowerDNS and has the wildcard proof."""
     catalog = Catalog.of([signed(zone("*.a DNAME a\n"))])
     found = response(prove(catalog.lookup_wire(wire("c.*.a.z."), DNAME)))
     assert {owner for owner, _, kind, _ in found.answer if kind == "DNAME"} == {"*.a.z.", "c.a.z."}
@@ -115,7 +117,7 @@ def test_a_dname_that_leads_to_its_own_wildcard_answers_there() -> None:
 
 
 def test_a_proof_is_made_once_for_each_gap(monkeypatch: pytest.MonkeyPatch) -> None:
-    """8.9: it serves all types and lengths of names, until its zone changes or memory is short."""
+    """8.9: a proof is reused for all types and name lengths until a zone change or eviction."""
     first = signed(zone(GAPS))
     responder = responder_of(first)
 
@@ -124,7 +126,7 @@ def test_a_proof_is_made_once_for_each_gap(monkeypatch: pytest.MonkeyPatch) -> N
         for letter in "aceiacei":
             query = dns.message.make_query(f"{letter * length}.z.", rdtype, want_dnssec=True)
             responder.udp(query.to_wire(), "::1")
-        return responder.odd - before - 1  # one is the rest of the answer
+        return responder.odd - before - 1  # one is for the rest of the answer
 
     assert (made("A", 2), made("MX", 3)) == (4, 0)
     responder.catalog = responder.catalog.changed([Zone.unknown(wire("other."))])
@@ -160,7 +162,7 @@ def test_signatures_come_on_request_and_never_in_part() -> None:
     ],
 )
 def test_what_would_not_validate_is_not_signed(line: str, rule: str) -> None:
-    """8.11: neither as a first version nor as a later one."""
+    """8.11: this applies both to the first version and to later edits."""
     for before in (None, signed(zone(""))):
         with pytest.raises(EditRefused) as refused:
             signed(zone(f"{line}\n"), before)

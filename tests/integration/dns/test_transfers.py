@@ -40,12 +40,12 @@ LARGE = zone(f"$GENERATE 1-400 n$ TXT {'x' * 200}\n")
 
 
 class Rig:
-    """A primary of the zone `z.`, whose clock is `ahead` by so many seconds."""
+    """A primary server for the zone `z.`, whose clock runs `ahead` seconds fast."""
 
     def __init__(self, first: Zone) -> None:
         self.ahead = 0
         self.responder = Responder(bytes(32), 0, lambda: next(self._ticks))
-        # Each packet falls into a new slice of time, however slow the machine is.
+        # Each packet falls into a new time slice, however slow the machine is.
         self._ticks = itertools.count()
         self.primary = Primary(self.responder, (OURS, OTHER), lambda: time.time() + self.ahead)
         self.responder.signed = self.primary
@@ -106,7 +106,7 @@ def lines(messages: Iterable[bytes | None]) -> list[str]:
 def test_strangers_learn_nothing(
     key: dns.tsig.Key | None, ahead: int, rcode: str, error: int | None, is_signed: bool
 ) -> None:
-    """8.7: no key, another's, a wrong one or an old time gets the error of RFC 8945 alone."""
+    """8.7: a missing, foreign or wrong key, or a stale time, gets only the RFC 8945 error."""
     rig = Rig(LARGE)
     rig.ahead = ahead
     datagram = rig.responder.udp(request(key, 0).to_wire(), "::1") or b""
@@ -117,7 +117,7 @@ def test_strangers_learn_nothing(
 
 
 def test_a_damaged_request_raises_nothing() -> None:
-    """8.7: after any changed octet a request is refused, unless TSIG leaves that octet out."""
+    """8.7: changing any octet gets the request rejected, unless TSIG does not cover that octet."""
     rig, packet = Rig(zone("")), request(serial=0).to_wire()
     begun: list[Transfer] = []
     for at, bits in itertools.product(range(len(packet)), (0x01, 0xC0)):
@@ -127,7 +127,7 @@ def test_a_damaged_request_raises_nothing() -> None:
 
 
 def test_a_flood_leaves_time_for_secondaries() -> None:
-    """8.7: strangers use up the time for unusual packets, but not that of secondaries."""
+    """8.7: unauthenticated clients exhaust the slow-path budget, but not that of secondaries."""
     clock = iter([0.0, 0.0, 0.11])
     responder = Responder(bytes(32), 0, lambda: next(clock, 0.11))
     known = replace(OURS, addresses=(("::2", 53),))
@@ -144,7 +144,7 @@ def test_a_flood_leaves_time_for_secondaries() -> None:
 def test_forged_signatures_use_up_the_time_for_unusual_packets(
     secret: bytes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """8.7: a check takes ten times as long as to read the packet. Valid ones keep nobody out."""
+    """8.7: verification costs ten times as much as parsing. Valid signatures block no client."""
     now = [0.0]
 
     def slowly(*args: Any) -> TsigExchange:
@@ -161,7 +161,7 @@ def test_forged_signatures_use_up_the_time_for_unusual_packets(
 
 
 def test_another_algorithm_does_not_reach_dnspython(monkeypatch: pytest.MonkeyPatch) -> None:
-    """8.7: with 126 labels in its name, a stranger's packet took 5 ms."""
+    """8.7: an unauthenticated packet with 126 labels in its algorithm name used to take 5 ms."""
     monkeypatch.delattr("smartgw_dns.transfers.primary.TsigExchange")
     responder, known = Rig(zone("")).responder, replace(OURS, addresses=(("::2", 53),))
     primary = responder.signed = Primary(responder, [known], time.time)
@@ -170,7 +170,7 @@ def test_another_algorithm_does_not_reach_dnspython(monkeypatch: pytest.MonkeyPa
 
 
 def test_a_transfer_is_one_version() -> None:
-    """8.7: writes during a transfer do not reach it, nor one that shares its messages."""
+    """8.7: concurrent writes affect neither a transfer nor another that shares its messages."""
     rig = Rig(LARGE)
     wanted = lines(rig.begin(request()))
     first, second = rig.begin(request()), rig.begin(request())
@@ -180,7 +180,7 @@ def test_a_transfer_is_one_version() -> None:
 
 
 def test_ten_versions_come_as_differences() -> None:
-    """8.7: an older serial gets the whole zone, and a current one the SOA alone."""
+    """8.7: an older serial gets the full zone, and the current serial gets only the SOA."""
     rig = Rig(LARGE)
     for _ in range(11):
         rig.write()
@@ -190,7 +190,7 @@ def test_ten_versions_come_as_differences() -> None:
 
 @given(st.lists(changes(), max_size=16), st.integers(0, 10))
 def test_a_difference_makes_the_next_signed_version(steps: list[Change], cut: int) -> None:
-    """8.7, 8.9: a secondary that applies an IXFR has what a gateway signs after a restart."""
+    """8.7, 8.9: applying an IXFR yields the same zone that a restarted gateway would sign."""
     plain = zone("a.b A 192.0.2.1\n")
     versions = [signed(plain)]
     for step in steps:
@@ -209,13 +209,13 @@ def test_a_difference_makes_the_next_signed_version(steps: list[Change], cut: in
 
 
 def test_no_refresh_outlives_the_signatures() -> None:
-    """8.9: without renewals, secondaries get nothing from when EXPIRE would last too long."""
+    """8.9: transfers stop once the SOA EXPIRE time would outlast the unrenewed signatures."""
     stale = replace(SIGNING, renewed=SIGNING.renewed - 3 * WEEK)
     assert Rig(signed(zone(""), None, stale)).first(request(serial=1)).rcode() == dns.rcode.SERVFAIL
 
 
 def test_a_catalog_lists_only_the_zones_of_its_key() -> None:
-    """8.8: and no other key may read it."""
+    """8.8: no other key may read the catalog."""
     rig = Rig(zone(""))
     assert rig.primary.list_zones({ORIGIN: True, wire("a.z."): True}, 7) == [OTHER]
     assert rig.primary.list_zones({wire("a.z."): True}, 8) == []
@@ -225,7 +225,7 @@ def test_a_catalog_lists_only_the_zones_of_its_key() -> None:
 
 
 async def test_transfers_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
-    """8.7: in their number for each key, and in time."""
+    """8.7: transfers are limited in duration and in number per key."""
     rig, copy = Rig(LARGE), dns.zone.Zone("z.")
     running = [rig.begin(request()) for _ in range(AT_ONCE)]
     assert rig.first(request()).rcode() == dns.rcode.SERVFAIL
@@ -242,7 +242,7 @@ async def test_transfers_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
 async def test_notify_goes_on_until_the_server_has_the_zone(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """8.8: with growing pauses; a gateway that stands by sends none to a current server."""
+    """8.8: retries back off, and a standby gateway does not notify an up-to-date secondary."""
     for name, seconds in (("FIRST_PAUSE", 0.01), ("STANDBY", 0.01), ("LONGEST_PAUSE", 0.06)):
         monkeypatch.setattr(notifier, name, seconds)
     monkeypatch.setattr(notifier, "_ANSWER_SECONDS", 50)

@@ -20,7 +20,7 @@ MAX_PAYLOAD = 64 << 10
 def connect(
     west: Api, *, signer: str = "east", bucket: str = "smartgw"
 ) -> tuple[GatewayQueries, list[int]]:
-    """Return the queries of east/g1, which west/w1 answers, and the sizes of all messages."""
+    """Return the query client of east/g1, connected to west/w1, and the sizes of all messages."""
     sizes: list[int] = []
     ends: dict[str, GatewayQueries] = {}
 

@@ -1,4 +1,4 @@
-"""What a next generation is told that does not make sense, and what is left of it."""
+"""Tests that the next generation handles invalid handover messages without leaking descriptors."""
 
 import asyncio
 import contextlib
@@ -21,7 +21,7 @@ def descriptors() -> set[str]:
 
 @asynccontextmanager
 async def saying(path: Path, body: bytes, fds: list[int]) -> AsyncIterator[None]:
-    """A gateway at `path` that hands over so."""
+    """Run a fake gateway at `path` that hands over `body` and `fds`."""
     with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as sock:
         sock.bind(str(path))
         sock.listen()
@@ -41,7 +41,7 @@ async def saying(path: Path, body: bytes, fds: list[int]) -> AsyncIterator[None]
 
 
 async def test_the_sockets_are_taken(tmp_path: Path) -> None:
-    """11.1: the sockets that listen, under the names that the settings have for them."""
+    """11.1: each listening socket arrives under its configured name."""
     path = tmp_path / "handover.sock"
     body = json.dumps({"listeners": [["http", "127.0.0.1:80"]], "hosts": ["h1"]}).encode()
     with socket.create_server(("127.0.0.1", 0)) as listening:
@@ -69,7 +69,7 @@ async def test_the_sockets_are_taken(tmp_path: Path) -> None:
 async def test_a_failure_halfway_closes_each_descriptor_once(
     tmp_path: Path, said: object, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """11.1: whose number somebody else may have by then must not be closed again."""
+    """11.1: a descriptor must not be closed twice, because its number may have been reused."""
     path = tmp_path / "handover.sock"
     with (
         socket.create_server(("127.0.0.1", 0)) as one,
@@ -88,7 +88,7 @@ async def test_a_failure_halfway_closes_each_descriptor_once(
 
 
 async def test_what_is_no_socket(tmp_path: Path) -> None:
-    """11.1: a descriptor of something else is refused and closed."""
+    """11.1: the rejected descriptor is closed."""
     path = tmp_path / "handover.sock"
     body = json.dumps({"listeners": [["http", "a:1"]], "hosts": []}).encode()
     reading, writing = os.pipe()

@@ -1,4 +1,4 @@
-"""The Valkey that a gateway of several workers starts for itself (contract 6.6)."""
+"""Tests for the embedded Valkey server that a multi-worker gateway starts (contract 6.6)."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def program() -> str:
 
 
 def test_it_counts_comes_back_and_ends() -> None:
-    """6.6: it answers on a private socket, is started again when it dies, and ends with us."""
+    """6.6: it listens on a private socket, restarts after a crash and stops with the gateway."""
 
     async def run() -> None:
         store = OwnStore(program())
@@ -52,12 +52,12 @@ def test_it_counts_comes_back_and_ends() -> None:
         assert not alive(last)
         assert not path.parent.exists()
 
-    # As the gateway runs it: uvloop starts processes in a way of its own.
+    # Use uvloop as the gateway does, because it spawns processes differently from asyncio.
     uvloop.run(run())
 
 
 def test_it_ends_with_a_gateway_that_is_killed() -> None:
-    """6.6: after SIGKILL of the gateway no process stays."""
+    """6.6: no process remains after the gateway gets SIGKILL."""
     script = (
         "import asyncio, uvloop\n"
         "from smartgw.control.workers.embedded_valkey import OwnStore, find\n"
@@ -82,7 +82,7 @@ def test_it_ends_with_a_gateway_that_is_killed() -> None:
 
 
 async def test_a_program_that_is_none(tmp_path: Path) -> None:
-    """6.6: what cannot be started is an error that says what, and leaves nothing."""
+    """6.6: a failed start raises a descriptive error and leaves nothing behind."""
     bad = tmp_path / "valkey-server"
     bad.write_text("#!/bin/sh\nexit 3\n")
     bad.chmod(0o755)

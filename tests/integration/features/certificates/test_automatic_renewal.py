@@ -273,7 +273,9 @@ async def test_a_reload_updates_the_contact_address(
 
 
 async def test_an_upload_with_an_unrelated_certificate_is_rejected(fleet: Fleet) -> None:
-    """9.7: even if the real issuer is there, too. Duplicates and any order are accepted."""
+    """9.7: this holds even if the real issuer is included. Duplicates and any order
+    are accepted.
+    """
     name = PRIVATE_CA_NAME
     gateway = await fleet.start(hostnames=[name])
     ordered = await gateway.certificate(name)
@@ -433,7 +435,7 @@ async def test_the_second_ca_is_used_after_three_failures(
 async def test_orders_pause_while_the_ca_is_down_and_then_resume(
     fleet: Fleet, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """9.6: an outage is not a failure of the name."""
+    """9.6: an outage does not count as a failure for the hostname."""
     monkeypatch.setattr(orders, "MAX_PAUSE_SECONDS", 0.5)
     monkeypatch.setattr(orders, "RECHECK_SECONDS", 0.1)
     monkeypatch.setattr(scheduler, "RECHECK_SECONDS", 0.1)
@@ -470,7 +472,7 @@ async def test_an_outage_delays_other_names_until_an_operator_renews(fleet: Flee
 
 
 async def test_the_second_ca_is_used_while_the_first_is_down(fleet: Fleet, pebble: Pebble) -> None:
-    """9.6: without a pause, and without counting as a failure of the name."""
+    """9.6: the switch needs no pause and does not count as a failure for the hostname."""
     down = Pebble()
     try:
         gateway = await fleet.start(down, pebble)

@@ -1,4 +1,4 @@
-"""Whether and when certificates are ordered: limits, and CAA as the DNS has it (contract 9.2)."""
+"""Tests for when certificates are ordered: rate limits and CAA records (contract 9.2)."""
 
 import subprocess
 import sys
@@ -34,14 +34,14 @@ ACCOUNT = "https://authority.example/acct/17"
 
 @pytest.mark.parametrize("left", [HOUR, DAY, 30 * DAY])
 def test_a_name_fails_four_times_an_hour_at_most(left: int) -> None:
-    """9.2: authorities shut out who fails more often, also while a certificate ends."""
+    """9.2: CAs block clients that fail more often, so the limit holds even close to expiry."""
     record = CertificateRecord(("a.test",), "chain", id="x", not_after=NOW + left)
     now, failed = NOW, []
     while now < NOW + left:
         now = record.next_at(now)
         failed.append(now)
         record = record.failed("unauthorized", Consequence(Then.LATER), now)
-        if len(failed) % 7 == 0:  # somebody has it renewed by hand
+        if len(failed) % 7 == 0:  # an operator requests a renewal
             record = CertificateRecord(record.names, lately=record.lately, wanted=True)
     assert len(failed) > 3
     assert all(later - first >= HOUR for first, later in zip(failed, failed[4:], strict=False))
@@ -50,9 +50,7 @@ def test_a_name_fails_four_times_an_hour_at_most(left: int) -> None:
 @pytest.mark.parametrize("names", [40, pytest.param(1_000, marks=pytest.mark.slow)])
 @pytest.mark.parametrize(("life", "away"), [(90 * DAY, 10), (47 * DAY, 10), (160 * HOUR, 3)])
 def test_a_year_without_a_minute_without_a_certificate(life: int, away: int, names: int) -> None:
-    """9.3: with an authority that is away for days, limits, refuses, is slow, and wants renewals at
-    once.
-    """
+    """9.3: the CA has long outages, rate limits, rejections, delays and urgent renewals."""
 
     def answer(day: float) -> Consequence | None:
         if day % 100 < away:
@@ -93,7 +91,7 @@ def test_a_year_without_a_minute_without_a_certificate(life: int, away: int, nam
 
 
 def test_limits_count_what_the_registered_domain_had() -> None:
-    """9.2: an authority counts certificates of a domain together, and of a name by itself."""
+    """9.2: a CA limits certificates both per registered domain and per name."""
     recent = RecentOrders()
     for name in ("a.example.co.uk", "*.b.example.co.uk", "other.co.uk"):
         recent.note(CertificateRecord((name,), issues=(NOW - 6 * DAY, NOW - HOUR)), NOW)
@@ -126,7 +124,7 @@ def test_a_tenant_cannot_use_up_the_orders_of_the_account() -> None:
 
 
 def _caa(query: dns.message.Message) -> dns.message.Message:
-    """Answer as the DNS of example.com, whose apps stand below an alias."""
+    """Answer as the DNS server of example.com, whose apps are below a CNAME."""
     answer = dns.message.make_response(query, recursion_available=True)
     records = {
         "example.com.": ("CAA", '0 issue "authority.example; accounturi=' + ACCOUNT + '"'),
@@ -158,8 +156,9 @@ def resolver() -> Iterator[Resolver]:
 async def test_caa_is_read_as_the_authority_does(
     resolver: Resolver, name: str, account: str, verdict: CaaVerdict
 ) -> None:
-    """9.2: from the name upwards, past an alias without records. The account may be named, and if
-    it is another's the order would fail: denoland/deploy_feedback 670.
+    """9.2: the lookup climbs from the name and continues past a CNAME without CAA records.
+
+    A record that names a different account would fail the order (denoland/deploy_feedback 670).
     """
     authority = Authority(Catalog, [resolver.address], lambda _: None)
     looks = OwnLook(authority, lambda _: None, lambda: 80)
@@ -197,7 +196,7 @@ async def test_server_names_with_one_address_cost_one_question() -> None:
 
 
 async def test_a_zone_at_another_server_is_updated() -> None:
-    """9.1: by RFC 2136; the authority is told when all name servers show all values."""
+    """9.1: the update uses RFC 2136, and the CA is notified once all servers have all values."""
     zone = "@ 60 SOA ns root 1 60 60 60 60\n@ 60 NS ns\nns 60 A 127.0.0.1\n"
     resolver = Resolver(_leading_here)
     async with UpdatedKnot({"example.com.": zone}) as primary:
@@ -223,7 +222,7 @@ async def test_a_zone_at_another_server_is_updated() -> None:
 async def test_an_authority_is_told_when_the_last_name_server_has_it(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """9.1: else it may ask the one that lags behind, and the order fails (acme-dns-certbot 26)."""
+    """9.1: otherwise the CA may query a lagging server and fail (acme-dns-certbot 26)."""
     monkeypatch.setattr(dns_challenge, "SPREAD", 0.0)
     monkeypatch.setattr(dns_challenge, "_LOOKS", 3)
     servers = {"ns1.example.com.": "127.0.0.1", "ns2.example.com.": "127.0.0.77"}
@@ -258,7 +257,7 @@ async def test_an_authority_is_told_when_the_last_name_server_has_it(
 
 
 def test_who_orders_nothing_does_not_pay_for_it() -> None:
-    """9.9: the ACME client is there only in gateways that order; workers read no certificates."""
+    """9.9: only gateways that order load the ACME client, and workers parse no certificates."""
     code = "import sys, {}; sys.exit(bool({} & {{*sys.modules}}))"
     for module, heavy in (
         ("smartgw.app; smartgw.app.feature_classes()", {"acme", "josepy"}),

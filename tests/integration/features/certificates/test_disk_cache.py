@@ -1,4 +1,4 @@
-"""The certificates' records in their file, whatever happens to it (contract 9.9, 11.2)."""
+"""Tests for the on-disk cache of certificate records under failures (contract 9.9, 11.2)."""
 
 import contextlib
 import resource
@@ -38,7 +38,7 @@ for number in itertools.count(1):
 
 
 def test_a_killed_process_loses_no_record(tmp_path: Path) -> None:
-    """11.2: what was written is there after SIGKILL, and the file stays as small as its content."""
+    """11.2: written records survive SIGKILL, and the file does not outgrow its content."""
     path = tmp_path / "records.db"
     writer = subprocess.Popen(
         [sys.executable, "-c", WRITER, str(path)], stdout=subprocess.PIPE, text=True
@@ -56,7 +56,7 @@ def test_a_killed_process_loses_no_record(tmp_path: Path) -> None:
 
 
 def test_a_damaged_file_is_made_anew(tmp_path: Path) -> None:
-    """11.2: a gateway starts, and has all from the bucket again."""
+    """11.2: the gateway starts and reloads all records from the bucket."""
     path = tmp_path / "records.db"
     path.write_bytes(b"no database" * 1_000)
     records = KeptRecords(path)
@@ -66,14 +66,15 @@ def test_a_damaged_file_is_made_anew(tmp_path: Path) -> None:
 async def test_damage_is_mended_while_the_gateway_runs(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """11.2, 9.9: a start does not wait for a look at the whole file. When damage is found, all is
-    read again, and workers see it.
+    """11.2, 9.9: startup does not wait for an integrity check of the entire file.
+
+    When corruption is found, all records are reloaded and become visible to the workers.
     """
     monkeypatch.setattr(bucket_module, "TELL_SECONDS", 0.0)
     keys, path = [f"key-{number}" for number in range(60)], tmp_path / "records.db"
 
     async def run(url: str, new: Sequence[str] = ()) -> None:
-        """Write these records, and wait until the file has all."""
+        """Write the new records, and wait until the file contains all records."""
         records, reader = KeptRecords(path), RecordReader(path)
 
         def whole() -> bool:
@@ -106,7 +107,7 @@ async def test_damage_is_mended_while_the_gateway_runs(
 
 
 async def test_a_full_disk_is_no_bucket_that_was_read(tmp_path: Path) -> None:
-    """9.9: what could not be written is read again; a deleted file is told, and not made anew."""
+    """9.9: unwritten records are fetched again. A deleted file is reported, not recreated."""
     records = KeptRecords(tmp_path / "records.db")
     bus = Bus(("nats://127.0.0.1:1",), name="gw")
     bucket = RecordBucket(bus, "_INBOX.gw", BUCKET, 1, 1.0, records, lambda _: None)
@@ -127,7 +128,7 @@ async def test_a_full_disk_is_no_bucket_that_was_read(tmp_path: Path) -> None:
         bucket.abandon()
         assert bucket.unkept
         assert (bucket.known, len(records)) == (("", 0), 0)
-    # Nor by a worker that starts.
+    # A starting worker does not recreate the file either.
     reader = RecordReader(records.path)
     with pytest.raises(sqlite3.Error):
         reader.get("one")
@@ -136,7 +137,7 @@ async def test_a_full_disk_is_no_bucket_that_was_read(tmp_path: Path) -> None:
 
 
 def test_orders_in_progress_are_found_at_once(tmp_path: Path) -> None:
-    """9.3: a gateway that starts answers for the orders of others, however many names there are."""
+    """9.3: a starting gateway answers other gateways' challenges, however many names exist."""
     records = KeptRecords(tmp_path / "records.db")
     for name, holder in (("a.test", ""), ("b.test", "gw-2"), ("c.test", "")):
         record = CertificateRecord((name,), holder=holder)
@@ -145,7 +146,7 @@ def test_orders_in_progress_are_found_at_once(tmp_path: Path) -> None:
 
 
 async def test_a_bucket_that_went_back_is_followed(tmp_path: Path) -> None:
-    """9.9: a restored backup replaces all records at once; one that was read before is kept."""
+    """9.9: a restored backup replaces all records atomically, and an unchanged bucket is kept."""
     async with Nats(jetstream=True) as server:
         client = await nats.connect(server.url)
         bus = Bus((server.url,), name="gw", on_state=lambda up: bucket.on_bus(up))
@@ -181,7 +182,7 @@ async def test_a_bucket_that_went_back_is_followed(tmp_path: Path) -> None:
 async def test_a_locked_file_costs_no_record(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """9.3: an authority would ask a gateway for an answer that it has missed."""
+    """9.3: otherwise the CA could request a challenge response that the gateway has missed."""
     monkeypatch.setattr(watcher, "SOON", 3_600.0)
     async with Nats(jetstream=True) as server:
         bus = Bus((server.url,), name="gw", on_state=lambda up: bucket.on_bus(up))

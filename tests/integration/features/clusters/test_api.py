@@ -1,4 +1,4 @@
-"""The clusters as anybody may read them: what is told, and what when there is no list."""
+"""Tests for the public cluster discovery API, with and without a cluster list."""
 
 from collections.abc import AsyncIterator
 from dataclasses import dataclass
@@ -24,7 +24,7 @@ NONE = ClusterView(Mode.NONE, "c1")
 
 @dataclass
 class Stub:
-    """A directory as the API reads it."""
+    """A stub of the cluster directory that the API reads."""
 
     view: ClusterView = NONE
     confirmed_ago: float | None = None
@@ -56,7 +56,7 @@ async def told(client: Client, path: str) -> tuple[int, dict[str, Any]]:
 async def test_the_list_is_told_in_the_form_that_gateways_and_hosts_read(
     stub: Stub, client: Client
 ) -> None:
-    """4.3: id, gateway URLs, public keys, state, switches and the epoch, sorted by id."""
+    """4.3: clusters are sorted by ID and have URLs, public keys, state, flags and the epoch."""
     stub.list(list_text("c2", entry("c1", 7, state="draining"), failover=False), age=2.3)
     async with client.get("/api/v3/discovery/clusters") as response:
         data = await response.read()
@@ -74,16 +74,14 @@ async def test_the_list_is_told_in_the_form_that_gateways_and_hosts_read(
 
 
 async def test_an_empty_list_is_told_as_one(stub: Stub, client: Client) -> None:
-    """4.4: a valid answer may be empty; whoever reads it knows that owners are unknown."""
+    """4.4: an empty list is valid and means that owners are unknown."""
     stub.list(list_text(), Mode.UNKNOWN)
     status, body = await told(client, "clusters")
     assert (status, body["clusters"]) == (200, [])
 
 
 async def test_no_list_is_no_empty_list(stub: Stub, client: Client) -> None:
-    """4.4: a gateway that knows nothing does not say that there are no clusters: whoever asks
-    several validators asks the next.
-    """
+    """4.4: a gateway without a list returns an error, so that clients try the next validator."""
     stub.view = ClusterView(Mode.UNKNOWN, "c1")
     status, body = await told(client, "clusters")
     assert (status, body["error"]["reason"]) == (503, "directory_unknown")
@@ -93,7 +91,7 @@ async def test_no_list_is_no_empty_list(stub: Stub, client: Client) -> None:
 
 
 async def test_the_owner_of_an_app_is_told(stub: Stub, client: Client) -> None:
-    """10.1: public: discovery (clusters, hosts in brief, owner of an app)."""
+    """10.1: discovery of clusters, host summaries and app owners is public."""
     stub.list(list_text("c1", "c2", "c3"))
     assert stub.view.clusters is not None
     for app in ("shop", "ünïcode-app", "a b"):
@@ -116,7 +114,7 @@ async def test_an_owner_that_is_unknown_is_null(stub: Stub, client: Client) -> N
 
 @pytest.mark.parametrize("query", ["", "?app=", f"?app={'x' * 257}", "?app=%00", "?App=a", "?app"])
 async def test_what_is_no_app_is_refused(client: Client, query: str) -> None:
-    """10.3: a parameter that is wrong is 400 and named."""
+    """10.3: an invalid parameter gets a 400 that names it."""
     status, body = await told(client, f"owner{query}")
     assert status == 400
     assert body["error"]["reason"] == "bad_parameter"

@@ -1,4 +1,4 @@
-"""follow.py: which source counts, and what is told while they fail."""
+"""Tests for which cluster list source is used and for what is reported when sources fail."""
 
 import asyncio
 import contextlib
@@ -55,7 +55,7 @@ async def validators(count: int) -> AsyncIterator[list[ScriptedValidator]]:
 
 
 async def test_the_first_valid_list_in_order_counts_and_none_are_merged() -> None:
-    """4.3: validators: the first valid one in configured order, never merged."""
+    """4.3: validators are tried in the configured order."""
     async with validators(3) as (first, second, third):
         first.says = answer(b"broken")
         second.says = answer(list_text("c1", "c2"))
@@ -76,7 +76,7 @@ async def test_the_first_valid_list_in_order_counts_and_none_are_merged() -> Non
 async def test_a_file_is_followed_and_each_change_is_told_once(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """4.3: from a file, reloaded when it changes."""
+    """4.3: the file is reloaded when it changes."""
     monkeypatch.setattr(directory, "FILE_SECONDS", 0.02)
     path = tmp_path / "clusters.json"
     path.write_bytes(list_text("c1", "c2"))
@@ -97,7 +97,7 @@ async def test_a_file_is_followed_and_each_change_is_told_once(
 
 
 async def test_without_a_directory_there_are_no_peers() -> None:
-    """4.3: one cluster alone needs no directory."""
+    """4.3: a single cluster needs no directory."""
     async with following() as follower:
         assert follower.view == ClusterView(Mode.NONE, "c1")
         assert faults_told(follower.faults()) == []
@@ -106,7 +106,7 @@ async def test_without_a_directory_there_are_no_peers() -> None:
 
 
 async def test_the_grace_ends_though_a_validator_hangs() -> None:
-    """4.4: unreachable: the last good list serves for its grace, then the owner is unknown."""
+    """4.4: the last good list is used for the grace period, and then the owner is unknown."""
     async with validator() as running:
         running.says = answer(list_text("c1", "c2"))
         told: list[ClusterView] = []
@@ -129,7 +129,7 @@ async def test_the_grace_ends_though_a_validator_hangs() -> None:
 
 
 async def test_an_empty_valid_answer_counts_at_once() -> None:
-    """4.4: at once when a valid answer is empty, the owner is unknown."""
+    """4.4: an empty list makes the owner unknown without a grace period."""
     async with validators(2) as (first, second):
         first.says = second.says = answer(list_text("c1", "c2"))
         async with following(validators=[first.url, second.url]) as follower:
@@ -139,7 +139,7 @@ async def test_an_empty_valid_answer_counts_at_once() -> None:
 
 
 async def test_gateways_that_ask_each_other_let_a_list_end() -> None:
-    """4.4: a list is as old as its origin says, and does not serve beyond its grace."""
+    """4.4: a list keeps the age that its source reports and expires after the grace period."""
     async with validator() as running:
         running.says = answer(list_text("c1", "c2"), 200, "Age: 29")
         async with following(validators=[running.url]) as follower:
@@ -150,7 +150,7 @@ async def test_gateways_that_ask_each_other_let_a_list_end() -> None:
 
 
 async def test_somebody_who_knows_more_can_have_it_asked() -> None:
-    """4.8: on a marked 421 the gateway refreshes its list, however often it is told to."""
+    """4.8: a 421 from a peer triggers a refresh of the list, and repeated triggers are safe."""
     async with validator() as running:
         running.says = answer(list_text("c1", "c2"))
         async with following(interval=25.0, validators=[running.url]) as follower:
@@ -163,7 +163,7 @@ async def test_somebody_who_knows_more_can_have_it_asked() -> None:
 
 
 async def test_a_reload_changes_where_lists_come_from(tmp_path: Path) -> None:
-    """11.1: a reload takes another directory in; the list in force stays until it has come."""
+    """11.1: the current list stays active until the new source has delivered one."""
     path = tmp_path / "clusters.json"
     async with validator() as running:
         running.says = answer(list_text("c1", "c2"))
@@ -180,7 +180,7 @@ async def test_a_reload_changes_where_lists_come_from(tmp_path: Path) -> None:
 
 
 async def test_a_start_does_not_wait_for_ever(monkeypatch: pytest.MonkeyPatch) -> None:
-    """11.2: started without a directory it serves, and says so."""
+    """11.2: the gateway serves without a directory and reports that it is missing."""
     monkeypatch.setattr(directory, "START_SECONDS", 0.05)
     async with validator() as running:
         running.says = None
@@ -190,7 +190,7 @@ async def test_a_start_does_not_wait_for_ever(monkeypatch: pytest.MonkeyPatch) -
 
 
 async def test_a_receiver_that_fails_stops_nothing() -> None:
-    """4.4: a discovery hiccup never takes an app down, ours neither."""
+    """4.4: a discovery error never takes an app down, even if it is an internal error."""
     calls: list[ClusterView] = []
 
     def receive(view: ClusterView) -> None:

@@ -1,4 +1,4 @@
-"""`smartgw owner`: offline, and of what a running gateway says."""
+"""Tests for `smartgw owner`, offline and against a running gateway."""
 
 import json
 import threading
@@ -16,7 +16,7 @@ CASES: dict[str, Any] = json.loads((DATA_DIR / "owner.json").read_text())
 
 
 def run(capsys: pytest.CaptureFixture[str], *words: str) -> tuple[int, str, str]:
-    """Exit code, output and errors of `smartgw owner ...`."""
+    """Run `smartgw owner ...` and return the exit code, stdout and stderr."""
     try:
         code = main(["owner", *words])
     except SystemExit as exit:
@@ -27,7 +27,7 @@ def run(capsys: pytest.CaptureFixture[str], *words: str) -> tuple[int, str, str]
 
 @pytest.mark.parametrize("count", ["1", "2", "4", "7"])
 def test_owners_offline(capsys: pytest.CaptureFixture[str], count: str) -> None:
-    """4.1: `smartgw owner APP --clusters a,b,c` gives the owners of the vectors, asking nobody."""
+    """4.1: `smartgw owner APP --clusters a,b,c` matches the test vectors without a gateway."""
     ids = CASES["clusters"][count]
     apps = [vector["app_id"] for vector in CASES["vectors"]]
     code, out, _ = run(capsys, *apps, "--clusters", ",".join(reversed(ids)), "--json")
@@ -41,7 +41,7 @@ def test_owners_offline(capsys: pytest.CaptureFixture[str], count: str) -> None:
 
 
 def test_a_table_for_people(capsys: pytest.CaptureFixture[str]) -> None:
-    """12.4: human output by default, in which nothing steers a terminal."""
+    """12.4: the output is human-readable, with control characters escaped."""
     code, out, _ = run(capsys, "shop", "bl\x1b[2Jog", "--clusters", "c1, c2 ,c3")
     assert code == 0
     assert out.splitlines() == [
@@ -54,7 +54,7 @@ def test_a_table_for_people(capsys: pytest.CaptureFixture[str]) -> None:
 
 
 def test_a_forecast_offline(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
-    """4.1: which share of apps, and which of the known ones, would move."""
+    """4.1: shows the fraction of all apps, and the known apps, that would move."""
     (tmp_path / "apps.txt").write_bytes("blog\r\n\nünïcode-app\na\n".encode())
     file = str(tmp_path / "apps.txt")
     words = ["--forecast", "shop", "--apps-file", file, "--clusters", "c1,c2,c3", "--add", "c4"]
@@ -86,7 +86,7 @@ def test_a_forecast_offline(capsys: pytest.CaptureFixture[str], tmp_path: Path) 
     ],
 )
 def test_wrong_usage_is_2(capsys: pytest.CaptureFixture[str], words: tuple[str, ...]) -> None:
-    """12.4: exit code 2 for wrong usage, with a sentence."""
+    """12.4: a usage error comes with an explanation."""
     code, out, err = run(capsys, *words)
     assert (code, out) == (2, "")
     assert "smartgw owner: error: " in err
@@ -104,14 +104,14 @@ def test_wrong_usage_is_2(capsys: pytest.CaptureFixture[str], words: tuple[str, 
 def test_what_cannot_be_is_1(
     capsys: pytest.CaptureFixture[str], words: tuple[str, ...], said: str
 ) -> None:
-    """12.4: exit code 1 for what is refused."""
+    """12.4: a well-formed but impossible request is a failure, not a usage error."""
     code, out, err = run(capsys, "--forecast", "--clusters", "a,b", *words)
     assert (code, out) == (1, "")
     assert said in err
 
 
 class Running(ThreadingHTTPServer):
-    """A gateway that says what it is told to; 404 of all else."""
+    """A fake gateway that returns the configured responses, and 404 for other paths."""
 
     def __init__(self) -> None:
         super().__init__(("127.0.0.1", 0), Answering)
@@ -138,12 +138,12 @@ class Answering(BaseHTTPRequestHandler):
         self.wfile.write(json.dumps(body).encode())
 
     def log_message(self, format: str, *args: object) -> None:
-        """Say nothing."""
+        """Suppress request logging."""
 
 
 @pytest.fixture
 def gateway(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Iterator[Running]:
-    """The one gateway of a demo that answers; nobody is at the address of the other."""
+    """Yield the only live gateway of a demo whose other gateway is unreachable."""
     for name in ("ENDPOINT", "TOKEN", "TOKEN_FILE"):
         monkeypatch.delenv(f"SMARTGW_{name}", raising=False)
     monkeypatch.chdir(tmp_path)
@@ -161,8 +161,9 @@ def gateway(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Iterator[Running
 def test_the_first_gateway_that_answers_is_asked(
     capsys: pytest.CaptureFixture[str], gateway: Running
 ) -> None:
-    """12.4, 4.1: of the clusters of a demo any will do, for all say the same; who does not answer
-    is named, and the exit code is 1.
+    """12.4, 4.1: any cluster of a demo can answer, because they all agree.
+
+    An unresponsive gateway is reported, and the exit code is 1.
     """
     gateway.clusters("grace", c1="active", c2="gone", c3="draining")
     code, out, err = run(capsys, "shop")
@@ -181,9 +182,7 @@ def test_the_first_gateway_that_answers_is_asked(
 def test_a_forecast_of_the_apps_that_a_gateway_knows(
     capsys: pytest.CaptureFixture[str], gateway: Running
 ) -> None:
-    """4.1: the known apps are those of the gateway; without the right to ask for them the share
-    is told all the same.
-    """
+    """4.1: known apps come from the gateway. Without permission, only the fraction is shown."""
     gateway.clusters("fresh", c1="active", c2="active", c3="active")
     gateway.apps("shop", "a")
     words = ("--forecast", "--add", "c4", "--endpoint", gateway.address)
@@ -198,7 +197,7 @@ def test_a_forecast_of_the_apps_that_a_gateway_knows(
 
 
 def test_an_app_that_is_not_there(capsys: pytest.CaptureFixture[str], gateway: Running) -> None:
-    """12.4: every id has an owner, so a mistyped one is told beside it."""
+    """12.4: every ID has an owner, so a mistyped ID gets a note next to the result."""
     gateway.clusters("fresh", c1="active")
     gateway.apps("shop", "blog")
     code, out, err = run(capsys, "shpo", "shop", "zebra", "--endpoint", gateway.address)
@@ -207,7 +206,7 @@ def test_an_app_that_is_not_there(capsys: pytest.CaptureFixture[str], gateway: R
 
 
 def test_no_list_is_said(capsys: pytest.CaptureFixture[str], gateway: Running) -> None:
-    """4.4: an unknown owner is not guessed; exit code 1, and what would help."""
+    """4.4: an unknown owner is not guessed. The command exits with code 1 and suggests a fix."""
     error = {"error": {"message": "no cluster list is available"}}
     gateway.answers["/api/v3/discovery/clusters"] = (503, error)
     code, _, err = run(capsys, "shop")

@@ -1,4 +1,4 @@
-"""sources.py: one file or one validator, read once."""
+"""Tests for reading the cluster list from a single file or validator."""
 
 import asyncio
 import os
@@ -42,7 +42,7 @@ async def test_a_file_is_read_when_it_changes(tmp_path: Path) -> None:
 
 
 async def test_a_file_that_is_half_written_is_not_judged(tmp_path: Path) -> None:
-    """4.3: a list that is refused counts when it holds still, and is one refusal."""
+    """4.3: an invalid file is rejected only after it stops changing, and only once."""
     path = tmp_path / "clusters.json"
     path.write_bytes(list_text("a", "b"))
     source = ListFile(path)
@@ -59,7 +59,7 @@ async def test_a_file_that_is_half_written_is_not_judged(tmp_path: Path) -> None
 
 
 async def test_two_writes_within_one_tick_are_both_seen(tmp_path: Path) -> None:
-    """4.3: a change that leaves time and size as they were is seen by the look that follows."""
+    """4.3: the next poll detects a change that leaves the mtime and size unchanged."""
     path = tmp_path / "clusters.json"
     path.write_bytes(list_text("a", "b"))
     stamp = path.stat()
@@ -71,7 +71,7 @@ async def test_two_writes_within_one_tick_are_both_seen(tmp_path: Path) -> None:
 
 
 async def test_a_file_that_is_missing_or_wrong_is_said(tmp_path: Path) -> None:
-    """4.3: malformed and oversized lists are refused; what is misspelt is found."""
+    """4.3: malformed and oversized lists are rejected, and misspelled fields are detected."""
     path = tmp_path / "clusters.json"
     source = ListFile(path)
     assert await failure(source) == Failure(
@@ -136,7 +136,7 @@ async def test_what_is_no_list_is_a_reason(says: bytes | list[bytes], reason: St
 
 
 async def test_redirects_are_not_followed() -> None:
-    """4.3: the list comes from whom the settings name, and from nobody that he names."""
+    """4.3: the list comes only from the configured validator."""
     async with validator() as running, validator() as other:
         other.says = answer(list_text("evil"))
         running.says = answer(b"", 302, f"Location: {other.url}/")
@@ -145,7 +145,7 @@ async def test_redirects_are_not_followed() -> None:
 
 
 async def test_a_slow_validator_is_given_up(monkeypatch: pytest.MonkeyPatch) -> None:
-    """4.3: a validator that is silent, or sends a byte now and then, holds nothing up."""
+    """4.3: a validator that hangs or trickles bytes blocks nothing."""
     monkeypatch.setattr(directory, "TIMEOUT", 0.3)
     async with validator() as running:
         running.says = None
@@ -158,7 +158,7 @@ async def test_a_slow_validator_is_given_up(monkeypatch: pytest.MonkeyPatch) -> 
 
 
 async def test_nothing_of_the_environment_is_used(monkeypatch: pytest.MonkeyPatch) -> None:
-    """11.5: nothing but the settings says where lists come from; no cookie is kept."""
+    """11.5: only the settings determine where lists come from, and no cookies are stored."""
     async with validator() as running, validator() as proxy:
         monkeypatch.setenv("HTTP_PROXY", proxy.url)
         monkeypatch.setenv("http_proxy", proxy.url)
@@ -171,7 +171,7 @@ async def test_nothing_of_the_environment_is_used(monkeypatch: pytest.MonkeyPatc
 
 
 async def test_an_age_that_cannot_be_read_is_too_old() -> None:
-    """4.4: a list of which nobody knows how old it is does not serve."""
+    """4.4: a list of unknown age is not used."""
     async with validator() as running:
         running.says = answer(list_text("a"), 200, "Age: soon")
         found = await Validator(running.url).read()
@@ -180,7 +180,7 @@ async def test_an_age_that_cannot_be_read_is_too_old() -> None:
 
 
 async def test_reading_can_be_cancelled() -> None:
-    """11.1: an end does not wait for a validator."""
+    """11.1: shutdown does not wait for a validator."""
     async with validator() as running:
         running.says = None
         task = asyncio.create_task(Validator(running.url).read())

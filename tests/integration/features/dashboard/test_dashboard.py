@@ -1,4 +1,4 @@
-"""The operators' page at the internal listener: who is signed in, and who gets nothing."""
+"""Tests for the dashboard on the internal listener: sign-in, access control and streams."""
 
 import asyncio
 import hashlib
@@ -37,7 +37,7 @@ from tests.support.servers import PATIENCE
 
 
 class Visitor:
-    """Whoever speaks to the internal listener, `operator` with the operator's token."""
+    """A client of the internal listener. `operator` holds the operator token."""
 
     def __init__(
         self,
@@ -63,25 +63,24 @@ class Visitor:
             return response.status, await response.json()
 
     async def fields(self, path: str) -> tuple[int, Mapping[str, str]]:
-        """Return status and header."""
+        """Return the status and the response headers."""
         async with self.session.get(f"http://{self.address}{path}") as response:
             return response.status, response.headers
 
     async def follow(self, *paths: str) -> ClientResponse:
-        """Open a stream."""
         url = f"http://{self.address}/api/v3/live?paths={quote(' '.join(paths))}"
         headers = {"Authorization": f"Bearer {self.operator}"}
         return await self.session.get(url, headers=headers)
 
     def change(self, what: str) -> None:
-        """Add an event to those of the gateway."""
+        """Add an event to the gateway's change log."""
         events = self.gateway.changes.events
         events.note(EventKind.HOST, "shop-1", what)
         events.flush(0.0)
 
 
 async def answers(stream: ClientResponse) -> dict[str, Any]:
-    """Return those of the next event that has any."""
+    """Return the answers in the next event that has any."""
     while True:
         event = await stream.content.readuntil(b"\n\n", max_size=1 << 26)
         if found := json.loads(event.removeprefix(b"data: "))["answers"]:
@@ -109,7 +108,7 @@ async def test_a_stream_ends_when_its_token_expires(
 
 
 async def test_a_link_signs_in_once_and_only_to_read(visitor: Visitor) -> None:
-    """17.18, 17.19: a code is good once, only who may use the API gets one; the page may read."""
+    """17.18, 17.19: only API users get a code, which works once and grants read access."""
     assert (await visitor.ask("POST", "/dashboard/code"))[0] == 401
     _, made = await visitor.ask("POST", "/dashboard/code", visitor.operator)
     status, signed = await visitor.ask("POST", "/dashboard/token", made["code"])
@@ -131,8 +130,9 @@ async def test_a_link_signs_in_once_and_only_to_read(visitor: Visitor) -> None:
 
 
 async def test_who_may_read_changes_nothing(visitor: Visitor) -> None:
-    """17.19, 17.21: each write is refused to a page that may only read (Envoy 42347), and none is a
-    GET, to which an image on any page could lead an operator's browser (Envoy 2769).
+    """17.19, 17.21: every write is rejected for a read-only dashboard (Envoy 42347).
+
+    No write uses GET, which an image on any site could trigger in a browser (Envoy 2769).
     """
     sign_in = visitor.credentials.page
     token = sign_in.token(sign_in.code(time.time()), time.time()) or ""
@@ -155,7 +155,7 @@ async def test_who_may_read_changes_nothing(visitor: Visitor) -> None:
 
 
 async def test_a_page_may_do_what_its_maker_may(visitor: Visitor) -> None:
-    """17.19: only where somebody asked for that, and it opens no further page."""
+    """17.19: write access is opt-in, and the token cannot create further sign-in codes."""
     _, made = await visitor.ask("POST", "/dashboard/write", visitor.operator)
     _, signed = await visitor.ask("POST", "/dashboard/token", made["code"])
     url = f"http://{visitor.address}/api/v3/drain"
@@ -167,7 +167,7 @@ async def test_a_page_may_do_what_its_maker_may(visitor: Visitor) -> None:
 
 
 def test_time_ends_codes_and_tokens_and_a_restart_does_not() -> None:
-    """17.18, 17.19: 2 minutes, 12 hours; any gateway of the cluster knows the token."""
+    """17.18, 17.19: codes last 2 minutes. Tokens last 12 hours on any gateway of the cluster."""
     first, again = PageSignIn(identity_of("c1")), PageSignIn(identity_of("c1"))
     assert first.token(first.code(0.0), CODE_SECONDS) is None
     token = first.token(first.code(0.0), CODE_SECONDS - 1)
@@ -187,18 +187,18 @@ def test_time_ends_codes_and_tokens_and_a_restart_does_not() -> None:
     "fields",
     [
         *({"Origin": "http://evil.example"}, {"Origin": "null"}, {"Host": "evil.example"}),
-        # Another program of this machine.
+        # Another program on this machine.
         {"Origin": "http://127.0.0.1:3000"},
-        # DNS rebinding: the browser takes both for one site.
+        # DNS rebinding: the browser treats both as the same site.
         {"Origin": "http://evil.example:9080", "Host": "evil.example:9080"},
-        # Almost that of the proxy in front.
+        # Nearly the same origin as the fronting proxy.
         {"Origin": "https://ops.example:444", "Host": "ops.example"},
     ],
 )
 async def test_a_page_of_another_site_gets_nothing(
     visitor: Visitor, fields: Mapping[str, str]
 ) -> None:
-    """17.21: neither the page, nor a code, nor a token, nor what the API knows."""
+    """17.21: another site cannot get the dashboard, a code, a token or API data."""
     _, made = await visitor.ask("POST", "/dashboard/code", visitor.operator)
     for method, path, token in (
         *(("GET", "/", ""), ("POST", "/dashboard/code", visitor.operator)),
@@ -209,7 +209,7 @@ async def test_a_page_of_another_site_gets_nothing(
 
 
 async def test_a_proxy_in_front_may_offer_the_page(visitor: Visitor) -> None:
-    """17.20, 17.21: at one of `dashboard.origins`, with a token that it adds."""
+    """17.20, 17.21: the proxy uses one of `dashboard.origins` and adds a token."""
     fields = {"Origin": "https://ops.example", "Host": "ops.example"}
     assert (await visitor.ask("GET", "/api/v3/hosts", visitor.operator, **fields))[0] == 200
 
@@ -217,7 +217,7 @@ async def test_a_proxy_in_front_may_offer_the_page(visitor: Visitor) -> None:
 async def test_the_page_stands_in_no_frame_and_loads_nothing_from_elsewhere(
     visitor: Visitor,
 ) -> None:
-    """17.13, 17.21: only its own files, and no others of the machine."""
+    """17.13, 17.21: only the dashboard's own files are served."""
     status, fields = await visitor.fields("/")
     assert (status, fields["X-Frame-Options"]) == (200, "DENY")
     policy = fields["Content-Security-Policy"]
@@ -232,8 +232,9 @@ async def test_the_page_stands_in_no_frame_and_loads_nothing_from_elsewhere(
 
 
 async def test_a_browser_finds_the_page(visitor: Visitor) -> None:
-    """17.13: from any path that is none of the API's, with a slash or without (Traefik 6751); a
-    program is told that nothing is there.
+    """17.13: any non-API path redirects, with or without a trailing slash (Traefik 6751).
+
+    Other clients get 404.
     """
     fields = {"Accept": "text/html,application/xhtml+xml;q=0.9"}
     for path, status in (("/status", 302), ("/dashboard/", 302), ("/api/v3/nothing", 404)):
@@ -244,7 +245,7 @@ async def test_a_browser_finds_the_page(visitor: Visitor) -> None:
 
 
 async def test_the_public_listener_has_no_page() -> None:
-    """17.13, 17.19: what signs in at the internal listener opens nothing elsewhere."""
+    """17.13, 17.19: dashboard tokens are valid only on the internal listener."""
     api, credentials = api_of(FakeGateway())
     token = credentials.page.token(credentials.page.code(time.time()), time.time())
     assert token is not None
@@ -258,7 +259,7 @@ async def test_the_public_listener_has_no_page() -> None:
 async def test_a_stream_has_everything_first_and_then_what_changed(
     visitor: Visitor, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """17.16: an error is an answer, too; a slow reader gets the newest state only."""
+    """17.16: errors are streamed too, and a slow reader gets only the latest state."""
     monkeypatch.setattr(page, "EVERY", 0.01)
     async with await visitor.follow("events", "hosts/none", "nothing") as stream:
         first = await answers(stream)
@@ -267,7 +268,7 @@ async def test_a_stream_has_everything_first_and_then_what_changed(
         assert first["nothing"]["error"]["reason"] == "not_found"
         visitor.change("healthy")
         assert [*await answers(stream)] == ["events"]
-        # More than the kernel and the client take unread.
+        # More than the kernel and the client can buffer.
         filling = "x" * 10_000_000
         for number in range(30):
             visitor.change(f"{number} {filling if number == 0 else ''}")
@@ -276,7 +277,7 @@ async def test_a_stream_has_everything_first_and_then_what_changed(
         while "29" not in (await answers(stream))["events"]["events"][-1]["text"]:
             seen += 1
         assert seen < 10
-        # Its page turns to the next generation.
+        # The dashboard reconnects to the next generation.
         await visitor.application.shutdown()
         assert await stream.content.read() == b""
     async with await visitor.follow("events") as refused:
@@ -284,7 +285,7 @@ async def test_a_stream_has_everything_first_and_then_what_changed(
 
 
 async def test_streams_have_a_bound(visitor: Visitor) -> None:
-    """17.16: 50 of a gateway; one that was closed makes room for another."""
+    """17.16: a gateway allows 50 streams, and closing one frees its slot."""
     streams = [await visitor.follow("problems") for _ in range(page.MAX_STREAMS)]
     assert {stream.status for stream in streams} == {200}
     async with await visitor.follow("problems") as refused:
@@ -300,7 +301,7 @@ async def test_streams_have_a_bound(visitor: Visitor) -> None:
 
 
 async def test_tables_begin_with_what_is_wrong(visitor: Visitor) -> None:
-    """17.15: they are sorted by any column, filtered, and cut by the gateway, which knows all."""
+    """17.15: the gateway sorts by any column, filters and truncates, since it has all rows."""
     gateway = visitor.gateway
     gateway.all_hosts = hosts = [
         *(FakeHost("shop-1"), FakeHost("shop-2"), FakeHost("shop-3", state="drained")),
@@ -321,21 +322,22 @@ async def test_tables_begin_with_what_is_wrong(visitor: Visitor) -> None:
     assert await told("hosts", "limit=1&sort=-failed") == (["shop-2"], 4, 4)
     assert await told("hosts", "match=Bank") == (["bank-1"], 1, 4)
     assert await told("hosts", "app=bank") == (["bank-1"], 1, 1)
-    # What has no latency stands last, whichever way it is sorted.
+    # Rows without a latency come last in either sort direction.
     for order in ("median_ms", "-median_ms"):
         assert (await told("hosts", f"sort={order}"))[0][0] == "shop-2"
     assert await told("apps") == (["bank", "shop"], 2, 2)
     assert await told("apps", "sort=-healthy") == (["shop", "bank"], 2, 2)
     assert (await visitor.ask("GET", "/api/v3/overview/apps?sort=x", visitor.operator))[0] == 400
-    # Ties are in the order of their ids, whichever way it is sorted.
+    # Ties are ordered by ID in either sort direction.
     for order in ("limit", "-limit"):
         assert (await told("apps", f"sort={order}"))[0] == ["bank", "shop"]
     assert (await told("hosts", "limit=3&sort=-failed"))[0] == ["shop-2", "bank-1", "shop-1"]
 
 
 async def test_what_serves_nobody_is_seen_at_once(visitor: Visitor) -> None:
-    """17.13, 17.15: a host that fails its checks is a problem of the first view (Traefik 6166). Its
-    app is first in the list, and is not called fine (Traefik 6599). The others can be left out
+    """17.13, 17.15: a host that fails its checks appears in the overview (Traefik 6166).
+
+    Its app is listed first and is not shown as healthy (Traefik 6599). Healthy rows can be hidden
     (HAProxy 1250).
     """
     gateway = visitor.gateway
@@ -354,7 +356,7 @@ async def test_what_serves_nobody_is_seen_at_once(visitor: Visitor) -> None:
 
 
 async def test_a_change_is_shown_with_what_was_before(visitor: Visitor) -> None:
-    """17.15: by its request, as in the audit log."""
+    """17.15: a change is identified by its request ID, as in the audit log."""
     visitor.gateway.all_hosts = [FakeHost("shop-1")]
     url = f"http://{visitor.address}/api/v3/drain"
     fields = {"Authorization": f"Bearer {visitor.operator}"}
@@ -375,14 +377,14 @@ async def test_a_change_is_shown_with_what_was_before(visitor: Visitor) -> None:
 
 
 async def test_the_page_is_small(visitor: Visitor) -> None:
-    """17.13: at most 100 KiB for a browser that takes compressed files."""
+    """17.13: a browser that accepts compression downloads at most 100 KiB."""
     names = [f"/dashboard/{name}" for name in page._FILES if not name.endswith(".html")]
     fields = [(await visitor.fields(path))[1] for path in ("/", *names)]
     assert sum(int(each["Content-Length"]) for each in fields) < 100 << 10
 
 
 def test_files_of_others_are_as_published() -> None:
-    """17.13: the package has them with version, license and checksum."""
+    """17.13: the package records each file's version, license and checksum."""
     folder = Path(page.__file__).parent / "files"
     listed = dict(
         re.findall(r"\| `(\S+)` \| `([0-9a-f]{64})` \|", (folder / "README.md").read_text())

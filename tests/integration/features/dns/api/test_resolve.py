@@ -1,4 +1,4 @@
-"""Questions about DNS at the API: what is answered, to whom, and what it costs (8.1, 8.2, 8.5)."""
+"""Tests for DNS queries through the API: answers, access and rate limits (8.1, 8.2, 8.5)."""
 
 import asyncio
 import base64
@@ -28,7 +28,7 @@ CLIENT = "203.0.113.9"
 
 
 class Api:
-    """The API as the data path reaches it; `gateway` may be changed."""
+    """A client that calls the API as the data plane does. Tests may modify `gateway`."""
 
     def __init__(self, gateway: FakeGateway, session: ClientSession, address: str) -> None:
         self.gateway = gateway
@@ -45,7 +45,7 @@ class Api:
         sid: str = "s1",
         **options: Any,
     ) -> tuple[int, Any, dict[str, str]]:
-        """Status, body (JSON where it is) and header fields."""
+        """Return the status, the body (parsed if it is JSON) and the headers."""
         headers = {"X-Smartgw-Client": client, **options.pop("headers", {})}
         if role is not None:
             headers["Authorization"] = f"Bearer {issuing.token(role, sid=sid)}"
@@ -56,19 +56,19 @@ class Api:
             return answer.status, body, dict(answer.headers)
 
     async def ask(self, name: str, rdtype: str = "A", **options: Any) -> dict[str, Any]:
-        """The answer to one question that is taken."""
+        """Return the answer to a query that must succeed."""
         status, body, _ = await self.call(f"{RESOLVE}?name={name}&type={rdtype}", **options)
         assert status == 200, body
         found: dict[str, Any] = body
         return found
 
     async def batch(self, count: int, **options: Any) -> tuple[int, Any, dict[str, str]]:
-        """So many questions at once."""
+        """Send a batch of `count` queries."""
         queries = [{"name": f"n{number}.apps.z"} for number in range(count)]
         return await self.call(BATCH, method="POST", json={"queries": queries}, **options)
 
     async def left(self, sid: str = "s1") -> tuple[int, int, int]:
-        """What remains of the three budgets after one more query, which is counted as not asked."""
+        """Return the remainder of the three budgets, excluding the query that this call makes."""
         _, _, fields = await self.call(f"{RESOLVE}?name=www.z", sid=sid)
         names = ("", "-Identity", "-Identity-Quota")
         one, two, three = (int(fields[f"X-RateLimit{name}-Remaining"]) + 1 for name in names)
@@ -77,7 +77,7 @@ class Api:
 
 @pytest.fixture
 def resolver(request: pytest.FixtureRequest) -> Iterator[Resolver]:
-    """A resolver that answers everything, by the test's parameter if it has one."""
+    """Yield a resolver that answers every query, using the test's parameter if there is one."""
     made = Resolver(getattr(request, "param", address))
     yield made
     made.close()
@@ -87,7 +87,7 @@ def resolver(request: pytest.FixtureRequest) -> Iterator[Resolver]:
 async def api(
     request: pytest.FixtureRequest, tmp_path: Path, resolver: Resolver
 ) -> AsyncIterator[Api]:
-    """The API on the gateway's own hostnames; parametrized with True: with recursion."""
+    """Yield the API on the gateway's hostnames. The parameter True enables recursion."""
     settings = SETTINGS
     if request.param:
         host, port = resolver.address
@@ -101,11 +101,11 @@ async def api(
     await credentials.stop()
 
 
-# ---- what is answered ----
+# ---- answers ----
 
 
 async def test_a_session_is_answered_from_our_zones(api: Api) -> None:
-    """8.1: JSON as in Google's and Cloudflare's, for signed-in sessions and for services."""
+    """8.1: sessions and services get the JSON format that Google and Cloudflare use."""
     for role in ("session", "service"):
         assert await api.ask("Shop.apps.z", role=role) == {
             **{"Status": 0, "AA": True, "TC": False, "RD": True, "RA": False},
@@ -140,7 +140,7 @@ async def test_a_session_is_answered_from_our_zones(api: Api) -> None:
     ],
 )
 async def test_what_is_no_question_is_refused(api: Api, query: str, parameter: str) -> None:
-    """8.1: 400, with the parameter that is wrong; charged the one request."""
+    """8.1: the 400 names the invalid parameter and counts as one request."""
     before = await api.left()
     status, body, fields = await api.call(RESOLVE + query)
     assert (status, body["error"]["parameter"]) == (400, parameter)
@@ -149,7 +149,7 @@ async def test_what_is_no_question_is_refused(api: Api, query: str, parameter: s
 
 
 async def test_a_batch_is_answered_in_its_order(api: Api) -> None:
-    """8.1: 1 to 10 queries; 0 and 11 are 400 and charged nothing but the one request."""
+    """8.1: a batch has 1 to 10 queries. Other sizes get 400 and count as one request."""
     queries = [{"name": "www.z", "type": "A"}, {"name": "b.apps.z"}, {"name": "off.test"}]
     status, body, _ = await api.call(BATCH, method="POST", json={"queries": queries})
     assert status == 200
@@ -214,7 +214,7 @@ async def test_what_is_no_message_is_refused(api: Api) -> None:
 
 
 async def test_an_answer_may_be_kept_by_who_asked_as_long_as_its_ttl(api: Api) -> None:
-    """8.5: Cache-Control from the TTLs; RFC 8484 5.1."""
+    """8.5: Cache-Control is derived from the TTLs (RFC 8484 5.1)."""
     for query, wanted in (
         ("www.z", "private, max-age=300"),
         ("x.apps.z", "private, max-age=60"),
@@ -227,11 +227,11 @@ async def test_an_answer_may_be_kept_by_who_asked_as_long_as_its_ttl(api: Api) -
     assert fields["Cache-Control"] == "private, max-age=60"
 
 
-# ---- to whom ----
+# ---- access ----
 
 
 async def test_everybody_else_is_refused(api: Api) -> None:
-    """8.1: 401 for all others, which their address pays for as for any call (6.2)."""
+    """8.1: other callers get 401, which counts against their address's rate limit (6.2)."""
     for kind, fields in issuing.forged().items():
         if kind in ("session", "twice"):
             continue
@@ -248,7 +248,7 @@ async def test_everybody_else_is_refused(api: Api) -> None:
 async def test_the_address_of_a_client_is_told_by_the_data_path_alone(
     api: Api, tmp_path: Path
 ) -> None:
-    """8.5: at the internal listener nobody has somebody else charged."""
+    """8.5: a caller on the internal listener cannot charge another address."""
     made, credentials = api_of(api.gateway, issuing.auth(tmp_path))
     credentials.start()
     async with serving(made.internal("localhost")) as where, ClientSession() as session:
@@ -261,7 +261,7 @@ async def test_the_address_of_a_client_is_told_by_the_data_path_alone(
 
 @pytest.mark.parametrize("api", [False, True], ids=["off", "on"], indirect=True)
 async def test_off_zone_no_packet_leaves_for_a_session(api: Api, resolver: Resolver) -> None:
-    """8.2: off-zone for a session: HTTP 200, REFUSED, RA off; no query leaves the machine."""
+    """8.2: the response is HTTP 200 with REFUSED and RA off, and no query leaves the machine."""
     for name in ("off.test", "example.com", "."):
         answer = await api.ask(name)
         assert (answer["Status"], answer["RA"]) == (5, False)
@@ -276,7 +276,7 @@ async def test_off_zone_no_packet_leaves_for_a_session(api: Api, resolver: Resol
 async def test_for_services_others_are_asked_when_the_operator_says_so(
     api: Api, resolver: Resolver
 ) -> None:
-    """8.2: recursion is for services only, never about our own names."""
+    """8.2: recursion is only for services and is never used for local zones."""
     answer = await api.ask("off.test", role="service")
     assert (answer["Status"], answer["RA"], answer["AA"]) == (0, True, False)
     assert answer["Answer"][0]["data"] == "198.51.100.7"
@@ -300,7 +300,7 @@ async def test_for_services_others_are_asked_when_the_operator_says_so(
 @pytest.mark.parametrize("api", [True], ids=["on"], indirect=True)
 @pytest.mark.parametrize("resolver", [about_us], indirect=True)
 async def test_a_resolver_is_not_believed_about_our_names(api: Api) -> None:
-    """8.2: records of our zones come from our zones, in JSON and in messages."""
+    """8.2: records in local zones always come from those zones, in both JSON and wire format."""
     packet = dns.message.make_query("off.test.", "A").to_wire()
     headers = {"Content-Type": "application/dns-message"}
     _, body, _ = await api.call(WIRE, method="POST", data=packet, headers=headers, role="service")
@@ -312,7 +312,7 @@ async def test_a_resolver_is_not_believed_about_our_names(api: Api) -> None:
 async def test_nobody_is_told_that_a_name_is_not_ours_for_lack_of_knowledge(
     api: Api, tmp_path: Path
 ) -> None:
-    """11.2: 503 until the zones are known."""
+    """11.2: the API returns 503 instead of claiming that a name is not local."""
     store: Any = object()
     api.gateway.dns = Nameserver(SETTINGS, (), store, None)
     status, body, fields = await api.call(f"{RESOLVE}?name=www.z")
@@ -320,11 +320,11 @@ async def test_nobody_is_told_that_a_name_is_not_ours_for_lack_of_knowledge(
     assert fields["Retry-After"] == "1"
 
 
-# ---- what it costs ----
+# ---- rate limits ----
 
 
 async def test_a_query_costs_a_unit_of_each_budget(api: Api) -> None:
-    """8.5: one unit per query: of the address, the session and the session's day."""
+    """8.5: a query counts against the address, the session and the session's daily quota."""
     _, _, fields = await api.call(f"{RESOLVE}?name=www.z")
     told = {name: value for name, value in fields.items() if "RateLimit" in name}
     assert {name: told[name] for name in told if not name.endswith("Reset")} == {
@@ -347,7 +347,7 @@ async def test_a_query_costs_a_unit_of_each_budget(api: Api) -> None:
 
 
 async def test_with_fifty_left_exactly_fifty_are_answered(api: Api) -> None:
-    """8.5: 200 parallel resolves with 50 left: exactly 50."""
+    """8.5: of 200 parallel queries, exactly the remaining 50 succeed."""
     for _ in range(7):
         assert (await api.batch(10))[0] == 200
     answers = await asyncio.gather(*(api.call(f"{RESOLVE}?name=www.z") for _ in range(200)))
@@ -365,13 +365,13 @@ async def test_a_batch_that_does_not_fit_takes_nothing(api: Api) -> None:
     answers = await asyncio.gather(*(api.batch(10) for _ in range(10)))
     assert sorted(status for status, _, _ in answers) == [200, 200] + [429] * 8
     assert await api.left() == (580, 5, 9_980)
-    # By another session, of the same address.
+    # Use another session from the same address.
     api.gateway.rates = RateLimitsConfig(api_requests=595, dns_queries=25)
     assert await api.left(sid="s2") == (574, 25, 10_000)
 
 
 async def test_a_batch_that_can_never_fit_is_told_so(api: Api) -> None:
-    """8.5: larger than what a window can ever hold is 400, and costs the one request."""
+    """8.5: a batch that can never fit in the window gets 400 and counts as one request."""
     api.gateway.rates = RateLimitsConfig(dns_queries=9)
     status, body, fields = await api.batch(10)
     assert (status, body["error"]["reason"]) == (400, "too_many_queries")
@@ -380,7 +380,7 @@ async def test_a_batch_that_can_never_fit_is_told_so(api: Api) -> None:
 
 
 async def test_a_session_is_who_it_is_whatever_token_it_shows(api: Api) -> None:
-    """8.5: (issuer, sid or sub), never a token's id; and no piece of it is told."""
+    """8.5: the key is (issuer, sid or sub), never the token ID, and it is not revealed."""
     await api.ask("www.z", sid="one")
     await api.ask("www.z", sid="one")
     await api.ask("www.z", sid="two")
@@ -391,7 +391,7 @@ async def test_a_session_is_who_it_is_whatever_token_it_shows(api: Api) -> None:
 
 
 async def test_addresses_and_sessions_are_counted_apart(api: Api) -> None:
-    """8.5: another address has a window of its own, and the session's is the same."""
+    """8.5: each address has its own window, while the session's window is shared."""
     await api.ask("www.z", client="198.51.100.1")
     _, _, fields = await api.call(f"{RESOLVE}?name=www.z", client="198.51.100.2")
     assert fields["X-RateLimit-Remaining"] == "599"
@@ -399,7 +399,7 @@ async def test_addresses_and_sessions_are_counted_apart(api: Api) -> None:
 
 
 async def test_services_have_windows_of_their_own(api: Api) -> None:
-    """6.2, 8.5: a service pays by query from its own window, wherever it calls from."""
+    """6.2, 8.5: a service is charged per query, regardless of its address."""
     api.gateway.rates = RateLimitsConfig(service_requests=25)
     answers = [await api.batch(10, role="service") for _ in range(3)]
     assert [status for status, _, _ in answers] == [200, 200, 429]
@@ -412,7 +412,7 @@ async def test_services_have_windows_of_their_own(api: Api) -> None:
 
 
 async def test_whose_address_has_used_all_up_is_refused_first(api: Api) -> None:
-    """6.2: 401s and malformed questions share the window of the address."""
+    """6.2: 401s and malformed queries count against the address's window."""
     api.gateway.rates = RateLimitsConfig(api_requests=3)
     for _ in range(3):
         assert (await api.call(RESOLVE, role=None))[0] == 401
