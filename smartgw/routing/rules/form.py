@@ -28,7 +28,7 @@ class RulesForm:
         if isinstance(value, Mapping):
             self._members = value
         else:
-            self.refuse("", f"{shown(value)} is not an object; write {{...}}")
+            self.refuse("", f"{shown(value)} is not an object; use {{...}}")
 
     def __iter__(self) -> Iterator[str]:
         return iter(self._members)
@@ -91,7 +91,7 @@ class RulesForm:
         if name not in self._members:
             return []
         if not isinstance(value, list):
-            self.refuse(name, f"is not a list; write [{shown(value)}]")
+            self.refuse(name, f"is not a list; use [{shown(value)}]")
             return []
         if not least <= len(value) <= most:
             self.refuse(name, f"has {len(value):,} entries; expected {least:,} to {most:,}")

@@ -232,12 +232,12 @@ def test_a_header_counts_as_apps_read_it() -> None:
 def test_faults_name_what_to_write() -> None:
     """15.8: what people get wrong most often has one fault, with a remedy that works."""
     for route, pointer, remedy in (
-        ({"path": "/a"}, "path", 'write match: [{"path": ...}]'),
-        ({"match": {"path": "/a"}}, "match", 'write [{"path": "/a"}]'),
-        ({"match": [{"path": ["/a"]}]}, "match/0/path", "write a text"),
-        ({"match": [{"query": "a=1"}]}, "match/0/query", "write {"),
+        ({"path": "/a"}, "path", 'use match: [{"path": ...}]'),
+        ({"match": {"path": "/a"}}, "match", 'use [{"path": "/a"}]'),
+        ({"match": [{"path": ["/a"]}]}, "match/0/path", "expected a string"),
+        ({"match": [{"query": "a=1"}]}, "match/0/query", "use {"),
         ({"to": ["hosts"]}, "to", "use an upstream"),
-        ({"to": {"hosts": "95 %"}}, "to/hosts", "write a number"),
+        ({"to": {"hosts": "95 %"}}, "to/hosts", "expected a number"),
     ):
         with pytest.raises(RulesRefused) as refused:
             read({"routes": [{"name": "a", **route}]})
