@@ -1,4 +1,4 @@
-"""addresses.py: what may be announced, and what may be dialed for it."""
+"""Tests which upstream addresses may be announced and dialed."""
 
 import socket
 from collections.abc import Sequence
@@ -26,7 +26,7 @@ _CASES = [
 _TEN = [IPv4Network("10.0.0.0/8")]
 _NOTHING_OWN: frozenset[tuple[str, int]] = frozenset()
 
-# What a resolver would answer; `host` is a good one, so that only the rest can be at fault.
+# Fake resolver results. `host` is allowed, so only the rest of an address can be invalid.
 _NAMES = {
     "host": ["10.0.0.5"],
     "localhost": ["::1", "127.0.0.1"],
@@ -37,24 +37,24 @@ _NAMES = {
 def _resolve(host: str) -> list[str]:
     if host in _NAMES:
         return _NAMES[host]
-    return [socket.inet_ntoa(socket.inet_aton(host))]  # the odd forms, as getaddrinfo reads them
+    return [socket.inet_ntoa(socket.inet_aton(host))]  # parses unusual formats like getaddrinfo
 
 
 def _dial(text: str, networks: Sequence[IPv4Network | IPv6Network]) -> tuple[Endpoint, ...]:
-    """What a dialer does."""
+    """Resolve and filter an address as the dialer does."""
     address = parse_address(text)
     resolved = [] if address.ip else _resolve(address.host)
     return endpoints(address, resolved, networks, _NOTHING_OWN)
 
 
 def test_every_case_is_here() -> None:
-    """2.5: the addresses that systems of this kind have been made to dial."""
+    """2.5: the cases are addresses known from SSRF attacks on similar systems."""
     assert len(_CASES) == 29
 
 
 @pytest.mark.parametrize(("text", "want", "why"), _CASES, ids=[case[0] for case in _CASES])
 def test_upstream_address(text: str, want: str, why: str) -> None:
-    """2.5: only addresses inside host_networks are dialed, whatever form they come in."""
+    """2.5: only addresses within host_networks are dialed, regardless of notation."""
     if want == "allow only when the cluster's CIDR is configured":
         assert _dial(text, _TEN) == (Endpoint("10.0.0.5", 3000),)
         with pytest.raises(AddressRefused, match="host_networks"):
@@ -79,7 +79,7 @@ def test_upstream_address(text: str, want: str, why: str) -> None:
     ],
 )
 def test_addresses_are_read(text: str, address: Address, shown: str | None) -> None:
-    """2.5: http or https, host and port only; spellings of one address are equal."""
+    """2.5: an address is http or https with a host and port; equivalent spellings are equal."""
     assert parse_address(text) == address
     assert parse_address(str(address)) == address
     if shown is not None:
@@ -146,7 +146,7 @@ def test_addresses_are_read(text: str, address: Address, shown: str | None) -> N
     ],
 )
 def test_everything_else_is_refused(text: str, reason: str) -> None:
-    """2.5: host and port only, each refusal with its reason."""
+    """2.5: anything beyond a host and port is rejected with a reason."""
     with pytest.raises(AddressRefused, match=reason) as caught:
         parse_address(text)
     assert caught.value.reason == str(caught.value)
@@ -154,7 +154,7 @@ def test_everything_else_is_refused(text: str, reason: str) -> None:
 
 @given(st.text(max_size=60) | st.text("htps:/[]@?#%\\.019afx- ", max_size=60))
 def test_any_text_is_read_or_refused(text: str) -> None:
-    """2.5: an address out of an announcement raises nothing else, and is read back unchanged."""
+    """2.5: any text is either rejected cleanly or round-trips unchanged."""
     try:
         address = parse_address("http://" + text)
     except AddressRefused:
@@ -179,7 +179,7 @@ def test_any_text_is_read_or_refused(text: str) -> None:
     ],
 )
 def test_only_a_canonical_ip_is_one(host: str, ip: str | None) -> None:
-    """2.5: short and octal forms are names, judged by what they resolve to."""
+    """2.5: short and octal forms are resolved as names and then checked."""
     found = parse_address(f"http://{host}").ip
     assert (found and ip_address(found)) == (ip and ip_address(ip))
 
@@ -198,7 +198,7 @@ def test_only_a_canonical_ip_is_one(host: str, ip: str | None) -> None:
         ("64:ff9b:1::a9:fea9:fe00:0", "169.254.169.254"),  # /64
         ("64:ff9b:1:a9:fe:a9fe::", "169.254.169.254"),  # /56
         ("64:ff9b:1:a9fe:a9:fe00::", "169.254.169.254"),  # /48
-        ("64:ff9b:1:a9fe:a9:fe00:a00:5", "169.254.169.254"),  # /48, with a good one as /96
+        ("64:ff9b:1:a9fe:a9:fe00:a00:5", "169.254.169.254"),  # /48, with an allowed address as /96
         ("64:ff9b:1::", "0.0.0.0"),
         ("2002:7f00:1::", "127.0.0.1"),
         ("2002:7f00:1::a00:5", "127.0.0.1"),
@@ -207,7 +207,7 @@ def test_only_a_canonical_ip_is_one(host: str, ip: str | None) -> None:
     ],
 )
 def test_embedded_ipv4_is_judged_too(ip: str, stands_for: str) -> None:
-    """2.5: embedded-IPv4 forms are judged by the address actually dialed."""
+    """2.5: embedded IPv4 forms are checked by the address actually dialed."""
     elsewhere = IPv4Network("0.0.0.0/0").address_exclude(IPv4Network(stands_for))
     refusal = permitted(ip, 80, [*elsewhere, IPv6Network("::/0")], _NOTHING_OWN)
     assert refusal is not None
@@ -227,7 +227,7 @@ def test_embedded_ipv4_is_judged_too(ip: str, stands_for: str) -> None:
     ],
 )
 def test_embedded_ipv4_needs_both_networks(ip: str) -> None:
-    """2.5: an IPv6 address that stands for an IPv4 one has to be inside host_networks as both."""
+    """2.5: both the IPv6 address and its embedded IPv4 address must be in host_networks."""
     assert permitted(ip, 80, [*_TEN, IPv6Network("::/0")], _NOTHING_OWN) is None
     for networks in ([IPv6Network("::/0")], _TEN):
         assert "host_networks" in (permitted(ip, 80, networks, _NOTHING_OWN) or "")
@@ -256,7 +256,7 @@ def test_embedded_ipv4_needs_both_networks(ip: str) -> None:
     ],
 )
 def test_never_permitted(ip: str, reason: str) -> None:
-    """2.5: some addresses are no host's, however wide host_networks is."""
+    """2.5: some addresses are forbidden regardless of host_networks."""
     everything = [ip_network("0.0.0.0/0"), ip_network("::/0")]
     assert reason in (permitted(ip, 80, everything, _NOTHING_OWN) or "permitted")
 
@@ -281,7 +281,7 @@ def test_never_permitted(ip: str, reason: str) -> None:
 def test_own_listeners_are_never_dialed(
     ip: str, port: int, own: tuple[str, int], is_own: bool
 ) -> None:
-    """2.5: never an address that a gateway of ours or of the directory listens on."""
+    """2.5: listeners of this gateway or of any gateway in the directory are never dialed."""
     everything = [ip_network("0.0.0.0/0"), ip_network("::/0")]
     refusal = permitted(ip, port, everything, frozenset([own]))
     assert (refusal is not None) == is_own
@@ -290,28 +290,28 @@ def test_own_listeners_are_never_dialed(
 
 
 def test_an_own_address_that_is_a_name_is_a_mistake_of_ours() -> None:
-    """2.5: a listener that could never match would guard nothing."""
+    """2.5: a hostname would never match, so it would protect nothing."""
     with pytest.raises(ValueError, match="gateway"):
         permitted("10.0.0.5", 80, _TEN, frozenset([("gateway", 80)]))
 
 
 @given(st.ip_addresses(v=4))
 def test_ipv4_is_permitted_exactly_inside(ip: IPv4Address) -> None:
-    """2.5: inside host_networks or not is the whole rule for an ordinary IPv4 address."""
+    """2.5: an ordinary IPv4 address is permitted exactly when it is in host_networks."""
     assert (permitted(str(ip), 80, _TEN, _NOTHING_OWN) is None) == (ip in _TEN[0])
     assert permitted(str(ip), 80, [], _NOTHING_OWN) is not None
 
 
 @given(st.ip_addresses(v=6) | st.ip_addresses(v=4).map(lambda ip: IPv6Address(int(ip))))
 def test_no_ipv6_reaches_ipv4_unseen(ip: IPv6Address) -> None:
-    """2.5: what the standard library sees embedded is judged, with no IPv4 network given."""
+    """2.5: every embedding that the standard library knows is checked."""
     refusal = permitted(str(ip), 80, [IPv6Network("::/0")], _NOTHING_OWN)
     if ip.ipv4_mapped or ip.sixtofour or ip.teredo:
         assert refusal is not None
 
 
 def test_a_name_is_dialed_where_it_may_be() -> None:
-    """2.5: of a name's addresses those permitted are dialed, once each, in order."""
+    """2.5: permitted addresses are dialed once each, in order."""
     address = parse_address("http://host:3000")
     resolved = ["127.0.0.1", "10.0.0.7", "10.0.0.5", "10.0.0.7"]
     assert endpoints(address, resolved, _TEN, _NOTHING_OWN) == (
@@ -325,12 +325,12 @@ def test_a_name_is_dialed_where_it_may_be() -> None:
 
 
 def test_a_literal_is_dialed_as_it_is() -> None:
-    """2.5: no resolver can send the connection to a literal address elsewhere."""
+    """2.5: a resolver cannot redirect a connection to an IP literal."""
     address = parse_address("http://10.0.0.5:3000")
     assert endpoints(address, ["10.6.6.6"], _TEN, _NOTHING_OWN) == (Endpoint("10.0.0.5", 3000),)
 
 
 def test_authority_keeps_the_port() -> None:
-    """2.1: the challenge's Host names host and port, an IPv6 address in brackets."""
+    """2.1: the challenge's Host header has the host and port, with IPv6 in brackets."""
     assert parse_address("http://host").authority == "host:80"
     assert parse_address("https://[fd00::5]").authority == "[fd00::5]:443"

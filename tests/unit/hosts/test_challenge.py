@@ -1,4 +1,4 @@
-"""challenge.py: both sides against each other, and against whoever stands between them."""
+"""Tests both sides of the host challenge, including man-in-the-middle attacks."""
 
 import json
 from collections.abc import Collection, Iterable
@@ -59,7 +59,7 @@ def _ask(
 
 
 def _changed(**members: Any) -> bytes:
-    """The challenge's body with some members written otherwise; None leaves one out."""
+    """Return the challenge body with fields overridden. None omits a field."""
     written = {**json.loads(_body()), **members}
     return json.dumps(
         {name: value for name, value in written.items() if value is not None}
@@ -67,7 +67,7 @@ def _changed(**members: Any) -> bytes:
 
 
 def test_a_host_proves_its_key() -> None:
-    """2.1: the host signs the challenge, and the gateway believes that."""
+    """2.1: the host signs the challenge, and the gateway accepts the signature."""
     status, body = _ask(_responder())
     assert status == 200
     assert judge(_ASKED, status, body) == Verdict(Proof.OK)
@@ -100,7 +100,7 @@ def test_the_request_is_whole() -> None:
     ],
 )
 def test_every_field_is_bound(changed: dict[str, Any]) -> None:
-    """2.1: an answer serves for no other nonce, gateway, cluster, host, address, key or time."""
+    """2.1: the signature covers the nonce, gateway, cluster, host, address, key and time."""
     asked = replace(_ASKED, **changed)
     assert signed_bytes(asked) != signed_bytes(_ASKED)
     status, body = _ask(_responder())
@@ -143,7 +143,7 @@ def test_what_is_signed_can_be_read_in_one_way_only() -> None:
     ],
 )
 def test_a_relayed_challenge_is_not_signed(responder: ChallengeResponder, fault: str) -> None:
-    """2.1: only for its own id, cluster and key, and an address it announces now."""
+    """2.1: a host signs only for its own ID, cluster, key and current addresses."""
     status, body = _ask(responder)
     assert status == 403
     assert fault in json.loads(body)["error"]
@@ -151,7 +151,7 @@ def test_a_relayed_challenge_is_not_signed(responder: ChallengeResponder, fault:
 
 
 def test_the_announced_address_is_the_one_of_now() -> None:
-    """2.1: an address counts from when it is announced until it no longer is."""
+    """2.1: an address is valid only while it is announced."""
     announced = ["http://10.0.0.6:3000"]
     responder = ChallengeResponder(_ALICE, "h1", "eu", lambda: announced)
     assert _ask(responder)[0] == 403
@@ -177,7 +177,7 @@ def test_the_announced_address_is_the_one_of_now() -> None:
     ],
 )
 def test_a_request_through_a_proxy_is_not_signed(name: bytes) -> None:
-    """2.1: only a request that carries neither `Via` nor `Forwarded`, however spelled."""
+    """2.1: requests with `Via` or `Forwarded`, in any spelling, are rejected."""
     status, body = _ask(_responder(), fields=[(b"Host", b"h"), (name, b"")])
     assert status == 403
     assert "proxy" in json.loads(body)["error"]
@@ -185,7 +185,7 @@ def test_a_request_through_a_proxy_is_not_signed(name: bytes) -> None:
 
 @pytest.mark.parametrize("name", [b"Via-X", b"X-Via", b"Forwarded-For", b"", b"\xff", b"Trivia"])
 def test_other_fields_do_not_matter(name: bytes) -> None:
-    """2.1: it is these two fields that a proxy leaves (RFC 9110 7.6.3, RFC 7239)."""
+    """2.1: only these two headers indicate a proxy (RFC 9110 7.6.3, RFC 7239)."""
     assert _ask(_responder(), fields=[(name, b"x")])[0] == 200
 
 
@@ -213,7 +213,7 @@ def test_other_fields_do_not_matter(name: bytes) -> None:
     ],
 )
 def test_the_raw_target_is_exactly_that(raw_target: bytes) -> None:
-    """2.1: only a request whose raw target is exactly that, no other form of it."""
+    """2.1: raw target must match exactly."""
     assert _ask(_responder(), raw_target=raw_target)[0] == 400
 
 
@@ -261,14 +261,14 @@ def test_only_post(method: bytes) -> None:
     ],
 )
 def test_a_malformed_challenge_is_not_signed(body: bytes) -> None:
-    """2.1: a challenge has one reading or none."""
+    """2.1: a malformed or ambiguous challenge is rejected."""
     status, answer = _ask(_responder(), body)
     assert status == 400
     assert json.loads(answer)["error"].isprintable()
 
 
 def test_a_body_of_the_largest_size_is_read() -> None:
-    """2.1: 4 KiB, not a byte more; a newer gateway may say more than we know."""
+    """2.1: the limit is exactly 4 KiB, and unknown fields from newer gateways are allowed."""
     padded = _changed(more="x")
     padded = padded.replace(b'"x"', b'"' + b"x" * (4096 - len(padded) + 1) + b'"')
     assert len(padded) == 4096
@@ -280,12 +280,12 @@ def test_a_body_of_the_largest_size_is_read() -> None:
     ("offset_ms", "status"), [(-30_001, 403), (-30_000, 200), (30_000, 200), (30_001, 403)]
 )
 def test_issue_time(offset_ms: int, status: int) -> None:
-    """2.1: an old challenge, or one of a clock far away, is not signed."""
+    """2.1: a challenge that is too old or too far in the future is not signed."""
     assert _ask(_responder(), now_ms=_NOW_MS - offset_ms)[0] == status
 
 
 def test_a_nonce_serves_once() -> None:
-    """2.1: a nonce serves once, for as long as its issue time would be accepted."""
+    """2.1: a nonce is remembered for as long as its issue time is acceptable."""
     responder = _responder()
     early = replace(_ASKED, issued_ms=_NOW_MS + 30_000)
     assert _ask(responder, early)[0] == 200
@@ -298,7 +298,7 @@ def test_a_nonce_serves_once() -> None:
 
 
 def test_what_is_not_signed_uses_up_no_nonce() -> None:
-    """2.1: nobody can spoil a nonce for its gateway by sending a bad challenge with it."""
+    """2.1: an attacker cannot burn a nonce with a bad challenge."""
     responder = _responder()
     for bad in (replace(_ASKED, host_id="h2"), replace(_ASKED, issued_ms=0)):
         assert _ask(responder, bad)[0] == 403
@@ -306,7 +306,7 @@ def test_what_is_not_signed_uses_up_no_nonce() -> None:
 
 
 def test_the_memory_for_nonces_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
-    """1.8: memory stays bounded, and a flood of challenges does not stop a gateway's own."""
+    """1.8: memory stays bounded, and a flood does not block legitimate challenges."""
     monkeypatch.setattr(challenge_module, "NONCES", 8)
     responder = _responder()
     for number in range(100):
@@ -339,7 +339,7 @@ def test_the_memory_for_nonces_is_bounded(monkeypatch: pytest.MonkeyPatch) -> No
     ],
 )
 def test_other_answers_are_no_proof(status: int, body: bytes, reason: Proof) -> None:
-    """1.5: a failed verification shows its reason."""
+    """1.5: a failed verification reports its reason."""
     verdict = judge(_ASKED, status, body)
     assert verdict.reason is reason
     assert not verdict.ok
@@ -347,12 +347,12 @@ def test_other_answers_are_no_proof(status: int, body: bytes, reason: Proof) -> 
 
 
 def test_the_remedy_is_named_where_no_sdk_answers() -> None:
-    """1.5: 404 is the app's answer and never the SDK's, so it tells what is missing."""
+    """1.5: the SDK never returns 404, so a 404 means that it is missing."""
     assert "SDK" in judge(_ASKED, 404, b"").detail
 
 
 def test_an_answer_in_another_spelling_is_no_proof() -> None:
-    """2.1: one signature, one answer: padding, spare bits and a long body are refused."""
+    """2.1: padding, spare bits and oversized bodies are rejected."""
     signature = _ALICE.sign(CONTEXT, signed_bytes(_ASKED))
     text = encode64(signature)
     lenient = text[:-1] + chr(ord(text[-1]) + 1)
@@ -365,7 +365,7 @@ def test_an_answer_in_another_spelling_is_no_proof() -> None:
 
 
 def test_a_signature_of_another_context_is_no_proof() -> None:
-    """2.1: the host signs under a context of their own."""
+    """2.1: challenges use a dedicated signing context."""
     for context in (b"smartgw/bus/announce/v1", b"smartgw/challenge/v2"):
         signature = _ALICE.sign(context, signed_bytes(_ASKED))
         answer = json.dumps({"host": "h1", "signature": encode64(signature)}).encode()
@@ -373,7 +373,7 @@ def test_a_signature_of_another_context_is_no_proof() -> None:
 
 
 def test_what_a_host_says_cannot_deceive_a_reader() -> None:
-    """11.3: a refusal's text is cut and escaped before it stands in logs and status."""
+    """11.3: the text is truncated and escaped before it reaches logs or status."""
     body = json.dumps({"error": "x\n\x1b[2J\u202e" + "y" * 3000}).encode()
     detail = judge(_ASKED, 403, body).detail
     assert detail.isprintable()
@@ -383,7 +383,7 @@ def test_what_a_host_says_cannot_deceive_a_reader() -> None:
 
 @given(st.integers(100, 599) | st.just(200), st.binary(max_size=200))
 def test_judge_never_raises(status: int, body: bytes) -> None:
-    """1.5: whatever an upstream answers is a verdict."""
+    """1.5: any upstream response produces a verdict."""
     assert not judge(_ASKED, status, body).ok
 
 
@@ -402,7 +402,7 @@ _json = st.recursive(
     st.lists(st.tuples(st.binary(max_size=12), st.binary(max_size=12)), max_size=3),
 )
 def test_the_responder_never_raises(body: bytes, fields: list[tuple[bytes, bytes]]) -> None:
-    """2.1: whatever is asked is signed or refused, in JSON, and never 404."""
+    """2.1: every request is signed or rejected in JSON, and never with 404."""
     status, answer = _ask(_responder(), body, fields=fields)
     assert status in (200, 400, 403, 405, 409)
     assert ("signature" in json.loads(answer)) == (status == 200)
@@ -411,7 +411,7 @@ def test_the_responder_never_raises(body: bytes, fields: list[tuple[bytes, bytes
 
 
 def test_a_challenge_out_of_its_form_cannot_be_made() -> None:
-    """2.1: 32 random bytes, ids, an address, a key, a time: or no challenge."""
+    """2.1: the nonce, IDs, address, key and time are all validated."""
     for changed in ({"nonce": b"n"}, {"gateway_id": ""}, {"host_id": "a.b"}, {"issued_ms": -1}):
         with pytest.raises(ValueError, match="must"):
             replace(_ASKED, **changed)

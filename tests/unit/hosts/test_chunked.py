@@ -1,4 +1,4 @@
-"""chunked.py: where a chunked body ends, whatever its bytes and however they are cut."""
+"""Tests chunked body decoding for arbitrary bytes and read boundaries."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ Result = tuple[bytes, list[bytes], bytes] | str
 
 
 def decode(pieces: Iterable[bytes], bounds: Bounds | None = None) -> Result:
-    """Return payload, trailers and what follows the body, or "refused" or "waits"."""
+    """Return the payload, trailers and remaining bytes, or "refused" or "waits"."""
     body = ChunkedBody(bounds or Bounds())
     payload = rest = b""
     for piece in pieces:
@@ -34,12 +34,12 @@ def decode(pieces: Iterable[bytes], bounds: Bounds | None = None) -> Result:
 
 
 def cut(data: bytes, places: Iterable[int]) -> list[bytes]:
-    """Cut data into pieces that end at these places."""
+    """Split data at the given offsets."""
     return [data[a:b] for a, b in itertools.pairwise((0, *places, len(data)))]
 
 
 def every_cut(data: bytes) -> Iterator[Sequence[int]]:
-    """All cuts in two, many in three, and single bytes."""
+    """Yield every two-way split, many three-way splits and a byte-by-byte split."""
     yield from ([place] for place in range(1, len(data)))
     yield from itertools.combinations(range(max(1, len(data) - 14), len(data)), 2)
     yield range(1, len(data))
@@ -70,10 +70,7 @@ GOOD: list[tuple[bytes, bytes, list[bytes]]] = [
 @pytest.mark.parametrize(("data", "payload", "trailers"), GOOD)
 @pytest.mark.parametrize("follows", [b"", NEXT, b"\r\n", b"0\r\n\r\n"])
 def test_good_bodies(data: bytes, payload: bytes, trailers: list[bytes], follows: bytes) -> None:
-    """3.5, 3.6: body and trailers come out as sent, and what follows is the next message's.
-
-    Wherever the bytes are cut.
-    """
+    """3.5, 3.6: the body, trailers and following bytes are intact however the input is split."""
     expected = (payload, trailers, follows)
     assert decode([data + follows]) == expected
     for places in every_cut(data):
@@ -82,7 +79,7 @@ def test_good_bodies(data: bytes, payload: bytes, trailers: list[bytes], follows
 
 @pytest.mark.parametrize("data", [data for data, _, _ in GOOD])
 def test_a_cut_body_is_not_whole(data: bytes) -> None:
-    """3.6: an aborted body is never taken for a shorter, complete one (R22)."""
+    """3.6: an aborted body is never mistaken for a shorter, complete one (R22)."""
     for end in range(len(data)):
         assert decode([data[:end]]) == "waits"
         assert decode(cut(data[:end], range(1, end))) == "waits"
@@ -100,7 +97,7 @@ SIZES = [
 @pytest.mark.parametrize("size", SIZES)
 @pytest.mark.parametrize("before", [b"", b"1\r\na\r\n"])
 def test_broken_sizes(before: bytes, size: bytes) -> None:
-    """R35: a chunk size that is not plain hexadecimal digits refuses the body."""
+    """R35: a chunk size that is not plain hexadecimal is rejected."""
     data = before + size + b"\r\nhello\r\n0\r\n\r\n"
     assert decode([data]) == "refused"
     for places in every_cut(data):
@@ -144,7 +141,7 @@ BROKEN = [
 
 @pytest.mark.parametrize("data", BROKEN)
 def test_broken_bodies(data: bytes) -> None:
-    """R35, R36: chunks and trailers end with CRLF and hold what they say, or are refused."""
+    """R35, R36: chunks and trailers must end with CRLF and match their declared size."""
     assert decode([data]) == "refused"
     for places in every_cut(data):
         assert decode(cut(data, places)) == "refused"
@@ -152,7 +149,7 @@ def test_broken_bodies(data: bytes) -> None:
 
 @pytest.mark.parametrize("byte", range(256))
 def test_every_byte(byte: int) -> None:
-    """R36: of 256 bytes, which may stand in a size, an extension, a trailer name or value."""
+    """R36: checks all 256 byte values in sizes, extensions, and trailer names and values."""
     sly = bytes([byte])
     text = byte == 9 or 32 <= byte != 127
     sizes = {b"5" + sly + b"\r\n", sly + b"5\r\n"}
@@ -165,7 +162,7 @@ def test_every_byte(byte: int) -> None:
 
 
 def test_bounds() -> None:
-    """3.11: trailers keep the bounds of a head; chunk lines and extensions are bounded too."""
+    """3.11: header limits apply to trailers; chunk lines and extensions are also limited."""
     fits = b"0\r\nX: " + b"a" * 13 + b"\r\n\r\n"
     bounds = Bounds(field_line=16, fields=3)
     for places in ([], *every_cut(fits)):
@@ -184,7 +181,7 @@ def test_bounds() -> None:
 
 
 def test_great_sizes() -> None:
-    """R35: a size of 15 digits is counted exactly and held nowhere; none beyond 64 bits is read."""
+    """R35: a 15-digit size is tracked without buffering; sizes over 64 bits are rejected."""
     body = ChunkedBody(Bounds())
     assert body.feed(b"fffffffffffffff\r\nab") == (b"ab", 19)
     assert body.feed(b"c" * 1000) == (b"c" * 1000, 1000)
@@ -192,7 +189,7 @@ def test_great_sizes() -> None:
 
 
 def test_start_and_done() -> None:
-    """3.6: feeding starts where it is told to, and ends with the body for good."""
+    """3.6: decoding starts at the given offset and stops at the end of the body."""
     body = ChunkedBody(Bounds())
     assert body.feed(b"head3\r\nab", 4) == (b"ab", 9)
     assert body.feed(b"xxc\r", 2) == (b"c", 4)
@@ -216,7 +213,7 @@ def test_start_and_done() -> None:
     ],
 )  # fmt: skip
 def test_after_many_tiny_chunks(after: bytes, result: Result) -> None:
-    """R35: what is read fast is read as strictly."""
+    """R35: the fast path is as strict as the regular path."""
     tiny = b"1\r\na\r\n2\r\n\r\n\r\n" * 500
     whole = decode([tiny + after])
     if isinstance(result, tuple):
@@ -248,7 +245,7 @@ TRAILERS = st.lists(st.tuples(NAMES, st.text("v \t;:,é", max_size=6)), max_size
 def test_round_trip(
     payloads: list[bytes], trailers: list[tuple[str, str]], rest: bytes, places: list[int]
 ) -> None:
-    """3.5: bodies and trailers pass unchanged, however they are chunked and cut."""
+    """3.5: bodies and trailers pass unchanged, however they are chunked and split."""
     lines = [f"{name}:{value}".encode("latin-1") for name, value in trailers]
     data = b"".join(map(chunk, payloads)) + last_chunk(lines)
     places = sorted({place for place in places if place < len(data)})
@@ -265,7 +262,7 @@ PARTS = st.sampled_from(
 
 @given(st.lists(PARTS, max_size=12).map(b"".join), st.sets(st.integers(1, 60), max_size=10))
 def test_cutting_changes_nothing(data: bytes, places: set[int]) -> None:
-    """3.6: the same bytes are the same body, or refused, wherever they are cut; no crash."""
+    """3.6: splitting does not change the result."""
     at_once = decode([data])
     assert decode(cut(data, sorted(place for place in places if place < len(data)))) == at_once
     assert decode(cut(data, range(1, len(data)))) == at_once

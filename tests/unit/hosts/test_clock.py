@@ -1,11 +1,11 @@
-"""The time that challenges bear, when our own clock jumps."""
+"""Tests challenge timestamps when the gateway's wall clock jumps."""
 
 from smartgw_hosts.protocol.challenge import Proof, Verdict, refused_as_stale
 from smartgw_hosts.registry.clock import IssueClock
 
 
 def test_a_step_changes_nothing() -> None:
-    """1.7: A wall clock that steps by an hour makes no challenge of ours stale."""
+    """1.7: clock step does not invalidate challenges."""
     clock = IssueClock()
     assert clock.now_ms(100.0, 5000.0) == 5_000_000
     assert clock.now_ms(110.0, 8610.0) == 5_010_000
@@ -13,7 +13,7 @@ def test_a_step_changes_nothing() -> None:
 
 
 def test_a_clock_that_was_set_right() -> None:
-    """1.7: When a host doubts our time and the wall clock says another, that one is tried."""
+    """1.7: If a host rejects the timestamp and the wall clock has moved, it is used."""
     clock = IssueClock()
     issued = clock.offset(100.0, 5000.0)
     assert not clock.doubted(issued, 110.0, 5010.2), "nothing else to try"
@@ -22,7 +22,7 @@ def test_a_clock_that_was_set_right() -> None:
 
 
 def test_many_proofs_under_way_when_the_clock_was_set_right() -> None:
-    """1.7: All that were issued by the wrong time are tried again by the right one."""
+    """1.7: pending challenges are retried after a clock correction."""
     clock = IssueClock()
     issued = clock.offset(100.0, 5000.0)
     for _ in range(64):
@@ -31,7 +31,7 @@ def test_many_proofs_under_way_when_the_clock_was_set_right() -> None:
 
 
 def test_a_host_that_lies() -> None:
-    """1.7: A host that doubts a right time makes no other refuse us for longer than one try."""
+    """1.7: A host that rejects a correct timestamp costs other hosts at most one attempt."""
     clock = IssueClock()
     right = clock.offset(100.0, 5000.0)
     assert clock.doubted(right, 110.0, 8610.0), "the lie, while the wall clock is wrong"
@@ -43,7 +43,7 @@ def test_a_host_that_lies() -> None:
 
 
 def test_which_refusal_is_about_time() -> None:
-    """2.1: Only a host's word on the issue time is one on our clock."""
+    """2.1: only timestamp rejections implicate the clock."""
     stale = Verdict(Proof.REFUSED, "status 403: issued more than 30 s from this host's clock")
     assert refused_as_stale(stale)
     assert not refused_as_stale(

@@ -1,4 +1,4 @@
-"""clusters.py: which lists come into force, and which are refused as a whole."""
+"""Tests parsing and validation of cluster lists."""
 
 import contextlib
 import json
@@ -50,7 +50,7 @@ def refused(data: bytes, *, by_hand: bool = False) -> ListRefused:
 
 
 def test_a_list_says_all_of_each_cluster() -> None:
-    """4.3: id, gateway URLs, public keys (up to two, for rotation), state, switches, epoch."""
+    """4.3: ID, gateway URLs, up to two public keys, state, switches and epoch."""
     urls = ["http://[2001:DB8::1]:80/", "http://GW.example-1"]
     found = parse(
         text(
@@ -97,7 +97,7 @@ def test_owners_are_those_of_active_and_draining_clusters() -> None:
 
 
 def test_an_empty_list_is_valid_and_has_no_owners() -> None:
-    """4.4: a valid answer that is empty says that the owner is unknown."""
+    """4.4: a valid empty list means that the owner is unknown."""
     gone = {"id": "a", "gateways": [], "keys": [], "state": "gone"}
     for data in (text(), text(gone)):
         found = parse(data)
@@ -112,7 +112,7 @@ LISTS = st.lists(st.from_regex(r"[A-Za-z0-9][A-Za-z0-9_-]{0,8}", fullmatch=True)
 def test_what_a_gateway_tells_is_read_back(
     ids: list[str], affinity: bool, failover: bool, random: Any
 ) -> None:
-    """4.3: validators and hosts read the very same shape; the order in a file changes nothing."""
+    """4.3: validators and hosts share one format, and order does not matter."""
     states = list(ClusterState)
     entries = [
         entry(cluster_id, number, gateways=[f"http://gw:{number}"], state=random.choice(states))
@@ -139,7 +139,7 @@ def test_what_a_gateway_tells_is_read_back(
         ('{"clusters": [], "note": "é"}'.encode(), ClusterListFault.NOT_ASCII),
         (text(*({} for _ in range(MAX_CLUSTERS + 1))), ClusterListFault.TOO_LARGE),
         (
-            # Written out with its ports it is longer than it came.
+            # With explicit ports, the serialized list is longer than the input.
             text(
                 *(
                     entry(f"c{n}", n, gateways=[f"https://g{n}-{m}" for m in range(64)])
@@ -211,14 +211,14 @@ def test_a_list_is_refused_as_a_whole(data: bytes, fault: ClusterListFault) -> N
     ids=str,
 )
 def test_a_malformed_cluster_refuses_the_list(members: dict[str, Any]) -> None:
-    """4.3: the fault is told with its place, and no half of a list comes into force."""
+    """4.3: the error gives the location, and no part of the list is applied."""
     told = refused(text(entry("good", 1), entry("bad", 2) | members))
     assert told.fault is ClusterListFault.MALFORMED
     assert str(told).startswith("clusters[1]")
 
 
 def test_a_missing_member_refuses_the_list() -> None:
-    """4.3: a list in which something is missing is malformed."""
+    """4.3: missing field rejects the list."""
     for name in ("id", "gateways", "keys", "state"):
         less = entry("a", 1)
         del less[name]
@@ -226,7 +226,7 @@ def test_a_missing_member_refuses_the_list() -> None:
 
 
 def test_a_person_misspells_and_a_validator_is_later() -> None:
-    """4.3: a switch that is misspelt in a file is found; a later version may say more."""
+    """4.3: typos in a file are caught, but newer validators may add fields."""
     told = refused(text(entry("a", 1), afinity=False), by_hand=True)
     assert "'afinity': unknown" in str(told)
     told = refused(text(entry("a", 1, weigth=1)), by_hand=True)
@@ -236,7 +236,7 @@ def test_a_person_misspells_and_a_validator_is_later() -> None:
 
 @given(st.binary(max_size=300))
 def test_any_bytes_are_a_list_or_refused(data: bytes) -> None:
-    """4.3: garbage is refused, whatever it is."""
+    """4.3: arbitrary bytes are parsed or rejected cleanly."""
     with contextlib.suppress(ListRefused):
         assert isinstance(parse(data), ClusterList)
 

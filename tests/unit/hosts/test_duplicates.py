@@ -1,4 +1,4 @@
-"""Hosts with two processes (contract 17.7)."""
+"""Tests detecting two processes with the same host ID (contract 17.7)."""
 
 from smartgw_hosts.protocol.messages import MessageKind
 from smartgw_hosts.registry.anomalies import DUPLICATE_TTL, LASTING, MAX_DUPLICATES, Duplicates
@@ -6,7 +6,7 @@ from tests.support.hosts.bus_messages import Speaker
 
 
 def test_two_processes_with_one_id() -> None:
-    """17.7: they are told while both speak. The last words before a restart are no second one."""
+    """17.7: a duplicate is reported while both send messages; a restart is not a duplicate."""
     duplicates, speaker = Duplicates(), Speaker()
     duplicates.note(speaker.message(), 0.0)
     assert list(duplicates.lasting(1.0)) == []
@@ -17,7 +17,7 @@ def test_two_processes_with_one_id() -> None:
 
 
 def test_they_are_few() -> None:
-    """House rule: whatever is said, memory is bounded; the newest are kept."""
+    """Memory stays bounded, and the newest entries are kept."""
     duplicates = Duplicates()
     for now in (0.0, LASTING):
         for number in range(MAX_DUPLICATES + 1):

@@ -1,4 +1,4 @@
-"""enrollment.py: who is enrolled, for what."""
+"""Tests parsing the enrollment list and matching app patterns."""
 
 import re
 
@@ -20,14 +20,14 @@ _GOOD = {"id": '"h1"', "key": f'"{_KEY.text}"', "cluster": '"eu"', "apps": '["sh
 
 
 def _entry(**members: str | None) -> str:
-    """One entry as TOML: the good one with some members written otherwise, or left out."""
+    """Return a valid TOML entry with some fields overridden or omitted."""
     written = {**_GOOD, **members}
     lines = [f"{name} = {value}" for name, value in written.items() if value is not None]
     return "\n".join(["[[host]]", *lines, ""])
 
 
 def test_a_list_is_read() -> None:
-    """1.4: an enrollment gives key, cluster, the apps (patterns allowed) and an expiry."""
+    """1.4: an enrollment has a key, a cluster, apps or app patterns, and an expiry."""
     expiring = _entry(id='"h2"', apps="[]", expires="2027-01-01T01:00:00+01:00")
     assert parse(_entry() + expiring) == (
         Enrollment("h1", _KEY, "eu", ("shop", "blog-*"), None),
@@ -72,7 +72,7 @@ def test_a_list_is_read() -> None:
     ],
 )
 def test_a_fault_refuses_the_whole_list(text: str, problem: str) -> None:
-    """11.5: what is refused says where, what was wrong and what would be right."""
+    """11.5: the error gives the location, the problem and the fix."""
     with pytest.raises(EnrollmentError) as caught:
         parse(text)
     assert len(caught.value.problems) == 1
@@ -80,7 +80,7 @@ def test_a_fault_refuses_the_whole_list(text: str, problem: str) -> None:
 
 
 def test_each_entry_at_fault_is_named() -> None:
-    """11.5: one run shows the faults of all entries."""
+    """11.5: every invalid entry is reported."""
     with pytest.raises(EnrollmentError) as caught:
         parse(_entry(id='"-"') + _entry() + _entry(id='"h3"', key='"x"'))
     assert [problem[:12] for problem in caught.value.problems] == ["entry 1: id:", "entry 3: key"]
@@ -115,20 +115,20 @@ def test_each_entry_at_fault_is_named() -> None:
     ],
 )
 def test_patterns(pattern: str, app: str, expected: bool) -> None:
-    """1.4: an announcement for an app that its host may not serve is refused for that app."""
+    """1.4: an announced app is rejected if the host is not enrolled for it."""
     assert Enrollment("h", _KEY, "eu", (pattern,)).allows(app) is expected
 
 
 @given(st.text("ab*", max_size=8), st.text("ab", max_size=12))
 def test_patterns_mean_what_a_regular_expression_would(pattern: str, app: str) -> None:
-    """1.4: `*` stands for any characters, none too."""
+    """1.4: `*` matches zero or more characters."""
     expression = ".*".join(map(re.escape, pattern.split("*")))
     expected = re.fullmatch(expression, app) is not None
     assert Enrollment("h", _KEY, "eu", (pattern,)).allows(app) is expected
 
 
 def test_a_pattern_of_many_stars_costs_nothing() -> None:
-    """1.8: no announced app makes the judging slow."""
+    """1.8: no announced app can make matching slow."""
     enrollment = Enrollment("h", _KEY, "eu", ("*a" * 120 + "*b",))
     assert not enrollment.allows("a" * 256)
 
@@ -141,7 +141,7 @@ def test_exact_apps() -> None:
 
 
 def test_apps_are_judged_alike_one_by_one_and_together() -> None:
-    """1.4: 1,000 apps and 1,000 patterns are no more than each app and each pattern."""
+    """1.4: bulk matching agrees with individual matching."""
     patterns = ("shop", "blog-*", "*-test", "a*b", "a*c", "*x*y*", "*")
     apps = (
         "shop",
@@ -169,7 +169,7 @@ def _stands_for(pattern: str, app: str) -> bool:
 
 
 def test_few_patterns_may_have_several_stars() -> None:
-    """1.4: each of them is tried with each app that a host announces."""
+    """1.4: each one is tried against every announced app."""
     assert check_patterns(("*a*",) * MAX_LOOSE + ("a*",) * 500)
     with pytest.raises(ValueError, match="more than one"):
         check_patterns(("*a*",) * (MAX_LOOSE + 1))

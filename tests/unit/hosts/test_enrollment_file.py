@@ -1,4 +1,4 @@
-"""enrollment_file.py: against a real file that changes, breaks and disappears."""
+"""Tests watching a real enrollment file as it changes, breaks and disappears."""
 
 import logging
 import os
@@ -32,14 +32,14 @@ def path(tmp_path: Path) -> Path:
 
 
 def test_the_list_is_in_force_from_the_start(path: Path) -> None:
-    """1.4: trust comes from outside the announcement."""
+    """1.4: trust comes from the file, not from announcements."""
     file = EnrollmentFile(path)
     assert _ids(file) == ["h1", "h2"]
     assert not file.poll()
 
 
 def test_a_change_is_in_force_when_it_has_held_still(path: Path) -> None:
-    """1.4: a list that is being written removes nobody."""
+    """1.4: a partially written file removes no hosts."""
     file = EnrollmentFile(path)
     path.write_text("")  # as an editor does before it writes
     assert not file.poll()
@@ -52,7 +52,7 @@ def test_a_change_is_in_force_when_it_has_held_still(path: Path) -> None:
 
 
 def test_a_file_replaced_by_one_of_the_same_size_and_time(path: Path) -> None:
-    """1.4: a changed file is seen however it was changed."""
+    """1.4: a change is detected even if the size and modification time are the same."""
     file = EnrollmentFile(path)
     other = path.with_suffix(".new")
     other.write_text(_list("h1", "h9"))
@@ -64,7 +64,7 @@ def test_a_file_replaced_by_one_of_the_same_size_and_time(path: Path) -> None:
 
 
 def test_the_same_list_written_again_is_no_change(path: Path) -> None:
-    """1.4: nobody is verified again because a comment was added."""
+    """1.4: adding a comment does not trigger reverification."""
     file = EnrollmentFile(path)
     path.write_text("# a comment\n" + _list("h1", "h2"))
     assert [file.poll(), file.poll(), file.poll()] == [False, False, False]
@@ -74,7 +74,7 @@ def test_the_same_list_written_again_is_no_change(path: Path) -> None:
 def test_a_bad_file_leaves_the_list_in_force(
     path: Path, content: bytes, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """11.1: a bad file leaves the old in force and says so, once, with the file and the fault."""
+    """11.1: the error is logged once, with the filename and the cause."""
     file = EnrollmentFile(path)
     path.write_bytes(content)
     for _ in range(5):
@@ -96,7 +96,7 @@ def test_a_bad_file_leaves_the_list_in_force(
 def test_a_file_that_disappears_leaves_the_list_in_force(
     path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """11.1: a lost file is a bad file; when it is back unchanged, nothing has changed."""
+    """11.1: restoring the same file is not a change."""
     file = EnrollmentFile(path)
     path.rename(path.with_suffix(".away"))
     for _ in range(4):
@@ -114,7 +114,7 @@ def test_a_file_that_disappears_leaves_the_list_in_force(
     [(None, "cannot be read"), ("x = 1", "'x': unknown"), ("[[host]]", "entry 1: id: missing")],
 )
 def test_a_bad_file_at_the_start_is_refused(path: Path, content: str | None, fault: str) -> None:
-    """11.5: bad configuration is refused at start with the file and what was wrong."""
+    """11.5: an invalid file is rejected at startup with the filename and the cause."""
     path.unlink()
     if content is not None:
         path.write_text(content)

@@ -1,4 +1,4 @@
-"""Recordings of a pool: played again they give the same table, and nothing else is played."""
+"""Tests that replaying a pool recording gives the same table and rejects altered input."""
 
 import json
 from dataclasses import replace
@@ -36,14 +36,14 @@ def lines_of(inputs: list[Input]) -> list[bytes]:
 
 
 def played(lines: list[bytes]) -> tuple[Pool, list[list[Action]]]:
-    """The pool, and what it said is to be done, where that was anything."""
+    """Replay the lines and return the pool and its non-empty action lists."""
     player = Player()
     actions = [player.play(entry) for entry in read(lines)]
     return player.pool, [some for some in actions if some]
 
 
 class RecordedMachine(PoolMachine):
-    """Any order of events, recorded, written, read and played."""
+    """Records arbitrary event sequences and checks that they replay identically."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -117,7 +117,7 @@ def test_every_line_is_json(lines: list[bytes]) -> None:
 
 
 def test_a_message_is_kept_as_it_came(lines: list[bytes]) -> None:
-    """1.9: Messages are recorded raw, with their subject: their signatures can be checked."""
+    """1.9: Raw messages and subjects are recorded so signatures can be verified."""
     (message, *_) = (entry for entry in read(lines) if entry.kind == "message")
     _, _, _, subject, payload = message.input
     assert subject == "smartgw.c1.host.h1.announce"
@@ -126,7 +126,7 @@ def test_a_message_is_kept_as_it_came(lines: list[bytes]) -> None:
 
 
 def test_a_cut_last_line(lines: list[bytes]) -> None:
-    """1.9: A recording that ends within a line is played up to there."""
+    """1.9: A recording that ends mid-line is replayed up to that line."""
     whole = list(read(lines))
     assert list(read([*lines[:-1], lines[-1][:-1]])) == whole[:-1]
     assert list(read([*lines[:-1], lines[-1][:10]])) == whole[:-1]
@@ -134,7 +134,7 @@ def test_a_cut_last_line(lines: list[bytes]) -> None:
 
 
 def test_any_altered_byte_is_told(lines: list[bytes]) -> None:
-    """1.9: A recording that was altered is refused with the line at which it shows."""
+    """1.9: An altered recording is rejected with the line number."""
     for number, line in enumerate(lines[1:], 2):
         for index in range(0, len(line) - 1, 7):
             altered = bytearray(line)
@@ -146,7 +146,7 @@ def test_any_altered_byte_is_told(lines: list[bytes]) -> None:
 
 
 def test_missing_and_moved_lines_are_told(lines: list[bytes]) -> None:
-    """1.9: Lines that were taken out or exchanged are told as well."""
+    """1.9: missing and reordered lines are detected."""
     with pytest.raises(TapeRefused, match="line 4: "):
         list(read([*lines[:3], *lines[4:]]))
     with pytest.raises(TapeRefused, match="line 3: "):
@@ -160,7 +160,7 @@ def test_missing_and_moved_lines_are_told(lines: list[bytes]) -> None:
 
 
 def test_of_another_version(lines: list[bytes]) -> None:
-    """1.9: What this version cannot mean is refused, not played differently."""
+    """1.9: recording from another version is rejected."""
     begin = list(beginning(Pool(CLUSTER), 0.0, WALL, "start"))
     begin[3] = FORMAT + 1
     with pytest.raises(TapeRefused, match="but this version reads format"):
@@ -174,7 +174,7 @@ def test_of_another_version(lines: list[bytes]) -> None:
 
 
 def test_a_later_beginning_replaces_all(lines: list[bytes]) -> None:
-    """1.9: A gateway that was restarted begins anew in the same recording."""
+    """1.9: A restarted gateway starts over in the same recording."""
     fresh = Recorded(enrollment("h9"))
     fresh.say(Speaker("h9"), MessageKind.ANNOUNCE)
     pool, _ = played([*lines, *lines_of(fresh.noted)])

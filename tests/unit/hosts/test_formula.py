@@ -1,4 +1,4 @@
-"""owner.py: the formula, against the vectors that every implementation must meet."""
+"""Tests the ownership formula against the reference vectors."""
 
 import hashlib
 import json
@@ -45,7 +45,7 @@ def test_owners_are_spread_evenly() -> None:
 
 @given(st.text(st.characters(exclude_categories=["Cs"])), IDS, st.randoms())
 def test_the_order_of_the_list_changes_nothing(app_id: str, ids: list[str], random: Any) -> None:
-    """4.1: a list in any order, with an id given twice, has the same owners and the same epoch."""
+    """4.1: order and duplicates affect neither the owners nor the epoch."""
     shuffled = [*ids, ids[0]]
     random.shuffle(shuffled)
     assert owner(app_id, shuffled) == owner(app_id, ids)
@@ -55,7 +55,7 @@ def test_the_order_of_the_list_changes_nothing(app_id: str, ids: list[str], rand
 
 @given(IDS)
 def test_ids_sort_as_their_bytes_do(ids: list[str]) -> None:
-    """4.1: sorted by bytes and not by what a locale, a length or UTF-16 would say."""
+    """4.1: IDs sort by their bytes, not by locale, length or UTF-16 order."""
     encoded = [text.encode() for text in sorted_ids(ids)]
     assert encoded == sorted({text.encode() for text in ids})
 
@@ -68,7 +68,7 @@ def test_the_epoch_is_of_the_ids() -> None:
 
 
 def test_what_has_no_owner_is_said() -> None:
-    """4.1: without clusters, or without UTF-8, there is no owner to guess."""
+    """4.1: there is no owner without clusters or for invalid UTF-8."""
     with pytest.raises(ValueError, match="without any clusters"):
         owner("shop", [])
     with pytest.raises(ValueError, match="surrogates"):

@@ -1,4 +1,4 @@
-"""guard.py: which writes a host may do, by which list, and which app a request is for."""
+"""Tests the host's write guard: ownership checks and identifying a request's app."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ OURS, THEIRS = (
 
 
 def listed(*ids: str, affinity: bool = True, gone: tuple[str, ...] = ()) -> ClusterList:
-    """A list of these clusters, those in `gone` among them."""
+    """Build a list of the given clusters, marking those in `gone` as gone."""
     clusters = [
         {
             "id": name,
@@ -34,7 +34,7 @@ def listed(*ids: str, affinity: bool = True, gone: tuple[str, ...] = ()) -> Clus
 
 
 def guarding(clusters: ClusterList | None = None, age: float = 0.0) -> Guard:
-    """The guard of a host of c1, with a list from second 100 on."""
+    """Return a guard for a host in c1 that received its list at second 100."""
     guard = Guard("c1")
     if clusters is not None:
         guard.take(clusters, 100.0, age)
@@ -42,14 +42,14 @@ def guarding(clusters: ClusterList | None = None, age: float = 0.0) -> Guard:
 
 
 def test_our_own_write() -> None:
-    """4.8: the owner's host does the write."""
+    """4.8: owner accepts the write."""
     guard = guarding(listed(*IDS))
     assert guard.judge(OURS, 100.0) is Accept.SURE
     assert guard.owner_of(OURS, 100.0) == "c1"
 
 
 def test_a_write_for_another_cluster() -> None:
-    """4.8: at a non-owner 421 with owner and epoch, marked as the SDK's."""
+    """4.8: a non-owner returns 421 with the owner and epoch, marked as an SDK response."""
     clusters = listed(*IDS)
     guard = guarding(clusters)
     refused = guard.judge(THEIRS, 100.0)
@@ -67,7 +67,7 @@ def test_a_write_for_another_cluster() -> None:
 
 @given(st.text(min_size=1, max_size=30), st.integers(1, 7), st.integers(0, 6))
 def test_any_app(app: str, count: int, place: int) -> None:
-    """4.1, 4.8: a host refuses exactly what the one formula gives to another cluster."""
+    """4.1, 4.8: a host rejects exactly the apps that the formula assigns to another cluster."""
     ids = [f"c{n}" for n in range(count)]
     own = ids[place % count]
     guard = Guard(own)
@@ -77,7 +77,7 @@ def test_any_app(app: str, count: int, place: int) -> None:
 
 
 def test_without_a_list() -> None:
-    """4.8: a host without a list accepts and flags."""
+    """4.8: a host without a list accepts the write and flags it."""
     guard = guarding()
     assert guard.judge(THEIRS, 100.0) is Accept.UNSURE
     assert guard.owner_of(THEIRS, 100.0) is None
@@ -90,7 +90,7 @@ def test_without_affinity() -> None:
 
 
 def test_an_empty_list() -> None:
-    """4.4: with an empty list, or with nobody in it who counts, the owner is unknown at once."""
+    """4.4: with no active clusters in the list, the owner is immediately unknown."""
     for clusters in (ClusterList(()), listed("c2", gone=("c2",))):
         guard = guarding(listed(*IDS))
         guard.take(clusters, 101.0)
@@ -98,7 +98,7 @@ def test_an_empty_list() -> None:
 
 
 def test_a_cluster_that_is_gone_or_not_listed() -> None:
-    """4.1, 4.8: its hosts own nothing."""
+    """4.1, 4.8: hosts of such a cluster own no apps."""
     for clusters in (listed("c1", "c2", gone=("c1",)), listed("c2")):
         judged = guarding(clusters).judge(OURS, 100.0)
         assert isinstance(judged, NotOwner)
@@ -106,9 +106,7 @@ def test_a_cluster_that_is_gone_or_not_listed() -> None:
 
 
 def test_grace() -> None:
-    """4.4: when no gateway can be asked the last good list serves for 30 s; then the host accepts
-    and flags, until there is a list again.
-    """
+    """4.4: if no gateway is reachable, the last list is used for 30 s; then writes are flagged."""
     guard = guarding(listed(*IDS))
     assert isinstance(guard.judge(THEIRS, 1e6), NotOwner)
     guard.failed()
@@ -120,7 +118,7 @@ def test_grace() -> None:
 
 
 def test_grace_counts_from_the_origin() -> None:
-    """4.4: a list that our gateway has in its own grace serves here no longer than there."""
+    """4.4: the grace period is shared with the gateway rather than restarted."""
     guard = guarding(listed(*IDS), age=20.0)
     guard.failed()
     assert isinstance(guard.judge(THEIRS, 109.9), NotOwner)
@@ -128,7 +126,7 @@ def test_grace_counts_from_the_origin() -> None:
 
 
 def test_as_unsure_as_our_gateway() -> None:
-    """4.4, 4.8: once the gateway knows no owners and serves by itself, its hosts write."""
+    """4.4, 4.8: hosts accept writes once the gateway serves locally."""
     guard = guarding(listed(*IDS))
     guard.forget()
     assert guard.judge(THEIRS, 100.0) is Accept.UNSURE
@@ -148,7 +146,7 @@ def test_the_only_cluster() -> None:
 
 
 def test_an_app_that_is_none() -> None:
-    """4.8: what is no app id has no owner."""
+    """4.8: invalid app ID has no owner."""
     with pytest.raises(ValueError, match="app id"):
         guarding(listed(*IDS)).owner_of("", 100.0)
     assert guarding(listed(*IDS)).judge(None, 100.0) is Accept.UNSURE
@@ -161,7 +159,7 @@ def test_writes(method: str) -> None:
     assert not any(map(is_write, ("GET", "HEAD", "OPTIONS")))
 
 
-# ---- which app ----
+# ---- identifying the app ----
 
 
 HOST = (b"host", b"Shop.smart-app.example:8080")
@@ -187,13 +185,13 @@ HOST = (b"host", b"Shop.smart-app.example:8080")
 def test_app_of_a_request(
     fields: list[tuple[bytes, bytes]], apps: list[str], app: str | None
 ) -> None:
-    """4.8: the app is what the gateway names, the only one here, or the hostname's label."""
+    """4.8: the app comes from the gateway's header, the only local app or the hostname."""
     assert app_of(fields, apps) == app
 
 
 @given(st.text(st.characters(exclude_categories=("Cc", "Cs")), min_size=1, max_size=60))
 def test_any_app_id_can_be_named(app: str) -> None:
-    """3.5, 4.8: whatever an app is called, its host is told in one plain field."""
+    """3.5, 4.8: any app ID can be sent to the host in a single header."""
     name, _, value = app_line(app).partition(b": ")
     assert value.decode().isprintable()
     assert b" " not in value

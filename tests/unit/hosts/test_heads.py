@@ -1,7 +1,7 @@
-"""heads.py: request heads, as the editor of RFC 9110 and 9112 and as an attacker read them.
+"""Tests request head parsing against RFC 9110, RFC 9112 and known attacks.
 
-Framing and Connection are in test_http1_framing.py, answers in test_http1_answers.py.
-tests/support/fuzzing/http1.py compares all of it with other parsers.
+Framing and Connection are covered in test_http1_framing.py, and responses in
+test_http1_answers.py. tests/support/fuzzing/http1.py compares the results with other parsers.
 """
 
 from __future__ import annotations
@@ -107,7 +107,7 @@ def test_method_and_target_pass(method: bytes, target: bytes) -> None:
     ],
 )
 def test_broken_request_lines(line: bytes) -> None:
-    """R36: what is not method, space, target, space, version is refused, never repaired."""
+    """R36: a malformed request line is rejected, never repaired."""
     assert refused(line, HOST) == 400
 
 
@@ -116,7 +116,7 @@ def test_broken_request_lines(line: bytes) -> None:
     [(b"HTTP/2.0", 505), (b"HTTP/0.9", 505), (b"HTTP/1.2", 505), (b"HTTP/3.1", 505)],
 )
 def test_other_versions(version: bytes, status: int) -> None:
-    """3.5 (RFC 9110 15.6.6): a well-formed version that is not spoken here is a 505."""
+    """3.5 (RFC 9110 15.6.6): a well-formed but unsupported version gets a 505."""
     assert refused(b"GET / " + version, HOST) == status
     assert refused(b"PRI * HTTP/2.0") == 505
 
@@ -144,7 +144,7 @@ def test_other_versions(version: bytes, status: int) -> None:
     ],
 )
 def test_absolute_form(method: bytes, target: bytes, sent_on: bytes, authority: bytes) -> None:
-    """3.2: an absolute-form target wins over Host, and Host says so from there on."""
+    """3.2: an absolute-form target overrides and replaces the Host header."""
     request = parse(method + b" " + target + b" HTTP/1.1", b"X-A: 1", HOST, b"X-B: 2")
     assert (request.target, request.authority) == (sent_on, authority)
     assert request.lines == [b"X-A: 1", b"Host: " + authority, b"X-B: 2"]
@@ -164,7 +164,7 @@ def test_no_absolute_form(target: bytes) -> None:
 
 
 def test_asterisk_form() -> None:
-    """3.5 (RFC 9112 3.2.4): OPTIONS * is for the host that Host names."""
+    """3.5 (RFC 9112 3.2.4): OPTIONS * is routed by the Host header."""
     request = parse(b"OPTIONS * HTTP/1.1", HOST)
     assert (request.target, request.authority) == (b"*", b"a.example")
 
@@ -236,7 +236,7 @@ def test_http10_host() -> None:
     assert [request.lines[place] for place in request.marked] == [b"X-Mark: 1"]
 
 
-# ---- field lines ----
+# ---- header lines ----
 
 
 @pytest.mark.parametrize("byte", range(256))
@@ -256,20 +256,20 @@ def test_every_byte(byte: int) -> None:
 )
 @pytest.mark.parametrize("place", [0, 1, 2])
 def test_broken_field_lines(line: bytes, place: int) -> None:
-    """R36: space before the colon, no colon, no name, folded lines: 400, wherever they stand."""
+    """R36: a space before the colon, a missing colon or name, or folding gets a 400."""
     lines = [HOST, b"X-A: 1"]
     lines.insert(place, line)
     assert refused(LINE, *lines) == 400
 
 
 def test_values_pass_unchanged() -> None:
-    """3.5: order, duplicates, spelling and spaces of fields pass unchanged."""
+    """3.5: header order, duplicates, spelling and whitespace are preserved."""
     lines = [b"x-a:1", b"X-A:  2 ", HOST, b"X-a:", b"X:: :", b"X-B: \xe4\xff", b"X-A:\t3"]
     assert parse(LINE, *lines).lines == lines
 
 
 def test_kinds() -> None:
-    """3.5: a caller's names are noted, marked or dropped; `_` is read as `-` and then dropped."""
+    """3.5: headers are noted, marked or dropped by name; `_` is treated as `-` and dropped."""
     request = parse(
         LINE,
         b"X-Read: 1",
@@ -290,7 +290,7 @@ def test_kinds() -> None:
 
 
 def test_names_stay_few() -> None:
-    """3.11: a client that makes up names costs bounded memory, and long ones are not kept."""
+    """3.11: made-up names use bounded memory, and long names are not cached."""
     names = FieldNames(kind, bound=10)
     for number in range(1000):
         assert names[b"X-%d" % number] == PASS
@@ -303,7 +303,7 @@ def test_names_stay_few() -> None:
 
 
 def test_lines_stay_few_and_only_valid_ones_are_known() -> None:
-    """3.11: made-up lines cost bounded memory, and a malformed one is refused each time."""
+    """3.11: malformed lines are rejected every time."""
     names = FieldNames(kind, bound=10)
     for number in range(1000):
         assert names.of_line(b"X-Mark: %d" % number) == MARK
@@ -325,7 +325,7 @@ def test_tokens(text: bytes) -> None:
 
 
 def test_bounds() -> None:
-    """3.11: head 32 KiB, 100 fields, a field line 16 KiB, target 8 KiB; one more is refused."""
+    """3.11: the limits are a 32 KiB head, 100 headers, a 16 KiB line and an 8 KiB target."""
     target = b"/" + b"a" * 8191
     assert parse(b"GET " + target + b" HTTP/1.1", HOST).target == target
     assert refused(b"GET " + target + b"a HTTP/1.1", HOST) == 414
@@ -341,7 +341,7 @@ def test_bounds() -> None:
     assert refused(*head, *[b"X: 1"] * 200) == 431
 
 
-# ---- heads that are not whole yet ----
+# ---- incomplete heads ----
 
 
 BEGINNINGS = [
@@ -364,7 +364,7 @@ BEGINNINGS = [
 
 @pytest.mark.parametrize(("data", "status"), BEGINNINGS)
 def test_refused_at_once(data: bytes, status: int) -> None:
-    """3.11: the beginning of a head that no byte can save is answered at once, not in 10 s."""
+    """3.11: a prefix that can never become valid is rejected without waiting for the timeout."""
     with pytest.raises(MessageRefused) as refusal:
         check_partial(data, Bounds())
     assert refusal.value.status == status
@@ -372,7 +372,7 @@ def test_refused_at_once(data: bytes, status: int) -> None:
 
 
 def test_every_beginning_of_a_good_head() -> None:
-    """3.5: however its bytes are cut, a head that is fine is never refused on the way."""
+    """3.5: every prefix of a valid head is accepted."""
     target = b"/" + b"a" * 19
     head = b"POST " + target + b" HTTP/1.1\r\nHost: a\r\nX-A: 1\r\nContent-Length: 3"
     bounds = Bounds(head=len(head), fields=3, field_line=17, target=len(target))
@@ -390,7 +390,7 @@ HEADS = st.lists(SLY | st.binary(max_size=6), max_size=12).map(b"".join)
 
 @given(HEADS, st.integers(0, 200))
 def test_nothing_but_refusals(head: bytes, cut: int) -> None:
-    """3.5: whatever comes, it is taken or refused with a status that is an answer; no crash."""
+    """3.5: any input is parsed or rejected with a valid status."""
     for call in (
         lambda: parse_request(head, FieldNames(kind), Bounds()),
         lambda: check_partial(head[:cut], Bounds()),
@@ -405,7 +405,7 @@ def test_nothing_but_refusals(head: bytes, cut: int) -> None:
 
 @given(HEADS)
 def test_partial_is_no_stricter(head: bytes) -> None:
-    """3.5: what is refused as a beginning is refused as a whole too."""
+    """3.5: a head whose prefix is rejected is also rejected when complete."""
     try:
         parse_request(head, FieldNames(kind), Bounds())
     except MessageRefused:
@@ -442,7 +442,7 @@ LINES = st.sampled_from(
 def test_a_head_is_read_alike_however_often_its_fields_came(
     heads: list[tuple[bytes, bytes, list[bytes]]],
 ) -> None:
-    """3.5: what is remembered of fields that came before, for any host, changes no reading."""
+    """3.5: header cache does not affect parsing."""
     names = FieldNames(kind)
     for line, first, fields in heads + heads[:1] * 2:
         head = b"\r\n".join([line, first, *fields])
@@ -458,7 +458,7 @@ def test_a_head_is_read_alike_however_often_its_fields_came(
 
 @pytest.mark.parametrize("head", [b"Host: a\r\nX-A: 1", b"X-A: 1\r\nHost: a"])
 def test_fields_that_come_again_are_not_read_again(head: bytes) -> None:
-    """3.5: wherever Host stands. Node.js and wrk may put it behind the caller's fields."""
+    """3.5: this holds wherever Host appears; Node.js and wrk may send it last."""
     names = FieldNames(kind)
     first = parse_request(b"GET /1 HTTP/1.1\r\n" + head, names, Bounds())
     names.lines.clear()
@@ -475,7 +475,7 @@ def test_fields_that_come_again_are_not_read_again(head: bytes) -> None:
     ],
 )
 def test_known_fields_need_exactly_one_host(valid: bytes, other: bytes) -> None:
-    """3.5, RFC 9112 3.2: the same lines were valid with another number of Host before them."""
+    """3.5, RFC 9112 3.2: a cache hit must not skip the Host count check."""
     names = FieldNames(kind)
     parse_request(b"GET / HTTP/1.1\r\n" + valid, names, Bounds())
     with pytest.raises(MessageRefused, match="Host header"):

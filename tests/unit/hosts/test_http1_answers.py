@@ -1,4 +1,4 @@
-"""heads.py: heads of answers. What a host says wrongly must never become another one's answer."""
+"""Tests response head parsing, so that a malformed response never reaches another client."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ OK = b"HTTP/1.1 200 OK"
     ],
 )
 def test_status_line(line: bytes, status: int, phrase: bytes) -> None:
-    """3.5: status and phrase pass; the space behind the code is there always (RFC 9112 4)."""
+    """3.5: the status and phrase are preserved, always with a space after the code (RFC 9112 4)."""
     head = answer(line)
     assert (head.status, head.phrase) == (status, phrase)
 
@@ -48,7 +48,7 @@ def test_status_line(line: bytes, status: int, phrase: bytes) -> None:
     ],
 )
 def test_broken_status_lines(line: bytes) -> None:
-    """3.6: an answer whose status line is malformed is no answer: the client gets a 502."""
+    """3.6: a malformed status line results in a 502."""
     assert answer_refused(line, b"Content-Length: 0")
 
 
@@ -80,17 +80,14 @@ def test_broken_status_lines(line: bytes) -> None:
     ],
 )
 def test_framing(line: bytes, lines: list[bytes], length: int, keeps: bool) -> None:
-    """3.6: where an answer ends follows from RFC 9112 6.3, and whether the connection is kept.
-
-    A sender that may take the body for longer than it is gets no other request.
-    """
+    """3.6: framing follows RFC 9112 6.3, and a connection with doubtful framing is not reused."""
     head = answer(line, *lines)
     assert (head.length, head.keep_alive) == (length, keeps)
 
 
 @pytest.mark.parametrize("line", [b"Content-Length: 5", b"Transfer-Encoding: chunked", b"X: 1"])
 def test_head_has_no_body(line: bytes) -> None:
-    """3.5: an answer to HEAD has no body, and its length is that of the answer to GET."""
+    """3.5: a HEAD response has no body but keeps the Content-Length of the GET response."""
     head = answer(OK, line, method=b"HEAD")
     assert (head.length, head.keep_alive) == (0, True)
     assert head.lines == ([] if line[:1] == b"T" else [line])
@@ -127,7 +124,7 @@ def test_head_has_no_body(line: bytes) -> None:
 @pytest.mark.parametrize("method", [b"GET", b"HEAD"])
 @pytest.mark.parametrize("line", [OK, b"HTTP/1.1 304 Not Modified", b"HTTP/1.1 103 x"])
 def test_broken_answers(line: bytes, method: bytes, lines: tuple[bytes, ...]) -> None:
-    """R41: a doubtful length, coding or field line refuses the whole answer: a 502 by name."""
+    """R41: an ambiguous length, coding or header line results in a specific 502."""
     assert answer_refused(line, *lines, method=method)
     assert answer_refused(line, b"X-A: 1", *lines, method=method)
 
@@ -142,7 +139,7 @@ def test_broken_answers(line: bytes, method: bytes, lines: tuple[bytes, ...]) ->
     ],
 )
 def test_what_a_proxy_has_to_mend(lines: tuple[bytes, ...], passed: list[bytes]) -> None:
-    """3.6: blanks before a colon go, folded lines are joined (RFC 9112 5.1, 5.2)."""
+    """3.6: spaces before colons are removed and folds joined (RFC 9112 5.1, 5.2)."""
     assert answer(OK, *lines).lines == passed
 
 
@@ -160,7 +157,7 @@ def test_what_a_proxy_has_to_mend(lines: tuple[bytes, ...], passed: list[bytes])
     ],
 )
 def test_a_faulty_field_is_named(line: bytes, reason: str) -> None:
-    """3.6: who reads the error learns which field of the app's answer is at fault."""
+    """3.6: error names the invalid header."""
     with pytest.raises(MessageRefused) as refused:
         answer(OK, b"X-A: 1", line)
     assert refused.value.reason == reason
@@ -170,18 +167,18 @@ def test_a_faulty_field_is_named(line: bytes, reason: str) -> None:
 @pytest.mark.parametrize("status", [b"100", b"102", b"103", b"105", b"199", b"101"])
 @pytest.mark.parametrize("line", [b"Content-Length: 6", b"Transfer-Encoding: chunked"])
 def test_interim_answers_with_a_body(status: bytes, line: bytes) -> None:
-    """3.6: an interim answer that announces a body is not surely framed: llhttp reads one."""
+    """3.6: the framing is ambiguous, because llhttp would read a body."""
     assert answer_refused(b"HTTP/1.1 " + status + b" x", line)
     assert not answer_refused(b"HTTP/1.1 " + status + b" x", b"Content-Length: 0")
 
 
 def test_coding_in_http10() -> None:
-    """3.6: HTTP/1.0 has no codings, so an answer that has one is not surely framed."""
+    """3.6: HTTP/1.0 has no transfer codings, so the framing is ambiguous."""
     assert answer_refused(b"HTTP/1.0 200 OK", b"Transfer-Encoding: chunked")
 
 
 def test_lines() -> None:
-    """3.5: order and duplicates pass; hop-by-hop and nominated lines go, marks stay right."""
+    """3.5: order and duplicates are kept; hop-by-hop and nominated headers are removed."""
     head = answer(
         OK,
         b"X-Mark: 1",
@@ -214,7 +211,9 @@ MIX = st.lists(st.sampled_from([b"X-Mark: 1", b"X-A: 1", b"X-B: 2", b"X-Read: 1"
 def test_no_length_where_there_is_no_body(
     before: list[bytes], behind: list[bytes], options: bytes
 ) -> None:
-    """3.5 (RFC 9110 8.6): 1xx and 204 carry no Content-Length; the marks still fit the lines."""
+    """3.5 (RFC 9110 8.6): Content-Length is removed from 1xx and 204, and header indexes stay
+    correct.
+    """
     length = b"Content-Length: 0"
     head = answer(b"HTTP/1.1 204 x", *before, length, *behind, b"Connection: " + options)
     named = {option.strip() for option in options.split(b",")}
@@ -241,7 +240,7 @@ def test_upgrade(line: bytes, lines: list[bytes], upgrade: tuple[bytes, ...]) ->
 
 @pytest.mark.parametrize("byte", range(256))
 def test_every_byte(byte: int) -> None:
-    """3.6: names are tokens and no control character passes to the client; 256 bytes tried."""
+    """3.6: all 256 byte values are tried; names are tokens and control characters never pass."""
     sly = bytes([byte])
     assert answer_refused(OK, b"X" + sly + b"A: 1") != (sly in TCHAR or sly == b":")
     assert answer_refused(OK, b"X: " + sly) != (byte == 9 or 32 <= byte != 127)
@@ -249,7 +248,7 @@ def test_every_byte(byte: int) -> None:
 
 
 def test_bounds() -> None:
-    """3.11: the bounds hold for answers: head 32 KiB, 100 fields, a field line 16 KiB."""
+    """3.11: responses are limited to a 32 KiB head, 100 headers and a 16 KiB line."""
     assert len(answer(OK, *[b"X: 1"] * 100).lines) == 100
     assert answer_refused(OK, *[b"X: 1"] * 101)
     assert not answer_refused(OK, b"X: " + b"a" * 16_381)
@@ -262,7 +261,7 @@ SLY = st.sampled_from([b"\r\n", b"\r", b"\n", b" ", b":", b"\0", b"HTTP/1.1 ", b
 
 @given(st.lists(SLY | st.binary(max_size=6), max_size=12).map(b"".join))
 def test_nothing_but_refusals(head: bytes) -> None:
-    """3.6: whatever a host answers, it is taken or refused; no crash, no status out of range."""
+    """3.6: any response is parsed with a valid status or rejected."""
     status = 100
     with contextlib.suppress(MessageRefused):
         status = parse(head, FieldNames(kind), Bounds(), b"GET").status
@@ -289,7 +288,7 @@ HEADS = [
     )
 )
 def test_a_head_is_read_alike_however_often_it_came(answers: list[tuple[bytes, bytes]]) -> None:
-    """3.5: what is remembered of an answer changes no reading, and nobody's changes stay."""
+    """3.5: cached results are identical and unaffected by mutation."""
     names = FieldNames(kind)
     for head, method in answers:
         read = []
@@ -307,7 +306,7 @@ def test_a_head_is_read_alike_however_often_it_came(answers: list[tuple[bytes, b
 
 @pytest.mark.parametrize("line", [b" x", b"Connection:"])
 def test_what_is_too_large_is_not_mended(line: bytes) -> None:
-    """3.11: an answer over the bounds is refused as it is, for to mend it could take long."""
+    """3.11: repairing an oversized head could be slow, so it is rejected."""
     with pytest.raises(MessageRefused) as refused:
         answer(OK, b"X : 1", *[line + b"%d" % number for number in range(200)])
     assert refused.value.status == 431

@@ -1,4 +1,4 @@
-"""heads.py: how a request's body is framed, and what Connection, Upgrade and Expect ask for."""
+"""Tests request body framing and the Connection, Upgrade and Expect headers."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ from tests.support.hosts.heads import HOST, LINE, parse, refused
     ],
 )
 def test_length(line: bytes, length: int) -> None:
-    """3.6, R34: one Content-Length or one coding, chunked, frames a body; nothing else does."""
+    """3.6, R34: a body is framed only by a single Content-Length or by chunked coding."""
     assert parse(b"POST / HTTP/1.1", HOST, line).length == length
 
 
@@ -70,7 +70,7 @@ def test_no_length(value: bytes) -> None:
     ],
 )
 def test_no_coding(value: bytes) -> None:
-    """R37: any coding but exactly chunked is refused, alone and beside a Content-Length."""
+    """R37: any coding other than chunked is rejected, with or without Content-Length."""
     coding = b"Transfer-Encoding: " + value
     if value == b"chunked ":
         assert parse(b"POST / HTTP/1.1", HOST, coding).length == CHUNKED
@@ -104,17 +104,17 @@ def test_no_coding(value: bytes) -> None:
 )
 @pytest.mark.parametrize("version", [b"HTTP/1.1", b"HTTP/1.0"])
 def test_framed_twice_or_in_disguise(version: bytes, lines: tuple[bytes, ...]) -> None:
-    """R34: what is not surely framed is refused: two of a kind, both kinds, odd spellings."""
+    """R34: duplicate, conflicting and obfuscated framing headers are rejected."""
     assert refused(b"POST / " + version, HOST, *lines) == 400
 
 
 def test_coding_in_http10() -> None:
-    """R37: HTTP/1.0 knows no codings (RFC 9112 6.1), so what frames such a body is not sure."""
+    """R37: HTTP/1.0 has no transfer codings (RFC 9112 6.1), so the framing is ambiguous."""
     assert refused(b"POST / HTTP/1.0", HOST, b"Transfer-Encoding: chunked") == 400
 
 
 def test_coding_does_not_pass() -> None:
-    """3.5: the coding belongs to this connection; the length passes unchanged and in place."""
+    """3.5: Transfer-Encoding is hop-by-hop; Content-Length is kept in place."""
     coded = parse(b"POST / HTTP/1.1", HOST, b"Transfer-Encoding: chunked", b"X-A: 1")
     assert coded.lines == [HOST, b"X-A: 1"]
     sized = parse(b"POST / HTTP/1.1", HOST, b"content-length:  5 ", b"X-A: 1")
@@ -146,7 +146,7 @@ def test_coding_does_not_pass() -> None:
     ],
 )
 def test_keep_alive(line: bytes, lines: list[bytes], keeps: bool) -> None:
-    """3.11 (RFC 9112 9.3): a connection is kept unless someone says close; HTTP/1.0 has to ask."""
+    """3.11 (RFC 9112 9.3): connections persist unless closed; HTTP/1.0 must request keep-alive."""
     assert parse(line, HOST, *lines).keep_alive is keeps
 
 
@@ -170,7 +170,7 @@ def test_keep_alive(line: bytes, lines: list[bytes], keeps: bool) -> None:
     ],
 )
 def test_nominated_fields(options: bytes, removed: list[bytes]) -> None:
-    """3.5: fields named by Connection go; framing fields, Host and Via never do (R27)."""
+    """3.5: headers listed in Connection are removed, except framing, Host and Via (R27)."""
     lines = [HOST, b"X-Own: s", b"Content-Length: 1", b"Cookie: c", b"X-Mark: m", b"X_A-b: u"]
     lines += [b"Via: 1.1 v", b"X-Mark: 2"] if b"X-Mark" not in options else [b"Via: 1.1 v"]
     request = parse(b"POST / HTTP/1.1", *lines, b"X-Read: r", b"Connection: " + options)
@@ -182,7 +182,7 @@ def test_nominated_fields(options: bytes, removed: list[bytes]) -> None:
 
 
 def test_nominated_in_two_lines() -> None:
-    """3.5: several Connection fields are one list (RFC 9110 5.3), an empty one says nothing."""
+    """3.5: multiple Connection headers form one list (RFC 9110 5.3); empty ones are ignored."""
     connection = (b"Connection:", b"X-A: 1", b"Connection: X-A", b"X-B: 2", b"connection: x-b")
     assert parse(LINE, HOST, *connection, b"X-C: 3").lines == [HOST, b"X-C: 3"]
 
@@ -192,7 +192,7 @@ NAMES = st.sampled_from([b"X-A", b"x-a", b"X-B", b"Cookie", b"X-Mark", b"X_A", b
 
 @given(st.lists(NAMES, max_size=8), st.lists(NAMES, max_size=4))
 def test_nomination_is_a_filter(sent: list[bytes], options: list[bytes]) -> None:
-    """3.5: what is left are the other lines, in order, and the marks still point at theirs."""
+    """3.5: the other lines remain in order, and header indexes stay correct."""
     lines = [name + b": %d" % place for place, name in enumerate(sent)]
     request = parse(LINE, *lines, HOST, b"Connection: " + b", ".join(options))
     named = {name.lower().replace(b"_", b"-") for name in options} - {b"via"}
@@ -219,7 +219,7 @@ def test_nomination_is_a_filter(sent: list[bytes], options: list[bytes]) -> None
     ],
 )
 def test_upgrade(line: bytes, lines: list[bytes], upgrade: tuple[bytes, ...]) -> None:
-    """3.6, R30: an upgrade is asked for by Upgrade and Connection together, in any case."""
+    """3.6, R30: an upgrade requires both Upgrade and Connection, case-insensitively."""
     request = parse(line, HOST, *lines)
     assert request.upgrade == upgrade
     assert request.lines == [HOST]
@@ -236,7 +236,7 @@ def test_upgrade(line: bytes, lines: list[bytes], upgrade: tuple[bytes, ...]) ->
     ],
 )
 def test_expect(line: bytes, lines: list[bytes], expect: bool) -> None:
-    """3.5, R24: 100 goes only to clients that sent Expect, and HTTP/1.0 has none."""
+    """3.5, R24: 100 Continue is sent only to HTTP/1.1 clients that sent Expect."""
     assert parse(line, HOST, *lines).expect is expect
 
 
@@ -244,7 +244,7 @@ def test_expect(line: bytes, lines: list[bytes], expect: bool) -> None:
     "value", [b"", b"x", b"100-continue, x", b"100-continue,", b"100", b"200-ok", b"100-continue;q"]
 )
 def test_unknown_expectation(value: bytes) -> None:
-    """R24: an unknown expectation is a 417; in a malformed head it is a 400 all the same."""
+    """R24: an unknown expectation gets a 417, or a 400 if the head is malformed."""
     assert refused(LINE, HOST, b"Expect: " + value) == 417
     assert refused(LINE, b"Expect: " + value, HOST, b"X : 1") == 400
     assert refused(LINE, b"Expect: " + value) == 400

@@ -1,4 +1,4 @@
-"""A short run of the fuzzing on every change, and faults planted to see that it finds them."""
+"""Runs the fuzzer briefly, and checks that it finds deliberately injected bugs."""
 
 from __future__ import annotations
 
@@ -12,17 +12,17 @@ INPUTS = 4_000
 
 
 def test_the_same_inputs_each_time() -> None:
-    """3.5, 3.6: no crash, nothing accepted that both others refuse, no framing that differs."""
+    """3.5, 3.6: the parser never crashes, is never the most lenient and frames alike."""
     run = Run(seed=20_261)
     while run.count < INPUTS:
         run.one()
     assert run.found == []
-    # The inputs are no mere noise: enough of them are whole messages to three readers.
+    # Enough inputs must be complete messages for all three parsers, not just noise.
     assert run.verdicts["whole"] > run.count * 0.1
 
 
 def test_same_seed_same_inputs() -> None:
-    """12.8: a seed repeats a run, so that what was found can be found again."""
+    """12.8: a seed reproduces a run and its findings."""
     one, two = Run(seed=7), Run(seed=7)
     for run in (one, two):
         for _ in range(300):
@@ -31,7 +31,7 @@ def test_same_seed_same_inputs() -> None:
 
 
 def test_every_allowance_has_its_reason() -> None:
-    """3.6: each difference that is meant is listed, with why."""
+    """3.6: every intentional difference is documented with a reason."""
     for allowed in ALLOWED:
         assert allowed.what
         assert allowed.reader in ("", "h11", "llhttp")
@@ -68,7 +68,7 @@ def stripping_partial(data: bytes, bounds: heads.Bounds) -> None:
 def test_planted_faults_are_found(
     monkeypatch: pytest.MonkeyPatch, module: object, name: str, fault: object, what: str
 ) -> None:
-    """3.6: a reader of ours that is a little lenient, or minds the pieces, does not get by."""
+    """3.6: a slightly lenient or split-sensitive parser is detected."""
     monkeypatch.setattr(module, name, fault)
     run = Run(seed=1)
     while not any(it.what == what for it in run.found):

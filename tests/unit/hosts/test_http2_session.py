@@ -22,7 +22,7 @@ _FIELDS = [(b":method", b"GET"), (b":scheme", b"http"), (b":authority", b"a"), (
 
 
 class Host(Http2ServerSession[Any]):
-    """Answers each request with as many bytes as a test wants."""
+    """Responds to each request with as many bytes as the test chooses."""
 
     def _begin(self, number: int, fields: Pairs, done: bool) -> None:
         self._streams[number] = SimpleStream(number)
@@ -43,7 +43,7 @@ class Requester(Http2ClientSession[Any]):
     """Sends requests with bodies."""
 
     def _settle(self) -> None:
-        """Do nothing: the defaults will do."""
+        """Keep the default settings."""
 
     def _rest(self) -> None:
         raise AssertionError
@@ -80,7 +80,7 @@ class SimpleStream:
 
 
 async def test_a_stream_that_moves_is_not_paused_for_stuck_ones() -> None:
-    """13.10: a client that does not take its answer holds back its own stream only."""
+    """13.10: a client that stops reading blocks only its own stream."""
     loop = asyncio.get_running_loop()
     session = Host(FlushQueue(loop), loop, Bounds(), 10, (65_536, 65_536))
     sent: list[bytes] = []
@@ -105,7 +105,7 @@ async def test_a_stream_that_moves_is_not_paused_for_stuck_ones() -> None:
 
 
 async def test_a_new_upload_beside_many_stuck_ones() -> None:
-    """13.10: it waits for its turn, though nobody knows its window yet."""
+    """13.10: a new upload waits for its turn even before its window is known."""
     loop = asyncio.get_running_loop()
     session = Requester(FlushQueue(loop), loop, Bounds(), 20, 65_536)
     assert [session.send() for _ in range(12)] == 10 * [False] + 2 * [True]

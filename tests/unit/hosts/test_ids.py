@@ -1,4 +1,4 @@
-"""ids.py: the grammar of ids, against what would do harm in a subject, a log or a path."""
+"""Tests ID validation against values that are unsafe in subjects, logs or paths."""
 
 import re
 
@@ -11,7 +11,7 @@ from smartgw_hosts.protocol.ids import ID_PATTERN, check_app_id, check_id, dns_l
 
 @pytest.mark.parametrize("value", ["a", "A9", "0", "eu-west_1", "a-", "a_", "x" * 64])
 def test_good_ids_come_back(value: str) -> None:
-    """Ids: cluster, host and gateway ids match `[A-Za-z0-9][A-Za-z0-9_-]{0,63}`."""
+    """Cluster, host and gateway IDs match `[A-Za-z0-9][A-Za-z0-9_-]{0,63}`."""
     assert check_id("host id", value) == value
 
 
@@ -38,7 +38,7 @@ def test_good_ids_come_back(value: str) -> None:
     ],
 )
 def test_bad_ids_are_refused(value: object) -> None:
-    """Ids: they are checked before any use (`*`, `>`, `.` or 5,000 characters would do harm)."""
+    """IDs are validated before use, because `*`, `>`, `.` and very long values are unsafe."""
     with pytest.raises(ValueError, match=r"^cluster id .*must match ") as caught:
         check_id("cluster id", value)
     assert len(str(caught.value)) < 200
@@ -48,7 +48,6 @@ def test_bad_ids_are_refused(value: object) -> None:
 
 @given(st.text(max_size=70))
 def test_ids_are_exactly_the_pattern(value: str) -> None:
-    """Ids: the pattern is the whole rule."""
     try:
         assert check_id("host id", value) == value
         accepted = True
@@ -59,7 +58,7 @@ def test_ids_are_exactly_the_pattern(value: str) -> None:
 
 @pytest.mark.parametrize("value", ["a", "shop.v2/é *>", "x" * 256, "é" * 128, " ", "\u200b", "😀"])
 def test_good_app_ids_come_back(value: str) -> None:
-    """Ids: app ids are 1 to 256 bytes of UTF-8, compared exactly as given."""
+    """App IDs are 1 to 256 bytes of UTF-8 and are compared exactly."""
     assert check_app_id(value) == value
 
 
@@ -68,7 +67,7 @@ def test_good_app_ids_come_back(value: str) -> None:
     ["", "x" * 257, "é" * 129, "a\n", "\0", "a\x7f", "a\x85", "\ud800", "a\udfff", None, 7, b"a"],
 )
 def test_bad_app_ids_are_refused(value: object) -> None:
-    """Ids: app ids have no control characters (C0, DEL, C1) and no lone surrogates."""
+    """App IDs cannot contain control characters (C0, DEL, C1) or lone surrogates."""
     with pytest.raises(ValueError, match=r"^app id ") as caught:
         check_app_id(value)
     assert str(caught.value).isprintable()
@@ -95,5 +94,4 @@ def test_bad_app_ids_are_refused(value: object) -> None:
     ],
 )
 def test_dns_label(text: str, expected: bool) -> None:
-    """Ids: an app's hostname label is a DNS label."""
     assert dns_label(text) is expected

@@ -1,4 +1,4 @@
-"""keyfile.py: against a real file system."""
+"""Tests key files on a real filesystem."""
 
 import os
 from pathlib import Path
@@ -16,7 +16,7 @@ def _write(path: Path, content: bytes, mode: int = 0o600) -> Path:
 
 
 def test_what_is_generated_is_loaded(tmp_path: Path) -> None:
-    """12.4: `keypairs create` makes a key that only its owner can read, whatever the umask."""
+    """12.4: the key file is private regardless of the umask."""
     path = tmp_path / "host.key"
     before = os.umask(0)
     try:
@@ -31,9 +31,7 @@ def test_what_is_generated_is_loaded(tmp_path: Path) -> None:
 
 
 def test_a_key_is_never_overwritten(tmp_path: Path) -> None:
-    """12.4: a second `keypairs create` at the same place is refused, through a symbolic
-    link too.
-    """
+    """12.4: `keypairs create` rejects an existing path, including a symbolic link."""
     path = tmp_path / "host.key"
     made = generate(path)
     link = tmp_path / "link"
@@ -46,7 +44,7 @@ def test_a_key_is_never_overwritten(tmp_path: Path) -> None:
 
 
 def test_a_directory_that_is_not_there(tmp_path: Path) -> None:
-    """11.5: an error says what was wrong and what would be right."""
+    """11.5: the error explains the problem and the fix."""
     with pytest.raises(KeyFileError, match="cannot be created"):
         generate(tmp_path / "no" / "host.key")
     with pytest.raises(KeyFileError, match=r"cannot be read.*smartgw keypairs create"):
@@ -55,7 +53,7 @@ def test_a_directory_that_is_not_there(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("mode", [0o640, 0o604, 0o660, 0o644, 0o620, 0o610])
 def test_a_key_that_others_can_reach_is_refused(tmp_path: Path, mode: int) -> None:
-    """2.1: a host owns its key; the error names the file, its mode and the remedy."""
+    """2.1: the error names the file, its mode and the fix."""
     path = tmp_path / "host.key"
     generate(path)
     path.chmod(mode)
@@ -64,7 +62,7 @@ def test_a_key_that_others_can_reach_is_refused(tmp_path: Path, mode: int) -> No
 
 
 def test_a_read_only_key_behind_a_link_is_fine(tmp_path: Path) -> None:
-    """2.1: secrets that an orchestrator mounts are links to read-only files."""
+    """2.1: orchestrators mount secrets as symbolic links to read-only files."""
     path = tmp_path / "host.key"
     made = generate(path)
     path.chmod(0o400)
@@ -89,7 +87,7 @@ def test_a_read_only_key_behind_a_link_is_fine(tmp_path: Path) -> None:
     ],
 )
 def test_other_contents_are_refused_and_not_shown(tmp_path: Path, content: bytes) -> None:
-    """2.1: neither the error nor what is chained to it shows a part of the seed."""
+    """2.1: neither the error nor its chained exceptions reveal part of the seed."""
     path = _write(tmp_path / "host.key", content)
     with pytest.raises(KeyFileError, match="not a key file") as caught:
         load(path)
@@ -99,14 +97,14 @@ def test_other_contents_are_refused_and_not_shown(tmp_path: Path, content: bytes
 
 
 def test_a_newline_lost_in_copying_does_not_matter(tmp_path: Path) -> None:
-    """2.1: the seed is what counts."""
+    """2.1: trailing newline is optional."""
     made = generate(tmp_path / "host.key")
     text = (tmp_path / "host.key").read_bytes().rstrip(b"\n")
     assert load(_write(tmp_path / "copy.key", text)).public_key == made.public_key
 
 
 def test_what_is_no_file_is_refused(tmp_path: Path) -> None:
-    """11.5: a directory or a FIFO in its place is an error at once, never a wait."""
+    """11.5: a directory or FIFO fails immediately instead of blocking."""
     os.mkfifo(tmp_path / "fifo", 0o600)
     with pytest.raises(KeyFileError, match="not a file"):
         load(tmp_path / "fifo")

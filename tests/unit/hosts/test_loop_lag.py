@@ -1,4 +1,4 @@
-"""The figures of our own event loop's lag."""
+"""Tests event loop lag statistics."""
 
 from hypothesis import given
 from hypothesis import strategies as st
@@ -7,7 +7,7 @@ from smartgw_hosts.registry.loop_lag import RECENT, Lag
 
 
 def test_most_and_recent() -> None:
-    """1.7: A stall is told for some seconds after it, and its figure is kept."""
+    """1.7: A stall counts as recent for a few seconds and stays in the maximum."""
     lag = Lag()
     assert lag.recent(0.0) == lag.most == 0.0
     lag.note(12.0, 100.0)
@@ -20,7 +20,7 @@ def test_most_and_recent() -> None:
 
 @given(st.lists(st.tuples(st.floats(0, 5), st.floats(0, 20)), max_size=50))
 def test_recent_is_the_most_of_the_last_seconds(notes: list[tuple[float, float]]) -> None:
-    """1.7: However the lags came, the figure is the highest of the last ten seconds."""
+    """1.7: recent lag is the maximum of the last ten seconds."""
     lag, now, all_of_them = Lag(), 0.0, []
     for passed, seconds in notes:
         now += passed

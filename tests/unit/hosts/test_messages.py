@@ -1,4 +1,4 @@
-"""What messages.py writes, reads and refuses before any key is asked."""
+"""Tests encoding, decoding and validating host messages before signature verification."""
 
 import json
 from dataclasses import replace
@@ -97,7 +97,7 @@ def test_no_bytes_raise_anything_else(subject: str, noise: bytes, signed: bool) 
 
 @pytest.mark.parametrize("other", [MessageKind.HEARTBEAT, MessageKind.LEAVE])
 def test_one_context_a_kind(other: MessageKind) -> None:
-    """1.2: One context a message kind, so no signature serves twice."""
+    """1.2: A signature cannot be reused for another message kind."""
     subject, payload = encode(Speaker().message(MessageKind.ANNOUNCE), CLUSTER, H1)
     moved = decode(subject.replace("announce", other), payload, cluster=CLUSTER)
     with pytest.raises(BusMessageRefused, match="bad_signature"):
@@ -105,7 +105,7 @@ def test_one_context_a_kind(other: MessageKind) -> None:
 
 
 def test_signature_binds_cluster_and_host() -> None:
-    """1.2: It carries the host id, equal to the subject's; no signature serves elsewhere."""
+    """1.2: The payload's host ID must match the subject, so signatures cannot be reused."""
     subject, payload = encode(Speaker().message(), "c2", H1)
     assert refusal(subject, payload) is MessageFault.WRONG_CLUSTER
     moved = decode(subject.replace(".c2.", ".c1."), payload, cluster=CLUSTER)
@@ -115,7 +115,7 @@ def test_signature_binds_cluster_and_host() -> None:
 
 
 def test_encode_refuses_what_decode_would() -> None:
-    """1.4: An announcement that a gateway would refuse is refused where it is written."""
+    """1.4: The sender rejects announcements that a gateway would reject."""
     good = Speaker().message()
     for bad in (
         altered(good, weight=0),
@@ -189,7 +189,7 @@ def test_envelopes(payload: bytes, reason: MessageFault) -> None:
 
 
 def test_good_body_is_accepted() -> None:
-    """1.2: What the tables here spoil is good before it is spoilt."""
+    """1.2: The base message that the other cases corrupt is valid."""
     decode(SUBJECT, SIGNED, cluster=CLUSTER).check(H1.public_key)
 
 
@@ -306,7 +306,7 @@ for member in members_of(Speaker().message()):
 
 @pytest.mark.parametrize(("body", "reason"), BODIES.values(), ids=BODIES.keys())
 def test_bodies(body: bytes, reason: MessageFault) -> None:
-    """1.2: What is not exactly a message is refused, well signed or not."""
+    """1.2: A malformed body is rejected even if its signature is valid."""
     assert refusal(*sign_raw(SUBJECT, body, H1)) is reason
 
 
@@ -325,19 +325,19 @@ def test_bodies(body: bytes, reason: MessageFault) -> None:
     ],
 )
 def test_bodies_that_are_good(body: bytes) -> None:
-    """1.3: A heartbeat carries the full description; what newer hosts add is ignored."""
+    """1.3: A heartbeat carries the full description, and unknown fields are ignored."""
     decode(*sign_raw(SUBJECT, body, H1), cluster=CLUSTER).check(H1.public_key)
 
 
 def test_app_named_twice_is_one() -> None:
-    """1.3: Each app of the description stands in it once."""
+    """1.3: duplicate apps are merged."""
     signed = decode(*sign_raw(SUBJECT, spoilt(apps=["b", "a", "b"]), H1), cluster=CLUSTER)
     assert signed.claims.description is not None
     assert signed.claims.description.apps == ("b", "a")
 
 
 def test_leave_needs_no_description() -> None:
-    """1.1: Hosts publish leave on NATS; it may say more than we know."""
+    """1.1: A leave message needs no description and may contain unknown fields."""
     subject = SUBJECT.replace("announce", "leave")
     members = members_of(Speaker().message(MessageKind.LEAVE)) | {"reason": "bye", "address": 7}
     signed = decode(*sign_raw(subject, json.dumps(members).encode(), H1), cluster=CLUSTER)

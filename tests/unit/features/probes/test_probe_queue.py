@@ -1,4 +1,4 @@
-"""Tenants share the table of hostnames to probe, and take turns (contract 16.18)."""
+"""Tests that tenants share the probe queue fairly (contract 16.18)."""
 
 from smartgw.features.probes.service import Probed, ProbeQueue
 

@@ -1,4 +1,4 @@
-"""What a gateway apart gets, and what it keeps of that (contract 16.8, 16.9)."""
+"""Tests which records a remote gateway receives and persists (contract 16.8, 16.9)."""
 
 import asyncio
 from dataclasses import replace
@@ -65,7 +65,7 @@ def portion_of(desired: Desired) -> Portion:
 
 
 def test_nothing_of_other_tenants_is_in_it() -> None:
-    """16.9: not even their apps in the enrollment of a host that serves both."""
+    """16.9: their apps are also removed from the enrollment of a shared host."""
     values = portion_of(having(Desired(), *OWN, *OTHERS)).values
     hosts = Enrollment("both", KEY, "c1", ("shop", "s*")), Enrollment("dials", KEY, "c1", ("*",))
     assert {decode(key, value) for key, value in values.items()} == {*OWN, *hosts}
@@ -76,7 +76,7 @@ MOVES = [App("shop", tenant="beta"), App("bank", tenant="acme"), App("sale", ten
 
 @given(st.lists(st.dictionaries(st.sampled_from([*OWN, *OTHERS, *MOVES]), st.booleans())))
 def test_each_source_comes_to_the_same(changes: list[dict[Record, bool]]) -> None:
-    """16.5: the portion depends on the state, and not on the way to it."""
+    """16.5: every sequence of changes to a state gives the same records."""
     desired = having(Desired(), *OWN, *OTHERS)
     followed = portion_of(desired)
     for change in changes:
@@ -90,7 +90,7 @@ def test_each_source_comes_to_the_same(changes: list[dict[Record, bool]]) -> Non
 
 
 async def files_of(*changes: list[Record]) -> list[bytes]:
-    """The bundle after the first change, and the difference for each later one."""
+    """Return the full bundle after the first change, then a diff for each later change."""
     source, desired, have, files = BundleSource(), Desired(), "", []
     for records in changes:
         desired = having(desired, *records)
@@ -100,7 +100,7 @@ async def files_of(*changes: list[Record]) -> list[bytes]:
 
 
 async def test_a_difference_fits_one_bundle_only() -> None:
-    """16.6: one that was left out shows, and so do records that contradict."""
+    """16.6: skipped diffs and conflicting records are detected."""
     rival = App("rival", "shop", tenant="acme")
     whole, first, second = await files_of(OWN, [MOVES[2]], [rival])
     taken = TakenBundle().then(whole, EDGE, HighestSeen())
@@ -111,7 +111,7 @@ async def test_a_difference_fits_one_bundle_only() -> None:
 
 
 def test_the_disk_has_the_last_bundle_or_none(tmp_path: Path) -> None:
-    """16.8: a restart finds the differences too. Without them the bundle is an old one."""
+    """16.8: a restart also loads the diffs, because the bundle is stale without them."""
     kept, taken = KeptBundle(tmp_path, None, EDGE), TakenBundle()
     for data in asyncio.run(files_of(OWN, [MOVES[2]], [MOVES[0]], [App("elsewhere")])):
         taken = taken.then(data, EDGE, taken.seen)
@@ -126,7 +126,7 @@ def test_the_disk_has_the_last_bundle_or_none(tmp_path: Path) -> None:
 
 
 async def test_a_new_key_of_the_cluster_gets_to_the_disk(tmp_path: Path) -> None:
-    """16.9: after a rotation, the bundle on disk must not need the key before."""
+    """16.9: after a rotation, the stored bundle must not need the old key."""
     kept, (whole, same) = KeptBundle(tmp_path, None, EDGE), await files_of(OWN, [])
     taken, wanted = TakenBundle().then(whole, EDGE, HighestSeen()), []
     for data in (whole, same, DIFFERENCE.seal(DIFFERENCE.unverified(same), identity_of("new"))):
@@ -136,6 +136,6 @@ async def test_a_new_key_of_the_cluster_gets_to_the_disk(tmp_path: Path) -> None
 
 
 def test_an_old_token_ends_after_a_day() -> None:
-    """16.9: also if the new one was never used."""
+    """16.9: the token expires even if the new one was never used."""
     rotated = GatewayApart("edge", (), "old").rotated("lost", 0).rotated("new", 80_000)
     assert [rotated.accepts("old", now) for now in (86_399, 86_400)] == [True, False]

@@ -1,4 +1,4 @@
-"""The decisions of a rollout, without any gateway."""
+"""Tests rollout decisions without running a gateway."""
 
 from typing import Any
 
@@ -36,7 +36,9 @@ def test_the_cases() -> None:
     st.lists(st.tuples(st.sampled_from([*ACTS, *ANSWERS, "ack", "ack"]), st.sampled_from(NAMES))),
 )
 def test_any_order_of_events(name: Any, most: int, events: list[tuple[str, str]]) -> None:
-    """16.12, 16.14: an end is final, shares change with the step only, complete means all."""
+    """16.12, 16.14: final states are final, shares change only between steps, and completion covers
+    all.
+    """
     strategy = Strategy(strategy=name, max_failures=most)
     before = planned("r-1", strategy, NAMES, 1, 0)
     for number, (event, gateway) in enumerate([("start", ""), *events]):
@@ -62,7 +64,7 @@ def test_a_thousand_gateways_fit_into_the_head() -> None:
 
 
 class Led:
-    """A rollout that `a` leads. It is paused at second 0, and `b` has the new rules."""
+    """A rollout led by `a` and paused at second 0, with the new rules active on `b`."""
 
     def __init__(self, **settings: object) -> None:
         strategy = Strategy.model_validate({"waves": [{"gateways": ["c/b"]}], **settings})
@@ -73,7 +75,7 @@ class Led:
         assert self.at(0, "abc") == "paused"
 
     def at(self, now: float, speakers: str, *, leaving: bool = False, **said: Any) -> str:
-        """Have some gateways report on the first step. Return the state."""
+        """Have the given gateways report on the first step, and return the rollout state."""
         rollout, answer = self.rollout, ReportedRollout(id="r-1", step=1, **said)
         for one in speakers:
             report = GatewayReport(
@@ -94,7 +96,9 @@ class Led:
 
 
 def test_silence_counts_while_others_are_heard() -> None:
-    """16.13, 16.19: not for a leader that is cut off, nor for the time without the state."""
+    """16.13, 16.19: silence is not counted while the leader is cut off or the state
+    is unavailable.
+    """
     assert [Led().at(59, "ac"), Led().at(60, "ac")] == ["paused", "rolling_back"]
     cut_off, away = Led(), Led()
     assert [cut_off.at(100, "a"), cut_off.at(101, "ac")] == ["paused", "paused"]
@@ -104,7 +108,7 @@ def test_silence_counts_while_others_are_heard() -> None:
 
 @pytest.mark.parametrize(("aborted", "share"), [(False, 100), (True, 0)])
 def test_an_abort_ends_a_timed_pause(aborted: bool, share: int) -> None:
-    """16.12, 16.14: the end of the pause promotes no aborted rollout (Argo Rollouts 1152)."""
+    """16.12, 16.14: an aborted rollout is not promoted when the pause ends (Argo Rollouts 1152)."""
     led = Led(promote_after=30)
     if aborted:
         machine = RolloutMachine(led.rollout.strategy, led.rollout.progress, 1, 10)
@@ -116,7 +120,7 @@ def test_an_abort_ends_a_timed_pause(aborted: bool, share: int) -> None:
 
 
 def test_a_dead_canary_is_not_promoted() -> None:
-    """16.12: `promote_after` may be shorter than the time after which silence counts."""
+    """16.12: `promote_after` may be shorter than the silence timeout."""
     led = Led(promote_after=10)
     assert led.at(1, "abc", new=(200, 0)) == "paused"
     assert led.at(10, "ac") == "paused"
@@ -135,7 +139,7 @@ def test_promotion_waits_for_enough_requests() -> None:
 
 @pytest.mark.parametrize(("then", "stays"), [("abc", True), ("ac", False)])
 def test_a_handover_is_no_leaving(then: str, stays: bool) -> None:
-    """16.11: who has ended in order counts no more."""
+    """16.11: only a gateway that shut down cleanly stops counting."""
     led = Led()
     led.at(1, "b", leaving=True)
     assert led.at(100, then) == "paused"
@@ -143,7 +147,7 @@ def test_a_handover_is_no_leaving(then: str, stays: bool) -> None:
 
 
 def test_a_killed_gateway_can_be_removed() -> None:
-    """16.11: it counts no more, until it returns."""
+    """16.11: a removed gateway is ignored until it returns."""
     led = Led(ack_timeout=20)
     machine = RolloutMachine(led.rollout.strategy, led.rollout.progress, 1, 20)
     with pytest.raises(ActRefused, match="not been silent"):
@@ -156,14 +160,14 @@ def test_a_killed_gateway_can_be_removed() -> None:
 
 
 def test_a_change_that_nobody_tries_is_not_promoted() -> None:
-    """16.12: its only gateway has ended."""
+    """16.12: the only canary gateway has shut down."""
     led = Led(promote_after=10)
     led.at(1, "b", leaving=True, new=(200, 0))
     assert [led.at(5, "ac"), led.at(20, "ac")] == ["paused", "paused"]
 
 
 def test_the_time_before_stands_for_the_old_rules() -> None:
-    """16.13: once nobody has them. Errors of clients are not the rules' fault."""
+    """16.13: history is used once no gateway runs the old rules; client errors are excluded."""
     history, step = TrafficHistory(), TrafficCounts()
     for status in (200, 500):
         step.count("shop", "host", status, 0.1)

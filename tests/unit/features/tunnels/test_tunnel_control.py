@@ -1,4 +1,4 @@
-"""What a gateway decides about hosts that dial it, without a connection (contract 13.5, 13.6)."""
+"""Tests how a gateway admits tunnel hosts, without real connections (contract 13.5, 13.6)."""
 
 import asyncio
 import json
@@ -53,7 +53,7 @@ GREETING = Greeting(CLUSTER, PLACE, "A" * 43)
 
 
 class Gateway:
-    """The rest of a gateway, as hosts that dial it need it."""
+    """The parts of a gateway that tunnel admission depends on."""
 
     def __init__(self, folder: Path, mode: str) -> None:
         values = {"cluster": CLUSTER, "base_domains": ["a.test"], "host_networks": ["127.0.0.0/8"]}
@@ -74,7 +74,7 @@ class Gateway:
         self.tunnels.siblings = self.others
 
     def dialed(self, updates: Sequence[HostRecord], removed: Sequence[str]) -> None:
-        """Route nothing."""
+        """Ignore routing updates."""
         if self.broken:
             raise RuntimeError("an error of the gateway")
 
@@ -88,7 +88,7 @@ class Gateway:
         app_id: str = "shop",
         capacity: int = 1_000,
     ) -> AdmittedTunnel | OpeningFault:
-        """Judge an opening of the host with this key."""
+        """Evaluate a handshake from the host with the given key."""
         identity = identity_of(key)
         described = Description(
             "http://127.0.0.1:8080", (app_id,), identity.public_key, 100, "", ""
@@ -104,7 +104,7 @@ class Gateway:
 
 
 async def test_in_development_the_first_key_counts(tmp_path: Path) -> None:
-    """1.4, 13.3: with `enrollment.mode = "first-use"`, and only that key."""
+    """1.4, 13.3: with `enrollment.mode = "first-use"`, other keys are rejected."""
     gateway = Gateway(tmp_path, "first-use")
     assert isinstance(await gateway.open(), AdmittedTunnel)
     assert await gateway.open("another") is OpeningFault.NOT_ENROLLED
@@ -113,7 +113,7 @@ async def test_in_development_the_first_key_counts(tmp_path: Path) -> None:
 
 
 async def test_an_error_of_ours_is_an_answer(tmp_path: Path) -> None:
-    """13.3: the host tries again, and nothing waits for ever."""
+    """13.3: the host can retry instead of waiting forever."""
     gateway = Gateway(tmp_path, "first-use")
     gateway.broken = True
     assert await gateway.open() is OpeningFault.NOT_READY
@@ -124,7 +124,7 @@ async def test_an_error_of_ours_is_an_answer(tmp_path: Path) -> None:
 
 
 async def test_a_gateway_waits_for_as_many_hosts_as_before_a_restart(tmp_path: Path) -> None:
-    """13.6: it is not ready before; nor does it count its own drain."""
+    """13.6: readiness waits for the previous host count, ignoring hosts lost to draining."""
     before = Gateway(tmp_path, "first-use")
     before.state.start(lambda: True)
     assert isinstance(await before.open(), AdmittedTunnel)
@@ -144,7 +144,7 @@ async def test_a_gateway_waits_for_as_many_hosts_as_before_a_restart(tmp_path: P
 async def test_who_is_not_confirmed_learns_nothing_of_a_host(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """13.3, 13.5: an id that the verifier does not confirm is not enrolled, whatever runs there."""
+    """13.3, 13.5: an unconfirmed ID is always reported as not enrolled."""
 
     async def answer(self: HostVerifier, claim: HostClaim) -> tuple[str, ...] | None:
         return ("shop",) if claim.key == identity_of(HOST).public_key else None
@@ -158,7 +158,7 @@ async def test_who_is_not_confirmed_learns_nothing_of_a_host(
     assert isinstance(await gateway.open(), AdmittedTunnel)
     gateway.tunnels.hosts.boots[HOST] = 2
     assert await gateway.open() is OpeningFault.SUPERSEDED_BOOT
-    # Nor does a token get its id.
+    # A token cannot claim the ID either.
     gateway.tunnels.hosts.boots[HOST] = 1
     token = EnrollmentToken("join-1", digest_of("a"), ("*",), 1, time.time() + 600, "", CLUSTER)
     await gateway.durable.write(token, 0)
@@ -172,7 +172,7 @@ async def test_who_is_not_confirmed_learns_nothing_of_a_host(
 async def test_an_ephemeral_enrollment_ends(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """13.5: some time after the last tunnel to any gateway. Its use of the token becomes free."""
+    """13.5: it expires after the last tunnel closes, which frees its use of the token."""
     monkeypatch.setattr(service, "EPHEMERAL_SECONDS", 0.0)
     monkeypatch.setattr(service, "REPORT_SECONDS", 0.0)
     monkeypatch.setattr(service, "LOOK_SECONDS", 0.01)
@@ -209,7 +209,7 @@ async def test_an_ephemeral_enrollment_ends(
 
 
 async def test_one_host_takes_not_all_descriptors(tmp_path: Path) -> None:
-    """13.12: no limit of an address counts tunnels, so those of a host have their own."""
+    """13.12: tunnels are exempt from per-address limits, so hosts have their own."""
     gateway = Gateway(tmp_path, "first-use")
     answers = [await gateway.open(number=number) for number in range(66)]
     assert answers.count(OpeningFault.OVERLOADED) == 2
@@ -244,7 +244,7 @@ async def test_one_tenants_hosts_leave_connections_for_others(tmp_path: Path) ->
 
 
 async def test_a_host_cannot_reconnect_without_end(tmp_path: Path) -> None:
-    """13.12: every tunnel that opens or ends changes the routing table of every process."""
+    """13.12: each tunnel change updates the routing table of every process."""
     gateway = Gateway(tmp_path, "first-use")
     for number in range(120):
         assert isinstance(await gateway.open(number=number), AdmittedTunnel)
@@ -293,7 +293,7 @@ async def test_concurrent_joins_at_two_gateways_use_a_token_exactly(tmp_path: Pa
 
 
 async def test_two_keys_cannot_join_with_one_host_id(tmp_path: Path) -> None:
-    """13.5: a token never gives an id another key, not even within one batch."""
+    """13.5: a token never rebinds an ID to another key, even within one batch."""
     gateway = await with_token(tmp_path, uses=5)
     answers = await asyncio.gather(
         join(gateway, "other"), *(gateway.open(key, "join-1.secret") for key in "ab")
@@ -304,7 +304,7 @@ async def test_two_keys_cannot_join_with_one_host_id(tmp_path: Path) -> None:
 
 
 async def test_only_wrong_tokens_count_against_an_address(tmp_path: Path) -> None:
-    """13.12: an unavailable state is not the host's failure."""
+    """13.12: an unavailable state store does not count against the host."""
     gateway = await with_token(tmp_path, uses=1)
     gateway.durable.away = True
     for _ in range(70):
@@ -317,7 +317,7 @@ async def test_only_wrong_tokens_count_against_an_address(tmp_path: Path) -> Non
 
 
 async def test_joining_registers_only_free_apps_and_names(tmp_path: Path) -> None:
-    """13.5: another tenant keeps its app and its label."""
+    """13.5: another tenant's app and label are not taken over."""
     gateway = await with_token(tmp_path, uses=5)
     theirs = register(app_id="bank", label="money", tenant="acme")
     await gateway.durable.write(theirs)
@@ -347,7 +347,7 @@ async def test_an_internal_app_has_no_url(tmp_path: Path) -> None:
 
 
 async def test_joining_registers_nothing_that_the_operator_did_not_choose(tmp_path: Path) -> None:
-    """13.5: neither a pattern of an ephemeral token, nor any app with `apps = "registered"`."""
+    """13.5: ephemeral token patterns and `apps = "registered"` never register apps."""
     gateway = await with_token(tmp_path, uses=5, ephemeral=True)
     assert isinstance(await join(gateway, "h1", "blog"), AdmittedTunnel)
     gateway.settings = gateway.settings.model_copy(update={"apps": "registered"})

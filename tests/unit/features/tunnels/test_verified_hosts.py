@@ -1,4 +1,4 @@
-"""For how long the yes of a platform's verifier counts (contract 13.5)."""
+"""Tests how long a platform verifier's approval remains valid (contract 13.5)."""
 
 from dataclasses import replace
 
@@ -18,7 +18,7 @@ def confirmed() -> VerifiedHosts:
 
 
 def test_a_yes_opens_tunnels_for_five_minutes_and_longer_while_nobody_answers() -> None:
-    """13.5: for the same key and token; an hour while the verifier is away, for the same key."""
+    """13.5: it lasts five minutes for a key and token, or an hour for the key in an outage."""
     hosts, other = confirmed(), replace(CLAIM, token="another")
     assert hosts.counts(CLAIM, FRESH_SECONDS - 1)
     assert not hosts.counts(CLAIM, FRESH_SECONDS)
@@ -30,7 +30,7 @@ def test_a_yes_opens_tunnels_for_five_minutes_and_longer_while_nobody_answers() 
 
 
 def test_it_is_asked_again_while_a_tunnel_stands() -> None:
-    """13.5: every five minutes, sooner without an answer. Only the same claim can be denied."""
+    """13.5: hosts are rechecked every five minutes, or sooner after no reply."""
     hosts, standing = confirmed(), {"pod-1"}
     assert hosts.due(standing, FRESH_SECONDS - 1) == []
     assert hosts.due(standing, FRESH_SECONDS) == [CLAIM]
@@ -44,7 +44,7 @@ def test_it_is_asked_again_while_a_tunnel_stands() -> None:
 
 
 def test_a_host_that_has_gone_is_forgotten() -> None:
-    """13.5: after the hour in which its last yes could still open a tunnel."""
+    """13.5: the entry is removed once its one-hour approval has expired."""
     hosts = confirmed()
     assert hosts.due((), KEPT_SECONDS - 1) == []
     assert len(hosts) == 1
