@@ -1,8 +1,7 @@
-"""`./run bench`: nginx, HAProxy, Envoy, Caddy and us side by side, in one run (contract 12.7).
+"""`./run bench` compares Smart Gateway with nginx, HAProxy, Envoy and Caddy (contract 12.7).
 
-Owns the command line and the order of the stages: memory of fresh processes first, then the
-load, then the proxies that know many hostnames, then DNS, then the limiter's share. Ends whatever
-it started, also on a signal.
+The stages run in this order: memory of fresh processes, load, many hostnames, DNS, and rate limiter
+overhead. All started processes are stopped on exit, including on a signal.
 """
 
 import argparse
@@ -114,7 +113,7 @@ def arguments(argv: Sequence[str]) -> argparse.Namespace:
 
 
 class Run:
-    """One run: what is chosen, and the rows so far."""
+    """A benchmark run, with its selected cases and the results so far."""
 
     def __init__(self, parsed: argparse.Namespace, folder: Path, guard: ProcessGuard) -> None:
         quick = parsed.quick
@@ -150,7 +149,7 @@ class Run:
         ]
 
     def all(self) -> None:
-        """Measure everything that is chosen. Raises Missing, Died."""
+        """Measure all selected cases. Raises MissingDependency or Died."""
         single = [case for case in CASES if case.name in self.cases]
         plain, secure = ([case for case in single if case.tls is tls] for tls in (False, True))
         crowds = [crowd for crowd in CROWDS if crowd.name in self.cases]
@@ -181,11 +180,11 @@ class Run:
 
     @property
     def has_http(self) -> bool:
-        """Whether any HTTP is measured."""
+        """Whether any HTTP case is selected."""
         return any(name in NAMES or name == LIMITER for name in self.cases)
 
     def _limiter(self) -> None:
-        """In a process of its own, which runs the compiled data path, on both cores."""
+        """Measure the limiter in a separate process, with the compiled data path and both cores."""
         say(LIMITER)
         command = [sys.executable, "-m", "tests.bench.limiter", "--json"]
         pace = ["--rounds", str(self.pace.rounds), "--seconds", str(self.pace.seconds)]
@@ -209,7 +208,7 @@ class Run:
         self.skipped.update(skipped)
 
     def _single(self, stage: str, cases: list[Case], later: int) -> None:
-        """Measure cases with one hostname. `later`: how many follow in other stages."""
+        """Measure single-hostname cases. `later` is the number of cases in later stages."""
         tls = stage == "tls"
         names = [case.name for case in cases] + [IDLE] * (not tls)
         with self._rig(stage, tls=tls) as rig:
@@ -240,7 +239,7 @@ class Run:
             self.skipped.update(rig.skipped)
 
     def _ruled(self, cases: list[Case], later: int) -> None:
-        """Measure the apps of one gateway in turn."""
+        """Measure the apps with routing rules on one gateway."""
         with self._rig("rules", registry=True) as rig:
             say("starting the gateway, writing its rules")
             rig.start([(PLUGGED, None)])
@@ -250,7 +249,7 @@ class Run:
             self.rows += measure.rounds(rig, turns, self.pace, self._until(1 + later))
 
     def _called(self, names: list[str], later: int) -> None:
-        """Measure apps with callers and budgets in turn."""
+        """Measure the apps with caller authentication and budgets."""
         with (
             on_core(self.cores.load),
             Valkey() as valkey,
@@ -289,7 +288,7 @@ class Run:
             self.skipped.update(rig.skipped)
 
     def _until(self, stages_left: int) -> float:
-        """When this stage has had its share of the time that is left."""
+        """Return this stage's deadline, based on its share of the remaining time."""
         now = time.monotonic()
         return now + (self.deadline - now) / stages_left
 
@@ -305,7 +304,7 @@ class Run:
 
 
 def machine() -> dict[str, str]:
-    """What it was measured on and with."""
+    """Describe the machine and software versions."""
     model = re.search(r"^model name\s*: (.*)", Path("/proc/cpuinfo").read_text(), re.MULTILINE)
     return {
         "processor": model[1] if model else platform.machine(),
@@ -327,7 +326,7 @@ def _version(name: str) -> str:
 
 
 def _compile() -> str:
-    """Have the data path compiled from the present source; returns what is measured."""
+    """Compile the data path from the current source and return a description of it."""
     done = subprocess.run(
         [sys.executable, "-m", "smartgw", "compile"], capture_output=True, text=True
     )
@@ -353,24 +352,24 @@ def publish_chart(rows: Sequence[Row], facts: Mapping[str, str], how: str) -> bo
 
 
 def _alone() -> socket.socket:
-    """Make sure that no other run is on: two would measure each other. Raises Missing."""
+    """Ensure that no other benchmark is running, since two would skew each other's results."""
     held = socket.socket(socket.AF_UNIX)
     try:
-        held.bind("\0smartgw-bench")  # in no folder, and gone with this process
+        held.bind("\0smartgw-bench")  # An abstract socket, which disappears with this process.
     except OSError:
         raise Missing("another run is on, and two would measure each other") from None
     return held
 
 
 def _end_on_signal(number: int, _frame: object) -> None:
-    # One signal is enough; a further one must not break off the cleaning up.
+    # Ignore further signals, so that they cannot interrupt the cleanup.
     for other in (signal.SIGTERM, signal.SIGHUP, signal.SIGINT):
         signal.signal(other, signal.SIG_IGN)
     raise SystemExit(128 + number)
 
 
 def main(argv: Sequence[str]) -> int:
-    """Run it; returns an exit code: 0 done, 1 failed, 2 wrong usage."""
+    """Run the benchmark. Return 0 on success, 1 on failure, or 2 on a usage error."""
     parsed = arguments(argv)
     guard = ProcessGuard()
     for number in (signal.SIGTERM, signal.SIGHUP, signal.SIGINT):

@@ -1,4 +1,4 @@
-"""The gateways of the cases with callers and budgets (contract 14), and their apps."""
+"""Gateways and apps for the caller and budget cases (contract 14)."""
 
 import time
 from collections.abc import Mapping
@@ -24,11 +24,11 @@ _RECORDS: Mapping[str, Mapping[str, object]] = {
     "valkey": _METERED,
     "chat": {**_METERED, "protocol": "llm"},
 }
-"""By the last word of a case's name. Nothing is said of the other apps."""
+"""App records, keyed by the last word of the case name. Other apps use the defaults."""
 
 
 def gateways(store_url: str) -> tuple[Proxy, Proxy]:
-    """Return a gateway that counts in memory, and one that counts in this store."""
+    """Return a gateway with in-memory counters and one with counters in this Redis server."""
     shared = partial(with_settings, sections={"redis": {"servers": [store_url]}})
     return (
         Proxy("smartgw", "counting in memory", _with_issuer),
@@ -43,7 +43,7 @@ def _with_issuer(site: Site) -> Launch:
 
 
 def turn(name: str, alone: Running, shared: Running) -> Turn:
-    """Register the app of a case. Return the case with its credential, at its gateway."""
+    """Register a case's app, and return the target with its credential and gateway."""
     called = CALLED[name]
     running, kind = shared if called.shared else alone, name.removeprefix("callers-")
     gateway = ApiEndpoint(f"127.0.0.1:{running.site.internal_port}")

@@ -1,8 +1,4 @@
-"""What is measured: the cases of the benchmark, their names (contract 12.7) and their requests.
-
-Owns which requests are sent, how many at once and at which sizes. Does not send them (load.py)
-and knows no proxy.
-"""
+"""The benchmark cases, with their names (contract 12.7), requests, sizes and concurrency."""
 
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
@@ -17,14 +13,14 @@ TUNNEL_APP = "far"
 TUNNEL_HOSTNAME = f"{TUNNEL_APP}.{BASE_DOMAIN}"
 
 SIZES = {"/1k": 1 << 10, "/64k": 64 << 10, "/1m": 1 << 20}
-"""What the upstream answers, by path; a POST to /post is read whole and answered with two bytes."""
+"""Response sizes by path. A POST to /post is read completely and gets a two-byte response."""
 VARIED_PATH = "/varied/"
 """Below this prefix, the upstream changes its response headers and body length every time."""
 VARIED_SIZES = range(529, 1529, 10)
 """Body lengths of the varied responses, in bytes. Their mean is 1 KiB."""
 POST_BYTES = 16 << 10
 MESSAGE_BYTES = 125
-"""Payload of a WebSocket message: the largest whose frame has the shortest head."""
+"""The WebSocket payload size, which is the largest that fits the shortest frame header."""
 
 _PLAIN = ("User-Agent: wrk", "Accept: */*")
 _BROWSER = (
@@ -50,11 +46,14 @@ _BROWSER = (
 
 @dataclass(frozen=True, slots=True)
 class Case:
-    """One case: `connections` clients, each of which sends its next request when answered.
+    """A case in which each client sends its next request when it receives a response.
 
-    `fields` are header lines, `body` is the size of a POST's. With `websocket` a request is one
-    message and its echo. `tls`: over HTTPS. `streams`: requests at once on a connection, by HTTP/2;
-    0 for HTTP/1.1. `half_load`: clients pause, so that the proxy gets half of its highest rate.
+    Attributes:
+        headers: The request header lines.
+        body: The size of the POST body.
+        websocket: Whether a request is one WebSocket message and its echo.
+        streams: Concurrent HTTP/2 requests per connection, or 0 for HTTP/1.1.
+        half_load: Whether clients pause so that the proxy runs at half its maximum rate.
     """
 
     name: str
@@ -76,7 +75,9 @@ class Case:
 
     @property
     def pausable(self) -> bool:
-        """Whether the load can pause. A chat would go on, and clients that wait would bunch up."""
+        """Whether the load can be paused. Chats would continue, and paced clients would
+        bunch up.
+        """
         return not self.half_load and self.path != CHAT_PATH
 
 
@@ -132,7 +133,7 @@ CASES = (
 )
 
 FORWARDED = ("get-1k-c1", "get-1k-c32", "get-64k-c32", "post-16k-c32")
-"""The cases in which forwards to another cluster are measured."""
+"""The cases that also measure forwarding to another cluster."""
 MOST_CLUSTERS = 32
 
 RULED = {
@@ -144,7 +145,7 @@ RULED = {
         ("python", "python", "the same with a plugin in Python"),
     )
 }
-"""Cases of one gateway only, by app: what its rules cost a request (contract 15.15)."""
+"""Gateway-only cases, by app, that measure the per-request cost of rules (contract 15.15)."""
 
 CHAT_PATH = "/v1/chat/completions"
 CHAT_CALL = '{"model": "m", "stream": true, "messages": [{"role": "user", "content": "Hello!"}]}'
@@ -153,9 +154,9 @@ CHAT_EVENTS = 200
 
 @dataclass(frozen=True, slots=True)
 class CalledCase:
-    """A case of callers and budgets. Its name is that of its app.
+    """A caller or budget case, named after its app.
 
-    `without`: the case that it is compared with. `shared`: the gateway counts in a Valkey.
+    `baseline` is the case it is compared with. With `shared`, the counters are in Valkey.
     """
 
     case: Case
@@ -184,21 +185,21 @@ CALLED = {
         _called("chat", "chat-none", "the same with a key and two buckets of tokens"),
     )
 }
-"""What callers and budgets cost a request, by name (contract 14)."""
+"""Cases, by name, that measure the per-request cost of callers and budgets (contract 14)."""
 
 IDLE = "idle-keepalive"
 IDLE_WHAT = "memory of an idle keep-alive connection"
 
 HOT_HOSTS = 10
-MOST_APPS = 1000  # of one announcement
+MOST_APPS = 1000  # The limit for one announcement.
 
 
 @dataclass(frozen=True, slots=True)
 class Crowd:
-    """A case in which a proxy knows many hostnames, asked with GET 1 KiB at 32 connections.
+    """A case with many hostnames, measured with 1 KiB GET requests on 32 connections.
 
-    `routes` hostnames lead to `hosts` hosts. Requests go in turn to the `asked` hostnames of
-    `HOT_HOSTS` of them, so that the connections to hosts are as many in each of these cases.
+    `routes` hostnames map to `hosts` hosts. Requests rotate through the hostnames of only
+    `HOT_HOSTS` hosts, so every case uses the same number of upstream connections.
     """
 
     name: str
@@ -208,7 +209,7 @@ class Crowd:
 
     @property
     def apps(self) -> tuple[tuple[str, ...], ...]:
-        """The app ids of each host; the hot hosts come first and have the most."""
+        """The app IDs of each host. The hot hosts come first and have the most apps."""
         hot = min(MOST_APPS, self.routes // HOT_HOSTS)
         counts = [hot] * HOT_HOSTS
         cold = self.hosts - HOT_HOSTS
@@ -220,7 +221,7 @@ class Crowd:
 
     @property
     def hostnames(self) -> list[str]:
-        """Every hostname that is known."""
+        """All configured hostnames."""
         return [f"app-{number}.{BASE_DOMAIN}" for number in range(self.routes)]
 
     @property
@@ -230,7 +231,7 @@ class Crowd:
 
     @property
     def asked(self) -> list[str]:
-        """The hostnames that requests go to."""
+        """The hostnames that receive requests."""
         return [f"{app}.{BASE_DOMAIN}" for apps in self.apps[:HOT_HOSTS] for app in apps]
 
 
@@ -239,7 +240,7 @@ MANY = Crowd("many-routes-100000", "100,000 routes to 1,000 hosts", 100_000, 1_0
 MANY_HOSTS = Crowd("many-hosts-100000", "110,000 routes to 100,000 hosts", 110_000, 100_000)
 MOST = Crowd("many-routes-1000000", "1,000,000 routes to 1,000 hosts", 1_000_000, 1_000)
 LARGEST = (MANY_HOSTS, MOST)
-"""Measured for our gateway only, and only if they are named: they take minutes to start."""
+"""Measured only for our gateway and only on request, because they take minutes to start."""
 CROWDS = (FEW, MANY, *LARGEST)
 NAMES = (
     *(case.name for case in CASES),
@@ -249,5 +250,5 @@ NAMES = (
 
 
 def chosen(words: Sequence[str], names: Sequence[str]) -> tuple[str, ...]:
-    """Those of `names` that one of `words` names, as it stands or as a pattern with `*`."""
+    """Return the names that match any of the patterns, where `*` is a wildcard."""
     return tuple(name for name in names if any(fnmatchcase(name, word) for word in words))

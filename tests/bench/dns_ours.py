@@ -1,6 +1,6 @@
-"""Our wire server, without a gateway: `python tests/bench/dns_ours.py PORT ZONE SIGNED`.
+"""Runs our DNS server without a gateway: `python tests/bench/dns_ours.py PORT ZONE SIGNED`.
 
-Rates are counted as usual, and let a benchmark's one client through.
+Rate limiting stays enabled, with a limit high enough for the benchmark's single client.
 """
 
 import asyncio
@@ -30,7 +30,7 @@ def signed(text: str) -> SignedZone:
 
 
 async def main(port: int, zone: str, to_sign: str) -> None:
-    """Serve two master files, the second one signed, until the process is ended."""
+    """Serve two zone files, signing the second, until the process is stopped."""
     responder = Responder(secrets.token_bytes(32), RATE, time.time)
     responder.catalog = Catalog.of([master.read(zone), signed(to_sign)])
     server = Server(responder, [bind("127.0.0.1", port)])

@@ -1,7 +1,4 @@
-"""The results of DNS as Markdown tables, CPU time a query against BIND's and Knot's.
-
-Pure. Owns the layout; the rest of the page is report.py's.
-"""
+"""Formats the DNS results as Markdown tables of CPU time per query, relative to BIND and Knot."""
 
 from collections.abc import Sequence
 
@@ -16,7 +13,7 @@ _HEADS = (
 
 
 def document(rows: Sequence[Row]) -> str:
-    """All tables, as they stand on the page; empty without rows."""
+    """Return all DNS tables, or an empty string if there are no rows."""
     parts = []
     for case in CASES:
         found = [row for row in rows if row.case == case.name]

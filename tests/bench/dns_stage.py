@@ -1,7 +1,6 @@
-"""DNS: our wire server beside BIND, PowerDNS, Knot and NSD, each with one thread on one core.
+"""Compares our DNS server with BIND, PowerDNS, Knot and NSD, each on one thread and core.
 
-Owns the cases, the servers, the load (dnsperf) and the order of the rounds. What a sample is worth
-is stats.py's, the tables are report.py's.
+This module defines the cases, servers, load (dnsperf) and rounds. stats.py aggregates the samples.
 """
 
 import contextlib
@@ -26,7 +25,9 @@ from tests.support.dns.servers import Authoritative, Bind, Knot, Nsd, Pdns, syst
 
 _CLIENTS, _OUTSTANDING = 8, 100
 _APPS = 100
-_MOST_RATE = 300_000  # names a second that no server comes to on this load's core
+_MOST_RATE = (
+    300_000  # Queries per second, higher than any server can reach with this load generator.
+)
 _WAIT_FOR_CORES = 0.2
 _ZONE = f"""\
 $ORIGIN {BASE_DOMAIN}.
@@ -45,10 +46,11 @@ _TO_SIGN = _ZONE.replace(BASE_DOMAIN, _SIGNED_DOMAIN)
 
 @dataclass(frozen=True, slots=True)
 class DnsCase:
-    """Which questions are sent: type A, with EDNS, by 8 clients with 100 outstanding in all.
+    """A query pattern: type A with EDNS, from 8 clients with 100 queries outstanding in total.
 
-    `fresh`: each name is asked for once; else 100 names are asked for again and again.
-    `signed`: they have the DO bit, and go to a signed copy of the zone.
+    Attributes:
+        fresh: Whether each name is queried only once. Otherwise, 100 names are repeated.
+        signed: Whether queries set the DO bit and go to a signed copy of the zone.
     """
 
     name: str
@@ -66,7 +68,7 @@ CASES = (
 
 
 class Ours(Authoritative):
-    """Our wire server."""
+    """Our DNS server."""
 
     def command(self) -> list[str]:
         path, _ = self.zones.values()
@@ -81,14 +83,14 @@ class Ours(Authoritative):
 
 
 class CachingPdns(Pdns):
-    """PowerDNS with the caches that it has by default."""
+    """PowerDNS with its default caches."""
 
     caches = ""
 
 
 @dataclass(frozen=True, slots=True)
 class DnsServer:
-    """One of the servers: its name in the results, how to make it and how to get it."""
+    """A server's name in the results, its factory, and the packages that install it."""
 
     name: str
     make: Callable[[Mapping[str, str]], Authoritative]
@@ -106,7 +108,7 @@ SERVERS = (
 
 @dataclass(frozen=True, slots=True)
 class Load:
-    """What a run of dnsperf has seen; `errors` are lost questions and answers with an rcode."""
+    """The result of a dnsperf run. `errors` counts lost queries and error responses."""
 
     queries: int
     rate: float
@@ -114,7 +116,7 @@ class Load:
 
 
 def parse_dnsperf(text: str) -> Load:
-    """Read what dnsperf prints. Raises LoadFailed when a figure is missing."""
+    """Parse dnsperf's output. Raises LoadFailed if a value is missing."""
 
     def figure(pattern: str) -> float:
         match = re.search(pattern, text, re.MULTILINE)
@@ -134,18 +136,18 @@ def parse_dnsperf(text: str) -> Load:
 
 
 def command(case: DnsCase, port: int, seconds: int, questions: Path) -> list[str]:
-    """The call of dnsperf."""
+    """Return the dnsperf command line."""
     return [
         *("dnsperf", "-s", "127.0.0.1", "-p", str(port), "-d", str(questions)),
         *("-l", str(seconds), "-c", str(_CLIENTS), "-q", str(_OUTSTANDING), "-T", "1", "-e"),
         *(("-D",) if case.signed else ()),
-        # Once through the file: what is in it is not asked for again.
+        # Go through the file only once, so that no name is repeated.
         *(("-n", "1") if case.fresh else ()),
     ]
 
 
 def questions(case: DnsCase, seconds: int, turn: int) -> Iterator[str]:
-    """The lines that dnsperf asks; no two turns have a name of a fresh case in common."""
+    """Yield dnsperf's input lines. In a fresh case, no two runs share a name."""
     count = _MOST_RATE * seconds if case.fresh else _APPS
     head = f"t{turn:x}-" if case.fresh else "app-"
     domain = _SIGNED_DOMAIN if case.signed else BASE_DOMAIN
@@ -153,7 +155,7 @@ def questions(case: DnsCase, seconds: int, turn: int) -> Iterator[str]:
 
 
 class Stage:
-    """The servers of one run. Enter it to start them; `skipped` says which are not."""
+    """A context manager that runs the servers. `skipped` lists those that are unavailable."""
 
     def __init__(self, folder: Path, cores: Cores, servers: Sequence[DnsServer]) -> None:
         self._folder = folder
@@ -181,10 +183,12 @@ class Stage:
         self._stack.close()
 
     def rounds(self, case: DnsCase, pace: Pace, deadline: float) -> list[Row]:
-        """Measure all servers in a case, round after round, as measure.rounds does."""
+        """Measure all servers on a case in rounds, like `measure.rounds`."""
         samples: dict[str, list[Sample]] = {name: [] for name in self.running}
         if case.signed:
-            samples.pop("powerdns", None)  # from files alone, it gives no signatures
+            samples.pop(
+                "powerdns", None
+            )  # PowerDNS does not serve signatures from zone files alone.
         for number in range(pace.rounds):
             if number and time.monotonic() > deadline:
                 say(f"{case.name}: time is over after {number} rounds of {pace.rounds}")
@@ -196,7 +200,7 @@ class Stage:
                 except LoadFailed as failed:
                     say(f"{case.name}: {name} failed: {failed}", lasting=True)
                     del samples[name]
-        # dnsperf tells no percentiles.
+        # dnsperf does not report percentiles.
         return [
             replace(stats.row(case.name, name, taken), p50_us=None, p99_us=None)
             for name, taken in samples.items()
@@ -237,7 +241,7 @@ class Stage:
 
 
 def versions() -> dict[str, str]:
-    """The versions of the servers that are there."""
+    """Return the versions of the installed servers."""
     found = {}
     for name, option in (
         ("named", "-v"),
@@ -261,7 +265,7 @@ def measured(
     pace: Pace,
     deadline: float,
 ) -> tuple[list[Row], dict[str, str]]:
-    """Measure; returns the rows, and what is missing with how to get it."""
+    """Run the cases, and return the rows and install hints for the missing servers."""
     if shutil.which("dnsperf") is None:
         return [], {"dnsperf": "apt-get install -y dnsperf"}
     rows: list[Row] = []

@@ -1,6 +1,6 @@
-"""Envoy's configuration in the benchmark, as its own advice on benchmarks has it.
+"""Envoy's benchmark configuration, following Envoy's own benchmarking guidance.
 
-That advice: one worker, no circuit breaker within reach, no request ids, no statistics.
+It uses one worker, with circuit breakers, request IDs and statistics effectively disabled.
 """
 
 from collections.abc import Sequence

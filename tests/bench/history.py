@@ -1,6 +1,6 @@
-"""The figures of each release, in one table: docs/performance-history.md.
+"""Maintains the table of results per release in docs/performance-history.md.
 
-Pure. The table has ratios to nginx, because releases are measured on different machines.
+The table has ratios to nginx, because releases are measured on different machines.
 """
 
 from collections.abc import Sequence

@@ -1,8 +1,8 @@
-"""What the limiter costs a request: in memory, and in a Valkey that gateways share (contract 6.6).
+"""Measures the rate limiter's cost per request, in memory and with Valkey (contract 6.6).
 
-`python -m tests.bench.limiter [--rounds 5] [--seconds 2] [--json]`. In memory it is called by
-itself, many times; with a Valkey it is the difference between two gateways that take turns, and the
-store's own CPU beside it. Owns the comparison; how a proxy is measured is measure.py's.
+Usage: `python -m tests.bench.limiter [--rounds 5] [--seconds 2] [--json]`. The in-memory limiter is
+called directly in a loop. The Valkey cost is the difference between two gateways that are measured
+alternately, and Valkey's own CPU time is reported separately.
 """
 
 from __future__ import annotations
@@ -23,7 +23,8 @@ from pathlib import Path
 from smartgw.base.build import native
 
 if __name__ == "__main__":
-    native.install()  # as `smartgw` does, before anything that may be compiled is imported
+    # Like `smartgw`, install this before importing any module that may be compiled.
+    native.install()
 
 from smartgw.base.settings.core import Settings
 from smartgw.commands.demo.children import ProcessGuard
@@ -47,8 +48,13 @@ MOST_MEMORY_US, MOST_SHARED_US, MOST_TRIPS = 1.5, 8.0, 0.2
 
 @dataclass(frozen=True, slots=True)
 class Cost:
-    """Microseconds of CPU a request: of the gateway counting in memory, of the gateway counting
-    in a store beside what it costs without any limiter, of the store; and round trips a request.
+    """The limiter's cost per request.
+
+    Attributes:
+        memory: Gateway CPU microseconds with in-memory counters.
+        shared: Additional gateway CPU microseconds with counters in Valkey.
+        store: Valkey CPU microseconds.
+        trips: Round trips to Valkey.
     """
 
     memory: float
@@ -65,7 +71,7 @@ class Cost:
 
     @property
     def good(self) -> bool:
-        """Whether each is within its bound."""
+        """Whether every value is within its limit."""
         return (
             self.memory <= MOST_MEMORY_US
             and self.shared <= MOST_SHARED_US
@@ -74,7 +80,7 @@ class Cost:
 
 
 async def _in_memory() -> float:
-    """The step as the path calls it, microseconds of CPU, at its best of several looks."""
+    """Return the CPU microseconds of one limiter call, as the best of several runs."""
     settings = Settings.model_validate(
         {
             "cluster": "bench",
@@ -96,7 +102,7 @@ async def _in_memory() -> float:
             exchanges.append(exchange)
         start = time.process_time()
         for exchange in exchanges:
-            # As many as pass; what is refused costs another few microseconds.
+            # Send only as many as are allowed, because a rejection costs a few more microseconds.
             for _ in range(settings.rate_limits.requests):
                 limits.charge(exchange)
         calls = _APPS * settings.rate_limits.requests
@@ -119,7 +125,7 @@ def _row(rows: Sequence[Row], name: str) -> float:
 
 
 def run(pace: Pace, folder: Path, guard: ProcessGuard, cores: Cores) -> Cost:
-    """Measure all of it; `folder` is empty. Raises Missing, Died."""
+    """Run all measurements in an empty directory. Raises MissingDependency or Died."""
     case = next(case for case in CASES if case.name == CASE)
     memory = asyncio.run(_in_memory())
     with on_core(cores.load):
@@ -158,7 +164,7 @@ def run(pace: Pace, folder: Path, guard: ProcessGuard, cores: Cores) -> Cost:
 
 
 def main(argv: Sequence[str]) -> int:
-    """Measure and print the figure; exit code 1 when one is above its bound."""
+    """Measure and print the costs. Return 1 if any exceeds its limit."""
     parser = argparse.ArgumentParser("limiter", description=(__doc__ or "").partition("\n")[0])
     parser.add_argument("--rounds", type=int, default=5)
     parser.add_argument("--seconds", type=int, default=2)

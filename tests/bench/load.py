@@ -1,7 +1,4 @@
-"""The load: how wrk and h2load are called and what they say, and the same for our WebSocket client.
-
-Owns the command lines and the reading of the results. What is asked is in cases.py.
-"""
+"""Runs the load generators (wrk, h2load and our WebSocket client) and parses their results."""
 
 import json
 import os
@@ -24,17 +21,17 @@ _UNITS = {"us": 1.0, "ms": 1e3, "s": 1e6, "m": 60e6, "h": 3600e6}
 _TIMEOUT = "10s"
 _LATE_SECONDS = 30
 OWN_OPENSSL = {"OPENSSL_CONF": os.devnull}
-"""For all that is measured or loads: with OpenSSL's own list of groups, as on most machines."""
+"""Makes proxies and load generators use OpenSSL's default groups, as most machines do."""
 ROOT = Path(__file__).parents[2]
 
 
 class LoadFailed(Exception):
-    """The load generator did not give a result; the text is what it printed."""
+    """The load generator produced no result. The message contains its output."""
 
 
 @dataclass(frozen=True, slots=True)
 class Result:
-    """What a run of load has seen; `errors` counts answers other than 2xx and socket errors."""
+    """The result of a load run. `errors` counts non-2xx responses and socket errors."""
 
     requests: int
     rps: float
@@ -44,7 +41,7 @@ class Result:
 
 
 def parse_wrk(text: str) -> Result:
-    """Read what `wrk --latency` prints. Raises LoadFailed when a figure is missing."""
+    """Parse the output of `wrk --latency`. Raises LoadFailed if a value is missing."""
 
     def figure(pattern: str) -> str:
         match = re.search(pattern, text, re.MULTILINE)
@@ -65,7 +62,7 @@ def parse_wrk(text: str) -> Result:
 
 
 def microseconds(text: str) -> float:
-    """Read a time as wrk writes it: `71.00us`, `1.20ms`, `2.00s`, `1.00m`."""
+    """Parse a wrk duration such as `71.00us`, `1.20ms`, `2.00s` or `1.00m`."""
     match = re.fullmatch(r"([\d.]+)(us|ms|s|m|h)", text)
     if match is None:
         raise LoadFailed(f"not a time of wrk: {text}")
@@ -73,7 +70,7 @@ def microseconds(text: str) -> float:
 
 
 def wrk_command(case: Case, port: int, seconds: int, script: Path | None) -> list[str]:
-    """The call of wrk: one thread, since it has one core, which it shares with the upstream."""
+    """Return the wrk command line. It uses one thread, because it shares a single core."""
     fields = (f"Host: {case.hostname}", *case.fields)
     return [
         *("wrk", "-t1", f"-c{case.connections}", f"-d{seconds}s", "--latency"),
@@ -87,7 +84,7 @@ def wrk_command(case: Case, port: int, seconds: int, script: Path | None) -> lis
 
 
 def h2load_command(case: Case, port: int, seconds: int, log: Path) -> list[str]:
-    """The call of h2load, which writes a line for each request to `log`."""
+    """Return the h2load command line, which logs each request to `log`."""
     return [
         *("h2load", "-t1", f"-c{case.connections}", f"-m{case.streams}", f"-D{seconds}"),
         *(f"--log-file={log}", f"--connect-to=127.0.0.1:{port}"),
@@ -96,7 +93,7 @@ def h2load_command(case: Case, port: int, seconds: int, log: Path) -> list[str]:
 
 
 def parse_h2load(text: str, log: str) -> Result:
-    """Read what h2load prints, and its log of requests. Raises LoadFailed without a request."""
+    """Parse h2load's output and request log. Raises LoadFailed if there were no requests."""
     rate = re.search(r"^finished in .*?, ([\d.]+) req/s", text, re.MULTILINE)
     lines = [line.split("\t") for line in log.splitlines()]
     if rate is None or not lines:
@@ -112,12 +109,12 @@ def parse_h2load(text: str, log: str) -> Result:
 
 
 def post_script(size: int) -> str:
-    """A script for wrk that posts `size` bytes."""
+    """Return a wrk script that posts `size` bytes."""
     return f'wrk.method = "POST"\nwrk.body = string.rep("x", {size})\n'
 
 
 def tls_script() -> str:
-    """A script for wrk that asks for a hostname, and connects to this machine."""
+    """Return a wrk script that requests a hostname but connects to loopback."""
     return """\
 function wrk.resolve(host, service)
   wrk.addrs = wrk.lookup("127.0.0.1", service)
@@ -177,7 +174,7 @@ def case_script(case: Case) -> str:
 
 
 def half_load_script(connections: int, highest_rps: float) -> str:
-    """A script for wrk whose clients pause at random, so that they send half of `highest_rps`."""
+    """Return a wrk script that pauses randomly, so that clients send half of `highest_rps`."""
     # A client's cycle is its pause and one request. wrk pauses for whole milliseconds.
     mean_ms = 1000 * (2 * connections - 1) / highest_rps
     return f"""\
@@ -188,9 +185,9 @@ end
 
 
 def rotation_script(hostnames: Sequence[str]) -> str:
-    """A script for wrk that asks the hostnames in an order that no cache can follow.
+    """Return a wrk script that requests the hostnames in a cache-defeating order.
 
-    The requests are made before the start, so that the load costs as much for 10 as for 10,000.
+    Requests are built in advance, so the load costs the same for 10 hostnames as for 10,000.
     """
     names = ",".join(f'"{name}"' for name in hostnames)
     return f"""\
@@ -215,9 +212,9 @@ end
 
 
 class Load:
-    """A load generator at work on one proxy. It ends by itself, `seconds` after it has begun.
+    """A load generator that runs against one proxy for `seconds`.
 
-    Raises LoadFailed if it is not installed.
+    Raises LoadFailed if the program is not installed.
     """
 
     def __init__(self, case: Case, port: int, seconds: int, script: Path | None) -> None:
@@ -243,7 +240,9 @@ class Load:
                 text=True,
                 cwd=ROOT,
                 env=os.environ | OWN_OPENSSL,
-                preexec_fn=partial(die_with, os.getpid()),  # stopped, it would never end
+                preexec_fn=partial(
+                    die_with, os.getpid()
+                ),  # A stopped process would never exit by itself.
             )
         except FileNotFoundError:
             self._folder.cleanup()
@@ -258,17 +257,17 @@ class Load:
 
     @property
     def over(self) -> bool:
-        """Whether it has ended, or should have long ago."""
+        """Whether the generator has exited or is long overdue."""
         return self._process.poll() is not None or time.monotonic() > self._deadline
 
     def work_for(self, seconds: float) -> None:
-        """Let it run for a time, then stop it. Its connections stay open."""
+        """Resume the generator for a time, then pause it. Its connections stay open."""
         self._process.send_signal(signal.SIGCONT)
         time.sleep(seconds)
         self._process.send_signal(signal.SIGSTOP)
 
     def result(self) -> Result:
-        """Wait for its end, and return what it has seen. Raises LoadFailed."""
+        """Wait for the generator to exit and return its result. Raises LoadFailed."""
         try:
             text, errors = self._process.communicate(timeout=self._deadline - time.monotonic())
         except subprocess.TimeoutExpired:
@@ -281,18 +280,18 @@ class Load:
 
 
 def run(case: Case, port: int, seconds: int, script: Path | None) -> Result:
-    """Load one proxy once. Raises LoadFailed."""
+    """Run the load once against a proxy. Raises LoadFailed."""
     with Load(case, port, seconds, script) as load:
         return load.result()
 
 
 def write_result(result: Result) -> str:
-    """One line for `read_result`."""
+    """Serialize a result as one line for `read_result`."""
     return json.dumps(asdict(result))
 
 
 def read_result(text: str) -> Result:
-    """Read what `write_result` made. Raises LoadFailed for anything else."""
+    """Parse the output of `write_result`. Raises LoadFailed for anything else."""
     try:
         return Result(**json.loads(text))
     except (ValueError, TypeError):

@@ -1,7 +1,6 @@
-"""The measurements: which proxy is measured when, for how long, and what is read meanwhile.
+"""Schedules the measurements in rounds that cover every proxy, within a time budget.
 
-Owns the order, in rounds with every proxy in turn, and the time that may take. Starts no process
-but the load (load.py); which samples count is stats.py's.
+The load comes from load.py, and stats.py decides which samples count.
 """
 
 import contextlib
@@ -29,13 +28,15 @@ _SETTLE = 0.5
 _WAIT_FOR_CORES = 0.2
 _SLICE, _BETWEEN_SLICES = 0.05, 0.004
 _UNTIL_LOGGED = 1.2 * FLUSH_INTERVAL
-"""So long after a slice, a gateway has written its log. That is a fifth of a request's cost."""
+"""The time after a slice by which a gateway has flushed its log, which is a fifth of a request's
+cost.
+"""
 _REST = 1.0
 
 
 @dataclass(frozen=True, slots=True)
 class Turn:
-    """One proxy in one case; `name` is the case's in the results, `script` wrk's."""
+    """One proxy in one case. `name` is the case name in the results, and `script` is for wrk."""
 
     name: str
     case: Case
@@ -44,13 +45,13 @@ class Turn:
 
     @property
     def port(self) -> int:
-        """Where its requests go."""
+        """The port that receives the requests."""
         return self.running.site.tls_port if self.case.tls else self.running.port
 
 
 @dataclass(frozen=True, slots=True)
 class Pace:
-    """How many rounds, seconds a sample, seconds to wait for a quiet machine before each."""
+    """The number of rounds, seconds per sample, and seconds to wait for a quiet machine."""
 
     rounds: int
     seconds: int
@@ -64,9 +65,10 @@ class _Slice(NamedTuple):
 
 
 def idle(running: Running) -> Row:
-    """Memory of one idle connection, each of which has had one answer. Raises LoadFailed.
+    """Measure the memory of an idle connection that has served one request.
 
-    Measured from the first thousands on, which live in what the start of the proxy left free.
+    The first few thousand connections are excluded, because they reuse memory freed after startup.
+    Raises LoadFailed.
     """
     with contextlib.ExitStack() as stack:
         _open(stack, running, 0, _FIRST_CONNECTIONS)
@@ -83,7 +85,7 @@ def idle(running: Running) -> Row:
 
 
 def _open(stack: contextlib.ExitStack, running: Running, first: int, count: int) -> None:
-    """Open connections, have one answer on each, and wait until the proxy has come to rest."""
+    """Open connections, send one request on each, and wait for the proxy to settle."""
     for number in range(first, first + count):
         source = f"127.0.0.{1 + number // _PER_ADDRESS}"
         asker = stack.enter_context(Asker(running.port, HOSTNAME, source))
@@ -108,7 +110,7 @@ def warm(turn: Turn) -> None:
 
 
 def at_half_load(turn: Turn) -> Turn:
-    """Find the proxy's highest rate, and return a turn with half of it. Raises LoadFailed."""
+    """Measure the proxy's maximum rate and return a target at half of it. Raises LoadFailed."""
     highest = load.run(turn.case, turn.running.port, 1, None).rps
     script = turn.running.site.folder / f"{turn.name}.lua"
     script.write_text(load.half_load_script(turn.case.connections, highest))
@@ -116,7 +118,7 @@ def at_half_load(turn: Turn) -> Turn:
 
 
 def take(rig: Rig, turn: Turn, pace: Pace) -> Sample:
-    """One sample of a proxy under load without a pause. Raises LoadFailed."""
+    """Take one sample of a proxy under continuous load. Raises LoadFailed."""
     running = turn.running
     proc.wait_quiet(pace.patience, _WAIT_FOR_CORES)
     meter = proc.Meter(running.pid, [pid for pid in rig.pids if pid != running.pid])
@@ -138,15 +140,17 @@ def take(rig: Rig, turn: Turn, pace: Pace) -> Sample:
 
 
 def interleaved(turns: Sequence[Turn], seconds: float) -> dict[Turn, tuple[float, int]]:
-    """Load all turns in short slices, each for `seconds` in all.
+    """Load all targets in short alternating slices, each for `seconds` in total.
 
-    Return the CPU µs of a request, and the number of errors. Raises LoadFailed.
+    The speed of a shared machine can vary by half within seconds, and slicing exposes all targets
+    to the same variation. The pauses distort rates and latencies, so `take_sample` measures those.
 
-    The speed of a shared machine changes by a half within seconds. In slices, all meet the same
-    changes. The pauses spoil rates and latencies, so `take` measures those.
+    A target is charged for its slices and for the log flush shortly after each. Idle CPU use is
+    deducted only for the period after a slice, because over the whole wait its error would grow
+    with the number of targets.
 
-    A turn pays for its slices, and for its log shortly after each. What a proxy uses at rest is
-    deducted after a slice only. Over the whole wait, its error would grow with the number of turns.
+    Returns:
+        The CPU microseconds per request and the error count of each target.
     """
     proxies = {turn.running for turn in turns}
     pause = _BETWEEN_SLICES if len(proxies) == len(turns) else _UNTIL_LOGGED
@@ -187,7 +191,7 @@ def interleaved(turns: Sequence[Turn], seconds: float) -> dict[Turn, tuple[float
 
 
 def _cores_at_rest(proxies: Collection[Running]) -> dict[Running, float]:
-    """Return the share of a core that each proxy uses without requests, for its timers."""
+    """Return the fraction of a core that each idle proxy uses for its timers."""
     time.sleep(2 * FLUSH_INTERVAL)
     before = {running: _cpu_seconds(running) for running in proxies}
     time.sleep(_REST)
@@ -199,10 +203,10 @@ def _cpu_seconds(running: Running) -> float:
 
 
 def rounds(rig: Rig, turns: Sequence[Turn], pace: Pace, deadline: float) -> list[Row]:
-    """Measure all turns, round after round, so that what disturbs one disturbs all.
+    """Measure all targets in rounds, so that a disturbance affects them equally.
 
-    One round is always made, a further one only while `deadline` (monotonic) is not over. A proxy
-    that fails alone is named on stderr and has no row. Raises LoadFailed.
+    The first round always runs, and further rounds run until the monotonic `deadline`. A proxy that
+    fails individually is reported on stderr and gets no row. Raises LoadFailed.
     """
     samples: dict[Turn, list[Sample]] = {}
     for turn in turns:
@@ -222,7 +226,7 @@ def rounds(rig: Rig, turns: Sequence[Turn], pace: Pace, deadline: float) -> list
 
 
 def _round(rig: Rig, turns: Sequence[Turn], pace: Pace, progress: str) -> dict[Turn, Sample]:
-    """Return a sample of each turn that does not fail."""
+    """Return a sample for each target that does not fail."""
     taken: dict[Turn, Sample] = {}
     for turn in turns:
         say(f"{turn.name}: {progress}, {turn.running.proxy.name}")
@@ -233,7 +237,8 @@ def _round(rig: Rig, turns: Sequence[Turn], pace: Pace, progress: str) -> dict[T
     busy = [turn for turn in taken if turn.case.pausable]
     if len(busy) > 1:
         say(f"{busy[0].name}: {progress}, all proxies interleaved")
-        # A round is set aside for all or for none, so that their medians are of the same times.
+        # A round is discarded for all targets or none, so that their medians cover the same
+        # periods.
         others = fmean(taken[turn].others for turn in busy)
         for turn, (cpu_us, errors) in interleaved(busy, pace.seconds / 2).items():
             errors += taken[turn].errors

@@ -1,7 +1,4 @@
-"""Our gateway in the benchmark: one, or two that forward to each other (contract 4.5, 5).
-
-Owns how they are configured, with all their defaults, and the rules of their apps.
-"""
+"""Configures our gateway for the benchmark, alone or as a forwarding pair (contract 4.5, 5)."""
 
 import json
 import sys
@@ -45,11 +42,11 @@ RULES: Mapping[str, Mapping[str, object]] = {
     },
     "python": {"plugins": [{"python": {"file": "mark.py"}}]},
 }
-"""The rules of the apps of `RULED`."""
+"""The rules of the apps in `RULES_CASES`."""
 
 
 def smartgw(site: Site, *, log: bool = True, compiled: bool = True, workers: int = 1) -> Launch:
-    """One gateway. `compiled`: as `smartgw compile` leaves it, which is done before."""
+    """Launch one gateway. With `compiled`, it uses the modules built by `smartgw compile`."""
     sections: Sections = {} if log else {"log": {"access": "off"}}
     sections = {**sections, "processes": {"workers": workers}}
     return Launch(
@@ -59,7 +56,7 @@ def smartgw(site: Site, *, log: bool = True, compiled: bool = True, workers: int
 
 
 def with_plugins(site: Site) -> Launch:
-    """One gateway with the plugin in Python that `RULES` names."""
+    """Launch one gateway with the Python plugin that `RULES` refers to."""
     folder = site.folder / "plugins"
     folder.mkdir()
     (folder / "mark.py").write_text(
@@ -69,12 +66,12 @@ def with_plugins(site: Site) -> Launch:
 
 
 def with_settings(site: Site, sections: Sections) -> Launch:
-    """One gateway with these settings beside the usual ones."""
+    """Launch one gateway with additional settings."""
     return Launch(_serve(_config(site, sections)))
 
 
 def put_rules(site: Site) -> None:
-    """Register the apps of the cases with their rules, and wait until these are in force."""
+    """Register the cases' apps and rules, and wait until they are active."""
     gateway = ApiEndpoint(f"127.0.0.1:{site.internal_port}")
     for app, case in RULED.items():
         path = f"/api/v3/apps/{app}"
@@ -91,8 +88,8 @@ def _has_rules(gateway: ApiEndpoint, case: Case) -> bool:
 
 
 def earlier(site: Site, checkout: Path) -> Launch:
-    """The gateway of another checkout, by its own Python and compiled as it was left there."""
-    # -P: without the folder that the benchmark runs in, which has this version.
+    """Launch the gateway from another checkout, with its own Python and compiled modules."""
+    # -P keeps the current directory, which contains this version, off the import path.
     command = [str(checkout / ".venv/bin/python"), "-P", *smartgw(site).command[1:]]
     return Launch(command_for(checkout, command), {"PYTHONPATH": str(checkout)})
 
@@ -100,11 +97,10 @@ def earlier(site: Site, checkout: Path) -> Launch:
 def forwarding(
     site: Site, *, tls: bool = False, dead_owner: bool = False, clusters: int = 2
 ) -> Launch:
-    """Two gateways: a request comes to that of a cluster without hosts, and is served by that of
-    the benchmark's hosts.
+    """Launch two gateways. One has no hosts and forwards requests to the other.
 
-    That one owns the app, or, with `dead_owner`, a third cluster that is not there. Further
-    `clusters` are only listed.
+    The serving cluster owns the app. With `dead_owner`, an unreachable third cluster owns it
+    instead. Any further `clusters` appear only in the cluster list.
     """
     port, internal, nobody = site.spare_ports
     entry, *others = clusters_of(site.cluster, clusters + dead_owner, dead_owner=dead_owner)
@@ -130,7 +126,8 @@ def forwarding(
 
     folder = site.folder / "serving"
     folder.mkdir()
-    # The app is known there, for the enrollment list names it; its host is of the other cluster.
+    # The entry cluster knows the app from the enrollment list, but its host is in the other
+    # cluster.
     first = replace(site, cluster=entry)
     second = replace(site, folder=folder, port=port, internal_port=internal)
     listen = {"peers": f"127.0.0.1:{port}", "http": [f"127.0.0.1:{nobody}"]} if tls else {}
@@ -142,8 +139,8 @@ def forwarding(
 
 
 def clusters_of(serving: str, count: int, *, dead_owner: bool) -> tuple[str, ...]:
-    """Return the other ids of `count` clusters. `serving` owns the app, or else the last one."""
-    # The places among the sorted ids decide.
+    """Return the other IDs of `count` clusters, so that `serving` or the last owns the app."""
+    # Ownership depends on the position among the sorted IDs.
     for before in range(count):
         others = [f"{'a' if number < before else 'z'}-{number}" for number in range(count - 1)]
         found = owner(APP, (serving, *others))
@@ -157,9 +154,7 @@ def _serve(config: Path) -> list[str]:
 
 
 def _config(site: Site, more: Sections) -> Path:
-    """Write a configuration: defaults, but for ports, the log's file, how much one client may ask,
-    and what is laid over it.
-    """
+    """Write a config that uses the defaults except for ports, logs, rate limits and overrides."""
     top: dict[str, object] = {
         "cluster": site.cluster,
         "gateway": f"gateway-{site.port}",
@@ -176,7 +171,7 @@ def _config(site: Site, more: Sections) -> Path:
         if site.enrollment
         else {"mode": "first-use"},
         "log": {"access": f"{site.folder}/access.log"},
-        # It counts as usual, and lets a benchmark's one client through.
+        # Rate limiting stays enabled, with a limit high enough for the benchmark's single client.
         "rate_limits": {"requests": 1_000_000_000},
     }
     if site.long_leases:

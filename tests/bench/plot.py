@@ -1,7 +1,6 @@
-"""The README's chart, and the tables behind it in docs/performance.md.
+"""Generates the README's chart and the tables behind it in docs/performance.md.
 
 Both show the CPU time per request on varied traffic, next to the best case of identical requests.
-Pure.
 """
 
 from collections.abc import Sequence

@@ -1,7 +1,4 @@
-"""What the kernel knows about processes and the machine: CPU time, memory, who else is busy.
-
-Owns the reading of /proc. Decides nothing about what is a good sample (stats.py).
-"""
+"""Reads CPU time, memory use and machine load from /proc."""
 
 import os
 import re
@@ -14,7 +11,7 @@ _TICKS = os.sysconf("SC_CLK_TCK")
 
 
 def tree(pid: int) -> list[int]:
-    """The process and all that descend from it, as far as they are there."""
+    """Return the PIDs of a process and all its live descendants."""
     found = [pid]
     for parent in found:
         try:
@@ -28,7 +25,7 @@ def tree(pid: int) -> list[int]:
 
 
 def cpu_seconds(pids: Iterable[int]) -> float:
-    """CPU time of all threads of these processes, exact to the nanosecond (schedstat)."""
+    """Return the CPU time of all threads of these processes, from schedstat."""
     total = 0
     for pid in pids:
         try:
@@ -41,7 +38,7 @@ def cpu_seconds(pids: Iterable[int]) -> float:
 
 @dataclass(frozen=True, slots=True)
 class Memory:
-    """MiB of a process tree; PSS counts what processes share once."""
+    """The memory of a process tree in MiB. PSS counts shared pages only once."""
 
     rss: float
     pss: float
@@ -61,9 +58,9 @@ def memory(pid: int) -> Memory:
 
 
 def busy_seconds(stat: str) -> float:
-    """CPU time of all cores that was not idle, from the text of /proc/stat.
+    """Return the non-idle CPU time of all cores, given the text of /proc/stat.
 
-    Time stolen by the hypervisor counts as busy: it was not ours either.
+    Time stolen by the hypervisor counts as busy, because it was unavailable to us.
     """
     user, nice, system, _idle, _iowait, irq, softirq, steal = map(
         int, stat.partition("\n")[0].split()[1:9]
@@ -72,10 +69,10 @@ def busy_seconds(stat: str) -> float:
 
 
 class Meter:
-    """Measures from its making to `read`: the proxy's CPU time, and what others used.
+    """Measures the CPU time of the proxy and of unrelated processes, from creation to `read`.
 
-    `ours` are the roots of all other process trees that belong to the benchmark. What children
-    that have ended used counts as ours, too.
+    `benchmark_pids` are the roots of the benchmark's other process trees. Exited children also
+    count as part of the benchmark.
     """
 
     def __init__(self, proxy: int, ours: Iterable[int]) -> None:
@@ -84,7 +81,7 @@ class Meter:
         self._start = self._now()
 
     def read(self) -> tuple[float, float, float]:
-        """Seconds of CPU of the proxy; cores it used; cores that others used."""
+        """Return the proxy's CPU seconds, the cores it used, and the cores other processes used."""
         proxy, own, busy, wall = (
             after - before for after, before in zip(self._now(), self._start, strict=True)
         )
@@ -98,7 +95,7 @@ class Meter:
 
 
 def wait_quiet(patience: float, most: float) -> None:
-    """Wait until at most `most` cores are busy, for `patience` seconds at most."""
+    """Wait up to `timeout` seconds until at most `max_cores` cores are busy."""
     deadline = time.monotonic() + patience
     while time.monotonic() < deadline:
         before, start = busy_seconds(Path("/proc/stat").read_text()), time.monotonic()

@@ -1,6 +1,6 @@
-"""The results as Markdown tables and as the JSON of contract 12.7.
+"""Formats the results as Markdown tables and as the JSON of contract 12.7.
 
-Pure. Owns the layout, and the ratios: against the best variant of each other proxy in that case.
+Ratios are relative to the best variant of each other proxy in the same case.
 """
 
 from collections import Counter
@@ -39,23 +39,23 @@ _HEADS = (
 
 
 def figure(row: Row) -> float | None:
-    """What a row is compared by: CPU a request, or the memory of an idle connection."""
+    """Return a row's main metric: CPU per request, or memory per idle connection."""
     return row.idle_kib if row.case == IDLE else row.cpu_us
 
 
 def family(row: Row) -> str:
-    """The proxy without its variant."""
+    """Return the proxy name without its variant."""
     return row.proxy.partition("_")[0]
 
 
 def best(rows: Sequence[Row], case: str, proxy: str) -> float | None:
-    """The lowest figure among the variants of a proxy in a case, None without any."""
+    """Return the lowest value among a proxy's variants in a case, or None."""
     found = [figure(row) for row in rows if row.case == case and family(row) == proxy]
     return min((value for value in found if value is not None), default=None)
 
 
 def compared(rows: Sequence[Row], case: str, proxy: str) -> float | None:
-    """The figure that a proxy is compared by: ours as it comes, of the others the best."""
+    """Return the value to compare: our default configuration, or another proxy's best."""
     if proxy in OTHERS:
         return best(rows, case, proxy)
     row = _row(rows, case, proxy)
@@ -63,23 +63,23 @@ def compared(rows: Sequence[Row], case: str, proxy: str) -> float | None:
 
 
 def ratio(value: float | None, base: float | None) -> str:
-    """`1.52`, or nothing where one of the two was not measured."""
+    """Format a ratio such as `1.52`, or return "" if either value is missing."""
     return f"{value / base:.2f}" if value is not None and base else ""
 
 
 def table(heads: Sequence[str], lines: Sequence[Sequence[str]]) -> str:
-    """A Markdown table, the first column to the left and the others to the right."""
+    """Format a Markdown table, with all columns but the first aligned right."""
     rule = ["---", *("---:" for _ in heads[1:])]
     return "\n".join(f"| {' | '.join(line)} |" for line in (heads, rule, *lines))
 
 
 def overview(rows: Sequence[Row]) -> str:
-    """One line a case: the others' best figures, ours as it comes, and the ratios."""
+    """Format one line per case with the other proxies' best values, ours, and the ratios."""
     proxies = tuple(dict.fromkeys(map(family, rows)))
     lines = []
     for case in dict.fromkeys(row.case for row in rows):
         if case.startswith(("rules-", "callers-")):
-            continue  # they have tables of their own
+            continue  # These cases have their own tables.
         own = compared(rows, case, "smartgw")
         values = [_number(compared(rows, case, proxy)) for proxy in proxies]
         lines.append([case, *values, *(ratio(own, best(rows, case, proxy)) for proxy in OTHERS)])
@@ -87,10 +87,10 @@ def overview(rows: Sequence[Row]) -> str:
 
 
 def clusters(rows: Sequence[Row]) -> str:
-    """Simulate 1 to 32 clusters, from what a local request and a forward cost; empty without.
+    """Model 1 to 32 clusters from the costs of a local request and a forward, if measured.
 
-    10,000 apps get equal traffic, which enters at any cluster alike. The busiest cluster sets the
-    limit. Each end of a forward pays half of it.
+    10,000 apps get equal traffic, which enters evenly across the clusters. The busiest cluster sets
+    the limit, and each end of a forward bears half of its cost.
     """
     local = compared(rows, DIRECT, "smartgw")
     forward = compared(rows, DIRECT, f"smartgw_forward-{MOST_CLUSTERS}")
@@ -112,10 +112,10 @@ def clusters(rows: Sequence[Row]) -> str:
 
 
 def forwards(rows: Sequence[Row]) -> str:
-    """What forwards cost beside a local request, one line a case and variant; empty without any.
+    """Format the cost of forwarding relative to a local request, if it was measured.
 
-    CPU is that of both gateways; both run on one core here, so the rate of forwards is of half a
-    core each. Two of nginx are compared with one.
+    The CPU time covers both gateways. They share one core, so the forwarding rate is for half a
+    core each. Two chained nginx instances are compared with one.
     """
     lines = []
     for row in rows:
@@ -140,7 +140,7 @@ def forwards(rows: Sequence[Row]) -> str:
 
 
 def tunnel(rows: Sequence[Row]) -> str:
-    """Say what a host that dials the gateway costs; empty if that or a direct one is missing."""
+    """Describe the cost of a tunnel relative to a direct connection, if both were measured."""
     dialing, direct = (_row(rows, case, "smartgw") for case in (TUNNEL, DIRECT))
     if dialing is None or direct is None:
         return ""
@@ -149,7 +149,7 @@ def tunnel(rows: Sequence[Row]) -> str:
 
 
 def rules(rows: Sequence[Row]) -> str:
-    """Return what the rules of an app cost its requests; empty if that was not measured."""
+    """Format the per-request cost of an app's rules, if it was measured."""
     plain = _row(rows, RULED[APP].name, "smartgw")
     found = [(case.what, _row(rows, case.name, "smartgw")) for case in RULED.values()]
     base = None if plain is None else plain.cpu_us
@@ -162,7 +162,7 @@ def rules(rows: Sequence[Row]) -> str:
 
 
 def callers(rows: Sequence[Row]) -> str:
-    """Return what callers and budgets cost a request; empty if that was not measured."""
+    """Format the per-request cost of callers and budgets, if it was measured."""
     cost = {row.case: row.cpu_us for row in rows}
     lines = [
         [called.case.what, _number(cost[name]), ratio(cost[name], cost.get(called.without))]
@@ -177,7 +177,7 @@ def _row(rows: Sequence[Row], case: str, proxy: str) -> Row | None:
 
 
 def case_table(rows: Sequence[Row], case: str) -> str:
-    """All figures of one case."""
+    """Format all results of one case."""
     nginx, caddy = best(rows, case, "nginx"), best(rows, case, "caddy")
     rows = [row for row in rows if row.case == case]
     if case == IDLE:
@@ -216,7 +216,7 @@ def _idle_line(row: Row, nginx: float | None, caddy: float | None) -> list[str]:
 
 
 def _number(value: float | None) -> str:
-    """Three digits at least: 3.21, 32.1, 321, 32100."""
+    """Format a number with at least three digits: 3.21, 32.1, 321, 32100."""
     if value is None:
         return ""
     return f"{value:.{max(0, 2 - len(str(int(abs(value)))) + 1)}f}"
@@ -231,7 +231,7 @@ def conditions(machine: Mapping[str, str], how: str) -> str:
 def document(
     machine: Mapping[str, str], rows: Sequence[Row], skipped: Mapping[str, str], how: str
 ) -> str:
-    """All tables, as they stand on the page."""
+    """Return all tables for the performance page."""
     parts = [conditions(machine, how)]
     parts += [f"{name} is missing: {why}." for name, why in skipped.items()]
     if rows:
@@ -255,7 +255,7 @@ def document(
 
 
 def limiter(cost: Mapping[str, float]) -> str:
-    """What limits on callers cost a request (limiter.py); empty when it was not measured."""
+    """Format the per-request cost of rate limiting (limiter.py), if it was measured."""
     if not cost:
         return ""
     what = {
@@ -269,7 +269,7 @@ def limiter(cost: Mapping[str, float]) -> str:
 
 
 def replaced(page: str, text: str, markers: tuple[str, str] = (BEGIN, END)) -> str:
-    """The page with `text` between its markers. Raises ValueError for a page without them."""
+    """Replace the text between a page's markers. Raises ValueError if they are missing."""
     before, begin, rest = page.partition(markers[0])
     _, end, after = rest.partition(markers[1])
     if not begin or not end:
@@ -278,7 +278,7 @@ def replaced(page: str, text: str, markers: tuple[str, str] = (BEGIN, END)) -> s
 
 
 def results(machine: Mapping[str, str], rows: Sequence[Row]) -> dict[str, object]:
-    """The JSON object of contract 12.7; more members tell more."""
+    """Return the JSON object of contract 12.7, with some additional fields."""
 
     def rounded(row: Row) -> dict[str, object]:
         values: Mapping[str, object] = asdict(row)

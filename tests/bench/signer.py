@@ -1,9 +1,8 @@
-"""The upstream's other half: proves the hosts' keys, announces them, echoes messages and chats.
+"""The upstream's companion, which announces hosts, answers challenges, and serves echo and chat.
 
-`python -m tests.bench.signer PLAN.json` runs until it is ended, and makes PLAN.ready when all
-hosts are announced. nginx answers the requests that
-are measured and passes only challenges to here. Owns the form of the plan, and how a crowd of
-hosts is announced without drowning the gateway.
+`python -m tests.bench.signer PLAN.json` runs until it is stopped, and creates PLAN.ready once all
+hosts are announced. nginx serves the measured requests and passes only challenges to this process.
+Large groups of hosts are announced gradually to avoid overloading the gateway.
 """
 
 import asyncio
@@ -43,13 +42,13 @@ _USAGE = chunk(_EVENT % b'"choices":[],"usage":{"prompt_tokens":9,"completion_to
 _EVENT_SECONDS = 0.001
 
 AT_ONCE = 900
-"""Hosts of a crowd that are announced and not yet verified: below discovery.max_provisional."""
+"""The maximum number of announced but unverified hosts. Must be below discovery.max_provisional."""
 _PATIENCE = 20.0
 
 
 @dataclass(frozen=True, slots=True)
 class Announced:
-    """A host that is announced, with heartbeats, for as long as the process runs."""
+    """A host that is announced and sends heartbeats while the process runs."""
 
     cluster: str
     host_id: str
@@ -60,7 +59,7 @@ class Announced:
 
 @dataclass(frozen=True, slots=True)
 class CrowdPlan:
-    """Hosts that are announced once, to the gateway whose internal listener is `gateway`."""
+    """Hosts that are announced once to the gateway whose internal listener is `gateway`."""
 
     cluster: str
     addresses: list[str]
@@ -69,14 +68,14 @@ class CrowdPlan:
 
 
 class Signer(asyncio.Protocol):
-    """One connection: challenges for the host they name, or an upgrade and then echoes."""
+    """A connection that answers challenges, or echoes messages after an upgrade."""
 
     def __init__(self, responders: Mapping[str, ChallengeResponder]) -> None:
         self._responders = responders
         self._transport: asyncio.Transport
         self._buffer = b""
         self._echoing = False
-        self._prompt = 0  # bytes of a chat's body that are still to come
+        self._prompt = 0  # Unread bytes of a chat request's body.
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast("asyncio.Transport", transport)
@@ -135,14 +134,14 @@ class Signer(asyncio.Protocol):
         )
 
     def _skip_prompt(self, size: int) -> None:
-        """Drop a part of a chat's request, and answer behind the last one."""
+        """Discard part of a chat request's body, and respond after the last part."""
         self._prompt -= size
         if not self._prompt:
             self._transport.write(_STREAM)
             self._chat(CHAT_EVENTS)
 
     def _chat(self, left: int) -> None:
-        """Send the events that are left, each by itself, as a model does."""
+        """Send the remaining events one at a time, as a model does."""
         if self._transport.is_closing():
             return
         if left:
@@ -160,7 +159,7 @@ class Signer(asyncio.Protocol):
         )
 
     def _echo(self) -> None:
-        """Send each message back: our client's frames are all of one size, masked with zeros."""
+        """Echo each message. Our client's frames have a fixed size and an all-zero mask."""
         whole = len(self._buffer) // _FRAME
         frames = (self._buffer[n * _FRAME : (n + 1) * _FRAME] for n in range(whole))
         out = b"".join(bytes([frame[0], frame[1] & 0x7F]) + frame[6:] for frame in frames)
@@ -169,7 +168,7 @@ class Signer(asyncio.Protocol):
 
 
 class Crowd:
-    """Many hosts with a key each, announced once and not faster than they are verified."""
+    """Many hosts with individual keys, announced once at the rate they are verified."""
 
     def __init__(
         self, plan: CrowdPlan, bus: Bus, responders: dict[str, ChallengeResponder]
@@ -188,9 +187,9 @@ class Crowd:
             responders[f"{plan.cluster} {_host_id(number)}"] = responder
 
     async def announce(self) -> None:
-        """Announce all and wait until the gateway routes to all. Raises RuntimeError."""
+        """Announce all hosts and wait until the gateway routes to them. Raises RuntimeError."""
         healthy, announced, progress = 0, 0, time.monotonic()
-        # The gateway listens for clients before it listens to the bus.
+        # The gateway accepts clients before it connects to NATS.
         while not await self._metric("smartgw_nats_connected"):  # noqa: ASYNC110
             await asyncio.sleep(0.1)
         while healthy < len(self._identities):
@@ -205,7 +204,7 @@ class Crowd:
                 raise RuntimeError(f"{healthy} of {len(self._identities)} hosts became healthy")
 
     def _publish(self, number: int) -> bool:
-        """Announce a host. Return False if too much is unsent, as with 1,000 apps a host."""
+        """Announce a host. Return False if the send buffer is full, as with 1,000 apps per host."""
         self._sequence += 1
         identity = self._identities[number]
         message = Message(
@@ -226,7 +225,7 @@ class Crowd:
         return self._bus.publish(*encode(message, self._plan.cluster, identity))
 
     async def _metric(self, name: str) -> int:
-        """Return a metric of the gateway, or 0 if it does not answer yet."""
+        """Return a gateway metric, or 0 if the gateway is not responding yet."""
         host, port = self._plan.gateway.split(":")
         text = ""
         with contextlib.suppress(OSError):
@@ -243,7 +242,7 @@ def _host_id(number: int) -> str:
 
 
 async def serve(plan: Mapping[str, Any], ready: Callable[[], None]) -> None:
-    """Announce and sign as the plan says, and call `ready` when all is announced."""
+    """Run the plan, and call `ready` once all hosts are announced."""
     responders: dict[str, ChallengeResponder] = {}
     loop = asyncio.get_running_loop()
     await loop.create_server(lambda: Signer(responders), "127.0.0.1", plan["port"], backlog=4096)

@@ -1,4 +1,4 @@
-"""Where a proxy of the benchmark runs, and how it is started: the values that its parts share."""
+"""Shared types that describe where a benchmarked proxy runs and how it is launched."""
 
 import time
 from collections.abc import Mapping, Sequence
@@ -12,12 +12,12 @@ from tests.bench.cases import BASE_DOMAIN, HOSTNAME
 
 @dataclass(frozen=True, slots=True)
 class Site:
-    """What a proxy is told: its folder, its ports, and which hostnames lead where.
+    """A proxy's directory, ports and routes.
 
-    `hostnames` lead to the upstream at `upstream_port`, ECHO_HOSTNAME to `echo_port`; our
-    gateway learns both from the bus of `cluster`. `long_leases` are for hosts that announce
-    themselves only once. `spare_ports` are for a second gateway. HTTPS is served at `tls_port`, if
-    there is one, with the certificate and the key in `certificate`.
+    `hostnames` route to `upstream_port` and ECHO_HOSTNAME routes to `echo_port`. Our gateway
+    discovers both over NATS in `cluster`. `long_leases` is for hosts that announce themselves only
+    once, and `spare_ports` is for a second gateway. If `tls_port` is set, HTTPS is served there
+    with the certificate and key in `certificate`.
     """
 
     folder: Path

@@ -1,7 +1,7 @@
-"""From samples to one row of a table: medians, spread, what is set aside.
+"""Aggregates samples into a result row with medians and ranges.
 
-Pure. Owns which samples count: those taken while other processes had the machine are set aside,
-and when too few are left, the quietest are taken and the row says so.
+Samples taken while other processes were busy are discarded. If too few remain, the quietest samples
+are used and the row is flagged as noisy.
 """
 
 from collections.abc import Callable, Sequence
@@ -9,17 +9,17 @@ from dataclasses import dataclass
 from statistics import median
 
 BUSY = 0.2
-"""Cores that other processes used, above which a sample is set aside."""
+"""A sample is discarded if other processes used more than this many cores."""
 FEWEST = 3
-"""Samples that a median is taken of at least, when there are as many."""
+"""The minimum number of samples for a median, if that many exist."""
 
 
 @dataclass(frozen=True, slots=True)
 class Sample:
     """One measurement of one proxy.
 
-    `cpu_us` a request, `p50_us`, `p99_us` in µs; `rss`, `pss` in MiB; `used` are the cores that
-    the proxy used, `others` those that neither it nor load and upstream did.
+    `cpu_us` (per request), `p50_us` and `p99_us` are in µs, and `rss` and `pss` are in MiB. `used`
+    is the number of cores the proxy used, and `others` is the number used outside the benchmark.
     """
 
     cpu_us: float
@@ -35,10 +35,10 @@ class Sample:
 
 @dataclass(frozen=True, slots=True)
 class Row:
-    """One line of the results; what a case does not measure is None.
+    """One row of the results. Values that a case does not measure are None.
 
-    `samples` were counted, `set_aside` were not; `noisy` when even those counted were taken on a
-    busy machine. `idle_kib` is the memory of one idle connection.
+    `samples` is the number of samples used and `set_aside` the number discarded. `noisy` means that
+    even the samples used came from a busy machine. `idle_kib` is the memory per idle connection.
     """
 
     case: str
@@ -60,7 +60,7 @@ class Row:
 
 
 def counted(samples: Sequence[Sample]) -> tuple[list[Sample], bool]:
-    """The samples that count, and whether the machine was busy even for these."""
+    """Return the samples to use, and whether even those came from a busy machine."""
     quiet = [sample for sample in samples if sample.others <= BUSY]
     if len(quiet) >= min(FEWEST, len(samples)):
         return quiet, False
@@ -68,7 +68,7 @@ def counted(samples: Sequence[Sample]) -> tuple[list[Sample], bool]:
 
 
 def row(case: str, proxy: str, samples: Sequence[Sample]) -> Row:
-    """The medians of the samples that count. Raises ValueError without any sample."""
+    """Build a row from the medians of the usable samples. Raises ValueError without samples."""
     used, noisy = counted(samples)
 
     def middle(value: Callable[[Sample], float]) -> float:

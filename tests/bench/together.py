@@ -1,6 +1,6 @@
-"""Runs several programs as one process tree, so that their CPU time is measured as one.
+"""Runs several programs as one process tree, so that their CPU time is measured together.
 
-`python -m tests.bench.together COMMAND...`, each command in the syntax of a shell.
+Usage: `python -m tests.bench.together COMMAND...`, with each command in shell syntax.
 """
 
 import os
@@ -15,12 +15,12 @@ from tests.bench.site import Launch
 
 
 def together(*commands: Sequence[str]) -> Launch:
-    """Return how to start these commands as one."""
+    """Return a launch that runs these commands as one process tree."""
     return Launch([sys.executable, "-m", "tests.bench.together", *map(shlex.join, commands)])
 
 
 def main(commands: Sequence[str]) -> int:
-    """Run the commands until one of them ends, or a signal comes."""
+    """Run the commands until one exits or a signal arrives."""
     parent = os.getpid()
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(0))
     children = [

@@ -1,8 +1,8 @@
-"""A small WebSocket client that sends the next message when the last has come back.
+"""A minimal WebSocket load generator that sends each message after the previous echo arrives.
 
-`python -m tests.bench.websocket HOSTNAME PORT CONNECTIONS SECONDS` prints one line of JSON
-(load.py reads it). Masks with a key of zeros, which is allowed and costs the load core nothing,
-and sends one size only. It checks the handshake, and that every echo has its message's length.
+`python -m tests.bench.websocket HOSTNAME PORT CONNECTIONS SECONDS` prints one line of JSON for
+load.py. Messages have a fixed size and an all-zero mask, which costs no CPU. The client checks the
+handshake and the length of every echo.
 """
 
 import asyncio
@@ -23,7 +23,7 @@ _CONNECT_SECONDS = 10.0
 
 
 class Client(asyncio.Protocol):
-    """One connection; `latencies` has the seconds of each round trip once `begin` was called."""
+    """A connection that records round-trip times in seconds once `begin` is called."""
 
     def __init__(self, hostname: str) -> None:
         self._hostname = hostname
@@ -72,7 +72,7 @@ class Client(asyncio.Protocol):
         self._send(time.perf_counter())
 
     def end(self) -> None:
-        """Send no further message and close."""
+        """Stop sending and close the connection."""
         self._running = False
         self._transport.close()
 

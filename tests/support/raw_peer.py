@@ -1,7 +1,7 @@
-"""A peer's gateway of raw bytes: opens links to a real gateway and marks requests, well or badly.
+"""A raw peer gateway that opens peer connections and sends valid or invalid forward tokens.
 
-Uses routing/peer_hello.py and routing/forward_tokens.py and none of the data path, so that a test
-can alter anything between signing and sending.
+It uses routing/peer_hello.py and routing/forward_tokens.py but none of the data path, so a test can
+alter anything between signing and sending.
 """
 
 from __future__ import annotations
@@ -54,14 +54,14 @@ def sign(
 
 
 def cluster_key(cluster_id: str) -> Identity:
-    """The identity of a cluster in tests; its seed file: `seed_file(path, f"cluster {id}")`."""
+    """Return a test cluster's identity. `seed_file(path, f"cluster {id}")` writes its seed."""
     return identity_of(f"cluster {cluster_id}")
 
 
 def entry(
     cluster_id: str, *gateways: str, keys: Sequence[Identity] = (), state: str = "active"
 ) -> dict[str, Any]:
-    """One cluster of a list; its own key unless others are given."""
+    """Return a cluster list entry, with the cluster's own key by default."""
     keys = keys or (cluster_key(cluster_id),)
     return {
         "id": cluster_id,
@@ -72,14 +72,14 @@ def entry(
 
 
 def list_text(*clusters: dict[str, Any], **switches: bool) -> bytes:
-    """A list of these clusters as a directory gives it."""
+    """Serialize a cluster list as the directory serves it."""
     text = json.dumps({"clusters": clusters, **switches}).encode()
     parse(text, by_hand=True)
     return text
 
 
 def write_list(path: Path, *clusters: dict[str, Any], **switches: bool) -> Path:
-    """Put a list of clusters in a directory file, in one step."""
+    """Atomically write a cluster list to a directory file."""
     fresh = path.with_suffix(".new")
     fresh.write_bytes(list_text(*clusters, **switches))
     fresh.replace(path)
@@ -87,7 +87,7 @@ def write_list(path: Path, *clusters: dict[str, Any], **switches: bool) -> Path:
 
 
 def said(mark: ForwardToken | TokenFault) -> dict[str, object] | TokenFault:
-    """All that a mark says, by name, to compare it with another or to make one of it."""
+    """Return a forward token's fields by name, for comparing or copying it."""
     if isinstance(mark, TokenFault):
         return mark
     names = ("sender", "audience", "kind", "client", "scheme", "app_id", "epoch", "hosts")
@@ -96,13 +96,13 @@ def said(mark: ForwardToken | TokenFault) -> dict[str, object] | TokenFault:
 
 
 def altered(mark: ForwardToken, **changes: Any) -> ForwardToken:
-    """Return a mark that says something else."""
+    """Return a copy of a forward token with some fields replaced."""
     facts: Any = said(mark)
     return ForwardToken(**(facts | changes))
 
 
 class Forwarder:
-    """One connection to a gateway of `receiver`, which it opens as a gateway of `sender`."""
+    """A peer connection from a gateway of `sender` to a gateway of `receiver`."""
 
     def __init__(
         self,
@@ -139,12 +139,12 @@ class Forwarder:
 
     @property
     def tls(self) -> ssl.SSLSocket:
-        """The socket, where it speaks TLS."""
+        """The underlying socket of a TLS connection."""
         assert isinstance(self.client.socket, ssl.SSLSocket)
         return self.client.socket
 
     def ask(self, value: bytes | None = None, path: bytes = PATH, host: bytes = b"gw") -> Answer:
-        """Send the question that opens a link, or any `value` in its place."""
+        """Send the peer hello, or `value` instead of a valid one."""
         if value is None:
             value = hello(self.ring, self.receiver, ASKED)
         assert value is not None
@@ -155,7 +155,7 @@ class Forwarder:
         return self.client.answer("POST")
 
     def open(self) -> Self:
-        """Open the link; fails the test when the gateway does not prove itself."""
+        """Complete the handshake, and fail the test if the gateway does not authenticate itself."""
         answer = self.ask()
         assert answer.status == 200, answer
         link = finish(answer.body, self.ring, self.receiver, ASKED)
@@ -165,7 +165,7 @@ class Forwarder:
         return self
 
     def mark(self, app_id: str, **changes: Any) -> ForwardToken:
-        """The next mark, as an honest gateway would make it but for the changes."""
+        """Return the next valid forward token, with `changes` applied."""
         assert self.link is not None
         self.counter += 1
         mark = ForwardToken(
@@ -190,7 +190,7 @@ class Forwarder:
         method: str = "GET",
         nonce: bytes | None = None,
     ) -> bytes:
-        """The value of the field for a mark on this request."""
+        """Return the header value that binds a forward token to this request."""
         assert self.link is not None
         return sign(
             self.link.key,
@@ -210,7 +210,7 @@ class Forwarder:
         *fields: str,
         body: bytes = b"",
     ) -> None:
-        """Send a request with this mark, where a gateway puts it."""
+        """Send a request with the forward token as its first header, as a gateway does."""
         first = [] if value is None else [b"x-smartgw-forward: " + value, b"X-Request-Id: fw-1"]
         lines = [f"{method} {target} HTTP/1.1".encode(), *first, f"Host: {hostname}".encode()]
         lines += [field.encode("latin1") for field in fields]
@@ -222,7 +222,7 @@ class Forwarder:
     def forward(
         self, app_id: str, hostname: str, target: str = "/", method: str = "GET", **changes: Any
     ) -> Answer:
-        """Send a request with an honest mark but for the changes; return its answer."""
+        """Send a request with a valid forward token, apply `changes`, and return the response."""
         mark = self.mark(app_id, **changes)
         self.send(self.sealed(mark, hostname, target, method), hostname, target, method)
         return self.client.answer(method)

@@ -51,7 +51,7 @@ class RawHost:
         assert tunnel.head().status == 101
         self._read(PREFACE_BYTES)
         tunnel.send(frame(SETTINGS, 0, 0))
-        tunnel.send(response(self.next_request()))  # the list of gateway processes
+        tunnel.send(response(self.next_request()))  # Respond to the gateway's list of replicas.
         wait_until(lambda: gateway.state(host_id) == "healthy")
         gateway.in_table()
 

@@ -1,6 +1,6 @@
-"""A relay before a real server: holds its answers back, or says something else in its place.
+"""A TCP relay in front of a real server that can delay or replace its responses.
 
-Owns two threads a connection, and ends them. What is relayed is not understood.
+It uses two threads per connection and does not parse the traffic.
 """
 
 from __future__ import annotations
@@ -15,10 +15,14 @@ from typing import Self
 
 
 class Relay:
-    """`delay`: seconds that each piece of an answer is held back. `answer`: said instead of any.
-    `dropping`: so many of the next connections are closed at once.
+    """A TCP relay with fault injection.
 
-    With an `address` it listens there, at the server's own port, and its clients come from there.
+    With an `address`, it listens there on the server's port and also connects from that address.
+
+    Attributes:
+        delay: Seconds by which each piece of a response is delayed.
+        canned_response: If set, sent instead of the server's response.
+        drop_count: The number of upcoming connections to close immediately.
     """
 
     def __init__(self, to_port: int, address: str = "") -> None:
@@ -36,14 +40,14 @@ class Relay:
         self._run(self._accept)
 
     def cut(self, count: int) -> None:
-        """Break one of the newest connections that are open, so many of which are looked at."""
+        """Break one of the `count` most recently opened connections."""
         newest = self._live[-2 * count :]
         if newest:
             with contextlib.suppress(OSError):
                 random.choice(newest).shutdown(socket.SHUT_RDWR)
 
     def close(self) -> None:
-        """End it with all its connections."""
+        """Stop the relay and close all its connections."""
         for sock in (self._listener, *self._open):
             with contextlib.suppress(OSError):
                 sock.shutdown(socket.SHUT_RDWR)

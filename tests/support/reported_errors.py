@@ -1,4 +1,4 @@
-"""What the parts of a gateway report as wrong, as operators read it."""
+"""Renders component findings as the problems that operators see."""
 
 from collections.abc import Iterable
 
@@ -8,6 +8,6 @@ GATEWAY = Subject(SubjectKind.GATEWAY, "east/gw-1")
 
 
 def told(faults: Iterable[PartFault]) -> list[str]:
-    """The id, message and effect of each fault in a line."""
+    """Return one line per finding, with its problem ID, message and effect."""
     problems = (described(fault, GATEWAY) for fault in faults)
     return [f"{problem.id}: {problem.message} {problem.effect}" for problem in problems]

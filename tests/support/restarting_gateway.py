@@ -17,7 +17,7 @@ from tests.support.gateway import (
 
 
 class KeepingGateway(Gateway):
-    """A gateway with a folder for its state, which outlives it; `busy` writes without a pause."""
+    """A gateway whose state directory outlives it. With `busy`, it writes continuously."""
 
     def __init__(self, cluster: Cluster, folder: Path, *, busy: bool = False, **more: Any) -> None:
         changes: Config = {
@@ -42,12 +42,12 @@ class KeepingGateway(Gateway):
         return found
 
     def snapshot(self) -> dict[str, Any]:
-        """What status says of the snapshot."""
+        """Return the snapshot section of the gateway's status."""
         found: dict[str, Any] = json.loads(self.internal("/api/v3/status")[1])["state"]["snapshot"]
         return found
 
     def spawn_and_wait(self) -> None:
-        """Start it and wait until it lives, ready or not."""
+        """Start the gateway and wait until it is live, even if it is not ready."""
         self.spawn()
         wait_until(self._lives, what="the gateway to live")
 
@@ -58,13 +58,13 @@ class KeepingGateway(Gateway):
             return False
 
     def says(self, text: str) -> bool:
-        """Whether readiness says this of something."""
+        """Return whether any missing or degraded item in the readiness report contains `text`."""
         readiness = self.readiness()
         return any(text in line for line in (*readiness["missing"], *readiness["degraded"]))
 
 
 def bus_back(cluster: Cluster) -> None:
-    """Restart the bus, and let the hosts speak on it again."""
+    """Restart NATS and reconnect the hosts."""
     cluster.nats.start()
     cluster.bus.close()
     cluster.bus = Publisher(cluster.nats.port)
@@ -72,12 +72,12 @@ def bus_back(cluster: Cluster) -> None:
 
 
 def kill_while_it_writes(cluster: Cluster, folder: Path, times: int) -> None:
-    """Kill a gateway so many times, the last time with the bus away, and see it start well."""
+    """Kill a gateway repeatedly, finally with NATS down, and check that it restarts cleanly."""
     gateway = KeepingGateway(cluster, folder, busy=True)
     gateway.start()
     hosts = [cluster.host() for _ in range(3)]
     wait_until(lambda: gateway.snapshot()["generation"] > 10)
-    # That nobody has registered an app is remembered too: without it no start is complete.
+    # The empty app registry is persisted too, and a restart is incomplete without it.
     wait_until((folder / "desired").exists, what="the registered apps are kept")
     generation = 0
     for number in range(times):

@@ -1,4 +1,4 @@
-"""Real gateways that share a state, and the rollouts that tests take through them."""
+"""Helpers for running rollouts on real gateways with shared state."""
 
 import json
 import tomllib
@@ -9,33 +9,33 @@ from tests.support.gateway import BASE_DOMAIN, Gateway, wait_until
 from tests.support.servers import PATIENCE
 
 STICKY = {"sticky": {"header": "x-user"}}
-"""An app's record by which one machine can be many callers."""
+"""An app record that identifies callers by header, so one client can act as many."""
 USERS = [f"user-{number}" for number in range(60)]
 NOWHERE = {"routes": [{"name": "typo", "match": [{"prefix": "/nowhere"}]}]}
 
 
 def marked(mark: str) -> dict[str, Any]:
-    """Rules that show in each answer."""
+    """Return rules that add a marker to every response."""
     return {"plugins": [{"headers": {"response": {"set": {"X-Rules": mark}}}}]}
 
 
 def name_of(gateway: Gateway) -> str:
-    """`cluster/gateway`."""
+    """Return a gateway's `cluster/gateway` name."""
     return f"{gateway.cluster.cluster_id}/{tomllib.loads(gateway.config.read_text())['gateway']}"
 
 
 def call(gateway: Gateway, method: str, path: str, body: object = None) -> Any:
-    """The body of an answer of the API."""
+    """Call the API and return the response body."""
     return json.loads(gateway.internal(f"/api/v3/{path}", method, body)[1] or "{}")
 
 
 def reason(answer: dict[str, Any]) -> str | None:
-    """That of an error, None for any other answer."""
+    """Return the reason of an error response, or None for any other response."""
     return str(answer["error"]["reason"]) if "error" in answer else None
 
 
 def acquainted(gateways: Sequence[Gateway]) -> None:
-    """Wait until each gateway has heard all others."""
+    """Wait until each gateway has received reports from all the others."""
     names = {*map(name_of, gateways)}
 
     def knows(gateway: Gateway) -> bool:
@@ -45,14 +45,14 @@ def acquainted(gateways: Sequence[Gateway]) -> None:
 
 
 def register(gateway: Gateway, app: str, record: object = STICKY) -> None:
-    """Give an app the rules "old" at all gateways."""
+    """Register an app with rules marked "old", and wait for all gateways."""
     change = {"apps": {app: record}, "rules": {app: marked("old")}}
     answer = call(gateway, "POST", "changes?wait=20", change)
     assert answer.get("acked"), answer
 
 
 def marks(gateway: Gateway, app: str, users: Iterable[str] = USERS) -> dict[str, str]:
-    """The rules that each caller gets, or the status of its error."""
+    """Return the rules marker that each caller gets, or the status of its error."""
     found = {}
     with gateway.downstream() as client:
         for user in users:
@@ -64,12 +64,12 @@ def marks(gateway: Gateway, app: str, users: Iterable[str] = USERS) -> dict[str,
 
 
 def served(gateways: Iterable[Gateway], app: str) -> list[set[str]]:
-    """What callers get at each gateway."""
+    """Return the set of markers that callers get at each gateway."""
     return [{*marks(gateway, app, USERS[:20]).values()} for gateway in gateways]
 
 
 class Rolling:
-    """A rollout of the members of a change, steered at `gateway`."""
+    """A rollout of a change, controlled through `gateway`."""
 
     def __init__(self, gateway: Gateway, rollout: object, **change: object) -> None:
         answer = call(gateway, "POST", "changes", {**change, "rollout": rollout})
@@ -78,15 +78,15 @@ class Rolling:
         self.id: str = answer["rollout"]["id"]
 
     def shown(self) -> Any:
-        """The rollout as the API shows it."""
+        """Return the rollout as the API reports it."""
         return call(self.gateway, "GET", f"rollouts/{self.id}")
 
     def act(self, act: str) -> str | None:
-        """Do an act. Return why it is refused, or None."""
+        """Perform an action and return the rejection reason, if any."""
         return reason(call(self.gateway, "POST", f"rollouts/{self.id}/{act}"))
 
     def reach(self, state: str, act: str = "", within: float = 3 * PATIENCE) -> Any:
-        """Do an act, if any, and wait for a state."""
+        """Perform an optional action and wait for a state."""
         assert not act or self.act(act) is None, self.shown()
         wait_until(lambda: self.shown().get("state") == state, within, self.shown)
         return self.shown()

@@ -1,4 +1,4 @@
-"""Clusters whose apps have rules of their own, and the servers that these rules name."""
+"""Clusters whose apps have routing rules, and the upstream servers those rules refer to."""
 
 from __future__ import annotations
 
@@ -22,14 +22,14 @@ from tests.support.gateway import Gateway, wait_until
 from tests.support.upstreams import Connection, Script, Upstream, serve
 
 FAR = "localhost"
-"""The only name that every machine resolves."""
+"""The only hostname that every machine can resolve."""
 
 
 class Ruled(Federation):
-    """Clusters that share their state. `authority` signs for addresses that are no hosts'."""
+    """Clusters with shared state. `ca` issues certificates for URL upstreams."""
 
     def __init__(self, folder: Path, ids: Sequence[str] = ("c1", "c2"), **upstream: object) -> None:
-        """`upstream`: settings of that section."""
+        """`upstream` overrides settings in the [upstream] section."""
         self.authority = new_authority("tests of addresses", FAR, time.time())
         ca = folder / "urls.pem"
         ca.write_bytes(self.authority.root)
@@ -45,12 +45,12 @@ class Ruled(Federation):
         assert status in (200, 201), answer
 
     def put(self, path: str, body: object) -> None:
-        """Write the record of an app, or its rules."""
+        """Write an app's record or its rules."""
         status, answer = self.gateways["c1"].internal(f"/api/v3/apps/{path}", "PUT", body)
         assert status in (200, 201), answer
 
     def rule(self, app: str, rules: dict[str, Any], **record: object) -> None:
-        """Give an app these rules, and wait until all clusters go by them."""
+        """Set an app's rules and wait until all clusters have applied them."""
         self.put(app, {"tenant": "acme", **record})
         hostname = self.hostname(str(record.get("label", app)))
         mark = f"rules-{next(self._marks)}"
@@ -65,7 +65,7 @@ class Ruled(Federation):
             wait_until(lambda gateway=gateway: follows(gateway), what="the rules in force")  # type: ignore[misc]
 
     def sent_to(self, upstream: dict[str, Any], **route: object) -> str:
-        """The hostname of a new app whose requests all go to this upstream."""
+        """Create an app that sends all requests to this upstream, and return its hostname."""
         app = self.app("c1")
         rules = {"routes": [{"name": "all", "to": "far", **route}], "upstreams": {"far": upstream}}
         self.rule(app, rules)
@@ -73,7 +73,7 @@ class Ruled(Federation):
 
 
 def explained(gateway: Gateway, hostname: str, path: str = "/") -> dict[str, Any]:
-    """What a gateway would do with a request."""
+    """Return the gateway's explanation of how it would handle a request."""
     asked = urlencode({"host": hostname, "path": path})
     status, body = gateway.internal(f"/api/v3/explain?{asked}")
     assert status == 200, body
@@ -82,7 +82,7 @@ def explained(gateway: Gateway, hostname: str, path: str = "/") -> dict[str, Any
 
 
 class TlsServer:
-    """A server at `localhost` whose certificate is for `name`."""
+    """A TLS server on `localhost` with a certificate for `name`."""
 
     def __init__(
         self, folder: Path, authority: LocalAuthority, name: str = FAR, now: float = 0
@@ -105,7 +105,7 @@ class TlsServer:
 
 
 def key_of(chain: bytes) -> str:
-    """The hash of a certificate's public key, as rules have it."""
+    """Return the hash of a certificate's public key, in the format that rules use."""
     key = x509.load_pem_x509_certificate(chain).public_key()
     der = key.public_bytes(Encoding.DER, PublicFormat.SubjectPublicKeyInfo)
     return f"sha256//{b64encode(hashlib.sha256(der).digest()).decode()}"

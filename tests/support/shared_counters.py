@@ -1,4 +1,4 @@
-"""Shared counters of one process for tests, against a real store."""
+"""Drives one process's shared counters against a real Redis server."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ Verdict = tuple[int, Sequence[int]]
 
 
 class Asker:
-    """One process's shared counters, with what they answered."""
+    """One process's shared counters and the verdicts they have returned."""
 
     def __init__(self, places: Places, budget: float) -> None:
         self.counters = Counters()
@@ -38,7 +38,7 @@ class Asker:
         return self.shared.ask([self.check(key, limit, units)], then, None)
 
     async def answers(self, count: int) -> list[Verdict]:
-        """Wait for so many verdicts and take them."""
+        """Wait for `count` verdicts, then return and clear them."""
         await until(lambda: len(self.verdicts) >= count)
         taken, self.verdicts = self.verdicts, []
         return taken

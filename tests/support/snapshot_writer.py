@@ -1,8 +1,7 @@
-"""`python -m tests.support.snapshot_writer ...` is `smartgw` whose gateway keeps its hosts without
-a pause.
+"""Runs `smartgw` with continuous snapshot writes: `python -m tests.support.snapshot_writer ...`.
 
-It does not wait for the disk, which a busy machine keeps busy: only a power cut would lose what was
-written, and tests kill processes.
+fsync is disabled because it is slow on a busy machine. It only matters on power loss, and tests
+only kill processes.
 """
 
 import os

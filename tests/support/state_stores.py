@@ -1,6 +1,6 @@
-"""The durable state as gateways have it, over a real nats-server with JetStream, in this process.
+"""In-process state stores backed by a real nats-server with JetStream.
 
-`Gateways` makes any number of them; `fill` writes a bucket as quickly as the server takes it.
+`StoreGroup` creates any number of stores, and `fill` bulk-writes records to a bucket.
 """
 
 import asyncio
@@ -31,7 +31,7 @@ RESERVED = Reserved.of(["smart-app.test"], ["api.smart-app.test"])
 
 
 async def until(condition: Callable[[], object], within: float = PATIENCE, what: str = "") -> None:
-    """Wait until `condition()` is true. Raises TimeoutError that says `what` was awaited."""
+    """Wait until `condition()` is true. Raises TimeoutError with `description`."""
     try:
         async with asyncio.timeout(within):
             while not condition():  # noqa: ASYNC110 - what is awaited has no event
@@ -41,7 +41,7 @@ async def until(condition: Callable[[], object], within: float = PATIENCE, what:
 
 
 class NatsCluster:
-    """Three nats-servers with JetStream that keep a bucket together."""
+    """A three-server NATS cluster with JetStream."""
 
     def __init__(self) -> None:
         self.all = [Nats(jetstream=True) for _ in range(3)]
@@ -55,11 +55,11 @@ class NatsCluster:
 
     @property
     def servers(self) -> list[str]:
-        """Their URLs."""
+        """The URLs of the servers."""
         return [server.url for server in self.all]
 
     async def start(self) -> None:
-        """Start all, and wait until they have agreed on a leader."""
+        """Start all servers and wait for a leader election."""
         for server in self.all:
             server.spawn()
         for server in self.all:
@@ -76,14 +76,15 @@ class NatsCluster:
             await client.close()
 
     def stop(self) -> None:
-        """End all."""
+        """Stop all servers."""
         for server in self.all:
             server.stop()
 
 
 class OneGateway:
-    """One gateway's store with its own connection. `changes` are those that came into force, and
-    `follow` is told of each.
+    """A gateway's store with its own NATS connection.
+
+    Applied changes are recorded in `changes` and passed to `on_change`.
     """
 
     def __init__(
@@ -111,12 +112,12 @@ class OneGateway:
         )
 
     async def start(self) -> None:
-        """Begin, without waiting for the bus."""
+        """Start the store without waiting for NATS."""
         self.store.start()
         await self.bus.start()
 
     async def stop(self) -> None:
-        """End it."""
+        """Stop the store and disconnect."""
         await self.store.stop()
         await self.bus.stop()
 
@@ -130,7 +131,7 @@ class OneGateway:
 
 
 class Gateways:
-    """Gateways of one bus; leaves none behind."""
+    """A group of stores on one NATS server, which are stopped together."""
 
     def __init__(self, nats_server: Nats) -> None:
         self.nats = nats_server
@@ -138,7 +139,7 @@ class Gateways:
         self._client: Client | None = None
 
     async def add(self, *, wait: bool = True, **options: Any) -> OneGateway:
-        """Start one more, and wait until it follows the bucket."""
+        """Start another store and wait until it is watching the bucket."""
         servers = options.pop("servers", [self.nats.url])
         restored = options.pop("restored", None)
         gateway = OneGateway(servers, name=f"gw{len(self.all)}", **options)
@@ -151,25 +152,25 @@ class Gateways:
         return gateway
 
     async def client(self) -> Client:
-        """An operator's own connection to the bus."""
+        """Return a separate NATS connection, as an operator would use."""
         if self._client is None or not self._client.is_connected:
             self._client = await nats.connect(self.nats.url, allow_reconnect=False)
         return self._client
 
     async def put(self, key: str, value: bytes) -> int:
-        """Write to the bucket as `nats kv put` does; returns the revision."""
+        """Write to the bucket like `nats kv put`, and return the revision."""
         client = await self.client()
         answer = await client.request(jetstream.subject(BUCKET, key), value, timeout=PATIENCE)
         return int(json.loads(answer.data)["seq"])
 
     async def ask(self, subject: str, question: Any = None) -> Any:
-        """Ask JetStream itself."""
+        """Send a JetStream API request."""
         client = await self.client()
         data = b"" if question is None else json.dumps(question).encode()
         return json.loads((await client.request(subject, data, timeout=PATIENCE)).data)
 
     async def agree(self) -> str:
-        """Wait until all gateways have the bucket's last state; returns its digest."""
+        """Wait until all stores have the bucket's latest state, and return its digest."""
         stores = [gateway.store for gateway in self.all]
         state = (await self.ask(jetstream.bucket_question(BUCKET)))["state"]
         last = state["last_seq"] if state["messages"] else 0
@@ -182,7 +183,7 @@ class Gateways:
         return stores[0].desired.digest
 
     async def stop(self) -> None:
-        """End all."""
+        """Stop all stores."""
         for gateway in self.all:
             await gateway.stop()
         if self._client is not None:
@@ -202,7 +203,7 @@ def delete(cluster: Cluster, key: str) -> None:
 
 
 async def fill(client: Client, records: Iterable[Record]) -> int:
-    """Write many records at once; returns the last revision."""
+    """Write many records concurrently and return the last revision."""
     last = 0
     waiting: list[asyncio.Future[Any]] = []
     for record in records:
@@ -219,7 +220,7 @@ async def fill(client: Client, records: Iterable[Record]) -> int:
 
 
 def many(count: int, hostnames: int = 2) -> Iterable[App]:
-    """Apps with exact hostnames, each name once."""
+    """Generate apps with unique exact hostnames."""
     for number in range(count):
         names = [f"www{n}.app-{number}.example" for n in range(hostnames)]
         yield register(app_id=f"app-{number}", hostnames=names)

@@ -1,4 +1,4 @@
-"""TCP servers inside a test's event loop, and how they end without leaving a connection behind."""
+"""Starts and stops TCP servers in a test's event loop without leaking connections."""
 
 from __future__ import annotations
 
@@ -11,10 +11,10 @@ Serve = Callable[[asyncio.StreamReader, asyncio.StreamWriter], Any]
 
 
 async def stop_listening(server: asyncio.Server) -> None:
-    """Close a server, after what it has accepted so far has become a connection.
+    """Close a server after its accepted sockets have become connections.
 
-    `Server.close` between an accept and the task that it started leaves a transport that nobody
-    ends: it is collected, with a warning, in the middle of some later test.
+    Calling `Server.close` between an accept and its handler task leaks a transport, which is then
+    garbage collected with a warning during a later test.
     """
     loop = asyncio.get_running_loop()
     for sock in server.sockets:
@@ -25,7 +25,7 @@ async def stop_listening(server: asyncio.Server) -> None:
 
 @asynccontextmanager
 async def listening(serve: Serve) -> AsyncIterator[int]:
-    """A server on the loopback address while the block runs; gives its port."""
+    """Run a server on loopback during the block, and yield its port."""
     server = await asyncio.start_server(serve, "127.0.0.1", 0)
     try:
         yield server.sockets[0].getsockname()[1]

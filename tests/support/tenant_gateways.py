@@ -1,4 +1,4 @@
-"""Real gateways with tenants, gateways apart from them, and a source that sends any file."""
+"""Real multi-tenant gateways, remote gateways, and a bundle source that serves any file."""
 
 import http.client
 import json
@@ -18,7 +18,7 @@ SIGNER = identity_of("the cluster")
 
 @dataclass(frozen=True)
 class Told:
-    """An answer of the API, without what differs from one request to the next."""
+    """An API response, without the headers that vary between requests."""
 
     status: int
     body: Any
@@ -26,12 +26,12 @@ class Told:
 
     @property
     def outcome(self) -> tuple[int, str]:
-        """The status, and the reason of an error."""
+        """The status and the error reason."""
         return self.status, self.body["error"]["reason"] if self.status >= 400 else ""
 
 
 class Platform:
-    """A gateway with the bucket, a key for bundles and one for secrets."""
+    """A gateway with shared state, a bundle signing key and an encryption key."""
 
     def __init__(self, cluster: Cluster, **changes: Any) -> None:
         self.cluster = cluster
@@ -54,7 +54,7 @@ class Platform:
         token: str = "",
         fields: Mapping[str, str] = {},
     ) -> Told:
-        """Call a path below /api/v3, by default as a service of the platform."""
+        """Call a path under /api/v3, as a platform service by default."""
         sent = {"Authorization": f"Bearer {token or issuing.token()}", "X-Request-Id": "same"}
         sent |= {"Content-Type": "application/json", **fields}
         port = self.gateway.internal_port
@@ -71,18 +71,18 @@ class Platform:
         return Told(response.status, json.loads(data) if kind.endswith("json") else data, lasting)
 
     def done(self, method: str, path: str, body: object = None, token: str = "") -> Any:
-        """The body of a call that must succeed."""
+        """Make a call that must succeed, and return its body."""
         told = self.call(method, path, body, token)
         assert told.status < 300, told.body
         return told.body
 
     def row(self, name: str) -> dict[str, Any]:
-        """What `smartgw gateways` shows of a gateway, or nothing."""
+        """Return a gateway's entry in `smartgw gateways`, or an empty dict."""
         rows = self.done("GET", "gateways")["gateways"]
         return next((row for row in rows if row["gateway"] == name), {})
 
     def apart(self, name: str, tenant: str, *urls: str, **changes: Any) -> Gateway:
-        """Register a gateway apart and return it, not started."""
+        """Register a remote gateway and return it without starting it."""
         made = self.done("PUT", f"remote-gateways/{name}", {"tenants": [tenant]})
         return gateway_apart(self.cluster, made, [*urls] or [self.url], **changes)
 
@@ -90,7 +90,7 @@ class Platform:
 def gateway_apart(
     cluster: Cluster, made: Mapping[str, str], urls: list[str], **changes: Any
 ) -> Gateway:
-    """A gateway apart with this id, key and token. Its folder has `token` and `state`."""
+    """Create a remote gateway. Its directory contains `token` and `state`."""
     state = {"sources": urls, "public_keys": [made["key"]], "token_file": "token", "dir": "state"}
     changes = {"processes": {"shutdown_delay": 0}, **changes}
     gateway = Gateway(cluster, {"gateway": made["gateway"], "state": state, **changes})
@@ -103,7 +103,7 @@ def gateway_apart(
 def platform_of(
     cluster_id: str = "c1", nats: Nats | None = None, **changes: Any
 ) -> Iterator[Platform]:
-    """A platform on a bus of its own."""
+    """Run a platform with its own NATS server."""
     nats = (nats or Nats(jetstream=True)).start()
     cluster = Cluster(cluster_id, nats)
     try:
@@ -114,7 +114,7 @@ def platform_of(
 
 
 class FileSource(ThreadingHTTPServer):
-    """Sends files to a gateway apart, and hears its reports. These go on to `platform`, if any."""
+    """Serves bundles to a remote gateway, and forwards its reports to `platform`, if any."""
 
     def __init__(self, platform: Platform | None = None) -> None:
         super().__init__(("127.0.0.1", 0), _SourceHandler)
@@ -126,7 +126,7 @@ class FileSource(ThreadingHTTPServer):
         threading.Thread(target=self.serve_forever, daemon=True).start()
 
     def verdict(self, data: bytes) -> str | None:
-        """Offer a file to a gateway that is not live. Return why it refuses it, or None."""
+        """Offer a bundle to a gateway that is not live. Return the rejection reason, if any."""
         self._offers += 1
         self.report = {}
         self.offer = (data, self._offers)
@@ -153,7 +153,7 @@ class FileSource(ThreadingHTTPServer):
         self.server_close()
 
     def handle_error(self, *_: object) -> None:
-        """A gateway may be killed in the middle of a request."""
+        """Ignore errors, because a gateway may be killed in the middle of a request."""
 
 
 class _SourceHandler(BaseHTTPRequestHandler):

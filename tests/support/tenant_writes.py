@@ -67,11 +67,11 @@ class _OneGatewayHearing(Hearing):
 
 
 class TenantWrites:
-    """Writes as `OPERATOR` or as a tenant, by name. Each write returns `OK` or the error reason.
+    """Writes as `OPERATOR` or as a named tenant. Each write returns `OK` or the error reason.
 
     Attributes:
-        proofs: the (domain, app) pairs whose proof is in the DNS.
-        skipped: seconds that the domain watcher's clock is ahead.
+        proofs: The (domain, app) pairs whose proof is published in DNS.
+        clock_offset: Seconds by which the domain watcher's clock is ahead.
     """
 
     def __init__(self, gateway: OneGateway) -> None:
@@ -177,7 +177,7 @@ class TenantWrites:
         await advance(self.store, rollout_id, events)
 
     async def lead(self) -> None:
-        """Do what the leader does by itself."""
+        """Run the leader's automatic rollout steps."""
         for rollout, pinned in [*under_way(self.desired)]:
             await reauthorize(self.store, rollout.id)
             if rollout.progress.state.over:
@@ -196,7 +196,7 @@ class TenantWrites:
             yield after
 
     def routes(self, hostnames: Collection[str]) -> dict[str, list[VirtualHost]]:
-        """Return the apps that get requests for each name, starting with the old side's."""
+        """Return the apps that get requests for each name, starting with the stable variant's."""
         table = self._table
         trials = [
             TrialTable(trial_of(rollout, pinned, after, 100), table, None, None)
@@ -214,7 +214,7 @@ class TenantWrites:
         return routes
 
     def serving(self, hostname: str) -> set[str]:
-        """Return the active apps that get requests for a name, on any side."""
+        """Return the active apps that get requests for a name, in any variant."""
         routed = self.routes([hostname])[hostname]
         return {vhost.app_id for vhost in routed if vhost.policy.state is AppState.ACTIVE}
 

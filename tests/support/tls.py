@@ -1,4 +1,4 @@
-"""Certificates and TLS clients for black-box tests: an authority of the tests' own."""
+"""A test CA, certificates and TLS clients for black-box tests."""
 
 from __future__ import annotations
 
@@ -20,14 +20,14 @@ WILDCARDS = (BASE_DOMAIN, f"*.{BASE_DOMAIN}", BROWSER_DOMAIN, f"*.{BROWSER_DOMAI
 
 @cache
 def authority() -> LocalAuthority:
-    """One that may sign for every name below `test`."""
+    """Return a CA that can issue certificates for any name under `test`."""
     return new_authority("smartgw tests", "test", time.time())
 
 
 def write_certificate(
     folder: Path, name: str = "site", names: Sequence[str] = WILDCARDS[:2], now: float = 0
 ) -> dict[str, str]:
-    """Write a certificate and its key; returns a table of `certs.files`."""
+    """Write a certificate and its key, and return an entry for `certs.files`."""
     chain, key = authority().sign(names, now or time.time())
     paths = {"certificate": folder / f"{name}.pem", "key": folder / f"{name}.key"}
     for kind, content in (("key", key), ("certificate", chain)):
@@ -39,14 +39,14 @@ def write_certificate(
 
 
 def serving_https(folder: Path, **certs: object) -> tuple[int, Config]:
-    """A port, and the changes with which a gateway serves HTTPS there, and plain HTTP as well."""
+    """Return a port, and the settings that make a gateway serve HTTPS on it as well as HTTP."""
     port = free_port()
     certs = {"files": [write_certificate(folder)], "redirect": False, **certs}
     return port, {"listen": {"https": [f"127.0.0.1:{port}"]}, "certs": certs}
 
 
 def trusting(*protocols: str) -> ssl.SSLContext:
-    """A client that trusts the tests' authority alone."""
+    """Return a client context that trusts only the test CA."""
     context = ssl.create_default_context(cadata=authority().root.decode())
     if protocols:
         context.set_alpn_protocols(list(protocols))
@@ -54,7 +54,7 @@ def trusting(*protocols: str) -> ssl.SSLContext:
 
 
 class TlsDownstream(Downstream):
-    """A client connection over TLS; `name` is the hostname that it asks for, "" for none."""
+    """A TLS client connection. `name` is the SNI hostname, or "" to send none."""
 
     socket: ssl.SSLSocket
 
@@ -81,7 +81,7 @@ class TlsDownstream(Downstream):
 
     def half_close(self) -> None:
         """Send FIN without close_notify, as many clients do, and keep reading."""
-        # An SSLSocket's own would take what comes then for plain bytes.
+        # SSLSocket.shutdown would treat all later data as plaintext.
         socket.socket.shutdown(self.socket, socket.SHUT_WR)
 
     def receive(self) -> bool:
@@ -93,7 +93,7 @@ class TlsDownstream(Downstream):
 
 
 def ask(gateway: Gateway, port: int, hostname: str, target: str = "/", *fields: str) -> Answer:
-    """One GET over TLS."""
+    """Send a GET request over TLS."""
     with TlsDownstream(("127.0.0.1", port), hostname) as client:
         lines = [f"GET {target} HTTP/1.1", f"Host: {hostname}", *fields, "", ""]
         client.send("\r\n".join(lines).encode())

@@ -1,4 +1,4 @@
-"""One end of TLS whose records a test can join, hold back and forge."""
+"""A TLS endpoint that lets tests combine, delay and forge records."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ _CIPHER = "ECDHE-ECDSA-AES256-GCM-SHA384"
 
 
 class Records:
-    """Stands in for a socket, after its handshake. Without `name` it is the server."""
+    """A socket replacement that has completed its handshake. Without `name`, it is the server."""
 
     def __init__(
         self, sock: socket.socket, context: ssl.SSLContext, name: str | None = None
@@ -48,32 +48,31 @@ class Records:
             self._incoming.write(received)
 
     def recv(self, size: int) -> bytes:
-        """Return data, or b"" after close_notify. Raises EOFError for an end without it."""
+        """Return data, or b"" after close_notify. Raises EOFError if the peer closes without it."""
         try:
             return self._until(lambda: self.tls.read(size))
         except ssl.SSLZeroReturnError:
             return b""
 
     def sendall(self, data: bytes) -> None:
-        """Send data."""
         self.plain.sendall(self.sealed(data))
 
     def sealed(self, data: bytes) -> bytes:
-        """Return the records with this data."""
+        """Encrypt data and return the records without sending them."""
         self.tls.write(data)
         self._sealed += -(-len(data) // 16_384)
         return self._outgoing.read()
 
     def close_notify(self) -> bytes:
-        """Return the record that ends this direction."""
+        """Return the close_notify record."""
         with suppress(ssl.SSLWantReadError):
             self.tls.unwrap()
         return self._outgoing.read()
 
     def forged(self, message: bytes, count: int = 1) -> bytes:
-        """Return records with a handshake message, which Python's `ssl` would never send.
+        """Return records with a handshake message that Python's `ssl` would never send.
 
-        The context must be `forgeable`. Nothing can be `sealed` after them.
+        The context must be prepared with `enable_forging`. `seal` cannot be used afterward.
         """
         log = Path(self.tls.context.keylog_filename).read_text().splitlines()
         secrets = {line.split()[0]: bytes.fromhex(line.split()[2]) for line in log[1:]}
@@ -94,7 +93,7 @@ class Records:
 
 
 def forgeable(context: ssl.SSLContext, folder: Path) -> ssl.SSLContext:
-    """Prepare a context for `Records.forged`."""
+    """Prepare a context for `TlsRecords.forge`."""
     context.keylog_filename = str(folder / "keys.log")
     context.set_ciphers(_CIPHER)
     if context.protocol == ssl.PROTOCOL_TLS_SERVER:

@@ -1,4 +1,4 @@
-"""Hosts that dial gateways of a test's cluster: in a thread, and as the command."""
+"""Tunnel hosts for a test cluster, run either in a thread or as a command."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ from tests.support.upstreams import Script, Upstream, serve
 
 
 def over_tls(folder: Path, address: str = "127.0.0.1") -> tuple[Config, str, str]:
-    """Return settings with which a gateway takes tunnels over TLS, its URL, and the key to pin."""
+    """Return the gateway settings for tunnels over TLS, the tunnel URL, and the key to pin."""
     seed, port = folder / "cluster.seed", free_port()
     pin = keyfile.generate(seed).public_key.text
     changes = {
@@ -42,7 +42,7 @@ def over_tls(folder: Path, address: str = "127.0.0.1") -> tuple[Config, str, str
 
 
 def node_example() -> str:
-    """Return the host in JavaScript that the documentation has."""
+    """Return the JavaScript host example from the documentation."""
     page = (REPO / "docs/tunnels.md").read_text()
     example = re.search(r"```js\n(.*?)```", page, re.DOTALL)
     assert example is not None
@@ -50,7 +50,7 @@ def node_example() -> str:
 
 
 def opened(gateway: Gateway, host_id: str, moment: float) -> tuple[int, int]:
-    """Return how many tunnels of a host were opened before a monotonic time, and how many since."""
+    """Count a host's tunnels opened before and after a monotonic time."""
     passed = time.monotonic() - moment
     ages = [tunnel["seconds"] for tunnel in gateway.known(host_id).get("tunnels", ())]
     before = sum(age >= passed for age in ages)
@@ -58,7 +58,7 @@ def opened(gateway: Gateway, host_id: str, moment: float) -> tuple[int, int]:
 
 
 class DialingHost(Server):
-    """`smartgw host --tunnel`. `options` are further words, `before` those before the command."""
+    """Runs `smartgw host --tunnel`. `options` follow the command, and `before` precedes it."""
 
     def __init__(
         self,
@@ -95,7 +95,7 @@ class DialingHost(Server):
 
 
 class TunneledHost:
-    """Runs in a thread of its own until `end`, which leaves in order."""
+    """A tunnel host that runs in its own thread until `stop` shuts it down gracefully."""
 
     def __init__(
         self,
@@ -106,7 +106,7 @@ class TunneledHost:
         urls: Sequence[str],
         **options: Any,
     ) -> None:
-        """`options`: further ones of the agent."""
+        """`options` are passed to the agent."""
         self.app = app
         self.host_id = host_id
         self.hostname = f"{app}.{BASE_DOMAIN}"
@@ -136,8 +136,8 @@ class TunneledHost:
             await self._over.wait()
 
     def end(self) -> None:
-        """Leave the gateways, and wait until all requests have ended."""
-        with contextlib.suppress(RuntimeError):  # its loop has ended already
+        """Disconnect from the gateways and wait for all requests to finish."""
+        with contextlib.suppress(RuntimeError):  # The loop is already closed.
             self._loop.call_soon_threadsafe(self._over.set)
         self._thread.join(2 * PATIENCE)
         assert not self._thread.is_alive()
@@ -153,7 +153,7 @@ def tunneled(
     host_id: str = "",
     **options: Any,
 ) -> Iterator[TunneledHost]:
-    """Run a host until all these gateways have its tunnels, and to the end of the block."""
+    """Run a host during the block, after waiting until all these gateways have its tunnels."""
     urls = [f"http://127.0.0.1:{gateway.port}" for gateway in gateways]
     name = host_id or cluster.new_host_id()
     host = TunneledHost(cluster, app or cluster.new_app(), name, script, urls, **options)

@@ -1,9 +1,8 @@
-"""Scripted upstreams of raw bytes: they prove a host's key by the real Responder, then do
-exactly what a test's script says.
+"""Scripted raw-byte upstreams that answer host challenges with the real responder.
 
-A script is a plain function that is called in a thread of its own for every accepted
-connection. `Connection.head()` and `.request()` answer challenges on the way and return only
-real requests, which are recorded. It decides nothing about routing.
+A script is a plain function that runs in its own thread for each accepted connection.
+`Connection.head()` and `Connection.request()` answer challenges transparently, and record and
+return only real requests.
 """
 
 from __future__ import annotations
@@ -34,12 +33,12 @@ GUID = b"258EAFA5-E914-47DA-95CA-C5AB0DC85B11"
 
 
 class BadRequest(Exception):
-    """The gateway sent something that RFC 9112 does not allow; the argument says what."""
+    """The gateway sent a request that violates RFC 9112."""
 
 
 @dataclass(slots=True)
 class Request:
-    """One request as it arrived. `body` and `trailers` are filled when they were read."""
+    """A request as received. `body` and `trailers` are set once they have been read."""
 
     method: str
     raw_target: bytes
@@ -51,19 +50,19 @@ class Request:
     whole: bool = False
 
     def all(self, name: str) -> list[bytes]:
-        """Values of every field called `name`, in order, any case."""
+        """Return all values of a header in order. The name is case-insensitive."""
         wanted = name.lower().encode()
         return [value for key, value in self.fields if key.lower() == wanted]
 
     def one(self, name: str) -> str:
-        """The value of the only field called `name`; "" when there is none."""
+        """Return the value of a header that appears at most once, or "" if it is absent."""
         values = self.all(name)
         assert len(values) < 2, f"{name} stands {len(values)} times"
         return values[0].decode("latin1") if values else ""
 
 
 class Connection:
-    """One accepted connection in the hands of a script."""
+    """An accepted connection, controlled by a script."""
 
     def __init__(self, upstream: Upstream, sock: socket.socket, number: int) -> None:
         self.upstream = upstream
@@ -72,14 +71,14 @@ class Connection:
         self.buffer = bytearray()
 
     def more(self) -> None:
-        """Wait for bytes. Raises EOFError when the gateway closed, OSError when it reset."""
+        """Wait for more bytes. Raises EOFError on close and OSError on reset."""
         data = self.socket.recv(1 << 18)
         if not data:
             raise EOFError
         self.buffer += data
 
     def line(self) -> bytes:
-        """One line without its CRLF. Raises BadRequest for a bare CR or LF."""
+        """Read a line without its CRLF. Raises BadRequest for a bare CR or LF."""
         while (end := self.buffer.find(b"\n")) < 0:
             self.more()
         line = bytes(self.buffer[: end + 1])
@@ -89,7 +88,7 @@ class Connection:
         return line[:-2]
 
     def take(self, count: int) -> bytes:
-        """Exactly `count` bytes."""
+        """Read exactly `count` bytes."""
         while len(self.buffer) < count:
             self.more()
         data = bytes(self.buffer[:count])
@@ -97,7 +96,7 @@ class Connection:
         return data
 
     def head(self) -> Request:
-        """The head of the next request that is no challenge; challenges are answered on the way."""
+        """Read the next request head, answering any challenges that come first."""
         while True:
             request = self._head()
             if request.raw_target != challenge.PATH or self.upstream.responder is None:
@@ -110,7 +109,7 @@ class Connection:
         self._prove(self._head())
 
     def read_body(self, request: Request) -> Request:
-        """Read the rest of a request whose head was taken."""
+        """Read the body of a request whose head has been read."""
         if request.all("transfer-encoding"):
             parts = []
             while data := self.chunk():
@@ -125,7 +124,7 @@ class Connection:
         return request
 
     def chunk(self) -> bytes:
-        """The next chunk, b"" for the last one (its trailers still to be read)."""
+        """Read a chunk. Return b"" for the last chunk, leaving the trailers unread."""
         size = self.line().split(b";")[0]
         if not re.fullmatch(rb"[0-9A-Fa-f]{1,16}", size):
             raise BadRequest(f"chunk size {size[:40]!r}")
@@ -135,7 +134,7 @@ class Connection:
         return data
 
     def request(self) -> Request:
-        """The next whole request that is no challenge."""
+        """Read the next complete request, answering any challenges that come first."""
         return self.read_body(self.head())
 
     def send(self, *parts: bytes) -> None:
@@ -143,7 +142,7 @@ class Connection:
         self.socket.sendall(b"".join(parts))
 
     def reply(self, body: bytes = b"ok", status: str = "200 OK", *fields: str) -> None:
-        """Send a plain answer with a Content-Length."""
+        """Send a simple response with a Content-Length."""
         lines = [f"HTTP/1.1 {status}", f"Content-Length: {len(body)}", *fields]
         self.send("\r\n".join(lines).encode("latin1"), b"\r\n\r\n", body)
 
@@ -160,7 +159,7 @@ class Connection:
         self.socket.close()
 
     def ended(self, within: float = PATIENCE) -> bool:
-        """Whether the gateway closes this connection within so many seconds; bytes are dropped."""
+        """Return whether the gateway closes the connection within the timeout, discarding data."""
         until = time.monotonic() + within
         try:
             while (left := until - time.monotonic()) > 0:
@@ -224,7 +223,7 @@ class Connection:
 
 
 class Upstream:
-    """A listening socket on loopback whose connections run `script`, which may be swapped."""
+    """A loopback server that runs `script` for each connection. The script can be replaced."""
 
     def __init__(
         self,
@@ -234,7 +233,7 @@ class Upstream:
         port: int = 0,
         narrow: bool = False,
     ) -> None:
-        """`narrow`: the kernel takes only a few KiB that the script has not read."""
+        """With `small_buffers`, the kernel buffers only a few KiB of unread data."""
         self.narrow = narrow
         self.script = script
         self.responder = responder
@@ -251,15 +250,16 @@ class Upstream:
 
     @property
     def address(self) -> str:
-        """What a host announces."""
+        """The address that a host announces."""
         return f"http://127.0.0.1:{self.port}"
 
     def listen(self) -> None:
-        """Open the listening socket (again, on the same port)."""
+        """Open the listening socket, reusing the previous port after a restart."""
         listening = socket.socket()
         listening.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         if self.narrow:
-            # Inherited by what is accepted. A segment of loopback would not fit into it.
+            # Accepted sockets inherit this. A full-size loopback segment would not fit in the
+            # buffer.
             listening.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4096)
             listening.setsockopt(socket.IPPROTO_TCP, socket.TCP_MAXSEG, 536)
         listening.bind(("127.0.0.1", self.port))
@@ -271,7 +271,7 @@ class Upstream:
         thread.start()
 
     def refuse(self) -> None:
-        """Stop listening: new connections are refused, open ones live on."""
+        """Stop listening. New connections are refused, and open connections are unaffected."""
         listening, self._socket = self._socket, None
         if listening is not None:
             with contextlib.suppress(OSError):
@@ -279,7 +279,7 @@ class Upstream:
             listening.close()
 
     def kill(self) -> None:
-        """What a SIGKILL of the host does: nothing listens and every connection is reset."""
+        """Simulate a SIGKILL of the host by closing the listener and resetting all connections."""
         self.refuse()
         with self.lock:
             connections = list(self._open)
@@ -289,13 +289,13 @@ class Upstream:
                 sock.shutdown(socket.SHUT_RDWR)
 
     def close(self) -> None:
-        """End all threads and sockets."""
+        """Close all sockets and stop all threads."""
         self.kill()
         for thread in self._threads:
             thread.join(timeout=5)
 
     def record(self, request: Request) -> None:
-        """Remember a request that is no challenge."""
+        """Record a request that is not a challenge."""
         with self.lock:
             self.requests.append(request)
 
@@ -334,7 +334,7 @@ class Upstream:
 
 
 def serve(connection: Connection) -> None:
-    """Answer every request with JSON of what it was, as `/echo` of the demo app does."""
+    """Respond to every request with a JSON description of it, like the demo app's `/echo`."""
     while True:
         request = connection.request()
         body = json.dumps(
@@ -350,7 +350,7 @@ def serve(connection: Connection) -> None:
 
 
 def answering(raw: bytes, *, then_close: bool = False) -> Script:
-    """A script that answers every request with exactly these bytes."""
+    """Return a script that responds to every request with exactly these bytes."""
 
     def script(connection: Connection) -> None:
         while True:
@@ -363,7 +363,7 @@ def answering(raw: bytes, *, then_close: bool = False) -> Script:
 
 
 def each(behavior: Callable[[Connection, Request], object]) -> Script:
-    """A script that calls `behavior` with the head of every request, its body still unread."""
+    """Return a script that calls `behavior` for each request before its body is read."""
 
     def script(connection: Connection) -> None:
         while True:
@@ -375,7 +375,7 @@ def each(behavior: Callable[[Connection, Request], object]) -> Script:
 def accept(
     connection: Connection, request: Request, extra: bytes = b"", fields: bytes = b""
 ) -> None:
-    """Send a correct 101 with these field lines too, and `extra` in the same write."""
+    """Send a valid 101 response with additional headers, and `extra` in the same write."""
     key = request.one("sec-websocket-key").encode()
     proof = base64.b64encode(hashlib.sha1(key + GUID).digest())
     connection.send(
@@ -385,7 +385,7 @@ def accept(
 
 
 def blackhole(upstream: Upstream) -> list[socket.socket]:
-    """Put a socket with a full queue in an upstream's place: Linux drops SYNs that come to it."""
+    """Replace an upstream with a socket whose accept queue is full, so Linux drops SYNs."""
     upstream.kill()
     listening = socket.socket()
     listening.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)

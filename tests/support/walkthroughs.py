@@ -15,12 +15,12 @@ from tests.support.servers import PATIENCE, die_with, find_binary, free_port
 
 
 def read(page: str) -> str:
-    """The text of README.md or of a page in docs/."""
+    """Return the text of README.md or of a page in docs/."""
     return (REPO / page if page == "README.md" else REPO / "docs" / page).read_text()
 
 
 def section(page: str, heading: str) -> str:
-    """What stands below a heading, up to the next one of its level or above."""
+    """Return the text under a heading, up to the next heading of the same or a higher level."""
     level = len(heading) - len(heading.lstrip("#"))
     _, found, rest = f"\n{read(page)}".partition(f"\n{heading}\n")
     assert found, f"{page}: no {heading!r}"
@@ -28,10 +28,10 @@ def section(page: str, heading: str) -> str:
 
 
 class Terminal:
-    """A folder in which lines of pages are typed, with `sh`; `ports`: the real one of each."""
+    """Runs documented commands with `sh`. `ports` maps documented ports to real ones."""
 
     python = sys.executable
-    """Whose environment has the programs."""
+    """The interpreter whose environment provides the programs."""
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
@@ -41,13 +41,13 @@ class Terminal:
         self._logs = ProcessLog("terminal", folder, "**/*.log")
 
     def real(self, text: str) -> str:
-        """A text of a page with the real ports."""
+        """Replace the documented ports in a text with the real ones."""
         for port, real in self.ports.items():
             text = re.sub(rf"(?<=[ :]){port}\b", real, text)
         return text
 
     def type(self, line: str, within: float = 60.0) -> tuple[int, str]:
-        """Run a line of a page, its ports replaced; exit code and output, 0 in the background."""
+        """Run a documented command and return its exit code (0 in the background) and output."""
         if re.search(r"\bcurl ", line):
             find_binary("curl")
         line = self.real(line)
@@ -70,14 +70,14 @@ class Terminal:
         return child.returncode, out
 
     def succeed(self, line: str) -> None:
-        """Run a line until it succeeds: what was started before it may not answer yet."""
+        """Retry a command until it succeeds, because earlier commands may still be starting."""
         until = time.monotonic() + PATIENCE
         while (found := self.type(line))[0]:
             assert time.monotonic() < until, (line, found)
             time.sleep(0.5)
 
     def stop(self) -> None:
-        """End all that was typed, the last first."""
+        """Stop all started commands in reverse order."""
         for child in reversed(self.children):
             if child.poll() is None:
                 os.killpg(child.pid, signal.SIGTERM)
@@ -86,7 +86,7 @@ class Terminal:
 
 
 class Demo(Terminal):
-    """`./run demo` in a folder of its own, on free ports."""
+    """Runs `./run demo` in its own directory, on free ports."""
 
     def __init__(self, folder: Path) -> None:
         super().__init__(folder)
@@ -116,19 +116,19 @@ class Demo(Terminal):
         }
 
     def stop(self) -> None:
-        """End the demo and all that was typed."""
+        """Stop the demo and all started commands."""
         super().stop()
         self.process.terminate()
         self.process.communicate(timeout=60)
 
 
 def lines(text: str) -> list[str]:
-    """The lines of a shell block, those that go on joined."""
+    """Split a shell block into commands, joining continuation lines."""
     return [line for line in text.replace("\\\n", " ").splitlines() if line.strip()]
 
 
 def follow_tour(demo: Demo) -> None:
-    """README, docs/tour.md: each line of the tour does what its page says, as printed."""
+    """Check that each tour command in the README and docs/tour.md works as documented."""
     expected = [
         ("/echo", r'"method": ?"GET"'),
         ("8080/counter", r'"count": ?1'),
@@ -165,13 +165,13 @@ def follow_tour(demo: Demo) -> None:
 
 
 def shell(text: str) -> list[str]:
-    """The lines of all shell blocks, as they are typed."""
+    """Return the commands in all shell blocks."""
     found = re.findall(r"^ *```sh\n(.*?)^ *```", text, re.DOTALL | re.MULTILINE)
     return [line.strip() for block in found for line in lines(block)]
 
 
 def follow_gateway_setup(tmp_path: Path) -> None:
-    """README: from an empty folder to an app that is served, by the lines that stand there."""
+    """Run the README's commands that go from an empty directory to a served app."""
     page = section("README.md", "## Run a gateway")
     (text,) = re.findall(r"```toml\n(.*?)```", page, re.DOTALL)
     terminal = Terminal(tmp_path)
