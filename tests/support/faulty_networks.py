@@ -1,7 +1,6 @@
-"""Clusters whose gateways reach each other over wires that can be cut in every way.
+"""Clusters whose gateways are connected through relays that inject network faults.
 
-What the directory lists for a cluster is its wire's port; clients connect to the gateway itself.
-Decides nothing.
+The directory lists each cluster's relay port. Clients connect to the gateways directly.
 """
 
 from __future__ import annotations
@@ -21,19 +20,22 @@ from tests.support.raw_http import Answer, BadAnswer
 from tests.support.upstreams import Connection, Script, each
 
 DEADLINE = 4.0
-"""Seconds to the head of an answer: few, for tests that wait for it."""
+"""The response timeout in seconds, kept short because some tests wait for it to expire."""
 TIMEOUTS = {"connect_timeout": 0.8, "challenge_timeout": 1.2}
-"""Those too, and still longer than a busy machine holds a host or a peer up."""
+"""Also short, but longer than a busy machine typically delays a host or peer."""
 _RESET = struct.pack("ii", 1, 0)
 
 
 class Wire:
-    """A TCP relay on loopback to one gateway. `mode` may be changed at any time:
+    """A loopback TCP relay to one gateway. `mode` can be changed at any time:
 
-    pass; refuse (nothing listens, open connections are reset); reset (each connection is accepted
-    and reset, open ones too); hang (connections are accepted, nothing that comes is passed on);
-    drop (SYNs are dropped); mute (what the gateway says is not passed on);
-    die (a connection is reset with the first byte that the gateway says on it).
+    - pass: relay normally.
+    - refuse: stop listening and reset open connections.
+    - reset: reset all new and open connections.
+    - hang: accept connections but relay nothing.
+    - drop: drop SYNs.
+    - mute: discard the gateway's responses.
+    - die: reset a connection on the gateway's first response byte.
     """
 
     def __init__(self, to: tuple[str, int]) -> None:
@@ -50,11 +52,11 @@ class Wire:
 
     @property
     def url(self) -> str:
-        """What the directory lists."""
+        """The URL listed in the directory."""
         return f"http://127.0.0.1:{self.port}"
 
     def set(self, mode: str) -> None:
-        """Change the mode, for open connections too."""
+        """Change the mode, including for open connections."""
         was, self.mode = self.mode, mode
         if was == "drop":
             for sock in self._fillers:
@@ -70,7 +72,7 @@ class Wire:
             self._block()
 
     def close(self) -> None:
-        """End everything."""
+        """Stop the relay and close all connections."""
         self.set("refuse")
 
     def _listen(self, backlog: int = 512) -> None:
@@ -90,7 +92,7 @@ class Wire:
             listening.close()
 
     def _block(self) -> None:
-        """Put a socket with a full queue there: Linux drops the SYNs that come to it."""
+        """Listen with a full accept queue, so that Linux drops incoming SYNs."""
         blocked = socket.socket()
         blocked.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         blocked.bind(("127.0.0.1", self.port))
@@ -160,7 +162,7 @@ class Wire:
 
 
 def _reset(*socks: socket.socket) -> None:
-    """End connections with RST, whoever is reading from them."""
+    """Reset connections, even while another thread is reading from them."""
     for sock in socks:
         with contextlib.suppress(OSError):
             sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _RESET)
@@ -168,7 +170,7 @@ def _reset(*socks: socket.socket) -> None:
 
 
 class Wired(Federation):
-    """Clusters with one gateway each, every one behind a wire."""
+    """Clusters with one gateway each, behind a fault-injecting relay."""
 
     def __init__(
         self,
@@ -184,7 +186,7 @@ class Wired(Federation):
             self.urls[one] = [wire.url]
         self.follow()
         self._silent: str | None = None
-        # Whose writes show that a cluster is reached again.
+        # Writes to these apps show when a cluster is reachable again.
         self._witnesses = {one: self.app(one) for one in ids}
         for app in self._witnesses.values():
             self.hosts_of(app)
@@ -195,7 +197,7 @@ class Wired(Federation):
         super().stop()
 
     def heal(self) -> None:
-        """Let everything pass, and wait until every gateway reaches every other again."""
+        """Restore all relays and wait until every gateway reaches all the others."""
         for wire in self.wires.values():
             wire.set("pass")
         for here in self.gateways:
@@ -207,8 +209,10 @@ class Wired(Federation):
 
     @contextlib.contextmanager
     def sooner(self, than: float) -> Iterator[None]:
-        """What is asked of c1 in the block is answered before a write that is asked there `than`
-        seconds later and never answered: both have one deadline, and the machine is slow to both.
+        """Assert that requests to c1 in the block finish before a later write times out.
+
+        The write is sent to c1 after `than` seconds and never gets a response. Both use the same
+        timeout, so a slow machine affects them equally.
         """
         if self._silent is None:
             self._silent = self.app("c1")
@@ -228,17 +232,17 @@ class Wired(Federation):
         later.cancel()
 
     def hosts_of(self, app: str, *ids: str) -> dict[str, Host]:
-        """A host for this app in each of these clusters (all, if none is named)."""
+        """Start a host for this app in each given cluster, or in all clusters by default."""
         return {one: self.host(one, app, answering_as(one)) for one in ids or self.gateways}
 
     def ask(self, at: str, app: str, target: str = "/", method: str = "GET", **more: Any) -> Answer:
-        """One request to the gateway of a cluster."""
+        """Send a request to a cluster's gateway."""
         fields = more.pop("fields", ())
         return self.gateways[at].ask(self.hostname(app), target, method, *fields, **more)
 
 
 def answering_as(name: str, status: str = "200 OK", *fields: str) -> Script:
-    """A script whose answers say whose host it is."""
+    """Return a script whose responses identify the host by name."""
 
     def script(connection: Connection) -> None:
         while True:
@@ -250,5 +254,5 @@ def answering_as(name: str, status: str = "200 OK", *fields: str) -> Script:
 
 
 def arrived(host: Host, target: str) -> int:
-    """How many requests for this target came to a host."""
+    """Count the requests for this target that a host has received."""
     return sum(r.raw_target.decode() == target for r in list(host.upstream.requests))

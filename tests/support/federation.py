@@ -1,7 +1,7 @@
-"""Several clusters that serve as one, for black-box tests: real gateways, hosts and a directory.
+"""A multi-cluster deployment for black-box tests, with real gateways, hosts and a directory.
 
-One bus and one directory file for all; each cluster has a gateway, more can be added. Owns where
-they listen and what the directory says of them; tests decide who serves what.
+All clusters share one NATS server and one directory file. Each starts with one gateway, and tests
+add hosts and further gateways.
 """
 
 from __future__ import annotations
@@ -23,11 +23,13 @@ MOST_APPS = 400
 
 
 class Federation:
-    """Clusters `ids`, each with one gateway; those in `tls` take links over TLS only. With
-    `jetstream` they share what is registered.
+    """A set of clusters with one gateway each.
 
-    `settings` are laid over those of all gateways, section by section; a section of a cluster's
-    id over those of its own, and over these.
+    Args:
+        tls: The clusters that accept peer connections only over TLS.
+        settings: Overrides for all gateways, by section. A section named after a cluster ID holds
+            overrides for that cluster, which take precedence.
+        jetstream: Whether the clusters share state.
     """
 
     def __init__(
@@ -46,7 +48,8 @@ class Federation:
         self.file = folder / "clusters.json"
         self.clusters = {one: Cluster(one, self.nats, enrolled=enrolled) for one in ids}
         for cluster in self.clusters.values():
-            # Of a host that never comes: so the app exists for every gateway, whoever serves it.
+            # Enroll a host that never starts, so that every gateway knows the apps wherever they
+            # run.
             cluster.entries.append(cluster.entry("absent", [f"app-{n}" for n in range(MOST_APPS)]))
             cluster.write_enrollment()
         self.urls: dict[str, list[str]] = {one: [] for one in ids}
@@ -77,7 +80,7 @@ class Federation:
         self.stop()
 
     def stop(self) -> None:
-        """End everything."""
+        """Stop all clusters and NATS."""
         for cluster in self.clusters.values():
             cluster.stop()
         self.nats.stop()
@@ -85,15 +88,15 @@ class Federation:
     # ---- the directory ----
 
     def entry(self, cluster_id: str, **changes: Any) -> dict[str, Any]:
-        """What the directory says of a cluster."""
+        """Return a cluster's directory entry."""
         return {**entry(cluster_id, *self.urls[cluster_id]), **changes}
 
     def write(self, *without: str, changed: Mapping[str, Mapping[str, Any]] | None = None) -> None:
-        """Write the directory: all clusters but these, some of them changed."""
+        """Write the directory, omitting the clusters in `without` and applying `changed`."""
         write_list(self.file, *self._entries(without, changed or {}))
 
     def follow(self, *without: str, changed: Mapping[str, Mapping[str, Any]] | None = None) -> None:
-        """Write the directory and wait until every gateway goes by it."""
+        """Write the directory and wait until every gateway has applied it."""
         self.write(*without, changed=changed)
         wanted = parse(list_text(*self._entries(without, changed or {}))).as_json()
         for gateway in self.gateways.values():
@@ -104,7 +107,7 @@ class Federation:
 
     @staticmethod
     def followed(gateway: Gateway) -> Any:
-        """The list that a gateway goes by."""
+        """Return a gateway's active cluster list."""
         status, body = gateway.internal("/api/v3/discovery/clusters")
         return json.loads(body) if status == 200 else None
 
@@ -120,7 +123,7 @@ class Federation:
     # ---- gateways and hosts ----
 
     def start(self, cluster_id: str, port: int | None = None, **changes: Any) -> Gateway:
-        """Start one more gateway of a cluster, whose links come to `port`."""
+        """Start another gateway in a cluster, accepting peer connections on `port`."""
         gateway = self._gateway(cluster_id, port or free_port(), changes)
         return self.clusters[cluster_id].start(gateway)[0]
 
@@ -152,7 +155,7 @@ class Federation:
         return gateway
 
     def app(self, owner: str) -> str:
-        """The id of a new app that this cluster owns, by the list of all clusters."""
+        """Return the ID of a new app that this cluster owns under the full cluster list."""
         clusters = parse(list_text(*(self.entry(one) for one in self.urls)))
         while True:
             self._apps += 1
@@ -161,11 +164,11 @@ class Federation:
                 return f"app-{self._apps}"
 
     def host(self, cluster_id: str, app: str, script: Script = serve, **options: Any) -> Host:
-        """A host of a cluster that serves this app, healthy at all its gateways."""
+        """Start a host for this app, and wait until it is healthy on the cluster's gateways."""
         return self.clusters[cluster_id].host(script, app, **options)
 
     def leaves(self, host: Host) -> None:
-        """Have a host leave, and wait until no gateway of its cluster routes to it."""
+        """Stop a host and wait until no gateway in its cluster routes to it."""
         host.stop()
         for gateway in host.cluster.gateways:
             wait_until(lambda gateway=gateway: gateway.state(host.host_id) == "unhealthy")  # type: ignore[misc]
@@ -177,7 +180,7 @@ class Federation:
         return f"{app}.{BASE_DOMAIN}"
 
     def metric(self, cluster_id: str, name: str) -> float:
-        """The value of a metric of a cluster's first gateway, with its labels as they stand."""
+        """Return a metric from a cluster's first gateway. `name` includes any labels."""
         for line in self.gateways[cluster_id].internal("/metrics")[1].decode().splitlines():
             if line.startswith(f"{name} "):
                 return float(line.rpartition(" ")[2])

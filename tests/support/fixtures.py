@@ -15,7 +15,7 @@ from tests.support.servers import PATIENCE
 
 @pytest.fixture(scope="module")
 def cluster() -> Iterator[Cluster]:
-    """A cluster with a bus and no gateway yet; the tests of a file share it."""
+    """A cluster with NATS and no gateway, shared by the tests in a file."""
     cluster = Cluster()
     try:
         yield cluster
@@ -25,13 +25,13 @@ def cluster() -> Iterator[Cluster]:
 
 @pytest.fixture(scope="module")
 def gateway(cluster: Cluster) -> Gateway:
-    """The gateway with default deadlines that the tests of a file share."""
+    """A gateway with default timeouts, shared by the tests in a file."""
     return cluster.gateway()
 
 
 @pytest.fixture
 def make_host(cluster: Cluster) -> Iterator[MakeHost]:
-    """`cluster.host(...)` for hosts that leave when the test ends."""
+    """Like `cluster.host(...)`, but the hosts are stopped when the test ends."""
     made: list[Host] = []
 
     def make(*arguments: Any, **options: Any) -> Host:
@@ -46,7 +46,7 @@ def make_host(cluster: Cluster) -> Iterator[MakeHost]:
 
 @pytest.fixture
 def steady_bus(monkeypatch: pytest.MonkeyPatch) -> None:
-    """For stores in this process whose bus never freezes: a slow machine is no store that fails."""
+    """Extend in-process store timeouts, so that a slow machine is not treated as a failure."""
     for name in (
         "store.LONGEST",
         "store.ANSWER_TIMEOUT",
@@ -59,7 +59,7 @@ def steady_bus(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.fixture(scope="module")
 def chromium() -> Iterator[Chromium]:
-    """A browser; the test is skipped where none is installed."""
+    """A Chromium browser. The test is skipped if it is not installed."""
     with Chromium() as browser:
         yield browser
 

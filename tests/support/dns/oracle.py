@@ -1,11 +1,8 @@
-"""Generated zones asked of BIND, NSD, Knot and PowerDNS, and of us.
+"""Compares our responses on generated zones with those of BIND, NSD, Knot and PowerDNS.
 
-`python -m tests.support.dns.oracle
-[--zones 500] [--seed 1]`.
-
-Owns the generator and what agreement is: where all four say the same of a part of the answer, we
-say that too. Where they disagree, docs/dns.md tells whom we follow. Ends with the figures; fails on
-any difference.
+Usage: `python -m tests.support.dns.oracle [--zones 500] [--seed 1]`. Wherever all four servers
+agree on part of a response, ours must match. docs/dns.md explains which server we follow when they
+disagree. The run prints totals and fails on any difference.
 """
 
 import argparse
@@ -29,7 +26,7 @@ from tests.support.dns.servers import FOUR, running
 
 LABELS = ("a", "b", "c", "d", "*", "Ab", "_x")
 DATA = ("A", "AAAA", "TXT", "MX", "SRV", "CAA", "CNAME", "DNAME", "NS", "DS")
-# Most of DS comes to nothing: only a cut has it.
+# DS has a high weight because most draws are discarded: it is only valid at a zone cut.
 WEIGHTS = (6, 2, 3, 2, 1, 1, 5, 2, 5, 12)
 ASKED = ("A", "AAAA", "TXT", "NS", "CNAME", "DNAME", "MX", "DS", "SOA", "TYPE65280")
 QUESTIONS = 40
@@ -37,12 +34,12 @@ QUESTIONS = 40
 
 @dataclass(frozen=True, slots=True)
 class Generated:
-    """A zone and what to ask it.
+    """A generated zone and the queries to send to it.
 
     Attributes:
-        origin: as text.
-        text: its master file.
-        questions: name and type.
+        origin: The origin as text.
+        text: The zone file.
+        questions: Pairs of name and type.
     """
 
     origin: str
@@ -51,17 +48,17 @@ class Generated:
 
 
 def generate(seed: int, number: int) -> Generated:
-    """Make a zone that all four load, full of what lookups get wrong."""
+    """Generate a zone that all four servers accept and that is full of lookup edge cases."""
     chance = random.Random(f"{seed}/{number}")
     origin = f"z{number}.test."
     names = [_name(chance, origin) for _ in range(chance.randint(1, 7))]
-    # Names above and below others are where cuts, encloser and empty names come from.
+    # Nested names produce zone cuts, closest enclosers and empty non-terminals.
     names += [f"{chance.choice(LABELS)}.{chance.choice(names)}" for _ in range(3)]
     held: dict[str, dict[str, list[str]]] = {
         origin: {"SOA": [_SOA], "NS": ["ns.elsewhere.example."]}
     }
     if chance.random() < 0.5:
-        # BIND loads no zone whose own name server has no address.
+        # BIND rejects a zone whose in-zone name server has no address.
         held[origin]["NS"].append(f"ns1.{origin}")
         held[f"ns1.{origin}"] = {"A": ["192.0.2.254"]}
     for _ in range(chance.randint(4, 20)):
@@ -90,7 +87,7 @@ def _name(chance: random.Random, origin: str) -> str:
 
 
 def _fits(held: dict[str, dict[str, list[str]]], owner: str, rdtype: str, origin: str) -> bool:
-    """Tell whether all four load a zone with this added; each refuses some that we take."""
+    """Return whether all four servers accept the record. Each rejects some that we allow."""
     there = set(held.get(owner, {}))
     if "CNAME" in there or (rdtype == "CNAME" and there):
         return False
@@ -100,8 +97,8 @@ def _fits(held: dict[str, dict[str, list[str]]], owner: str, rdtype: str, origin
         return False
     if rdtype == "DS" and (owner == origin or "NS" not in there):
         return False
-    # BIND loads no zone with a wildcard NS, nor one whose own name servers have no address; NSD and
-    # Knot none with names below a DNAME.
+    # BIND rejects wildcard NS records and in-zone name servers without an address. NSD and Knot
+    # reject names below a DNAME.
     if rdtype == "NS" and (owner.startswith("*") or owner == origin):
         return False
     if rdtype == "DNAME" and any(o.endswith(f".{owner}") for o in held):
@@ -139,7 +136,7 @@ def _questions(
 
 
 def ask(port: int, qname: str, rdtype: str) -> Response:
-    """Ask one of the four, over TCP where UDP was too small."""
+    """Query a reference server, falling back to TCP on truncation."""
     question = dns.message.make_query(qname, rdtype, flags=0)
     found, _ = dns.query.udp_with_fallback(question, "127.0.0.1", 5, port)
     return Response(
@@ -150,7 +147,7 @@ def ask(port: int, qname: str, rdtype: str) -> Response:
 
 
 def differences(four: Sequence[Response], ours: Response) -> Iterator[tuple[str, str, str]]:
-    """Walk the parts of an answer on which all four agree and we do not: part, theirs, ours."""
+    """Yield (part, theirs, ours) wherever all four servers agree and we differ."""
     for part in ("rcode", "authoritative", "answer", "authority", "additional"):
         theirs = {getattr(response, part) for response in four}
         if len(theirs) == 1 and getattr(ours, part) not in theirs:
@@ -164,7 +161,7 @@ def _shown(value: str | bool | frozenset[Record]) -> str:
 
 
 def main(argv: Sequence[str]) -> int:
-    """Compare; 0 where there is no difference."""
+    """Run the comparison. Return 0 if there are no differences."""
     parser = argparse.ArgumentParser("dns_oracle", description=(__doc__ or "").partition("\n")[0])
     parser.add_argument("--zones", type=int, default=500)
     parser.add_argument("--seed", type=int, default=1)

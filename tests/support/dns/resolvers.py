@@ -1,4 +1,4 @@
-"""Resolvers on loopback that answer by a function, for tests of who is asked and for whom."""
+"""Scriptable loopback resolvers, for testing which queries are sent and where."""
 
 import contextlib
 import socket
@@ -14,7 +14,7 @@ Answering = Callable[[dns.message.Message], dns.message.Message | None]
 
 
 class Resolver:
-    """A resolver on loopback that answers over UDP by `answering`; `asked` are the questions."""
+    """A UDP resolver on loopback that calls `handler` and records `queries`."""
 
     def __init__(self, answering: Answering, at: tuple[str, int] = ("127.0.0.1", 0)) -> None:
         self.asked: list[str] = []
@@ -26,7 +26,7 @@ class Resolver:
         self._thread.start()
 
     def close(self) -> None:
-        """End it."""
+        """Stop the resolver."""
         with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as last:
             last.sendto(b"", self.address)
         self._thread.join()
@@ -45,7 +45,7 @@ class Resolver:
 
 
 def address(query: dns.message.Message) -> dns.message.Message:
-    """Answer with one address, as somebody who resolves."""
+    """Respond with one address, like a recursive resolver."""
     answer = dns.message.make_response(query, recursion_available=True)
     name = query.question[0].name
     answer.answer.append(dns.rrset.from_text(name, 77, "IN", "A", "198.51.100.7"))
@@ -53,7 +53,7 @@ def address(query: dns.message.Message) -> dns.message.Message:
 
 
 def missing(query: dns.message.Message) -> dns.message.Message:
-    """Answer that there is no such name."""
+    """Respond with NXDOMAIN."""
     answer = dns.message.make_response(query, recursion_available=True)
     answer.set_rcode(dns.rcode.NXDOMAIN)
     soa = "ns.test. root.test. 1 2 3 4 60"
@@ -64,8 +64,9 @@ def missing(query: dns.message.Message) -> dns.message.Message:
 def stub(
     resolver: Resolver, ending: threading.Event, seconds: float = 60.0
 ) -> Callable[[str], tuple[str, ...]]:
-    """Return a lookup that asks `resolver` as the system does: again and again while no answer
-    comes, for some seconds or until `ending` is set.
+    """Return a lookup function that retries like the system's stub resolver.
+
+    It gives up after `seconds`, or when `stop` is set.
     """
 
     def look_up(name: str) -> tuple[str, ...]:
@@ -87,7 +88,7 @@ def stub(
 
 
 def about_us(query: dns.message.Message) -> dns.message.Message:
-    """Answer with an alias of a name in the zone `z.`, and an address of that."""
+    """Respond with a CNAME into the zone `z.` and an address for its target."""
     answer = dns.message.make_response(query, recursion_available=True)
     answer.answer.append(dns.rrset.from_text(query.question[0].name, 60, "IN", "CNAME", "www.z."))
     answer.answer.append(dns.rrset.from_text("www.z.", 60, "IN", "A", "192.0.2.66"))

@@ -1,7 +1,7 @@
-"""Knot, BIND, NSD and PowerDNS as secondaries, and gateways as their primaries.
+"""Runs Knot, BIND, NSD and PowerDNS as secondaries of real gateways.
 
-`advised` returns the part of each configuration that docs/dns.md shows. The rest only confines a
-server to its folder and port.
+`documented_config` returns the part of each configuration that docs/dns.md shows. The rest only
+confines the server to its directory and port.
 """
 
 import abc
@@ -34,17 +34,17 @@ Addresses = Sequence[tuple[str, int]]
 
 
 def secret_of(name: str) -> str:
-    """The secret of a key in base64."""
+    """Return the base64 secret of a TSIG key."""
     return base64.b64encode(hashlib.sha256(name.encode()).digest()).decode()
 
 
 def key_of(name: str) -> dns.tsig.Key:
-    """The key with this name."""
+    """Return the TSIG key with this name."""
     return dns.tsig.Key(name, secret_of(name))
 
 
 def secondary_table(folder: Path, name: str, *addresses: str, **more: object) -> dict[str, object]:
-    """A table `[[dns.secondary]]`, with the file of its key."""
+    """Write a key file and return a `[[dns.secondary]]` table that uses it."""
     path = folder / f"{name}.key"
     path.touch(0o600)
     path.write_text(f"{secret_of(name)}\n")
@@ -52,7 +52,7 @@ def secondary_table(folder: Path, name: str, *addresses: str, **more: object) ->
 
 
 def ask(port: int, name: str, rdtype: str, *, dnssec: bool = False) -> dns.message.Message:
-    """Ask a server on loopback."""
+    """Query a server on loopback."""
     question = dns.message.make_query(name, rdtype, flags=0, want_dnssec=dnssec)
     for _ in range(10):
         # NSD drops queries while it reloads.
@@ -62,12 +62,12 @@ def ask(port: int, name: str, rdtype: str, *, dnssec: bool = False) -> dns.messa
 
 
 def serial_at(port: int, zone: str) -> int | None:
-    """The serial of a zone at a server, or None."""
+    """Return a zone's serial on a server, or None."""
     return serial_in(ask(port, zone, "SOA"))
 
 
 def transferred(port: int, zone: str, key: str, serial: int | None = None) -> list[str]:
-    """The records of an AXFR, or of an IXFR from `serial`, as `dig` verifies and prints them."""
+    """Return the records of an AXFR, or an IXFR from `serial`, as verified by `dig`."""
     kind = "AXFR" if serial is None else f"IXFR={serial}"
     argv = [find_binary("dig"), "@127.0.0.1", "-p", str(port)]
     argv += ["-y", f"hmac-sha256:{key}:{secret_of(key)}"]
@@ -78,7 +78,7 @@ def transferred(port: int, zone: str, key: str, serial: int | None = None) -> li
 
 
 class Follower(Authoritative):
-    """A secondary of the gateways at `ports`. Without a catalog zone, it has the `listed` zones."""
+    """A secondary of the gateways at `ports`. Without a catalog zone, it serves `listed`."""
 
     name: str
     catalog = True
@@ -92,7 +92,7 @@ class Follower(Authoritative):
     @staticmethod
     @abc.abstractmethod
     def advised(primaries: Addresses, key: str, secret: str, zones: Sequence[str]) -> str:
-        """What makes it a secondary."""
+        """Return the configuration that makes this server a secondary."""
 
     def ready(self) -> bool:
         with contextlib.suppress(dns.exception.DNSException, OSError):
@@ -184,11 +184,11 @@ class NsdFollower(Follower, Nsd):
 
 
 class PdnsFollower(Follower, Pdns):
-    """PowerDNS with SQLite. It takes whole zones: after an IXFR, 4.7 denies the new names."""
+    """PowerDNS with SQLite. It uses AXFR, because 4.7 denies new names after an IXFR."""
 
     name = "pdns"
     catalog = False
-    # It tells its primaries apart by their addresses alone.
+    # PowerDNS distinguishes primaries only by address.
     primary, notified = "127.0.1.{}", "127.0.1.250"
     settings = "secondary=yes\ndname-processing=yes\n"
 
@@ -233,14 +233,16 @@ FOLLOWERS: tuple[type[Follower], ...] = (KnotFollower, BindFollower, NsdFollower
 
 @dataclass
 class Primaries:
-    """Gateways that serve DNS at `ports`, and their secondaries. The key `dig` has all zones."""
+    """Gateways that serve DNS at `ports`, and their secondaries. The `dig` key allows all zones."""
 
     gateways: list[Gateway]
     ports: list[int]
     followers: list[Follower]
 
     def call(self, method: str, path: str, body: Any = None, at: int = 0) -> Any:
-        """The body of a successful call below /api/v3/dns/zones. Text is a master file."""
+        """Call a path under /api/v3/dns/zones and return the body. A string is sent as a
+        zone file.
+        """
         gateway = self.gateways[at]
         endpoint = ApiEndpoint(
             f"127.0.0.1:{gateway.internal_port}", gateway.operator_token(), PATIENCE
@@ -253,14 +255,14 @@ class Primaries:
             answer = ApiClient(endpoint).request(method, f"/api/v3/dns/zones/{path}", sent, fields)
             if answer.status != 503:
                 break
-            # A crowded machine can stall NATS. A client then repeats its call (contract 7.5).
+            # A busy machine can stall NATS, in which case a client retries (contract 7.5).
             print("repeated:", method, path, answer.body)
             time.sleep(1)
         assert answer.status < 300, json.dumps(answer.body)
         return answer.body
 
     def settled(self, zone: str, at: int = 0, within: float = PATIENCE) -> None:
-        """Wait until all running servers have the version of one gateway, or lack the zone too."""
+        """Wait until all running servers match one gateway's version of a zone, or its absence."""
         ports = [port for port, one in zip(self.ports, self.gateways, strict=True) if one.running]
 
         def late() -> list[str]:
@@ -279,7 +281,7 @@ class Primaries:
         return [float(page.partition(f"\n{name} ")[2].split()[0]) for page in pages]
 
     def transfers(self, outcome: str) -> int:
-        """How many transfers of all gateways had this outcome."""
+        """Count the transfers with this outcome across all gateways."""
         return int(sum(self.metric(f'smartgw_dns_transfers_total{{outcome="{outcome}"}}')))
 
 
@@ -290,7 +292,7 @@ def primaries(
     kinds: Sequence[type[Follower]] = FOLLOWERS,
     **settings: Any,
 ) -> Iterator[Primaries]:
-    """Run gateways with these master files, and secondaries that have them."""
+    """Run gateways with these zone files, and wait until the secondaries have them."""
     ports = [free_port() for _ in range(count)]
     with Nats(jetstream=True) as nats, contextlib.ExitStack() as stack:
         followers = [kind(ports, [*zones]) for kind in kinds]
@@ -327,5 +329,5 @@ def primaries(
         for one in followers:
             one.start()
         for zone in zones:
-            made.settled(zone, within=PATIENCE + len(zones))  # they load in any order
+            made.settled(zone, within=PATIENCE + len(zones))  # Zones load in any order.
         yield made

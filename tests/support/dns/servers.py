@@ -1,8 +1,8 @@
-"""The four authoritative servers that answers are compared with: BIND, NSD, Knot and PowerDNS.
+"""The four reference DNS servers: BIND, NSD, Knot and PowerDNS.
 
-Owns how each is configured to serve a folder of zones on loopback, with what would hide an answer
-switched off (rate limits, caches, checks that refuse odd zones). Judges nothing. They come with the
-system: bind9, nsd, knot, and pdns-server with pdns-backend-bind.
+Each serves a directory of zones on loopback, with rate limits, caches and strict zone checks
+disabled so that they cannot mask a response. They come from the system packages bind9, nsd, knot,
+pdns-server and pdns-backend-bind.
 """
 
 import contextlib
@@ -20,10 +20,10 @@ from tests.support.servers import Server, find_binary
 
 
 class Authoritative(Server):
-    """One of the four. Subclasses write its configuration.
+    """A reference server. Subclasses write its configuration.
 
     Args:
-        zones: master files by the text of their origin.
+        zones: Zone files, keyed by origin.
     """
 
     address = "127.0.0.1"
@@ -35,7 +35,7 @@ class Authoritative(Server):
             path.write_text(zones[origin])
 
     def ready(self) -> bool:
-        """Whether it answers for its last zone."""
+        """Return whether the server answers for its last zone."""
         question = dns.message.make_query(list(self.zones)[-1], "SOA", flags=0)
         with contextlib.suppress(dns.exception.DNSException, OSError):
             found = dns.query.udp(question, self.address, 0.5, self.port)
@@ -43,14 +43,14 @@ class Authoritative(Server):
         return False
 
     def write(self, name: str, text: str) -> str:
-        """Write a file of its configuration; returns the path."""
+        """Write a configuration file and return its path."""
         path = self.folder / name
         path.write_text(text)
         return str(path)
 
 
 def system(name: str) -> str:
-    """Return the path of a daemon, which may be where only root looks by default."""
+    """Return the path of a daemon, which may be outside a normal user's PATH."""
     return find_binary(name, f"SMARTGW_TEST_{name.upper()}")
 
 
@@ -106,7 +106,7 @@ remote-control:
 
 
 class Knot(Authoritative):
-    """Knot DNS; `more` are further lines of what holds for each zone, `before` what they name."""
+    """Knot DNS. `zone_options` apply to each zone, and `preamble` defines what they refer to."""
 
     before = more = ""
 
@@ -141,7 +141,7 @@ KEY_NAME, SECRET = "smartgw", "c2VjcmV0LXNlY3JldC1zZWNyZXQtc2VjcmV0"
 
 
 class UpdatedKnot(Knot):
-    """Knot DNS that takes updates signed with this key (RFC 2136)."""
+    """Knot DNS that accepts dynamic updates signed with this key (RFC 2136)."""
 
     more = "    acl: updates\n"
 
@@ -155,7 +155,7 @@ class UpdatedKnot(Knot):
 
 
 class Pdns(Authoritative):
-    """PowerDNS with its bind backend; `caches` are settings of its caches, here without any."""
+    """PowerDNS with the BIND backend. `caches` holds its cache settings, disabled by default."""
 
     caches = "cache-ttl=0\nquery-cache-ttl=0\nnegquery-cache-ttl=0\n"
 
@@ -193,6 +193,6 @@ FOUR: Mapping[str, Callable[[Mapping[str, str]], Authoritative]] = {
 
 @contextlib.contextmanager
 def running(zones: Mapping[str, str]) -> Iterator[dict[str, Authoritative]]:
-    """Run all four with the same zones; FileNotFoundError names one that is not there."""
+    """Run all four servers with the same zones. Raises FileNotFoundError if one is missing."""
     with contextlib.ExitStack() as stack:
         yield {name: stack.enter_context(kind(zones)) for name, kind in FOUR.items()}

@@ -1,4 +1,4 @@
-"""Signed zones for tests, with two keys that are made once."""
+"""Signs zones for tests, using two keys that are generated once."""
 
 import time
 

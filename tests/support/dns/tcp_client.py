@@ -27,7 +27,7 @@ Stream = tuple[asyncio.StreamReader, asyncio.StreamWriter]
 async def serving(
     *hosts: str, idle: float = 10.0, connections: int = 1_000
 ) -> AsyncIterator[Server]:
-    """A server of the zone `z.` at free ports."""
+    """Run a server for the zone `z.` on free ports."""
     responder = Responder(bytes(32), 0, lambda: 1e9)
     responder.catalog = Catalog.of([ZONE])
     sockets = [bind(host, 0) for host in hosts or ["127.0.0.1"]]
@@ -41,7 +41,7 @@ async def serving(
 
 @contextlib.asynccontextmanager
 async def connected(made: Server, source: str = "127.0.0.1") -> AsyncIterator[Stream]:
-    """A TCP connection to a server."""
+    """Open a TCP connection to a server."""
     host, port = made.addresses[0]
     reader, writer = await asyncio.open_connection(host, port, local_addr=(source, 0))
     try:
@@ -51,19 +51,19 @@ async def connected(made: Server, source: str = "127.0.0.1") -> AsyncIterator[St
 
 
 def asked(name: str = "a.z.", rdtype: str = "A", ident: int = 1) -> bytes:
-    """A query as it stands on a TCP connection."""
+    """Return a query with its TCP length prefix."""
     query = dns.message.make_query(name, rdtype, id=ident, flags=0).to_wire()
     return len(query).to_bytes(2, "big") + query
 
 
 async def answer(reader: asyncio.StreamReader) -> dns.message.Message:
-    """The next answer on a TCP connection."""
+    """Read the next response from a TCP connection."""
     length = int.from_bytes(await asyncio.wait_for(reader.readexactly(2), 20), "big")
     return dns.message.from_wire(await asyncio.wait_for(reader.readexactly(length), 20))
 
 
 async def ended(reader: asyncio.StreamReader) -> bool:
-    """Whether a connection is closed with nothing more on it."""
+    """Return whether a connection closes without sending more data."""
     try:
         return await asyncio.wait_for(reader.read(1), 20) == b""
     except ConnectionError:

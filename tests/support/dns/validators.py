@@ -1,6 +1,6 @@
-"""BIND's validators as judges of signed zones: `dnssec-verify`, `delv` and `named`.
+"""Validates signed zones with BIND's `dnssec-verify`, `delv` and `named`.
 
-An anchor is the rdata of a DS record as text.
+A trust anchor is the rdata of a DS record as text.
 """
 
 import socket
@@ -20,12 +20,12 @@ from tests.support.servers import PATIENCE, Server, find_binary
 
 
 def zone_faults(zone: str, text: str) -> str:
-    """What `dnssec-verify` finds in a signed master file; empty if it is valid and complete."""
+    """Return the errors that `dnssec-verify` finds in a zone file, or "" if it is valid."""
     return _run(text, "dnssec-verify", "-q", "-z", "-o", zone)
 
 
 def delv(port: int, zone: str, anchor: str, name: str, rdtype: str) -> bool:
-    """Whether `delv` validates the answer of a server."""
+    """Return whether `delv` validates a server's response."""
     argv = ("delv", "@127.0.0.1", "-p", str(port), f"+root={zone}", "-q", name, "-t", rdtype, "-a")
     said = _run(_anchors({zone: anchor}), *argv, always=True)
     failed = [line for line in said.splitlines() if "failed" in line and "ncache" not in line]
@@ -33,7 +33,7 @@ def delv(port: int, zone: str, anchor: str, name: str, rdtype: str) -> bool:
 
 
 def ask_raw(port: int, name: str, rdtype: str, payload: int) -> bytes:
-    """The unparsed answer to a UDP query with RD and DO. dnspython takes longer than the server."""
+    """Return the raw response to a UDP query with RD and DO. dnspython is too slow for this."""
     head = struct.pack("!6H", 1, dns.flags.RD, 1, 0, 0, 1)
     kind = dns.rdatatype.from_text(rdtype)
     tail = struct.pack("!HHxHHIH", kind, 1, dns.rdatatype.OPT, payload, dns.flags.DO, 0)
@@ -60,7 +60,7 @@ def _anchors(anchors: Mapping[str, str]) -> str:
 
 
 class Validator(Server):
-    """A validating `named` that asks only the server at `upstream` on loopback."""
+    """A validating `named` that queries only the loopback server at `upstream`."""
 
     def __init__(self, upstream: int, anchors: Mapping[str, str]) -> None:
         super().__init__()
@@ -81,7 +81,7 @@ controls {{ }};
         return " running\n" in self.log()
 
     def validates(self, name: str, rdtype: str) -> bool:
-        """Whether it has an authenticated answer."""
+        """Return whether the resolver gives an authenticated response."""
         flags = int.from_bytes(ask_raw(self.port, name, rdtype, 1_232)[2:4])
         if flags & dns.flags.TC:
             question = dns.message.make_query(name, rdtype, want_dnssec=True)

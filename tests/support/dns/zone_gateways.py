@@ -1,4 +1,4 @@
-"""Gateways that follow the zones of one bucket, over a real nats-server, in this process."""
+"""In-process gateways that share DNS zones through a real nats-server."""
 
 import asyncio
 from collections.abc import Iterable
@@ -22,7 +22,7 @@ ORIGIN = wire("z.")
 
 
 class ZoneGateway(OneGateway):
-    """One gateway's zones. `catalogs` counts how often others came into force."""
+    """One gateway's zones. `catalogs` counts how often a new catalog was activated."""
 
     def __init__(self, servers: Iterable[str], **options: Any) -> None:
         self.servers = tuple(servers)
@@ -45,20 +45,20 @@ class ZoneGateway(OneGateway):
         await super().stop()
 
     def version(self, name: str = "z.") -> Version:
-        """A zone that is in force."""
+        """Return the active version of a zone."""
         version = self.zones.version(wire(name))
         assert version is not None
         return version
 
     async def change(self, *changes: Change) -> None:
-        """Change the zone `z.` as it is in force here."""
+        """Apply changes to this gateway's active version of the zone `z.`."""
         before = self.version()
         after = edit(before.zone, changes)
         touched = {change.owner.lower() for change in changes} | {ORIGIN}
         await self.writer.put(before, after, touched)
 
     async def change_in_the_end(self, *changes: Change) -> int:
-        """Change it whatever others do meanwhile; returns how often others were first."""
+        """Apply changes, retrying on conflicts, and return the number of conflicts."""
         for refused in range(1000):
             try:
                 await self.change(*changes)
@@ -69,7 +69,7 @@ class ZoneGateway(OneGateway):
         raise AssertionError("refused a thousand times")
 
     def ask(self, question: str) -> str:
-        """Answer `NAME TYPE` by the zones in force."""
+        """Answer a `NAME TYPE` query from the active zones."""
         return ask(question, *self.zones.catalog)
 
     def _on_change(self, desired: Desired, difference: StateDifference) -> None:
@@ -82,7 +82,7 @@ class ZoneGateway(OneGateway):
 
 
 async def start(nats_server: Nats, count: int = 2) -> list[ZoneGateway]:
-    """Start gateways; stop each of them."""
+    """Start gateways. The caller must stop each of them."""
     gateways = [ZoneGateway([nats_server.url], name=f"zg{number}") for number in range(count)]
     for gateway in gateways:
         await gateway.start()
@@ -90,7 +90,7 @@ async def start(nats_server: Nats, count: int = 2) -> list[ZoneGateway]:
 
 
 async def same(gateways: Iterable[ZoneGateway], zone: Zone, within: float = PATIENCE) -> None:
-    """Wait until all have this version of the zone `z.` in force."""
+    """Wait until all gateways have activated this version of the zone `z.`."""
     wanted = _content(zone)
     for gateway in gateways:
         while not (now := gateway.zones.version(ORIGIN)) or _content(now.zone) != wanted:

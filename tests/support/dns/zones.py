@@ -1,6 +1,6 @@
-"""Zones and answers as text, for the tests of lookup: `ask(zone, "x.z. A")` is one line.
+"""Text helpers for DNS lookup tests, and Hypothesis strategies for edge-case zones.
 
-Also zones at random, full of what lookup gets wrong, as hypothesis draws them.
+`lookup_text("x.z. A", zone)` returns a response as one line.
 """
 
 import dns.name
@@ -18,7 +18,7 @@ NS = "@ 600 IN NS ns.elsewhere.\n"
 
 
 def zone(text: str, origin: str = "z.") -> Zone:
-    """Read a zone whose apex is as good as any, TTL 300."""
+    """Parse a zone, adding default apex records and a TTL of 300."""
     return master.read(f"$TTL 300\n{SOA}{NS}{text}", wire(origin))
 
 
@@ -28,13 +28,13 @@ def wire(name: str) -> bytes:
 
 
 def look(question: str, *zones: Zone) -> Answer:
-    """Answer `NAME TYPE`."""
+    """Look up a `NAME TYPE` query."""
     qname, rdtype = question.split()
     return Catalog.of(zones).lookup(dns.name.from_text(qname), dns.rdatatype.from_text(rdtype))
 
 
 def ask(question: str, *zones: Zone) -> str:
-    """Return rcode, AA, answer, and what stands in the other sections but for the NS of an apex."""
+    """Return the rcode, AA flag and all sections as one line, omitting the apex NS records."""
     answer = look(question, *zones)
     parts = [dns.rcode.to_text(dns.rcode.Rcode(answer.rcode))]
     parts += ["AA"] if answer.authoritative else []
@@ -48,18 +48,18 @@ def ask(question: str, *zones: Zone) -> str:
 
 
 def lines(owned: Owned) -> list[str]:
-    """Return the records as `owner type rdata`, of an SOA the owner and the TTL."""
+    """Format records as `owner type rdata`, or as the owner and TTL for an SOA."""
     head = f"{text_of(owned.owner)} {type_text(owned.rrset.rdtype)}"
     if owned.rrset.rdtype == 6:
         return [f"{head} {owned.rrset.ttl}"]
     return [f"{head} {rdata}" for found in owned.to_dnspython() for rdata in found]
 
 
-# ---- zones at random ----
+# ---- random zones ----
 
 ORIGIN = b"\x01z\0"
 LABELS = st.sampled_from([b"\x01a", b"\x01b", b"\x01A", ASTERISK])
-# Most are short, so that they often meet.
+# Most names are short, so that they often collide.
 NAMES = st.integers(0, 3).flatmap(
     lambda most: st.lists(LABELS, max_size=most).map(lambda labels: b"".join(labels) + ORIGIN)
 )
@@ -70,7 +70,7 @@ TYPES = st.sampled_from([A, AAAA, TXT, CNAME, DNAME, 2, MX])
 
 @st.composite
 def changes(draw: st.DrawFn) -> Change:
-    """One rrset set or deleted, anywhere in the zone `z.`."""
+    """Draw a change that sets or deletes one RRset in the zone `z.`."""
     owner, rdtype = draw(NAMES), draw(TYPES)
     if draw(st.integers(0, 3)) == 0 and not (rdtype == 2 and owner == ORIGIN):
         return Change(owner, rdtype, None)
@@ -86,7 +86,7 @@ def changes(draw: st.DrawFn) -> Change:
 
 @st.composite
 def zones(draw: st.DrawFn) -> Zone:
-    """A zone `z.` with some ten rrsets."""
+    """Draw a zone `z.` with about ten RRsets."""
     made = build(ORIGIN, apex())
     for change in draw(st.lists(changes(), max_size=12)):
         made = changed(made, change)
@@ -94,7 +94,7 @@ def zones(draw: st.DrawFn) -> Zone:
 
 
 def changed(before: Zone, change: Change) -> Zone:
-    """Return the zone with a change, itself where the change breaks a rule."""
+    """Apply a change to a zone, or return the zone unchanged if the change is invalid."""
     try:
         return edit(before, [change])
     except EditRefused:
@@ -102,7 +102,7 @@ def changed(before: Zone, change: Change) -> Zone:
 
 
 def apex() -> list[Change]:
-    """Return what every zone has."""
+    """Return the apex records that every zone needs."""
     soa = b"\x02ns\0\x04root\0" + b"".join(n.to_bytes(4, "big") for n in (1, 7200, 900, 9999, 60))
     return [
         Change(ORIGIN, 6, RRset(6, 600, (soa,))),

@@ -1,4 +1,4 @@
-"""Somebody with a domain, and what they commonly get wrong about its records."""
+"""A simulated domain owner, and common mistakes in their DNS records."""
 
 import re
 from collections.abc import Callable
@@ -19,12 +19,12 @@ OTHER = "z7y6x5w4v3u2t7s6r5q4p3o2n7m6l5k4"
 BASE = "smart-app.example"
 RESERVED = Reserved.of([BASE], [])
 Records = dict[tuple[str, str], str]
-"""Absolute name and type to rdata."""
+"""Maps an absolute name and type to rdata."""
 
 
 @dataclass(frozen=True, slots=True)
 class Claimed:
-    """A claim that was never proven."""
+    """A claim that has never been proven."""
 
     domain: str
     app_id: str = "shop"
@@ -33,7 +33,7 @@ class Claimed:
 
 
 class Tenant:
-    """Somebody with a zone, who sets records as a provider's form takes them."""
+    """A zone owner who enters records into a DNS provider's form."""
 
     def __init__(self, domain: str, resolver: tuple[str, int]) -> None:
         self.claim = Claimed(domain)
@@ -42,17 +42,17 @@ class Tenant:
         self._prober = ProofProber(authority, self.judge, lambda: [BASE], lambda: RESERVED)
 
     def judge(self, address: str) -> str | None:
-        """Refuse addresses inside."""
+        """Reject private addresses."""
         return public(address)
 
     def catalog(self) -> Catalog:
-        """The gateways' own zones; here the tenant's is one of them."""
+        """Return the gateway's own zones, which here include the tenant's zone."""
         lines = [f"{name}. {kind} {rdata}\n" for (name, kind), rdata in self.records.items()]
         ours = zone("* A 198.51.100.7\n@ A 198.51.100.7\n", f"{BASE}.")
         return Catalog.of([ours, zone("".join(lines), "example.com.")])
 
     def expected(self, proof: DomainProof) -> Expected:
-        """The record for a proof, as the claim shows it."""
+        """Return the record that the claim requires for a proof."""
         return next(one for one in self.all_expected if one.proof is proof)
 
     @property
@@ -61,11 +61,11 @@ class Tenant:
         return hints.expected(claim.domain, claim.app_id, claim.token, BASE, "example.com")
 
     async def look(self) -> Seen:
-        """Have a gateway look."""
+        """Run the gateway's check of the claim."""
         return await self._prober.look(self.claim)
 
     def obey(self, seen: Seen) -> None:
-        """Do what the hint says, to the letter."""
+        """Follow the hint literally."""
         hint = hints.hint(seen.finding, seen.proof, self.all_expected)
         if found := re.search(r"the record has the wrong name (\S+): delete it", hint):
             self.records = {k: v for k, v in self.records.items() if k[0] != found[1]}
@@ -74,18 +74,18 @@ class Tenant:
         kind, host, value = wanted.groups()
         name = "example.com" if host == "@" else f"{host}.example.com"
         if kind == "CNAME":
-            # Nothing can stand beside it.
+            # A CNAME cannot coexist with other records.
             self.records = {k: v for k, v in self.records.items() if k[0] != name}
         self.records[name, kind] = f'"{value}"' if kind == "TXT" else entered(value)
 
 
 def entered(target: str) -> str:
-    """Return what becomes of a target at a provider that appends the zone to some."""
+    """Return a target as stored by a provider that appends the zone to some targets."""
     return target if target.endswith(".") else f"{target}.example.com."
 
 
 def txt(tenant: Tenant, name: str = "", value: str = "") -> Records:
-    """The TXT record, with a name or a value of its own."""
+    """Return the TXT record, optionally with a different name or value."""
     record = tenant.expected(DomainProof.TXT)
     return {(name or record.name, "TXT"): f'"{value or record.value}"'}
 

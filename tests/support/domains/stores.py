@@ -1,4 +1,4 @@
-"""A store in memory that watchers of domains follow."""
+"""An in-memory store that notifies domain watchers."""
 
 from smartgw.features.apps.queries import name_holder
 from smartgw.features.domains.records import DomainClaim, DomainProber
@@ -10,7 +10,7 @@ from tests.support.api.stores import MemoryStore
 
 
 class FollowedStore(MemoryStore):
-    """Tells `watchers` of each change, as the gateway does."""
+    """Notifies `watchers` of each change, as the gateway does."""
 
     def __init__(self) -> None:
         super().__init__()

@@ -1,9 +1,8 @@
-"""How much work an input makes, in plain requests: what measures those of
-tests/support/fuzzing/costly_inputs.py.
+"""Measures the CPU cost of the inputs in costly_inputs.py, in units of ordinary requests.
 
-Owns the meters, each of which knows one way in, and what is too much: more than 45 plain requests,
-or more than twice the work for twice the bytes. CPU time alone counts, of which a busy machine
-makes no more than it has to: so the least of several measurements is taken.
+Each meter covers one entry point. An input is too costly if it takes more than 45 ordinary
+requests, or if doubling its size more than doubles the work. Only CPU time is measured, and the
+minimum of several measurements is used to filter out machine noise.
 """
 
 from __future__ import annotations
@@ -46,31 +45,29 @@ from tests.support.upstreams import Connection
 load_kinds()
 
 MOST = 45
-"""Plain requests that an input may cost: 1 ms on a quiet machine."""
+"""The maximum cost of an input in ordinary requests, about 1 ms on a quiet machine."""
 NOTHING = 5
-"""What costs no more than so many may grow with its bytes as it likes."""
+"""Inputs that cost at most this many requests are exempt from the growth check."""
 GROWTH, ROOM = 2.0, 1.4
-"""Of the work for twice the bytes, and for what a measurement is off."""
+"""The allowed cost growth for twice the bytes, and a margin for measurement error."""
 TRIES = 6
 CONNECTIONS, ANSWER = 32, bytes(1_024)
 
 
 class Meter(ABC):
-    """One way in."""
+    """Measures the cost of one entry point."""
 
     @abstractmethod
     def close(self) -> None:
-        """End what is open."""
+        """Release any open resources."""
 
     @abstractmethod
     def cost(self, data: bytes, times: int) -> float:
-        """Return the seconds of CPU for one such input, of so many that are sent."""
+        """Send an input `times` times and return the CPU seconds per input."""
 
 
 class Called(Meter):
-    """What runs in this process: `work` is given the input, or what `prepare` makes of it in time
-    that does not count.
-    """
+    """Measures an in-process function. The optional `prepare` step is not timed."""
 
     def __init__(
         self, work: Callable[[Any], object], prepare: Callable[[bytes], Any] = lambda data: data
@@ -79,7 +76,7 @@ class Called(Meter):
         self._prepare = prepare
 
     def close(self) -> None:
-        """Nothing is."""
+        """There is nothing to release."""
 
     def cost(self, data: bytes, times: int) -> float:
         prepared = self._prepare(data)
@@ -90,36 +87,36 @@ class Called(Meter):
 
 
 class Site:
-    """A gateway, and an app whose host answers 1 KiB, or `sent` to whoever asks for /sent.
+    """A gateway and an app that responds with 1 KiB, or with `sent` for the path /sent.
 
     Attributes:
-        gateway: the process that is measured.
+        gateway: The process being measured.
     """
 
     def __init__(self, cluster: Cluster, changes: Config | None = None) -> None:
         self.sent = b""
-        # Lines of the log are made as ever, and count.
+        # Access log lines are still formatted, and count toward the cost.
         ours = {"hostnames": [OWN.decode()], "log": {"access": "/dev/null"}}
         self.gateway: Gateway = cluster.gateway({**ours, **(changes or {})})
         self.host = cluster.host(self._serve, APP.partition(b".")[0].decode())
 
     def stop(self) -> None:
-        """End both."""
+        """Stop the gateway and the host."""
         self.host.stop()
         self.gateway.stop()
 
     def rule(self, rules: object) -> None:
-        """Give the app rules. The bus must have JetStream."""
+        """Set the app's rules. Requires JetStream."""
         for path, body in (("", {}), ("/rules", rules)):
             status, said = self.gateway.internal(f"/api/v3/apps/{self.host.app}{path}", "PUT", body)
             assert status in (200, 201), said
 
     def used(self) -> float:
-        """Return the seconds of CPU that the gateway has used."""
+        """Return the CPU seconds that the gateway has used."""
         return proc.cpu_seconds([self.gateway.pid])
 
     def plain(self, rounds: int = 5) -> float:
-        """Return what a plain request costs."""
+        """Return the cost of an ordinary request."""
         clients = [self.gateway.downstream() for _ in range(CONNECTIONS)]
         found = []
         for _ in range(rounds + 1):
@@ -144,9 +141,9 @@ class Site:
 
 
 class Asked(Meter):
-    """Requests to a gateway, one after another; a new connection where the last one has ended.
+    """Measures sequential requests to a gateway, reconnecting when a connection closes.
 
-    `wait`: seconds for an answer, for a request may lack its end.
+    `wait` is the response timeout in seconds, because a request may be incomplete.
     """
 
     def __init__(self, site: Site, wait: float = 60.0) -> None:
@@ -181,18 +178,18 @@ class Asked(Meter):
 
 
 class Answered(Asked):
-    """Answers of a host."""
+    """Measures the handling of a host's responses."""
 
     def cost(self, data: bytes, times: int) -> float:
         self._site.sent = data
         return super().cost(request(APP, b"/sent"), times)
 
 
-# ---- what needs no gateway ----
+# ---- in-process meters ----
 
 
 def packets(*, tcp: bool) -> Called:
-    """DNS packets, to a server that has kept no answer."""
+    """Return a meter for DNS packets sent to a responder with an empty cache."""
     catalog = made_responder().catalog.changed([signed(master.read(work_inputs.LARGE_ANSWERS))])
     way = Responder.tcp if tcp else Responder.udp
 
@@ -206,12 +203,12 @@ def packets(*, tcp: bool) -> Called:
 
 HOST_ID = "host-1"
 _SAID_MS = 1_700_000_000_000
-"""When all messages were sent, and are received."""
+"""The time at which all messages are sent and received."""
 SUBJECT = f"smartgw.c1.host.{HOST_ID}.announce"
 
 
 def description(**members: object) -> dict[str, object]:
-    """Return what a host says of itself."""
+    """Return a host's announcement body."""
     key = identity_of(HOST_ID).public_key.text
     own = {"host": HOST_ID, "boot": 1, "sequence": 1, "time": _SAID_MS}
     said = {"address": "http://127.0.0.1:80", "apps": ["shop"], "key": key, "weight": 1}
@@ -219,7 +216,7 @@ def description(**members: object) -> dict[str, object]:
 
 
 def signed_messages(*apps: str) -> Called:
-    """Signed bodies of messages, of a host that may serve these apps; without any, a stranger."""
+    """Return a meter for signed messages from a host, which is unenrolled without `apps`."""
     identity = identity_of(HOST_ID)
     context = b"smartgw/bus/announce/v1"
     enrolled = (Enrollment(HOST_ID, identity.public_key, "c1", apps),) if apps else ()
@@ -255,7 +252,7 @@ def enrollment_record(**members: object) -> dict[str, object]:
 
 
 def records(key: str) -> Called:
-    """Values that stand in the store under a key."""
+    """Return a meter for values stored under a key."""
 
     def work(value: bytes) -> None:
         draft = Draft(Desired())
@@ -266,7 +263,7 @@ def records(key: str) -> Called:
 
 
 def tokens(keys: KeySet) -> Called:
-    """Values of Authorization."""
+    """Return a meter for Authorization header values."""
     issuers = {"i": Issuer("i", "a", frozenset((Role.SERVICE,)), keys)}
 
     def work(value: bytes) -> None:
@@ -276,7 +273,7 @@ def tokens(keys: KeySet) -> Called:
 
 
 def kept_callers() -> Called:
-    """Requests for an app that keeps its callers at one host by a cookie of its own, `sid`."""
+    """Return a meter for requests to an app with sticky sessions on its own `sid` cookie."""
     sticky = Sticky(StickyBy.COOKIE, b"sid")
     route = VirtualHost("shop", (), policy=AppPolicy(sticky=sticky))
     names, callers = request_names(()), Callers()
@@ -293,19 +290,19 @@ def kept_callers() -> Called:
     return Called(work)
 
 
-# ---- judgement ----
+# ---- evaluation ----
 
 
 @dataclass(frozen=True, slots=True)
 class Finding:
-    """What an input costs: that of `most` bytes, and that of half as many."""
+    """The cost of an input at its maximum size and at half that size."""
 
     name: str
     whole: float
     half: float
 
     def fault(self, plain: float) -> str:
-        """Return what is wrong with it beside a plain request, "" if nothing."""
+        """Describe why the input is too costly relative to an ordinary request, or return ""."""
         if self.whole > MOST * plain:
             return f"{self.name}: costs {self.whole / plain:.0f} plain requests"
         if self.whole > max(NOTHING * plain, GROWTH * ROOM * self.half):
@@ -314,7 +311,7 @@ class Finding:
 
 
 def look(meter: Meter, one: Input, plain: float, times: int = 3) -> Finding:
-    """Measure an input; again where something would be wrong with it, for others are busy, too."""
+    """Measure an input, repeating if it seems too costly, since the machine may be busy."""
     whole, half = one.make(one.most), one.make(one.most // 2)
     found = Finding(one.name, meter.cost(whole, 1), 0.0)
     if found.whole <= NOTHING * plain:
@@ -329,11 +326,11 @@ def look(meter: Meter, one: Input, plain: float, times: int = 3) -> Finding:
 
 
 def look_at_all(meter: Meter, inputs: Iterable[Input], plain: float) -> Iterator[Finding]:
-    """Measure all inputs of one way in."""
+    """Measure all inputs of one entry point."""
     try:
         for number, one in enumerate(inputs):
             if not number:
-                meter.cost(one.make(one.most), 3)  # what is only done once
+                meter.cost(one.make(one.most), 3)  # Warm up, to exclude one-time work.
             yield look(meter, one, plain)
     finally:
         meter.close()

@@ -1,8 +1,8 @@
-"""What a stranger can send that might cost more work than it has bytes: the table of such inputs.
+"""A catalog of untrusted inputs that could cost disproportionate CPU time for their size.
 
-A field, a member or an option that code begins to read gets its line here.
-tests/support/fuzzing/cost.py measures, tests/e2e/gateway/test_parsing_cost.py and `python -m
-tests.support.fuzzing.slow_inputs` judge (contract 3.11, 6, 8).
+Add an entry here whenever the code starts to parse a new header, field or option.
+tests/support/fuzzing/cost.py measures the inputs, and tests/e2e/gateway/test_parsing_cost.py and
+`python -m tests.support.fuzzing.slow_inputs` check the results (contract 3.11, 6, 8).
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from smartgw.routing.policy import STICKY_COOKIE
 from smartgw_hosts.protocol.identity import encode64
 
 APP, NOBODY, OWN = b"app.smart-app.test", b"nobody.smart-app.test", b"own.smart-app.test"
-"""Whom a request is for: an app with a host, a hostname that nobody has, the gateway itself."""
+"""Request hostnames: an app with a host, an unknown hostname, and the gateway itself."""
 
 UNITS: dict[str, bytes] = {
     "letters": b"a",
@@ -39,7 +39,7 @@ UNITS: dict[str, bytes] = {
     "marks": "\u0315\u0316".encode(),
     "ligatures": "\ufdfa".encode(),
 }
-"""What a value is filled with."""
+"""Patterns that are repeated to fill a value."""
 
 REQUEST_FIELDS = (
     *("Accept", "Accept-Encoding", "Authorization", "Connection", "Content-Length", "Content-Type"),
@@ -50,22 +50,22 @@ REQUEST_FIELDS = (
     *("X-Forwarded-For", "X-Forwarded-Host", "X-Forwarded-Proto", "X-Request-Id", "X-Any"),
     *("X-Smartgw-App", "X-Smartgw-Client", "X-Smartgw-Forward", "X-Smartgw-Link"),
 )
-"""Fields that the gateway reads, removes or writes, and one that it does not know."""
+"""Headers that the gateway reads, removes or writes, plus one unknown header."""
 READ_BY_US = (
     *("Accept", "Authorization", "Content-Type", "Cookie", "If-None-Match", "Origin", "Range"),
     *("X-Any", "X-Request-Id"),
 )
-"""Those that matter where the gateway itself answers."""
+"""Headers that matter when the gateway itself responds."""
 
 ANSWER_FIELDS = (
     *("Access-Control-Allow-Origin", "Access-Control-Expose-Headers", "Connection", "Trailer"),
     *("Content-Length", "Content-Type", "Location", "Set-Cookie", "Transfer-Encoding", "Upgrade"),
     *("RateLimit", "Vary", "Via", "X-Any", "X-Smartgw-Answer", "X-Smartgw-Owner"),
 )
-"""The same of what a host answers."""
+"""The equivalent list for a host's response headers."""
 
 FIELD_BYTES, TARGET_BYTES, HEAD_BYTES, FIELDS = 16_384, 8_192, 32_768, 100
-"""Bounds of contract 3.11."""
+"""The limits from contract 3.11."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -73,8 +73,8 @@ class Input:
     """One kind of input.
 
     Attributes:
-        make: returns one of about so many bytes.
-        most: bytes up to its bound; a longer one is refused, or does not exist.
+        make: Builds an input of approximately the given size.
+        max_bytes: The size limit. Larger inputs are rejected or impossible.
     """
 
     name: str
@@ -83,7 +83,7 @@ class Input:
 
 
 def filled(unit: bytes, size: int) -> bytes:
-    """Return a unit as often as it fits into so many bytes."""
+    """Repeat a pattern as often as it fits in `size` bytes."""
     return unit * (size // len(unit))
 
 
@@ -93,7 +93,7 @@ def filled(unit: bytes, size: int) -> bytes:
 def request(
     whom: bytes, target: bytes = b"/", *lines: bytes, method: bytes = b"GET", more: bytes = b""
 ) -> bytes:
-    """Return a request."""
+    """Build a raw request."""
     return b"\r\n".join(
         [method + b" " + target + b" HTTP/1.1", b"Host: " + whom, *lines, b"", more]
     )
@@ -123,7 +123,7 @@ def _target(name: str, unit: bytes, before: bytes = b"/", behind: bytes = b"") -
 
 
 def _lines(name: str, unit: bytes, whom: bytes = APP) -> Input:
-    """As many lines of a kind as there may be, `%d` their number."""
+    """Repeat a header line up to the header limit, replacing `%d` with its index."""
 
     def make(size: int) -> bytes:
         count = FIELDS - 2
@@ -144,9 +144,9 @@ def _body(name: str, unit: bytes, *, trailers: bool = False) -> Input:
 
 
 DEEP = b"%2525252541"
-"""An escape of an escape of an escape: whoever decodes does so five times."""
+"""A nested percent-escape that takes five rounds to decode."""
 NAMES = b"/x/.well-known/xsmartgw/"
-"""Both names of a reserved path, and none."""
+"""Contains both segments of a reserved path without being one."""
 
 TARGETS = (
     *(_target(name, unit.replace(b" ", b"+")) for name, unit in UNITS.items()),
@@ -202,18 +202,18 @@ COOKIES = tuple(
         "ours and others": b"a;" + STICKY_COOKIE + b";",
     }.items()
 )
-"""For apps that keep their callers by a cookie."""
+"""Inputs for apps with cookie-based sticky sessions."""
 
 PREFLIGHT = b"Origin: https://a.example", b"Access-Control-Request-Method: PUT"
 UPGRADE = b"Connection: upgrade", b"Upgrade: websocket"
 
 
 HARDEST = {name: UNITS[name] for name in ("members", "quotes", "marks")}
-"""Units that stand for all where there is little time."""
+"""A representative subset of patterns for quick runs."""
 
 
 def requests(units: Mapping[str, bytes] = UNITS) -> Iterator[Input]:
-    """All requests; each field with each unit."""
+    """Yield all requests, combining each header with each pattern."""
     yield from (*TARGETS, *LINES, *BODIES)
     for what, unit in units.items():
         yield _host(what, unit)
@@ -229,17 +229,17 @@ def requests(units: Mapping[str, bytes] = UNITS) -> Iterator[Input]:
             yield _field(APP, name, what, unit, *UPGRADE)
 
 
-# ---- answers of hosts ----
+# ---- host responses ----
 
 
 def answer(*lines: bytes, body: bytes = b"") -> bytes:
-    """Return a host's answer."""
+    """Build a raw host response."""
     length = b"Content-Length: %d" % len(body)
     return b"\r\n".join([b"HTTP/1.1 200 OK", length, *lines, b"", body])
 
 
 def answers(units: Mapping[str, bytes] = UNITS) -> Iterator[Input]:
-    """All answers of a hostile host; each field with each unit."""
+    """Yield all responses of a hostile host, combining each header with each pattern."""
 
     def field(name: str, unit: bytes) -> Callable[[int], bytes]:
         line = f"{name}: ".encode()
@@ -306,7 +306,7 @@ LARGE_ANSWERS = "\n".join(
         *(f"*.ms MX 1 {number}." for number in range(3_000)),
     )
 )
-"""A zone whose answers below `a` and `m` are long, and each for one name alone."""
+"""A zone with large responses under `a` and `m` that are unique to each name."""
 
 
 def _below(label: bytes, rdtype: int) -> Input:
@@ -372,7 +372,7 @@ PACKETS = (
 )
 
 
-# ---- what hosts say on the bus, and records of the state ----
+# ---- host messages and state records ----
 
 JSON_UNITS: dict[str, str] = {
     "numbers": "1,",
@@ -385,12 +385,12 @@ JSON_UNITS: dict[str, str] = {
     "long numbers": "9" * 4_000 + ",",
     "long fractions": "0." + "9" * 4_000 + ",",
 }
-"""What a list is filled with."""
+"""Patterns that are repeated to fill a JSON list."""
 MESSAGE_BYTES, RECORD_BYTES = 65_000, 59_000
 
 
 def _texts(count: int, size: int) -> list[str]:
-    """Different texts of about so many bytes in all, in the order of their code points."""
+    """Return distinct strings of about `size` bytes in total, in code point order."""
     return [f"{number:05d}{'x' * (size // count - 8)}" for number in range(count)]
 
 
@@ -400,11 +400,11 @@ def _in_json(value: dict[str, object], more: str = "") -> bytes:
 
 
 Make = Callable[..., dict[str, object]]
-"""Returns a message or a record with these members."""
+"""Builds a message or record with the given fields."""
 
 
 def in_json(make: Make, most: int) -> Iterator[Input]:
-    """Return an object with one more member, of each kind that takes a reader long."""
+    """Yield objects with one extra field of each kind that is slow to parse."""
 
     def input_of(what: str, opens: str, closes: str = "", begin: str = "", end: str = "") -> Input:
         def made(size: int) -> bytes:
@@ -420,7 +420,7 @@ def in_json(make: Make, most: int) -> Iterator[Input]:
 
 
 def apps(make: Make, most: int) -> Iterator[Input]:
-    """Return a message or an enrollment with many apps, or with hard ones."""
+    """Yield messages or enrollments with many apps, or with costly app names."""
 
     def input_of(what: str, of_size: Callable[[int], list[str]]) -> Input:
         return Input(what, lambda size: _in_json(make(apps=of_size(size))), most)
@@ -432,7 +432,7 @@ def apps(make: Make, most: int) -> Iterator[Input]:
 
 
 def names(make: Make, most: int) -> Iterator[Input]:
-    """Return the record of an app with many names, or with one that is hard."""
+    """Yield app records with many names, or with one costly name."""
 
     def input_of(what: str, member: str, begin: str, unit: str, *, alone: bool) -> Input:
         def made(size: int) -> bytes:
@@ -454,14 +454,14 @@ def names(make: Make, most: int) -> Iterator[Input]:
 
 
 PATTERNS = (*(f"*{number}y*" for number in range(16)), *(f"{number}*y" for number in range(984)))
-"""Apps that a host may serve, as many as there may be, and each hard to tell."""
+"""The maximum number of enrollment app patterns, each costly to match."""
 
 
 # ---- routes ----
 
 
 def hard_rules() -> dict[str, object]:
-    """Return rules with hundreds of matches of each kind that takes long to try."""
+    """Return rules with hundreds of matches of each costly kind."""
     forks = product(*(("a", f"{{v{number}}}") for number in range(9)))
     matches: list[dict[str, object]] = [{"prefix": "/" + "/".join(parts)} for parts in forks]
     for number in range(600):
@@ -479,7 +479,7 @@ def hard_rules() -> dict[str, object]:
 
 
 def routed() -> Iterator[Input]:
-    """Requests for an app with `hard_rules`. Short ones too, which no bound refuses early."""
+    """Yield requests for an app with `costly_rules`, including short ones within all limits."""
 
     def input_of(form: bytes, unit: bytes, most: int) -> Input:
         def made(size: int) -> bytes:
@@ -499,7 +499,9 @@ def routed() -> Iterator[Input]:
     }
     for form, some in units.items():
         for unit, most in product(some, (30, 120, 500, 2_000, 4_000, 8_000)):
-            yield input_of(form, unit, max(most, 2 * len(unit)))  # half of it has a unit, too
+            yield input_of(
+                form, unit, max(most, 2 * len(unit))
+            )  # Even the half-size input must contain one pattern.
 
 
 # ---- credentials ----

@@ -1,9 +1,8 @@
-"""Fuzzing of the wire server: `python -m tests.support.fuzzing.dns [--seconds N] [--seed N]`.
+"""Fuzzes the DNS server: `python -m tests.support.fuzzing.dns [--seconds N] [--seed N]`.
 
-Owns the packets, mutated from good and bad ones, and what must hold for each: directly, over UDP
-and over TCP; and last, that 1,000 connections that say nothing stop nobody. Ends with the figures;
-fails on a crash, an answer that is too long or that nobody can read, one that depends on what was
-asked before, and on memory that grows.
+Packets are mutated from valid and invalid seeds and sent directly, over UDP and over TCP. A final
+check confirms that 1,000 idle connections do not block other clients. The run fails on a crash, on
+memory growth, or on a response that is too long, unparsable or dependent on earlier queries.
 """
 
 from __future__ import annotations
@@ -49,7 +48,7 @@ CLIENTS = ("127.0.0.1", "192.0.2.7", "2001:db8::7", "::ffff:192.0.2.7")
 BATCH = 200
 SHOWN = 5
 SILENT, _OF_NETWORK = 1_000, 90
-_LONGEST = 60_000  # octets that a datagram can hold
+_LONGEST = 60_000  # The maximum datagram size in bytes.
 _OPTIONS = (
     b"",
     b"\0\x0a\0\x08" + b"clientck",
@@ -66,8 +65,9 @@ _NUMBERS = (0, 1, 2, 3, 12, 63, 64, 127, 128, 191, 192, 255)
 
 
 def catalog() -> Catalog:
-    """Return the zones that are asked: the one of corners, two inside it, of which it has an entry
-    of one at the very apex, and generated ones.
+    """Return the edge-case zone, two nested zones, and the generated zones.
+
+    The edge-case zone has a record at the apex of one of the nested zones.
     """
     corners = master.read((DATA / "smart-app.test.zone").read_text())
     inside = (
@@ -81,9 +81,7 @@ def catalog() -> Catalog:
 
 
 def keeping_little() -> AbstractContextManager[object]:
-    """Have responders meanwhile keep so few answers that keeping, finding and forgetting are all
-    tried, and that memory reaches its height early.
-    """
+    """Shrink the response cache, so that eviction is exercised and memory peaks early."""
     return mock.patch.multiple(respond, _MOST_KEPT=KEPT, _MOST_FAMILIES=KEPT)
 
 
@@ -95,7 +93,7 @@ def made_responder() -> Responder:
 
 
 class Packets:
-    """Makes packets: questions of all forms, and what mutation makes of them and of bad ones."""
+    """Generates queries of all forms, and mutations of valid and invalid packets."""
 
     def __init__(self, seed: int) -> None:
         self.chance = random.Random(seed)
@@ -118,7 +116,7 @@ class Packets:
         if chance.random() < 0.6:
             for _ in range(chance.choice((1, 1, 1, 2, 4))):
                 packet = self._mutated(packet)
-            # What has become of one packet is where the next begins.
+            # Mutated packets become seeds for later mutations.
             if chance.random() < 0.05:
                 self._pool[chance.randrange(len(self._pool))] = packet[:4_000]
         return packet[:_LONGEST]
@@ -178,7 +176,7 @@ class Packets:
 
 
 def fault(packet: bytes, answer: bytes | None, *, udp: bool) -> str:
-    """Return what is wrong with an answer, empty where nothing is."""
+    """Describe what is wrong with a response, or return "" if it is valid."""
     if len(packet) < HEADER or packet[2] & 0x80:
         return "" if answer is None else "an answer to what is no query"
     if answer is None:
@@ -195,7 +193,7 @@ def fault(packet: bytes, answer: bytes | None, *, udp: bool) -> str:
     if answer[:2] != packet[:2] or not answer[2] & 0x80 or (answer[2] ^ packet[2]) & 0x78:
         return "another message's answer"
     try:
-        # An UPDATE has other rules for what stands in it.
+        # UPDATE messages have different rules for their sections.
         message = dns.message.from_wire(answer[:2] + bytes((answer[2] & 0x87,)) + answer[3:])
     except dns.message.UnknownTSIGKey:
         return "" if query.tsig else "a signature that nobody asked for"
@@ -211,7 +209,7 @@ def fault(packet: bytes, answer: bytes | None, *, udp: bool) -> str:
 
 
 def directly(responder: Responder, packet: bytes, client: str) -> str:
-    """Ask a responder that was asked much before, and one that was not; returns a fault."""
+    """Compare a long-running responder with a fresh one, and return any error."""
     fresh = Responder(bytes(32), 0, lambda: 1e9)
     fresh.catalog = responder.catalog
     for udp in (True, False):
@@ -231,13 +229,13 @@ def directly(responder: Responder, packet: bytes, client: str) -> str:
 
 
 def allow_files() -> None:
-    """Have as many files as may be: 1,000 connections are more than many a default."""
+    """Raise the open file limit, because 1,000 connections exceed many defaults."""
     _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
 
 
 async def serve() -> None:
-    """Serve the zones at a free port, which is printed, until standard input ends."""
+    """Serve the zones on a free port, print the port, and run until stdin closes."""
     allow_files()
     with keeping_little():
         made = Server(made_responder(), [bind("127.0.0.1", 0)])
@@ -248,7 +246,7 @@ async def serve() -> None:
 
 
 class Served:
-    """A server in a process of its own."""
+    """A DNS server in a separate process."""
 
     def __init__(self) -> None:
         parent = os.getpid()
@@ -265,19 +263,19 @@ class Served:
         self.port = int(self.process.stdout.readline())
 
     def memory(self) -> int:
-        """Return the octets that the process has."""
+        """Return the resident memory of the process in bytes."""
         pages = int(Path(f"/proc/{self.process.pid}/statm").read_text().split()[1])
         return pages * os.sysconf("SC_PAGE_SIZE")
 
     def end(self) -> str:
-        """End it; returns what it had to complain of."""
+        """Stop the server and return its error output."""
         _, said = self.process.communicate(timeout=30)
         return said or (
             f"it ended with {self.process.returncode}" if self.process.returncode else ""
         )
 
     def over_udp(self, packets: Sequence[bytes]) -> str:
-        """Send packets, then a question; returns a fault in what came back."""
+        """Send packets followed by a valid query, and return any error in the responses."""
         by_id: dict[bytes, list[bytes]] = {}
         with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as client:
             client.settimeout(2)
@@ -285,7 +283,7 @@ class Served:
             for packet in packets:
                 by_id.setdefault(packet[:2], []).append(packet)
                 client.send(packet)
-            for _ in range(10):  # where the system has dropped it
+            for _ in range(10):  # Retry, because the kernel may drop the query.
                 client.send(_GOOD)
                 with contextlib.suppress(TimeoutError):
                     while (answer := client.recv(65_535))[:HEADER] != _GOOD_ANSWER:
@@ -298,7 +296,7 @@ class Served:
         return "a good question is not answered"
 
     def silent(self) -> str:
-        """Open as many connections as there may be, say nothing, and ask over UDP meanwhile."""
+        """Open the maximum number of idle connections, and check that UDP still works."""
         allow_files()
         with contextlib.ExitStack() as stack:
             for number in range(SILENT):
@@ -310,7 +308,7 @@ class Served:
         return ""
 
     def over_tcp(self, packets: Sequence[bytes], chance: random.Random) -> str:
-        """Send messages in pieces, some with a wrong length; returns a fault in what came back."""
+        """Send fragmented messages, some with a wrong length, and return any error."""
         stream = b"".join(
             (len(packet) if chance.random() < 0.98 else chance.getrandbits(16)).to_bytes(2, "big")
             + packet
@@ -341,7 +339,7 @@ class Served:
 
 
 def run(seconds: float, seed: int) -> Iterator[str]:
-    """Fuzz for so long; walks the faults, and last the figures."""
+    """Fuzz for `seconds`, yielding each error and finally the totals."""
     packets, responder, served = Packets(seed), made_responder(), Served()
     started = time.monotonic()
     count = 0
@@ -376,7 +374,7 @@ def run(seconds: float, seed: int) -> Iterator[str]:
 
 
 def main(argv: Sequence[str]) -> int:
-    """Fuzz; 0 where nothing was found."""
+    """Run the fuzzer. Return 0 if it finds no errors."""
     parser = argparse.ArgumentParser("dns_fuzz", description=(__doc__ or "").partition("\n")[0])
     parser.add_argument("--seconds", type=float, default=60)
     parser.add_argument("--seed", type=int, default=None)

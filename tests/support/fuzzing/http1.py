@@ -1,8 +1,8 @@
 """Differential fuzzing of HTTP/1: `python -m tests.support.fuzzing.http1 [--seconds N] [--seed N]`.
 
-Our reading of requests, answers and chunked bodies against llhttp's and h11's. Owns what counts
-as a difference, and the list of those that are meant, each with its reason. Ends with
-`N inputs, N differences` and fails when there is one.
+Our parsing of requests, responses and chunked bodies is compared with llhttp and h11. Intended
+differences are listed with their reasons. The output ends with `N inputs, N differences`, and any
+difference fails the run.
 """
 
 from __future__ import annotations
@@ -31,18 +31,18 @@ from tests.support.fuzzing.http1_readers import Field, Reading, Verdict, by_h11,
 MESSAGES_PER_INPUT = 6
 SHOWN = 20
 _MAX_PADDING = 65_536
-# For what is forwarded: with our own lines it may be larger than what came.
+# Limits for forwarded heads, which can grow because of the headers we add.
 _ROOMY = Bounds(head=100_000, fields=200, field_line=50_000, target=50_000)
-# Sent behind a body that ends with its connection: who takes it for anything else is found out.
+# Appended to a close-delimited body, to expose a parser that treats it as anything but body data.
 _FILLER = b"\r\n0\r\n\r\nHTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n"
 
 
 @dataclass(frozen=True, slots=True)
 class Case:
-    """One message, or its beginning, with what may follow it.
+    """A complete or partial message, with any bytes that follow it.
 
     Attributes:
-        method: that of the request which the bytes answer; None when they are a request.
+        method: The method of the corresponding request, or None if the bytes are a request.
     """
 
     data: bytes
@@ -57,7 +57,7 @@ class Case:
 
 @dataclass(frozen=True, slots=True)
 class Difference:
-    """A case on which readers part; `reader` is the other one, "" when it is about ours alone."""
+    """A case on which parsers disagree. `reader` is the other parser, or "" for ours alone."""
 
     what: str
     reader: str
@@ -74,7 +74,7 @@ class Difference:
 
 @dataclass(frozen=True, slots=True)
 class Allowance:
-    """A kind of difference that is meant, by `reader` or by all, and why."""
+    """An intended difference from `reader` or from all parsers, with its reason."""
 
     what: frozenset[str]
     reader: str
@@ -83,7 +83,7 @@ class Allowance:
 
 
 def _only_an_eight_bit_target(difference: Difference) -> bool:
-    """Say whether nothing is left of a difference when the target is ASCII."""
+    """Return whether the difference disappears when the target is ASCII."""
     case = difference.case
     line = case.first_line
     plain = bytes(byte if byte < 128 else 120 for byte in line)
@@ -150,8 +150,9 @@ ALLOWED = (
 
 
 def differences(case: Case) -> tuple[list[Difference], Reading]:
-    """Return where the readers part on a case, and our reading of it; an answer that is mended
-    (RFC 9112 5.1, 5.2) is read by the others as it is passed on.
+    """Return the differences between parsers on a case, and our parse result.
+
+    For a response that we repair (RFC 9112 5.1, 5.2), the other parsers get the repaired form.
     """
     found: list[Difference] = []
     head, end, body = case.data.partition(b"\r\n\r\n")
@@ -196,12 +197,12 @@ def differences(case: Case) -> tuple[list[Difference], Reading]:
 
 
 def _may_be_mended(head: bytes, bounds: Bounds) -> bool:
-    """Say whether an answer's head is within its bounds as it came: else it is refused."""
+    """Return whether a response head is within the limits as received, and so repairable."""
     return len(head) <= bounds.head and head.count(b"\r\n") <= bounds.fields
 
 
 def _read(case: Case, end: int) -> dict[str, Reading]:
-    """Return what the others say; llhttp cannot be told that an answer is one to HEAD."""
+    """Return the other parsers' results. llhttp cannot parse a response to HEAD."""
     others = {"h11": by_h11(case.data, case.method)}
     if case.method != b"HEAD":
         others["llhttp"] = by_llhttp(case.data, end, case.method)
@@ -209,7 +210,7 @@ def _read(case: Case, end: int) -> dict[str, Reading]:
 
 
 def _parts(reader: str, mine: Reading, theirs: Reading) -> str:
-    """Return in what two readings of a message differ, "" when in nothing."""
+    """Describe how two parse results differ, or return "" if they match."""
     if theirs.verdict is not mine.verdict:
         return "verdict"
     if mine.verdict is Verdict.WHOLE:
@@ -229,7 +230,7 @@ def _parts(reader: str, mine: Reading, theirs: Reading) -> str:
 
 
 def _same_start(mine: Reading, theirs: Reading) -> bool:
-    """Say whether both name the same resource, an absolute-form target taken apart."""
+    """Return whether both results name the same resource, splitting absolute-form targets."""
     if mine.start == theirs.start:
         return True
     method, target = theirs.start
@@ -238,12 +239,12 @@ def _same_start(mine: Reading, theirs: Reading) -> bool:
     try:
         url = httptools.parse_url(target)
     except httptools.HttpParserInvalidURLError:
-        # It knows no empty port (RFC 3986 3.2.3), and has no say then.
+        # llhttp does not support an empty port (RFC 3986 3.2.3), so skip the comparison.
         return True
     path = (url.path or b"/") + (b"" if url.query is None else b"?" + url.query)
     if method == b"OPTIONS" and not url.path and url.query is None:
         path = b"*"
-    # An empty query counts to us (contract 3.5); it is not told from none there.
+    # We preserve an empty query (contract 3.5), but llhttp treats it as absent.
     same_path = path == mine.start[1] or path + b"?" == mine.start[1]
     host = mine.host.rpartition(b":")[0] if url.port is not None else mine.host.removesuffix(b":")
     return same_path and host.strip(b"[]") == url.host
@@ -257,14 +258,14 @@ _NOT_NOMINATED = frozenset((b"content-length", b"close", b"keep-alive", b"te", b
 
 
 def _comparable(reading: Reading, fields: Sequence[Field]) -> list[Field]:
-    """Return the fields that ours keeps: not those that frame, steer or are nominated."""
+    """Return the headers that our parser keeps, without framing and hop-by-hop headers."""
     options = {
         name_as_read(option.strip(b" \t"))
         for name, value in fields
         if name == b"connection"
         for option in value.lower().split(b",")
     } - _NOT_NOMINATED
-    # RFC 9110 8.6: 1xx and 204 never carry a length, so ours leaves it out.
+    # RFC 9110 8.6: 1xx and 204 responses never have a length, so our parser omits it.
     no_length = reading.start == (b"204",) or reading.start[0][:1] == b"1"
     return [
         (name, value)
@@ -277,7 +278,7 @@ def _comparable(reading: Reading, fields: Sequence[Field]) -> list[Field]:
 
 
 def difference_in_pieces(case: Case, cuts: Sequence[int]) -> list[Difference]:
-    """Return whether it matters that the bytes come in pieces that end at `cuts`."""
+    """Return any difference caused by splitting the bytes at `cuts`."""
     at_once = ours(case.data, case.bounds, case.method)
     cut = ours(case.data, case.bounds, case.method, cuts)
     if at_once.verdict is cut.verdict is Verdict.REFUSED or at_once == cut:
@@ -286,7 +287,7 @@ def difference_in_pieces(case: Case, cuts: Sequence[int]) -> list[Difference]:
 
 
 class Forwarded:
-    """What the gateway makes of a head that it accepts must be read the same behind it."""
+    """Checks that a forwarded head parses the same way as the head that we accepted."""
 
     def __init__(self) -> None:
         self._request_names = headers.request_names(("X-Real-IP", "X-Host"))
@@ -294,7 +295,7 @@ class Forwarded:
         self._forwarding = client_address.ForwardedHeaders("c", (ip_network("192.0.2.0/24"),))
 
     def differences(self, case: Case, mine: Reading) -> list[Difference]:
-        """Return what a host would read otherwise than we did; raises where ours fails."""
+        """Return how the next hop would parse the head differently. Our own errors propagate."""
         raw = case.data.removeprefix(b"\r\n") if case.method is None else case.data
         raw = raw.partition(b"\r\n\r\n")[0]
         if case.method is not None:
@@ -330,7 +331,7 @@ class Forwarded:
 
 
 class Run:
-    """One run: inputs of a seed, what was found in them, and how many of each verdict."""
+    """A fuzzing run for one seed, with its differences and verdict counts."""
 
     def __init__(self, seed: int) -> None:
         self.count = 0
@@ -340,7 +341,7 @@ class Run:
         self._forwarded = Forwarded()
 
     def one(self) -> None:
-        """Make one input and look at the messages in it, one after another."""
+        """Generate one input and check each message in it."""
         inputs = self._inputs
         method: bytes | None = None
         kind = self.count % 3
@@ -366,7 +367,7 @@ class Run:
             data = data[mine.end :]
 
     def look(self, case: Case) -> tuple[list[Difference], Reading]:
-        """Return all that is wrong with a case, a crash of ours included."""
+        """Return all differences on a case, including any crash in our parser."""
         mine = Reading()
         try:
             found, mine = differences(case)
@@ -380,7 +381,7 @@ class Run:
 
 
 def shrunk(run: Run, difference: Difference) -> Difference:
-    """Return the same difference on fewer bytes, as far as leaving out slices gets."""
+    """Minimize the input of a difference by removing slices."""
     best = difference
     size = max(len(best.case.data) // 2, 1)
     while size:
@@ -398,7 +399,7 @@ def shrunk(run: Run, difference: Difference) -> Difference:
 
 
 def main(argv: Sequence[str]) -> int:
-    """Fuzz for some seconds; return 1 when there was a difference."""
+    """Run the fuzzer. Return 1 if it finds a difference."""
     parser = argparse.ArgumentParser("fuzz", description=(__doc__ or "").partition("\n")[0])
     parser.add_argument("--seconds", type=float, default=10.0)
     parser.add_argument("--seed", type=int, default=1, help="repeats the inputs of a run")

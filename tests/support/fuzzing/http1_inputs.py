@@ -1,7 +1,7 @@
-"""What the fuzzing of HTTP/1 feeds: messages made by a grammar of sly parts, seeds, and mutations.
+"""Generates HTTP/1 fuzzing inputs from a grammar of edge cases, seed files and mutations.
 
-Owns how inputs are made, all from one `random.Random`, so that a seed number repeats a run. The
-grammar errs on purpose: each part is right most of the time, so that the wrong one is reached.
+All randomness comes from one `random.Random`, so a seed reproduces a run. Each part of a message is
+usually valid, so that the parser gets far enough to reach the invalid part.
 """
 
 from __future__ import annotations
@@ -103,7 +103,7 @@ TOKENS = (
 
 
 class Inputs:
-    """Makes inputs of three kinds: requests, answers and chunked bodies behind either."""
+    """Generates requests, responses, and chunked bodies for either."""
 
     def __init__(self, seed: int) -> None:
         self._random = Random(seed)
@@ -111,7 +111,7 @@ class Inputs:
         self._answers = _seeds(DATA / "responses") or [b"HTTP/1.1 200 OK\r\n\r\n"]
 
     def request(self) -> bytes:
-        """Return bytes from a client: a request, often with another behind it."""
+        """Return a request, often followed by a second one."""
         draw = self._random
         if draw.random() < 0.25:
             made = draw.choice(self._requests)
@@ -122,7 +122,7 @@ class Inputs:
         return self._mutated(made, self._requests)
 
     def answer(self) -> bytes:
-        """Return bytes from a host."""
+        """Return a host's response."""
         draw = self._random
         if draw.random() < 0.2:
             made = draw.choice(self._answers)
@@ -133,7 +133,7 @@ class Inputs:
         return self._mutated(made, self._answers)
 
     def chunked(self) -> bytes:
-        """Return a head that announces chunks, of a POST or an answer, and bytes behind it."""
+        """Return a chunked POST or response head, followed by body bytes."""
         head = self._random.choice(
             (
                 b"POST /p HTTP/1.1\r\nHost: a.example\r\nTransfer-Encoding: chunked\r\n\r\n",
@@ -144,14 +144,14 @@ class Inputs:
         return head + self._mutated(body, (self._chunks(),))
 
     def cuts(self, size: int) -> list[int]:
-        """Return places at which the bytes are cut into pieces: few, or all."""
+        """Return offsets at which to split the data, either a few or at every byte."""
         if 1 < size < _MAX_SINGLE_BYTES and self._random.random() < 0.1:
             return list(range(1, size))
         count = min(self._random.choice((1, 1, 2, 3, 8)), max(size - 1, 0))
         return sorted(self._random.sample(range(1, size), count)) if count else []
 
     def bounds(self, data: bytes) -> Bounds:
-        """Return the usual bounds, or some that the data meets to the byte or misses by one."""
+        """Return the default limits, or limits that the data meets exactly or exceeds by one."""
         draw = self._random
         if draw.random() < 0.75:
             return Bounds()
@@ -161,7 +161,7 @@ class Inputs:
         return Bounds(*(max(size + draw.choice((-1, 0, 0, 1, 20)), 4) for size in exact))
 
     def pick(self, choices: Sequence[bytes]) -> bytes:
-        """Return one of them."""
+        """Return a random choice."""
         return self._random.choice(choices)
 
     # ---- the grammar ----
@@ -194,7 +194,7 @@ class Inputs:
             if draw.random() < share:
                 lines.append(draw.choice(pool))
         if draw.random() < 0.08:
-            # Framed twice, or in two ways.
+            # Add duplicate or conflicting framing headers.
             form = draw.choice((*LENGTHS, *CODINGS))
             lines.append(form.replace(b"%d", b"3").replace(b"%x", b"3"))
         draw.shuffle(lines)
@@ -282,7 +282,7 @@ MUTATIONS: tuple[Mutation, ...] = (
 
 
 def _seeds(folder: Path) -> list[bytes]:
-    """Return the small raw cases of a folder; none when it is not there."""
+    """Return the small raw cases in a directory, or none if it does not exist."""
     return [
         data for path in sorted(folder.glob("*.raw")) if len(data := path.read_bytes()) <= _MAX_SEED
     ]

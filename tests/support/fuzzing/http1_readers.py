@@ -1,8 +1,7 @@
-"""Three readers of one HTTP/1 message: ours, llhttp (by httptools) and h11, with one answer type.
+"""Adapters that give our parser, llhttp (via httptools) and h11 a common result type.
 
-Owns how each is driven, and nothing else: which answers may differ is
-tests/support/fuzzing/http1.py's. Ours is driven as the gateway drives it, in pieces if asked to,
-with the checks on unfinished heads.
+Our parser is driven the way the gateway drives it, optionally in pieces and with the checks on
+incomplete heads. Allowed differences are listed in tests/support/fuzzing/http1.py.
 """
 
 from __future__ import annotations
@@ -31,8 +30,8 @@ from smartgw_hosts.http.heads import (
 Field = tuple[bytes, bytes]
 _NAMES = FieldNames(lambda _: PASS)
 _H11_LIMIT = 1 << 20
-# llhttp has a list of methods where the grammar has tokens (RFC 9110 9.1); CONNECT and some
-# others it takes for the beginning of another protocol.
+# llhttp has a fixed list of methods, although the grammar allows any token (RFC 9110 9.1). It
+# treats CONNECT and a few others as the start of another protocol.
 _LLHTTP_METHODS = frozenset(
     b"DELETE GET HEAD POST PUT OPTIONS TRACE COPY LOCK MKCOL MOVE PROPFIND PROPPATCH SEARCH UNLOCK"
     b" BIND REBIND UNBIND ACL REPORT MKACTIVITY CHECKOUT MERGE M-SEARCH NOTIFY SUBSCRIBE"
@@ -41,7 +40,7 @@ _LLHTTP_METHODS = frozenset(
 
 
 class Verdict(Enum):
-    """What a reader makes of the bytes it was given."""
+    """A parser's verdict on its input."""
 
     REFUSED = "refused"
     WAITS = "waits"
@@ -50,17 +49,17 @@ class Verdict(Enum):
 
 @dataclass(slots=True)
 class Reading:
-    """One message as one reader sees it.
+    """A message as seen by one parser.
 
     Attributes:
-        start: method and target, or the status; empty while the head is not whole.
-        host: the authority that names the host, for a request.
-        fields: lower-case names and values, without those that ours leaves out.
-        end: the place behind the message when it is WHOLE.
-        left: bytes of a body with a length that are still to come; 0 for other framings.
-        until_close: the body ends with the connection.
-        upgrade: another protocol may follow.
-        status, reason: why it was REFUSED; only ours has a status.
+        start: The method and target, or the status. Empty until the head is complete.
+        host: The authority of a request.
+        headers: Lowercase names and their values, without the headers that our parser omits.
+        end: The offset after the message, once it is complete.
+        remaining: Outstanding bytes of a Content-Length body, or 0 for other framings.
+        until_close: Whether the body ends when the connection closes.
+        upgrade: Whether another protocol may follow.
+        status, reason: Why the message was rejected. Only our parser sets a status.
     """
 
     verdict: Verdict = Verdict.WAITS
@@ -84,9 +83,9 @@ def _split(lines: Sequence[bytes]) -> list[Field]:
 
 
 class Ours:
-    """Our reading of the first message of a stream that comes in pieces.
+    """Incrementally parses the first message of a stream with our parser.
 
-    `method` is that of the request that the message answers, None for a message that is one.
+    `method` is the method of the corresponding request, or None if the message is a request.
     """
 
     def __init__(self, bounds: Bounds, method: bytes | None) -> None:
@@ -98,7 +97,7 @@ class Ours:
         self._body: ChunkedBody | None = None
 
     def feed(self, data: bytes) -> None:
-        """Take more; raises MessageRefused, or whatever else a fault of ours may raise."""
+        """Feed more data. Raises MessageRefused, or any exception caused by a parser bug."""
         if self.reading.verdict is Verdict.WHOLE:
             return
         if not self.reading.start:
@@ -165,7 +164,7 @@ class Ours:
 
 
 def ours(data: bytes, bounds: Bounds, method: bytes | None, cuts: Sequence[int] = ()) -> Reading:
-    """Return our reading of the first message, its bytes fed in pieces that end at `cuts`."""
+    """Parse the first message with our parser, feeding it in pieces that end at `cuts`."""
     reader = Ours(bounds, method)
     begin = 0
     try:
@@ -180,7 +179,7 @@ def ours(data: bytes, bounds: Bounds, method: bytes | None, cuts: Sequence[int] 
 
 
 class _Callbacks:
-    """What httptools calls; everything it says about the first message."""
+    """httptools callbacks that record the first message."""
 
     def __init__(self) -> None:
         self.url = b""
@@ -214,10 +213,10 @@ class _Callbacks:
 
 
 def by_llhttp(data: bytes, end: int, method: bytes | None) -> Reading:
-    """Return llhttp's reading of the first message, which according to ours is over at `end`.
+    """Parse the first message with llhttp, given that our parser says it ends at `end`.
 
-    llhttp does not tell where a message ends. So it gets all bytes before `end` but one, and then
-    that one: the answer's `end` is the same if they agree, and less if it was over before.
+    llhttp does not report where a message ends, so the last byte before `end` is fed separately.
+    The result's `end` matches if the parsers agree, and is smaller if llhttp finished earlier.
     """
     reading = Reading()
     said = _Callbacks()
@@ -265,17 +264,17 @@ def by_llhttp(data: bytes, end: int, method: bytes | None) -> Reading:
 
 
 def by_h11(data: bytes, method: bytes | None) -> Reading:
-    """Return h11's reading of the first message."""
+    """Parse the first message with h11."""
     reading = Reading()
     connection = h11.Connection(
         h11.SERVER if method is None else h11.CLIENT, max_incomplete_event_size=_H11_LIMIT
     )
     forgiven = 0
     if method is None:
-        # RFC 9112 2.2: an empty line before a request is to be ignored; h11 refuses it.
+        # RFC 9112 2.2: An empty line before a request should be ignored, but h11 rejects it.
         forgiven = 2 if data[:2] == b"\r\n" else 0
     else:
-        # With an upgrade in it: else h11 has no word on a 101, which only proxy.py can judge.
+        # Request an upgrade, or h11 would reject a 101, which only proxy.py can validate.
         asked = [("Host", "a"), ("Connection", "upgrade"), ("Upgrade", "websocket")]
         connection.send(h11.Request(method=method, target="/", headers=asked))
         connection.send(h11.EndOfMessage())
@@ -293,7 +292,7 @@ def by_h11(data: bytes, method: bytes | None) -> Reading:
 
 
 def _follow(connection: h11.Connection, reading: Reading) -> None:
-    """Take h11's events up to the end of the message or of the bytes."""
+    """Consume h11's events until the message or the data ends."""
     while True:
         event = connection.next_event()
         if isinstance(event, h11.Request):

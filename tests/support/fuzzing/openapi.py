@@ -1,8 +1,8 @@
-"""Generated requests for every operation that the API's own description names.
+"""Fuzzes every operation in the OpenAPI description with schemathesis.
 
-`python -m tests.support.fuzzing.openapi [--cases 2000] [--seed N]`: schemathesis against a real
-gateway with a real store, as a service. A server error, an answer that the description does not
-have, or one that is not as it says fails. Ends with `N cases, N faults`.
+`python -m tests.support.fuzzing.openapi [--cases 2000] [--seed N]` runs against a real gateway and
+store, authenticated as a service. It fails on a server error, an undocumented response, or a
+response that violates the schema. The output ends with `N cases, N faults`.
 """
 
 from __future__ import annotations
@@ -25,15 +25,16 @@ CHECKS = (
     *("ignored_auth", "use_after_free", "ensure_resource_availability"),
     *("missing_required_header", "allow_header_conformance"),
 )
-# One more example of each operation makes about so many cases, with those of the other phases.
+# The approximate number of cases added by one more example per operation, across all phases.
 _CASES_OF_AN_EXAMPLE = 25
 
 
 def arguments(
     address: str, token: str, *, examples: int, seed: int | None, drains: bool
 ) -> list[str]:
-    """The command that runs the cases against the listener at `address`; `drains`: those of the one
-    operation after which the gateway says that it is not ready.
+    """Return the schemathesis command for the listener at `address`.
+
+    `drains` selects the one operation that makes the gateway report that it is not ready.
     """
     command = [
         *(str(Path(sys.executable).with_name("schemathesis")), "run"),
@@ -41,16 +42,16 @@ def arguments(
         *("-H", f"Authorization: Bearer {token}", "--checks", ",".join(CHECKS)),
         *("-n", str(examples), "--continue-on-failure", "--warnings", "off"),
         *("--include-operation-id" if drains else "--exclude-operation-id", "drain"),
-        # A stream has no end that a case could wait for.
+        # Streams never end, so a case cannot wait for them.
         *("--exclude-operation-id", "follow"),
-        # The description of an answer follows no deadline of ours, and a gateway may be busy.
+        # The API description promises no response time, and the gateway may be busy.
         *("--request-timeout", "20", "--suppress-health-check", "all"),
     ]
     return command if seed is None else [*command, "--seed", str(seed)]
 
 
 def outcome(output: str) -> tuple[int, int]:
-    """How many cases there were, and how many faults. Raises ValueError when it did not end."""
+    """Return the case and failure counts. Raises ValueError if the run did not finish."""
     found = re.search(r"(\d+) generated(?:, (\d+) found)?", output)
     if found is None:
         raise ValueError(f"schemathesis did not end: {output[-2000:]}")
@@ -58,7 +59,7 @@ def outcome(output: str) -> tuple[int, int]:
 
 
 def run(gateway: Gateway, cases: int, seed: int | None) -> tuple[int, int]:
-    """Run about so many cases against a gateway that has the tests' issuer."""
+    """Run about `cases` cases against a gateway that trusts the test issuer."""
     examples = max(1, cases // _CASES_OF_AN_EXAMPLE)
     total = faults = 0
     for drains in (False, True):
@@ -75,7 +76,7 @@ def run(gateway: Gateway, cases: int, seed: int | None) -> tuple[int, int]:
 
 
 def main(argv: Sequence[str]) -> int:
-    """Run the cases; 0 when there was no fault and as many as were wanted."""
+    """Run the cases. Return 0 if enough cases ran and none failed."""
     parser = argparse.ArgumentParser("api_cases", description=(__doc__ or "").partition("\n")[0])
     parser.add_argument("--cases", type=int, default=2000)
     parser.add_argument("--seed", type=int)

@@ -1,11 +1,9 @@
-"""Fuzzing aimed at time.
+"""A fuzzer that searches for inputs with a high CPU cost.
 
-`python -m tests.support.fuzzing.slow_inputs [--seconds N] [--seed N] [--table]`.
-
-Begins with the table of tests/support/fuzzing/costly_inputs.py, keeps what costs more CPU than
-others of its length, and makes the next inputs of that. Ends with the worst of each way in, in
-plain requests; fails when one costs more than 45. `--table` measures the whole table and changes
-nothing.
+Usage: `python -m tests.support.fuzzing.slow_inputs [--seconds N] [--seed N] [--table]`. It starts
+from costly_inputs.py, keeps the inputs that cost the most for their length, and mutates those. It
+reports the worst input for each entry point in units of ordinary requests, and fails if any exceeds
+45. `--table` measures all listed inputs without mutating them.
 """
 
 from __future__ import annotations
@@ -20,7 +18,8 @@ from dataclasses import dataclass, field
 from smartgw.base.build import native
 
 if __name__ == "__main__":
-    native.install()  # as `smartgw` does, before anything that may be compiled is imported
+    # Like `smartgw`, install this before importing any module that may be compiled.
+    native.install()
 
 from smartgw.base.jwks import parse_keys
 from smartgw.proxy.auth.jwt import key_set
@@ -32,23 +31,23 @@ from tests.support.gateway import Cluster, identity_of
 from tests.support.servers import Nats
 
 KEPT = 6
-"""Inputs of about one length that are kept."""
+"""The number of inputs kept per length class."""
 SURE = 3
-"""Further measurements of what would be kept."""
+"""Extra measurements that confirm the cost of an input before it is kept."""
 AGAIN = 15
-"""Measurements of what cost most, at the end: others may have been busy then."""
+"""Final measurements of the costliest inputs, in case the machine was busy earlier."""
 WAIT = 0.05
-"""Seconds for an answer: many a mutated request is not whole. What the gateway does of itself
-meanwhile counts as well: some 10 plain requests.
+"""The response timeout in seconds, because many mutated requests are incomplete. The gateway's
+background work during the wait adds about 10 ordinary requests.
 """
 TURN = 0.1
-"""Seconds for one way before the next has as long."""
+"""Seconds spent on one entry point before moving to the next."""
 SHOWN = 90
 
 
 @dataclass(frozen=True, slots=True)
 class Kept:
-    """An input with the seconds of CPU that it costs, and of what it was made."""
+    """An input with its CPU cost in seconds and the name of its seed."""
 
     cost: float
     data: bytes
@@ -57,13 +56,12 @@ class Kept:
 
 @dataclass(slots=True)
 class Way:
-    """One way in.
+    """An entry point being fuzzed.
 
     Attributes:
-        between: what stands between its parts, of which one is changed at a time; empty: it has
-            none.
-        most: bytes of an input.
-        kept: by the number of bits of its length.
+        separator: Splits an input into parts that are mutated one at a time. May be empty.
+        max_bytes: The maximum input size.
+        corpus: The costliest inputs, keyed by the bit length of their size.
     """
 
     name: str
@@ -75,7 +73,7 @@ class Way:
     tried: int = 0
 
     def take(self, data: bytes, name: str) -> None:
-        """Measure an input, and keep it if it costs more than others."""
+        """Measure an input and keep it if it is among the costliest."""
         self.tried += 1
         rest = self.kept.get(len(data).bit_length(), [])
         cost = self.meter.cost(data, 1)
@@ -88,7 +86,7 @@ class Way:
         self.kept[len(data).bit_length()] = rest[:KEPT]
 
     def worst(self) -> Kept:
-        """Return what costs most, measured anew."""
+        """Remeasure the costliest inputs and return the worst."""
         found = sorted((one for rest in self.kept.values() for one in rest), key=lambda k: -k.cost)
         again = [
             Kept(min(one.cost, *(self.meter.cost(one.data, 3) for _ in range(AGAIN))), *_what(one))
@@ -102,7 +100,7 @@ def _what(kept: Kept) -> tuple[bytes, str]:
 
 
 class Mutation:
-    """Makes an input of others."""
+    """Generates new inputs by mutating existing ones."""
 
     def __init__(self, seed: int) -> None:
         self._chance = random.Random(seed)
@@ -114,7 +112,7 @@ class Mutation:
         ]
 
     def of(self, way: Way) -> tuple[bytes, str]:
-        """Return an input made of what a way has kept, and the name of what it was."""
+        """Return a mutation of a kept input, and the name of its seed."""
         chance = self._chance
         parent = chance.choice(chance.choice(list(way.kept.values())))
         other = chance.choice(chance.choice(list(way.kept.values())))
@@ -127,7 +125,7 @@ class Mutation:
         if not way.between:
             return self._mutated(data, other, way.most)
         parts, others = data.split(way.between), other.split(way.between)
-        # The last two are the end of a head, and a body.
+        # The last two parts are the blank line and the body.
         place = self._chance.randrange(max(1, len(parts) - 2))
         begin = 1 + max(parts[place].find(sign) for sign in (b" ", b":"))
         room = way.most - len(data) + len(parts[place])
@@ -153,7 +151,7 @@ class Mutation:
 
 
 def ways(site: work.Site, ruled: work.Site) -> list[Way]:
-    """Return all ways in, with what is tried first. The app of `ruled` has hard rules."""
+    """Return all entry points with their seed inputs. The second site's app has costly rules."""
     described, message = work.description, work_inputs.MESSAGE_BYTES
     registered, record = work.app_record, work_inputs.RECORD_BYTES
     enrolled = work.enrollment_record
@@ -179,7 +177,7 @@ def ways(site: work.Site, ruled: work.Site) -> list[Way]:
 
 
 def table(found: Iterable[Way], plain: float) -> int:
-    """Measure the whole table; print what is wrong, and the most costly; return the faults."""
+    """Measure all listed inputs, print violations and the costliest, and count violations."""
     faults = 0
     for way in found:
         findings = list(work.look_at_all(way.meter, way.inputs, plain))
@@ -193,7 +191,7 @@ def table(found: Iterable[Way], plain: float) -> int:
 
 
 def fuzz(found: Sequence[Way], seconds: float, seed: int) -> None:
-    """Try inputs for so long."""
+    """Fuzz for `seconds`."""
     ends = time.monotonic() + seconds
     for way in found:
         for one in way.inputs:
@@ -207,7 +205,7 @@ def fuzz(found: Sequence[Way], seconds: float, seed: int) -> None:
 
 
 def main(argv: Sequence[str]) -> int:
-    """Run; 0: nothing costs too much."""
+    """Run the fuzzer. Return 0 if no input is too costly."""
     parser = argparse.ArgumentParser("slow_inputs", description=(__doc__ or "").partition("\n")[0])
     parser.add_argument("--seconds", type=float, default=60.0)
     parser.add_argument("--seed", type=int)
