@@ -1,7 +1,7 @@
-"""A gateway apart with many apps, whose NATS user has no rights to the bucket.
+"""Runs a remote gateway with many apps, using a NATS user that cannot access the bucket.
 
-`python -m tests.e2e.drills.apart [--apps N]`. Measures how soon changes are in force there and how
-many bytes they take. Then it searches its files and its memory for the names of another tenant.
+`python -m tests.e2e.drills.apart [--apps N]` measures the latency and size of each change, then
+searches the gateway's files and memory for another tenant's names.
 """
 
 import argparse
@@ -41,14 +41,14 @@ def apps(name: str, count: int) -> Iterator[App]:
 
 
 def contents(gateway: Gateway) -> Iterator[bytes]:
-    """Yield the files of a gateway, and all memory that its process can write."""
+    """Yield the contents of a gateway's files and of its writable memory."""
     yield from (path.read_bytes() for path in gateway.folder.rglob("*") if path.is_file())
     process = Path(f"/proc/{gateway.pid}")
     with (process / "mem").open("rb", buffering=0) as memory:
         for line in (process / "maps").read_text().splitlines():
             if line.split()[1].startswith("rw"):
                 start, end = (int(word, 16) for word in line.split()[0].split("-"))
-                with contextlib.suppress(OSError):  # it was freed meanwhile
+                with contextlib.suppress(OSError):  # the mapping was freed in the meantime
                     memory.seek(start)
                     yield memory.read(end - start)
 
@@ -58,7 +58,7 @@ def received(gateway: Gateway) -> int:
 
 
 def patiently(condition: Callable[[], bool], what: str) -> None:
-    """Wait for long work, without keeping a gateway from it."""
+    """Wait for slow work, polling rarely to avoid slowing the gateway down."""
 
     def after_a_while() -> bool:
         time.sleep(1)
@@ -104,7 +104,7 @@ def drill(platform: Platform, seed: Path, count: int, changes: int) -> tuple[str
 
 
 def main(argv: Sequence[str]) -> int:
-    """Run the drill and print its figure."""
+    """Run the drill and print the result."""
     parser = argparse.ArgumentParser("apart", description=(__doc__ or "").partition("\n")[0])
     parser.add_argument("--apps", type=int, default=100_000)
     parser.add_argument("--changes", type=int, default=30)

@@ -1,8 +1,8 @@
-"""Autobahn's WebSocket cases (as kosoku runs them) against an echo alone and through a gateway.
+"""Runs the Autobahn WebSocket cases with kosoku, directly and through a gateway.
 
-`python -m tests.e2e.drills.autobahn [--cases GLOB ...] [--without GLOB ...]` fails when a case
-fails through the gateway that the echo alone passes. The echo is aiohttp's; it stands behind
-`smartgw host --raw`. It judges no WebSocket frame itself.
+`python -m tests.e2e.drills.autobahn [--cases GLOB ...] [--without GLOB ...]` fails if a case passes
+against the echo server but fails through the gateway. The aiohttp echo server runs behind `smartgw
+host --raw`. Frame validation is left to kosoku.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ PARALLEL = 4
 
 @dataclass(frozen=True, slots=True)
 class Comparison:
-    """Failed case ids: of the echo alone, and through the gateway only."""
+    """IDs of the cases that fail directly, and of those that fail only through the gateway."""
 
     cases: int
     alone: tuple[str, ...]
@@ -50,7 +50,7 @@ async def _echo(request: web.Request) -> web.WebSocketResponse:
 
 @contextlib.asynccontextmanager
 async def echo() -> AsyncIterator[int]:
-    """An echo on loopback; gives its port."""
+    """Run an echo server on loopback and yield its port."""
     application = web.Application()
     application.router.add_get("/", _echo)
     runner = web.AppRunner(application, access_log=None, shutdown_timeout=1.0)
@@ -72,7 +72,7 @@ async def _pump(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> N
 
 @contextlib.asynccontextmanager
 async def renamed(to: tuple[str, int], hostname: str) -> AsyncIterator[int]:
-    """A relay that puts `hostname` into the first head: kosoku can only name what resolves."""
+    """Run a relay that rewrites the Host header, because kosoku needs a resolvable name."""
 
     relays: set[asyncio.Task[None]] = set()
     writers: list[asyncio.StreamWriter] = []
@@ -102,7 +102,7 @@ async def renamed(to: tuple[str, int], hostname: str) -> AsyncIterator[int]:
 
 
 async def failures(port: int, cases: Sequence[str], without: Sequence[str]) -> tuple[int, set[str]]:
-    """How many cases ran against a port, and the ids of those that failed."""
+    """Return the number of cases run against a port and the IDs of the failed cases."""
     try:
         results = await kosoku.run_fuzzingclient(
             f"ws://127.0.0.1:{port}/", list(cases), list(without), PARALLEL
@@ -115,7 +115,7 @@ async def failures(port: int, cases: Sequence[str], without: Sequence[str]) -> t
 async def compare(
     gateway: tuple[str, int], hostname: str, port: int, cases: Sequence[str], without: Sequence[str]
 ) -> Comparison:
-    """Run the cases against the echo at `port`, alone and by the gateway's address."""
+    """Run the cases against the echo server at `port`, directly and through the gateway."""
     count, alone = await failures(port, cases, without)
     async with renamed(gateway, hostname) as relayed:
         through, failed = await failures(relayed, cases, without)
@@ -125,7 +125,7 @@ async def compare(
 
 
 async def run(cases: Sequence[str], without: Sequence[str]) -> Comparison:
-    """Start a bus, a gateway, a sidecar and the echo, and compare."""
+    """Start NATS, a gateway, a sidecar and the echo server, then compare the results."""
     async with echo() as port:
         cluster = Cluster(enrolled=1)
         sidecar = Sidecar(cluster, "host-0", [APP], port)
@@ -141,7 +141,7 @@ async def run(cases: Sequence[str], without: Sequence[str]) -> Comparison:
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    """Print the comparison; 1 when a case fails only through the gateway."""
+    """Print the comparison and return 1 if a case fails only through the gateway."""
     parser = argparse.ArgumentParser(
         prog="python -m tests.e2e.drills.autobahn", description=__doc__
     )

@@ -1,9 +1,9 @@
-"""Bad plugins under load (contract 15.14): `python -m tests.e2e.drills.bad_plugins [REQUESTS [NAME
-...]]`.
+"""Runs misbehaving plugins under load (contract 15.14).
 
-Sends so many requests through each kind of bad plugin, and others to an app beside it. Ends with
-how many got past a plugin, and how many of the others failed. Their p99 is compared with that
-beside an app that is closed by `respond`.
+`python -m tests.e2e.drills.bad_plugins [REQUESTS [NAME...]]` sends requests through each bad plugin
+while also calling a healthy app. It reports how many requests bypassed a plugin and how many to the
+healthy app failed. The baseline for the healthy app's p99 is a run in which the other app uses
+`respond`.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ CLIENTS = 4
 
 
 def ask(plugged: Plugged, host: Host, count: int, statuses: list[int]) -> None:
-    """Send requests one after the other on one connection."""
+    """Send requests sequentially on one connection."""
     with plugged.gateway.downstream() as client:
         for _ in range(count):
             client.send(f"GET / HTTP/1.1\r\nHost: {host.hostname}\r\n\r\n".encode())
@@ -30,7 +30,7 @@ def ask(plugged: Plugged, host: Host, count: int, statuses: list[int]) -> None:
 
 
 def beside(plugged: Plugged, quiet: Host, host: Host, count: int) -> tuple[list[int], int, float]:
-    """Return the statuses of an app, and failures and p99 of a quiet one at the same time."""
+    """Return an app's statuses, plus the failures and p99 of a concurrent healthy app."""
     statuses: list[int] = []
     threads = [
         threading.Thread(target=ask, args=(plugged, host, count // CLIENTS, statuses))
@@ -48,7 +48,7 @@ def beside(plugged: Plugged, quiet: Host, host: Host, count: int) -> tuple[list[
 
 
 def main(count: int, names: Sequence[str]) -> int:
-    """Return 1 if a request got past a plugin, or one of the others failed."""
+    """Return 1 if a request bypassed a plugin or a request to the healthy app failed."""
     past = failures = 0
     settings = {"rate_limits": {"requests": 10_000_000}, "log": {"access": "off"}}
     with (

@@ -1,7 +1,8 @@
-"""Bad changes as canaries, under load: `python -m tests.e2e.drills.bad_rollouts`.
+"""Rolls out bad changes under load: `python -m tests.e2e.drills.bad_rollouts`.
 
-One lacks its plugin, one kills the process that serves it, one sends all paths nowhere. First at
-three clusters of two gateways, then at a single one. Ends with how many were stopped harmlessly.
+The changes use a missing plugin, crash the serving process, or leave all paths unroutable. They run
+on three clusters of two gateways and then on a single gateway. The drill reports how many rollouts
+were stopped safely.
 """
 
 import sys
@@ -37,11 +38,11 @@ CHANGES: dict[str, tuple[Any, str]] = {
     "kills its process": ({"plugins": [{"python": {"file": "killer.py"}}]}, "crashed"),
     "path to nowhere": (NOWHERE, "requests failed"),
 }
-"""The rules, and what must stop them."""
+"""The rules of each change and the expected rollback reason."""
 
 
 def load(gateway: Gateway, app: str, ended: threading.Event) -> list[tuple[float, str, bool]]:
-    """Return when each request began, its caller, and whether it had the old rules' answer."""
+    """Return each request's start time, its caller, and whether the old rules served it."""
     asked = []
     for user in cycle(CALLERS):
         if ended.wait(0.002):
@@ -56,14 +57,14 @@ def load(gateway: Gateway, app: str, ended: threading.Event) -> list[tuple[float
 
 
 def versions(gateways: Sequence[Gateway]) -> tuple[set[str], int]:
-    """Return the versions in force, and the lowest generation."""
+    """Return the active versions and the lowest generation."""
     acquainted(gateways)
     found = call(gateways[0], "GET", "gateways")["gateways"]
     return {one["version"] for one in found}, min(one["generation"] for one in found)
 
 
 def canary(gateways: Sequence[Gateway], app: str, change: str) -> bool:
-    """Roll out one change. Return whether it was stopped without harm to others."""
+    """Roll out one change and return whether it was stopped without affecting other callers."""
     (rules, why), before, ended = CHANGES[change], versions(gateways), threading.Event()
     rollout = Rolling(gateways[0], "canary", rules={app: rules})
     first = rollout.shown()["gateways"][0]["gateway"]
@@ -90,7 +91,8 @@ def canary(gateways: Sequence[Gateway], app: str, change: str) -> bool:
         if not good
     )
     hit = {user for _, _, user, good in asked if not good}
-    # 16.10 fixes the hash. Of so few callers it takes 10 % give or take 0.7, by the rollout's id.
+    # Contract 16.10 defines the hash. With this few callers it selects 10% ± 0.7, depending on the
+    # rollout ID.
     tenth = {user for user in CALLERS if has_new_rules(rollout.id, user, 10)}
     strays = hit - tenth
     shown, after = rollout.shown(), versions(gateways)
@@ -109,7 +111,7 @@ def canary(gateways: Sequence[Gateway], app: str, change: str) -> bool:
 
 
 def platform(ids: Sequence[str], changes: Sequence[str]) -> list[bool]:
-    """Try changes at some clusters. Several have two gateways each."""
+    """Roll out changes on the given clusters, with two gateways each if there are several."""
     with tempfile.TemporaryDirectory() as name:
         folder = Path(name)
         (folder / "killer.py").write_text(KILLER)
@@ -132,7 +134,7 @@ def platform(ids: Sequence[str], changes: Sequence[str]) -> list[bool]:
 
 
 def main() -> int:
-    """Return 1 if a change went too far, or did harm outside its wave."""
+    """Return 1 if a change spread too far or affected requests outside its wave."""
     found = platform(("c1", "c2", "c3"), [*CHANGES]) + platform(("c1",), [*CHANGES][::2])
     print(f"{sum(found)} of {len(found)} bad changes were stopped in their first wave, harmlessly")
     return int(not all(found))

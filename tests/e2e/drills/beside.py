@@ -1,6 +1,7 @@
-"""Programs beside a real demo: apps, sidecars, the command line; all end with the block.
+"""Runs apps, sidecars and CLI commands alongside a real demo.
 
-Owns how they are started and ended, and what they print. Says nothing of what is tried with them.
+This module starts and stops the processes and captures their output. The drills contain the actual
+checks.
 """
 
 from __future__ import annotations
@@ -21,11 +22,11 @@ from tests.support.gateway import wait_until
 from tests.support.servers import die_with
 
 SERVED = 90.0
-"""Seconds after which a host that is not served is taken for a fault."""
+"""Seconds to wait for a host to start serving before failing."""
 
 
 class Program:
-    """A program in a process group of its own, with what it has printed."""
+    """A program that runs in its own process group, with captured output."""
 
     def __init__(
         self, folder: Path, argv: Sequence[str], variables: Mapping[str, str] | None = None
@@ -45,11 +46,11 @@ class Program:
             )
 
     def printed(self) -> str:
-        """All that it has said so far."""
+        """Return the output so far."""
         return self.log.read_text(errors="replace")
 
     def listens(self, port: int) -> Self:
-        """Wait until it takes connections."""
+        """Wait until the program accepts connections."""
 
         def ready() -> bool:
             assert self.process.poll() is None, self.printed()[-2000:]
@@ -59,7 +60,7 @@ class Program:
         return self
 
     def says(self, text: str) -> Self:
-        """Wait until it has printed a text."""
+        """Wait until the program has printed `text`."""
 
         def ready() -> bool:
             assert self.process.poll() is None, self.printed()[-2000:]
@@ -69,14 +70,14 @@ class Program:
         return self
 
     def end(self) -> None:
-        """End it with all that it has started."""
+        """Stop the program and all of its child processes."""
         with contextlib.suppress(ProcessLookupError):
             os.killpg(self.process.pid, signal.SIGKILL)
         self.process.wait()
 
 
 class Beside:
-    """A demo of three clusters in a folder, and programs that end before it does."""
+    """A three-cluster demo, plus extra programs that are stopped before the demo is."""
 
     def __init__(self, folder: Path, *options: str) -> None:
         self.folder = folder
@@ -106,19 +107,19 @@ class Beside:
         variables: Mapping[str, str] | None = None,
         folder: Path | None = None,
     ) -> Program:
-        """Start a program in the folder, or in another one."""
+        """Start a program in the demo's directory, or in `folder` if given."""
         program = Program(folder or self.folder, argv, variables)
         self._programs.append(program)
         return program
 
     def end(self, *programs: Program) -> None:
-        """End programs, the last ones first."""
+        """Stop programs in reverse order."""
         for program in reversed(programs):
             program.end()
             self._programs.remove(program)
 
     def host(self, app: str, port: int, *options: str) -> Program:
-        """Have a sidecar serve an app that listens at a port, and wait until it is in the demo."""
+        """Start a sidecar for the app on `port` and wait until the demo lists the host."""
         argv = [sys.executable, "-m", "smartgw", "host", f"http://127.0.0.1:{port}"]
         argv += ["--app", app, "--dir", str(self.folder / "demo"), *options]
         return self.start(argv).says(f"http://{app}.")
@@ -129,12 +130,12 @@ class Beside:
         return subprocess.run(command, capture_output=True, text=True, timeout=SERVED)
 
     def state(self, host_id: str) -> str:
-        """Return the state of a host as its gateway tells it; empty for an unknown one."""
+        """Return a host's state as reported by its gateway, or "" if the host is unknown."""
         told = json.loads(self.smartgw("hosts", "show", host_id, "--json").stdout)
         return "".join(host["state"] for one in told["gateways"] for host in one["hosts"])
 
     def trust(self, network: str) -> None:
-        """Have all gateways believe what balancers of a network tell of their clients."""
+        """Make all gateways trust the client information from load balancers in a network."""
         for cluster_id, cluster in self.clusters.items():
             with open(self.folder / "demo" / f"{cluster_id}-gateway.toml", "a") as file:
                 file.write(f"\n[proxy]\ntrusted_proxies = {json.dumps([network])}\n")

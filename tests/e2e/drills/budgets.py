@@ -1,6 +1,6 @@
-"""Budgets and credentials while things go wrong: `python -m tests.e2e.drills.budgets PART`.
+"""Tests budgets and credentials under failures: `python -m tests.e2e.drills.budgets PART`.
 
-The parts are in `PARTS`. Each prints its figure last, and fails if its promise does not hold.
+`PARTS` lists the scenarios. Each prints its result last and fails if its guarantee is violated.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ from tests.support.servers import Valkey
 from tests.support.upstreams import HANDSHAKE, Connection, Request, accept, each
 
 Part = Callable[[Path], tuple[str, bool]]
-"""Gets an empty folder. Returns the figure, and whether the promise holds."""
+"""Takes an empty directory and returns a summary and whether the guarantee holds."""
 
 HELLO = b'{"max_tokens": 1000, "messages": [{"role": "user", "content": "hi"}]}'
 WITHIN = 2.0
@@ -39,7 +39,7 @@ _EVENT = b'data: {"choices": [{"delta": {}}]}\n\n'
 
 
 def burst(folder: Path) -> tuple[str, bool]:
-    """Send 200 calls at once to two gateways of two workers, with a bucket of 20,000."""
+    """Send 200 concurrent calls to two gateways with two workers each and a 20,000 budget."""
     gate, size, day = threading.Event(), 20_000, 1_000_000
 
     def slow(connection: Connection, request: Request) -> None:
@@ -51,7 +51,7 @@ def burst(folder: Path) -> tuple[str, bool]:
         valkey = stack.enter_context(Valkey())
         settings = {"redis": {"servers": [valkey.url]}, "processes": {"workers": 2}}
         metered = stack.enter_context(Metered(folder, settings))
-        # The day does not refill, so it shows each unit.
+        # The daily budget does not refill, so it accounts for every unit.
         host = metered.app(each(slow), budget={"app": size, "caller": size, "day": day})
         metered.cluster.gateway(settings)
         metered.cluster.wait_healthy(host)
@@ -70,7 +70,7 @@ def burst(folder: Path) -> tuple[str, bool]:
 
 
 def store(folder: Path) -> tuple[str, bool]:
-    """Take the Valkey away in each way, with the usual time for its answers."""
+    """Make Valkey unavailable in several ways, using the default Redis timeout."""
     told, good = [], True
     usual = USUAL["store"]
     assert isinstance(usual, Mapping)
@@ -108,12 +108,12 @@ def store(folder: Path) -> tuple[str, bool]:
 
 
 def secrets(folder: Path) -> tuple[str, bool]:
-    """Make 1,000 calls of every fate, and search all that is kept or told for their credentials."""
+    """Make 1,000 calls with varied outcomes, then search all output for their credentials."""
     settings = issuing.settings(folder)
     settings["auth"]["issuer"][0]["roles"] = ["caller"]
     settings["log"] |= {"access": str(folder / "access.log"), "level": "debug"}
     settings["state"]["dir"] = str(folder / "state")
-    # Its journal has every key and value that was ever written.
+    # Valkey's append-only file contains every key and value ever written.
     with (
         Valkey("--appendonly", "yes") as valkey,
         Metered(folder, {**settings, **QUICK, "redis": {"servers": [valkey.url]}}) as metered,
@@ -162,7 +162,7 @@ def _crash(connection: Connection, request: Request) -> None:
 
 
 def _told(gateway: Gateway, explain: str) -> Iterator[bytes]:
-    """Yield all that a gateway tells its operators."""
+    """Yield everything that a gateway exposes to operators."""
     names = ("status", "keys", "requests", "problems", "events", "usage", explain)
     for path in ("/metrics", "/metrics/apps", "/readyz", *(f"/api/v3/{name}" for name in names)):
         status, body = gateway.internal(path)
@@ -171,7 +171,7 @@ def _told(gateway: Gateway, explain: str) -> Iterator[bytes]:
 
 
 def revoked(folder: Path) -> tuple[str, bool]:
-    """Revoke 21 keys, at three clusters in turn. Each has a WebSocket open at all of them."""
+    """Revoke 21 keys, rotating over three clusters. Each key has a WebSocket open on each."""
 
     def serve(connection: Connection, request: Request) -> None:
         if request.one("upgrade"):
@@ -208,7 +208,7 @@ def revoked(folder: Path) -> tuple[str, bool]:
 
 
 def _paced(connection: Connection, request: Request) -> None:
-    """Stream the `events` that a call asks for, two a second. Then stall, if it asks for that."""
+    """Stream the requested number of `events`, two per second, then stall if requested."""
     asked = json.loads(connection.read_body(request).body)
 
     def events() -> Iterator[bytes]:
@@ -225,7 +225,7 @@ def _paced(connection: Connection, request: Request) -> None:
 
 
 def gaps(folder: Path) -> tuple[str, bool]:
-    """With a `gap` of 1 s, let a host stall in each place, and stream for two minutes."""
+    """With a 1 s idle timeout, stall a host at each stage, then stream for two minutes."""
     told, good = [], True
     with Metered(folder) as metered:
         host = metered.app(each(_paced), timeouts={"idle": 1})
@@ -240,7 +240,7 @@ def gaps(folder: Path) -> tuple[str, bool]:
 
 
 def restart(folder: Path) -> tuple[str, bool]:
-    """Restart two gateways in turn, each under 50 streams of 15 s and 100 short calls."""
+    """Restart two gateways one at a time, each with 50 streams of 15 s and 100 short calls."""
     settings = {"processes": {"shutdown_delay": 1}}
     calls: list[Future[bool]] = []
     with Metered(folder, settings) as metered, ThreadPoolExecutor(150) as pool:
@@ -256,7 +256,7 @@ def restart(folder: Path) -> tuple[str, bool]:
             for number in range(100):
                 if number == 30:
                     leaving.signal(signal.SIGTERM)
-                # As a load balancer chooses.
+                # Pick a gateway the way a load balancer would.
                 calls.append(pool.submit(_streams, leaving if leaving.ready() else other, host, 1))
                 time.sleep(0.05)
             assert exit_code(leaving, 60) == 0
@@ -267,7 +267,7 @@ def restart(folder: Path) -> tuple[str, bool]:
 
 
 def _streams(gateway: Gateway, host: Host, events: int) -> bool:
-    """Return whether a stream of so many events comes whole."""
+    """Return whether a stream with the given number of events arrives complete."""
     call = json.dumps({"stream": True, "max_tokens": 100, "events": events}).encode()
     answer = gateway.ask(host.hostname, CHAT, "POST", body=call)
     return answer.complete and answer.body == _EVENT * events
@@ -281,7 +281,7 @@ PARTS = (burst, store, secrets, revoked, gaps, restart)
 
 
 def main(parts: tuple[Part, ...], names: list[str]) -> int:
-    """Run the named parts, or all."""
+    """Run the named scenarios, or all of them by default."""
     known, failed = {part.__name__: part for part in parts}, False
     for name in names or known:
         with tempfile.TemporaryDirectory(prefix="smartgw-budgets-") as folder:

@@ -1,6 +1,6 @@
-"""Runs the whole suite three times on two cores, beside three busy loops.
+"""Runs the full test suite three times on two cores while three busy loops compete for CPU.
 
-`python -m tests.e2e.drills.busy_suite`. Takes most of an hour.
+Run it with `python -m tests.e2e.drills.busy_suite`. It takes almost an hour.
 """
 
 import os
@@ -16,11 +16,11 @@ RUNS, LOOPS, CORES = 3, 3, 2
 
 
 def main() -> int:
-    """Run the drill; 0 if each run is green."""
+    """Run the drill and return 0 if every run passes."""
     os.sched_setaffinity(0, sorted(os.sched_getaffinity(0))[:CORES])
     with ExitStack() as stack:
         for _ in range(LOOPS):
-            # Linux shares the cores out among sessions: in ours, all loops would count as one.
+            # Linux divides CPU time among sessions, so loops in our session would count as one.
             loop = subprocess.Popen(
                 [sys.executable, "-c", "while True: pass"],
                 start_new_session=True,

@@ -1,8 +1,9 @@
-"""Callers of a new version (contract 15.12): `python -m tests.e2e.drills.callers [CALLERS]`.
+"""Tests a sticky traffic split (contract 15.12): `python -m tests.e2e.drills.callers [CALLERS]`.
 
-Three clusters send each caller to a version, which gets 5 of 100: all of them to the same one, also
-after a restart. With 10 of 100 the first ones are still there. Then no host of the new version is
-left. Ends with its share, and how many requests failed or went elsewhere.
+A new version gets 5% of the callers. All three clusters must assign each caller to the same
+version, even after a restart, and raising the weight to 10% must not move a caller back. Finally,
+the new version loses all of its hosts. The drill reports the new version's share and the number of
+failed or misrouted requests.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ from tests.support.rules_clusters import Ruled
 
 
 def main(count: int) -> int:
-    """Return 1 if the share is not 4 to 6 %, or a request was not where it must be."""
+    """Return 1 if the share is outside 4 to 6% or a request was misrouted."""
     with (
         tempfile.TemporaryDirectory() as folder,
         Ruled(Path(folder), ("c1", "c2", "c3")) as clusters,
@@ -35,7 +36,7 @@ def main(count: int) -> int:
             clusters.rule(app, rules, sticky={"header": "X-User"})
 
         def versions(gateway: Gateway) -> list[str]:
-            """Where each caller is sent, empty if it got no answer."""
+            """Return the version that serves each caller, or "" if the request failed."""
             head = f"GET / HTTP/1.1\r\nHost: {clusters.hostname(app)}\r\nX-User: "
             with gateway.downstream() as client:
                 found = []

@@ -1,9 +1,9 @@
-"""Do six gateways order each certificate once, whoever is killed or frozen in an order?
+"""Checks that six gateways order each certificate once, even when killed or frozen.
 
-`python -m tests.e2e.drills.certificate_holders [--names 50] [--again 20]`. Three clusters of two
-gateways, with pebble as the authority. First all names are due at once. Then some are due again,
-and the holder of an order is killed or frozen at each of its steps. Every write of an order is seen
-on the bus: who wrote it, and whether it was stored.
+`python -m tests.e2e.drills.certificate_holders [--names 50] [--again 20]` runs three clusters of
+two gateways with Pebble as the CA. First, all names become due at once. Then some are renewed while
+the gateway holding an order is killed or frozen at each step. The drill watches NATS to record the
+author of every write and whether it was stored.
 """
 
 import argparse
@@ -31,14 +31,16 @@ from tests.support.servers import Nats, free_port
 from tests.support.tls import TlsDownstream
 
 WITHIN = 5 * LOST_AFTER
-"""Seconds for 20 orders at the one gateway that is left, a minute after the others were stopped."""
+"""Seconds allowed for the last gateway to finish 20 orders, starting a minute after the others were
+stopped.
+"""
 ROUNDS = 6
 LATE = 2.0
-"""Seconds that a write may take to get here, more than another that took none."""
+"""Maximum difference in delivery time between two observed writes, in seconds."""
 
 
 class Step(StrEnum):
-    """Where an order stands, by what its holder wrote last."""
+    """The progress of an order, according to its holder's last write."""
 
     BEGUN = "begun"
     OWN_LOOK = "own look"
@@ -48,7 +50,7 @@ class Step(StrEnum):
 
 
 class Order:
-    """An order as the bus shows it. `step` is None when it has ended."""
+    """An order as observed on NATS. `step` is None once the order has finished."""
 
     def __init__(self) -> None:
         self.record: CertificateRecord | None = None
@@ -56,7 +58,7 @@ class Order:
         self.at = 0.0
 
     def wrote(self, author: str, record: CertificateRecord, now: float) -> bool:
-        """Take in a stored write. Return False if its author no longer held the order."""
+        """Record a stored write. Return False if its author no longer held the order."""
         before, self.record = self.record, record
         held = before.holder if before is not None else ""
         lost = now - self.at > LOST_AFTER - LATE
@@ -74,8 +76,9 @@ class Order:
 
 
 class Ledger:
-    """All orders, read from the bus in a thread. `planned` are the steps at which the next holder
-    is stopped, and how.
+    """Tracks all orders by reading NATS in a thread.
+
+    `planned` maps a step to the signal to send to the next holder that reaches it.
     """
 
     def __init__(self, server: Nats, gateways: Iterable[Gateway]) -> None:
@@ -102,7 +105,7 @@ class Ledger:
 
     async def _follow(self) -> None:
         client = await nats.connect(self._url)
-        # In one subscription a write comes before its answer.
+        # Within one subscription, a write always arrives before its reply.
         await client.subscribe(">", cb=self._heard)
         await client.flush()
         self._follows.set()
@@ -130,7 +133,7 @@ class Ledger:
                 self.reached(name, order.step)
 
     def reached(self, name: str, step: Step) -> None:
-        """Stop the holder of an order, if that is planned for this step."""
+        """Stop the order's holder if a stop is planned for this step."""
         with self._lock:
             order = self.orders[name]
             holder = "" if order.record is None else order.record.holder
@@ -142,7 +145,7 @@ class Ledger:
                 self.stopped[holder] = how
 
     def catch(self) -> None:
-        """Note where the orders of stopped gateways stand."""
+        """Record the current step of each order held by a stopped gateway."""
         with self._lock:
             for name, order in self.orders.items():
                 if order.step and order.record and order.record.holder in self.stopped:
@@ -151,8 +154,9 @@ class Ledger:
 
 
 class Site:
-    """The gateways. A seventh, which orders nothing for apps, answers DNS and plain HTTP for all:
-    it is never stopped, and the authority always gets to it.
+    """The six gateways, plus a seventh that serves DNS and plain HTTP for all of them.
+
+    The seventh orders no app certificates and is never stopped, so the CA can always reach it.
     """
 
     def __init__(self, folder: Path) -> None:
@@ -198,7 +202,7 @@ class Site:
             made.cluster.start(made)
 
     def call(self, method: str, path: str, body: object = None) -> None:
-        """Have the front gateway change something."""
+        """Make a change through the front gateway's API."""
         status, answer = self.front.internal(f"/api/v3/{path}", method, body)
         assert status < 300, answer
 
@@ -213,7 +217,7 @@ class Site:
         return {name: {at(port, name) for port in self.ports.values()} for name in names}
 
     def stop(self) -> None:
-        """End all."""
+        """Stop all servers."""
         for cluster in self.clusters:
             cluster.stop()
         self.pebble.stop()
@@ -221,7 +225,7 @@ class Site:
 
 
 def at_once(site: Site, ledger: Ledger, names: Sequence[str]) -> bool:
-    """All names are due at once."""
+    """Make all names due at the same time."""
     start, before = time.monotonic(), site.pebble.orders()
     site.call("PUT", "apps/many", {"hostnames": names})
     _wait(ledger, names, WITHIN)
@@ -237,7 +241,7 @@ def at_once(site: Site, ledger: Ledger, names: Sequence[str]) -> bool:
 
 
 def stopped(site: Site, ledger: Ledger, names: Sequence[str], turn: int) -> set[tuple[str, Step]]:
-    """Stop a holder at each step, and return where orders stood that others have finished."""
+    """Stop a holder at each step and return the steps from which other gateways took over."""
     before = site.shown(names)
     hows = (signal.SIGKILL, signal.SIGSTOP)
     ledger.stopped.clear()
@@ -253,7 +257,7 @@ def stopped(site: Site, ledger: Ledger, names: Sequence[str], turn: int) -> set[
             ledger.reached(site.pebble.signed(serial), Step.SIGNED)
         time.sleep(0.01)
     ledger.planned.clear()
-    time.sleep(1.0)  # what they sent last is stored, or refused
+    time.sleep(1.0)  # let their last writes be stored or rejected
     ledger.catch()
     start = time.monotonic()
     _wait(ledger, names, WITHIN)
@@ -283,7 +287,7 @@ def stopped(site: Site, ledger: Ledger, names: Sequence[str], turn: int) -> set[
 
 
 def _wait(ledger: Ledger, names: Iterable[str], within: float) -> None:
-    """Wait until each of these names has a certificate, and no order."""
+    """Wait until every name has a certificate and no pending order."""
 
     def left() -> list[str]:
         there = {name: ledger.orders.get(name, Order()).record for name in names}

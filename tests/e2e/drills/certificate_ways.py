@@ -1,9 +1,10 @@
-"""Does each way to prove a name bring its certificate, each time?
+"""Checks that every domain validation method reliably produces a certificate.
 
-`python -m tests.e2e.drills.certificate_ways`. Two gateways order from pebble, which refuses 15 % of
-all nonces, believes half of the earlier proofs, and asks the gateways' DNS. Base domains are proven
-in a zone of ours and, by RFC 2136, in one of Knot DNS; apps' domains by HTTP and by delegation.
-Each name is ordered four times. Needs root, for name servers are asked at port 53.
+In `python -m tests.e2e.drills.certificate_ways`, two gateways order from Pebble, which rejects 15%
+of nonces, reuses half of the earlier authorizations, and queries the gateways' DNS. Base domains
+are validated in a gateway zone and, through RFC 2136, in a Knot DNS zone. App domains are validated
+by HTTP and by delegation. Each name is ordered four times. Requires root, because name servers are
+queried on port 53.
 """
 
 import json
@@ -34,7 +35,7 @@ ns 60 A {KNOT}
 
 
 def main() -> int:
-    """Order all names again and again; 0 if no order failed."""
+    """Order all names repeatedly and return 0 if no order failed."""
     ways = {
         "base domains in our zone": [f"b{n}.example.com" for n in range(NAMES)],
         "base domains by RFC 2136": [f"u{n}.example.net" for n in range(NAMES)],
@@ -49,7 +50,7 @@ def main() -> int:
     ):
 
         def resolve(query: dns.message.Message) -> dns.message.Message:
-            """Answer as a resolver that knows both servers."""
+            """Act as a resolver that knows both servers."""
             theirs = query.question[0].name.to_text().lower().endswith("example.net.")
             answer = dns.query.udp(query, "127.0.0.1", 2, knot.port if theirs else ours)
             answer.flags |= dns.flags.RA
@@ -115,7 +116,7 @@ def _call(gateway: Gateway, method: str, path: str, body: object = None) -> dict
 
 
 def _claim(gateway: Gateway, ways: Mapping[str, list[str]]) -> None:
-    """Make the zones, and have apps want their domains."""
+    """Create the zones and claim the apps' domains."""
     for zone in ("example.com", BASE_DOMAIN):
         _call(gateway, "PUT", f"dns/zones/{zone}", {"nameservers": [f"ns.{zone}."]})
     here = {"ttl": 60, "rdata": ["127.0.0.1"]}
@@ -132,7 +133,7 @@ def _claim(gateway: Gateway, ways: Mapping[str, list[str]]) -> None:
 
 
 def _order(gateways: Sequence[Gateway], pebble: Pebble, ways: Mapping[str, list[str]]) -> bool:
-    """Have all names ordered so many times, and tell how often each way brought a certificate."""
+    """Order every name repeatedly and report the success count of each validation method."""
     start, signed = time.monotonic(), dict[str, str]()
 
     def count(name: str) -> int:

@@ -1,8 +1,8 @@
-"""Changes at six gateways of three NATS servers (contract 16.2, 16.4, 16.5).
+"""Tests changes on six gateways and three NATS servers (contract 16.2, 16.4, 16.5).
 
 `halves`: three gateways write overlapping changes while NATS servers are killed.
-`acks`: after each write with `wait`, all gateways are asked at once.
-`versions`: the same records have the same version, whoever computes it.
+`acks`: after each write with `wait`, all gateways are queried immediately.
+`versions`: identical records have the same version, no matter where it is computed.
 """
 
 import argparse
@@ -33,11 +33,11 @@ from tests.support.state_stores import BUCKET, NatsCluster
 APPS = [f"app-{number}" for number in range(999)]
 KILL_SECONDS = 12.0
 Looks = list[tuple[str, int]]
-"""What one client has seen, in order: an app, and the number of the change that wrote its rules."""
+"""One client's observations in order: an app and the number of the change that set its rules."""
 
 
 class Halves:
-    """Each change has a number. It writes that into some rules, and registers an app as a mark."""
+    """Writes numbered changes. Each puts its number in some rules and registers a marker app."""
 
     def __init__(self) -> None:
         self.written: dict[int, list[str]] = {0: APPS}
@@ -59,7 +59,7 @@ class Halves:
             self.answers[number], text = gateway.internal("/api/v3/changes", "POST", change)
             if self.answers[number] == 503:
                 self.outages[json.loads(text)["error"]["message"]] += 1
-                time.sleep(1)  # its Retry-After
+                time.sleep(1)  # the Retry-After value
 
     def look(self, gateway: Gateway) -> None:
         looks: Looks = []
@@ -71,7 +71,7 @@ class Halves:
                 looks.append((app, int(client.answer("GET").body)))
 
     def stored(self, gateway: Gateway) -> dict[int, int]:
-        """The revision of each change that is there."""
+        """Return the revision of each stored change."""
         found = {0: 0}
         for number in self.answers:
             status, text = gateway.internal(f"/api/v3/apps/mark-{number}")
@@ -80,7 +80,7 @@ class Halves:
         return found
 
     def halves(self, stored: dict[int, int]) -> int:
-        """Count the looks that lack a change of which the same client had seen a part."""
+        """Count the reads that miss a change which the same client had already partly seen."""
         revisions = defaultdict(list)
         for number in sorted(stored, key=stored.__getitem__):
             for app in self.written[number]:
@@ -163,10 +163,11 @@ def versions(gateways: list[Gateway], bus: NatsCluster, _: float) -> tuple[str, 
 
 
 async def version_of_bucket(url: str) -> str:
-    """The version of 16.5, with nothing of the gateway's code."""
+    """Compute the version from contract 16.5 without using any gateway code."""
     client = await nats.connect(url)
     bucket = await client.jetstream().key_value("smartgw")
-    # Not `keys()`: at several servers it finds none if their messages come a moment late.
+    # Avoid `keys()`: with several servers it returns nothing if their messages are slightly
+    # delayed.
     stream = await client.jetstream().stream_info("KV_smartgw", subjects_filter=">")
     lines: dict[str, str] = defaultdict(str)
     for key in sorted(name.removeprefix("$KV.smartgw.") for name in stream.state.subjects or ()):

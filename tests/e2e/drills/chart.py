@@ -1,12 +1,12 @@
-"""The Helm chart: is what it makes valid for Kubernetes, and its configuration for the gateway?
+"""Checks that the Helm chart renders valid Kubernetes objects and gateway configuration.
 
-`python -m tests.e2e.drills.chart [COMMIT]` renders it for 1 and 3 replicas, and gives it misspelt
-values. A release can be upgraded from each of them to the others and back, also from the chart of
-COMMIT. Needs `helm` and the Python package kubernetes-validate; without them it says so and ends
-with 0.
+`python -m tests.e2e.drills.chart [COMMIT]` renders the chart for 1 and 3 replicas and with
+misspelled values. It also checks that a release can be upgraded and rolled back between those
+variants and the chart at COMMIT. The drill is skipped, with exit code 0, unless `helm` and the
+Python package kubernetes-validate are installed.
 
-`schema` makes the schema of its values from the gateway's settings; tests/support/generate_docs.py
-writes it.
+`schema` builds the values schema from the gateway's settings, and tests/support/generate_docs.py
+writes it to disk.
 """
 
 import importlib.util
@@ -38,7 +38,7 @@ OF_THE_CHART: Final = {
     "dns": ("listen",),
     "state": ("dir",),
 }
-"""Settings that the chart makes itself; of a section those that are named."""
+"""Settings that the chart manages itself, listed by section."""
 SETTINGS: Final[dict[str, Any]] = {
     "cluster": "eu-1",
     "base_domains": ["smart-app.example"],
@@ -68,11 +68,10 @@ MISSPELT: Final[tuple[dict[str, Any], ...]] = (
     {"settings": {}},
 )
 FIXED: Final = ("selector", "serviceName", "podManagementPolicy", "volumeClaimTemplates")
-"""Parts of a StatefulSet that Kubernetes never changes: with another one, upgrade and rollback
-fail."""
+"""Immutable StatefulSet fields. Changing any of them makes upgrades and rollbacks fail."""
 _WORDS: Final = ("title", "description", "examples", "default")
 _BOUNDS: Final = {"gt": "exclusiveMinimum", "ge": "minimum", "le": "maximum"}
-"""After a validator, pydantic leaves these in its own words, which Helm would ignore."""
+"""After a validator, pydantic emits its own keywords for these bounds, which Helm would ignore."""
 _QUANTITY: Final = {
     "type": ["string", "number"],
     "pattern": r"^([0-9]+(\.[0-9]+)?([mk]|Ki|[MGT]i?)?)?$",
@@ -99,7 +98,7 @@ def schema() -> str:
         "files": {"type": "string"},
         **{port: {"type": "boolean"} for port in ("https", "peers", "dns")},
         "annotations": {"type": "object", "additionalProperties": {"type": "string"}},
-        "global": {"type": "object"},  # Helm adds it where another chart includes this one
+        "global": {"type": "object"},  # Helm adds this key when the chart is used as a subchart
         "disk": _QUANTITY,
         "resources": _closed(
             {
@@ -121,7 +120,7 @@ def _closed(properties: dict[str, Any]) -> dict[str, Any]:
 
 
 def _bare(part: Any, *, names: bool = False) -> Any:
-    """Return a schema without its prose. `names`: the keys of `part` are names of settings."""
+    """Strip the descriptions from a schema. `names` means that the keys are setting names."""
     if isinstance(part, list):
         return [_bare(each) for each in part]
     if not isinstance(part, dict):
@@ -143,14 +142,14 @@ def template(chart: Path, values: dict[str, Any]) -> subprocess.CompletedProcess
 
 
 def rendered(chart: Path, replicas: int, more: dict[str, Any]) -> list[dict[str, Any]]:
-    """Return the objects that a release has."""
+    """Return the Kubernetes objects of a release."""
     done = template(chart, {"replicas": replicas, "settings": SETTINGS, **more})
     assert not done.returncode, done.stderr
     return [*filter(None, yaml.safe_load_all(done.stdout))]
 
 
 def configuration(gateways: dict[str, Any]) -> Settings:
-    """Return the settings that the variables of a StatefulSet make. Raises ConfigError."""
+    """Load the settings from a StatefulSet's environment variables. Raises ConfigError."""
     (container,) = gateways["spec"]["template"]["spec"]["containers"]
     found = {one["name"]: one["value"] for one in container["env"] if "value" in one}
     with tempfile.TemporaryDirectory() as folder:
@@ -167,9 +166,9 @@ def configuration(gateways: dict[str, Any]) -> Settings:
 def public_ports(
     objects: list[dict[str, Any]], pod: dict[str, Any], settings: Settings
 ) -> set[tuple[int, str]]:
-    """Return the ports of the load balancer, which must be those at which the gateway listens.
+    """Return the load balancer's ports, which must match the gateway's listening ports.
 
-    Its probes (16.18), its redirects and the URL for tunnels name these.
+    Probes (16.18), redirects and the tunnel URL all refer to these ports.
     """
     (service,) = (one["spec"] for one in objects if one["spec"].get("type") == "LoadBalancer")
     offered = {one["name"]: one for one in pod["containers"][0]["ports"]}
@@ -190,7 +189,7 @@ def public_ports(
 
 
 def fixed(chart: Path) -> set[str]:
-    """Return the fixed parts for each way to render a chart, but for another disk."""
+    """Return the immutable fields of every chart variant, except one with a different disk."""
     known = yaml.safe_load((chart / "values.yaml").read_text())
     usable = {name: value for name, value in ALL.items() if name in known}
     return {
@@ -203,7 +202,7 @@ def fixed(chart: Path) -> set[str]:
 
 
 def fixed_before(commit: str) -> set[str]:
-    """Return the fixed parts of the chart as it was."""
+    """Return the immutable fields of the chart at an earlier commit."""
     with tempfile.TemporaryDirectory() as folder:
         archive = subprocess.run(
             ["git", "archive", commit, FOLDER.name],
@@ -216,7 +215,7 @@ def fixed_before(commit: str) -> set[str]:
 
 
 def main(argv: Sequence[str]) -> int:
-    """Render and check the chart; 0 if all is valid and each misspelt value is refused."""
+    """Render the chart and return 0 if it is valid and all misspelled values are rejected."""
     if not shutil.which("helm") or not importlib.util.find_spec("kubernetes_validate"):
         print("skipped: needs helm on the PATH, and the Python package kubernetes-validate")
         return 0
@@ -231,7 +230,7 @@ def main(argv: Sequence[str]) -> int:
                 kubernetes_validate.validate(one, kubernetes_validate.latest_version(), strict=True)
             count += len(objects)
             kinds = {one["kind"]: one for one in objects}
-            # With one replica it would keep a node from being drained (helm/charts 7127).
+            # With one replica, a disruption budget would block node drains (helm/charts 7127).
             assert ("PodDisruptionBudget" in kinds) == (replicas > 1)
             settings = configuration(kinds["StatefulSet"])
             assert settings.rate_limits.requests == SETTINGS["rate_limits"]["requests"]

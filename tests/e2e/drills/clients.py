@@ -1,6 +1,7 @@
-"""Thousands of client connections from many loopback addresses, held by one thread.
+"""Holds thousands of client connections from many loopback addresses in one thread.
 
-Owns how they are opened, at which rate, and what became of them. What they say is the drills'.
+This module opens the connections at a given rate and tracks their outcomes. The drills decide what
+to send.
 """
 
 from __future__ import annotations
@@ -13,17 +14,17 @@ from collections.abc import Sequence
 
 
 def addresses(count: int, first: int = 2) -> list[str]:
-    """Loopback addresses that nobody else here uses."""
+    """Return loopback addresses that no other test uses."""
     return [f"127.0.0.{first + number}" for number in range(count)]
 
 
 class Many:
-    """Open connections; `answers` counts the status lines that came, `ended` how many are over."""
+    """A pool of connections. `answers` counts status lines and `ended` closed connections."""
 
     def __init__(self, port: int) -> None:
         self._port = port
-        # Not poll, which looks at each of them each time: long enough inside the kernel to hold up
-        # whoever measures on the same core.
+        # Use epoll, because poll scans every descriptor on each call, which takes long enough to
+        # distort measurements on the same core.
         self._poll = select.epoll()
         self._open: dict[int, socket.socket] = {}
         self.answers: Counter[str] = Counter()
@@ -33,11 +34,11 @@ class Many:
 
     @property
     def open(self) -> int:
-        """How many have not ended, as far as was looked at."""
+        """Return the number of connections that were still open at the last poll."""
         return len(self._open)
 
     def add(self, count: int, sources: Sequence[str], say: bytes, rate: float = 2_000.0) -> None:
-        """Open `count` more, in turn from the sources, and have each say this."""
+        """Open `count` connections, rotating over the source addresses, and send the payload."""
         start = time.monotonic()
         for number in range(count):
             sock = socket.socket()
@@ -58,7 +59,7 @@ class Many:
                 time.sleep(ahead)
 
     def look(self, seconds: float = 0.0) -> None:
-        """Take in what has come, for this long."""
+        """Read incoming data for the given number of seconds."""
         until = time.monotonic() + seconds
         while True:
             left = max(0.0, until - time.monotonic())
@@ -68,12 +69,12 @@ class Many:
                 return
 
     def answered(self) -> int:
-        """Take in what has come, and return how many answers have come by now."""
+        """Read pending data and return the total number of responses so far."""
         self.look()
         return self.answers.total()
 
     def close(self) -> None:
-        """End all."""
+        """Close all connections."""
         for fd in list(self._open):
             self._end(fd)
         self._poll.close()

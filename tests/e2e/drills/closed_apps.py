@@ -1,8 +1,8 @@
-"""Internal apps and rotated keys: `python -m tests.e2e.drills.closed_apps [--rounds N]`.
+"""Tests internal apps and key rotation: `python -m tests.e2e.drills.closed_apps [--rounds N]`.
 
-Asks for an internal app and for a made-up name in turn, and compares answers and times. Then
-rotates a key while callers use both of its texts. Fails for a difference, for medians that are more
-than 5 % apart, and for a refused caller.
+The drill alternates requests for an internal app and a nonexistent one, comparing responses and
+timing. It then rotates a key while callers use both the old and the new secret. It fails if the
+responses differ, the median times differ by more than 5%, or a caller is rejected.
 """
 
 from __future__ import annotations
@@ -25,8 +25,8 @@ _FIELDS = "X-Request-Id: same\r\nX-Api-Key: none\r\n"
 
 
 def alike(gateway: Gateway, rounds: int) -> tuple[bool, float]:
-    """Return whether all answers are the same, and how far the medians of their times are apart."""
-    # Equally long, so that nothing of the difference is that of the names.
+    """Return whether all responses are identical, and the difference in median latency."""
+    # The names have equal length so that they cannot cause a timing difference.
     register(gateway, "within", callers=["keys"], exposure="internal")
     names = [f"within.{BASE_DOMAIN}", f"absent.{BASE_DOMAIN}"]
     requests = [f"GET /a HTTP/1.1\r\nHost: {name}\r\n{_FIELDS}\r\n".encode() for name in names]
@@ -45,7 +45,7 @@ def alike(gateway: Gateway, rounds: int) -> tuple[bool, float]:
 
 
 def rotated(gateway: Gateway, cluster: Cluster, rotations: int) -> tuple[int, int]:
-    """Return how many requests were sent and refused while a key got other texts."""
+    """Return the number of requests sent and rejected while a key was being rotated."""
     host = cluster.host()
     register(gateway, host.app, callers=["keys"])
     key_id, key = make_key(gateway, host.app)
@@ -62,7 +62,7 @@ def rotated(gateway: Gateway, cluster: Cluster, rotations: int) -> tuple[int, in
     for caller in callers:
         caller.start()
     for _ in range(rotations):
-        # One of the two has the text before, which counts until the next rotation.
+        # One caller still uses the previous secret, which is valid until the next rotation.
         new = change_key(gateway, "POST", f"{key_id}/rotate", {})["key"]
         texts[0] = texts[1]
         time.sleep(0.2)
@@ -77,7 +77,7 @@ def rotated(gateway: Gateway, cluster: Cluster, rotations: int) -> tuple[int, in
 
 
 def main(argv: Sequence[str]) -> int:
-    """Run both parts. The last line is the figure."""
+    """Run both parts and print the result on the last line."""
     parser = argparse.ArgumentParser("closed_apps", description=(__doc__ or "").partition("\n")[0])
     parser.add_argument("--rounds", type=int, default=10_000)
     parser.add_argument("--rotations", type=int, default=20)

@@ -1,8 +1,9 @@
-"""What does `smartgw compile` cost and gain, beside the commit with one C file for all modules?
+"""Compares the cost and benefit of `smartgw compile` with the earlier single-C-file build.
 
-`python -m tests.e2e.drills.compile_cost`. Takes about ten minutes, wrk, nginx and the history of
-the repository. Each version compiles on one core. Ours does so again and again meanwhile, so both
-meet the same machine. Then both serve requests in turns, compiled and as Python.
+`python -m tests.e2e.drills.compile_cost` takes about ten minutes and requires wrk, nginx and the
+git history. Each version compiles on one core. The current version compiles repeatedly until the
+earlier one finishes, so both see the same machine load. Then they take turns serving requests, both
+compiled and interpreted.
 """
 
 import os
@@ -37,7 +38,7 @@ _OWN_PLACE = """
 import sysconfig
 sysconfig.get_config_vars()["platbase"] = {checkout!r}
 """
-"""Compiled modules then lie in the checkout, and the environment stays as it is."""
+"""Keeps compiled modules inside the checkout so that the environment is not modified."""
 _MEASURED = """
 import os, pathlib, resource, shutil
 from smartgw.base.build import native
@@ -59,7 +60,7 @@ def _python(checkout: Path, code: str) -> list[str]:
 
 
 def cost(checkout: Path, code: str, core: int) -> tuple[float, float]:
-    """Compile a checkout. Return the seconds of CPU, and the MiB of the largest process."""
+    """Compile a checkout and return the CPU seconds and the largest process's size in MiB."""
     env = os.environ | {"PYTHONPATH": python_path(checkout)}
     with tempfile.TemporaryDirectory() as work:
         command = _python(checkout, _MEASURED.format(core=core, work=work, code=code))
@@ -68,7 +69,7 @@ def cost(checkout: Path, code: str, core: int) -> tuple[float, float]:
 
 
 def costs(then: Path, now: Path, cores: Cores) -> tuple[float, float]:
-    """Compile both. Return our CPU time and memory, in units of the earlier version's."""
+    """Compile both versions and return current CPU time and memory relative to the earlier."""
     ours: list[tuple[float, float]] = []
     with ThreadPoolExecutor(1) as pool:
         earlier = pool.submit(cost, then, _THEN, cores.load)
@@ -111,7 +112,7 @@ def gains(checkouts: Sequence[Path], folder: Path, cores: Cores) -> list[float]:
 
 
 def main(argv: Sequence[str]) -> int:
-    """Run the drill; 0 if ours costs at most a quarter, and has nine tenths of the gain."""
+    """Return 0 if the build costs at most 25% as much and keeps 90% of the speedup."""
     for needed in ("wrk", "nginx"):
         program(needed)
     cores = Cores.of_this_process()
@@ -125,7 +126,7 @@ def main(argv: Sequence[str]) -> int:
         f"{seconds:.2f}x the CPU time and {mib:.2f}x the memory, at most {MOST_COST}x; "
         f"saves {ours:.0%} of a request, {BEFORE} {earlier:.0%}"
     )
-    # Without an earlier gain, its compiled modules were not loaded.
+    # If the earlier version shows no speedup, its compiled modules were not loaded.
     return 0 if max(seconds, mib) <= MOST_COST and ours >= LEAST_GAIN * earlier > 0.1 else 1
 
 

@@ -1,5 +1,6 @@
-"""The DNS around a gateway on a network of its own: a signed root and the customers' zone by Knot,
-and a validating resolver by BIND.
+"""DNS servers for a gateway on an isolated network.
+
+Knot serves a signed root and the customer zones, and BIND acts as a validating resolver.
 """
 
 import contextlib
@@ -19,17 +20,17 @@ from tests.support.servers import Server
 CUSTOMERS = "10.18.0.53"
 ZONE, OTHER_ZONE = "example.com", "example.net"
 TTL = 1
-"""Seconds for which what customers set is remembered."""
+"""TTL of customer records, in seconds."""
 _HEAD = "$TTL 60\n@ SOA ns0.customers. root.customers. 1 3600 600 86400 86400\n"
-"""Who asks too early is told for a day that there is nothing."""
+"""Negative answers are cached for a day, which penalizes querying too early."""
 _KEY_SIGNING = 257
 
 
 class CustomersDns(Knot):
-    """A name server of the customers' zones, which they change as at a DNS provider.
+    """A name server for customer zones, which accepts updates like a DNS provider.
 
-    The one at the first of the `servers` has the root zone, too. `delegated` are the addresses of
-    other zones' name servers.
+    The first of `servers` also serves the root zone. `delegated` contains the name server addresses
+    of other zones.
     """
 
     before = f"acl:\n  - id: api\n    address: {Network.addresses}\n    action: update\n"
@@ -59,7 +60,7 @@ class CustomersDns(Knot):
             removal.delete(f"{name}.", kind)
         for (name, kind), value in new.items():
             addition.replace(f"{name}.", TTL, kind, value)
-        # Knot keeps no CNAME record that takes the place of another in one update.
+        # Knot drops a CNAME record that replaces another record within the same update.
         for update in (removal, addition):
             answer = dns.query.tcp(update, self.address, timeout=10)
             assert answer.rcode() == dns.rcode.NOERROR, answer

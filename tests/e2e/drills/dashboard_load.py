@@ -1,7 +1,7 @@
-"""Ten operators' pages are open at a gateway with 10,000 hosts and 100,000 apps: who notices?
+"""Measures the impact of ten open dashboards on a gateway with 10,000 hosts and 100,000 apps.
 
-`python -m tests.e2e.drills.dashboard_load [--hosts 10000] [--apps 100000] [--seconds 30]
-[--short]`. Prints the latency of traffic without and with them; exit code 1 when it was too much.
+`python -m tests.e2e.drills.dashboard_load [--hosts 10000] [--apps 100000] [--seconds 30] [--short]`
+prints the request latency with and without the dashboards, and exits with 1 if it rises too much.
 """
 
 from __future__ import annotations
@@ -30,11 +30,11 @@ PAGES = (
     *("overview/hosts", "overview/hosts?sort=-requests", "overview/hosts?match=1"),
     *("overview/clusters", "domains?limit=1000", "events?last=100"),
 )
-"""What each page follows, beside the problems."""
+"""The API paths that each dashboard subscribes to, in addition to the problem list."""
 
 
 class Reader:
-    """A page that reads its stream. `events` counts them."""
+    """A dashboard that reads its event stream and counts the `events`."""
 
     def __init__(self, gateway: Gateway, paths: str) -> None:
         self.events = 0
@@ -51,7 +51,7 @@ class Reader:
 
 
 def drill(args: argparse.Namespace) -> tuple[str, bool]:
-    """Return the figure and whether it is good enough."""
+    """Return a summary and whether the result is within the limit."""
     cluster = Cluster(nats=Nats(jetstream=True).start(), enrolled=args.hosts + 2)
     paced = crowd = None
     try:
@@ -85,7 +85,7 @@ def drill(args: argparse.Namespace) -> tuple[str, bool]:
 
 
 def main(argv: Sequence[str]) -> int:
-    """Run the drill and print its figure."""
+    """Run the drill and print the result."""
     parser = argparse.ArgumentParser("pages", description=(__doc__ or "").partition("\n")[0])
     parser.add_argument("--hosts", type=int, default=10_000)
     parser.add_argument("--apps", type=int, default=100_000)

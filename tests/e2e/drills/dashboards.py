@@ -1,8 +1,8 @@
-"""Prometheus scrapes the demo: does each query of each dashboard have data, and do alerts fire?
+"""Checks with a real Prometheus that every dashboard query has data and that alerts fire.
 
-`python -m tests.e2e.drills.dashboards`. Uses the files of infra/prometheus and infra/grafana as
-they are, but for addresses and intervals. Needs `prometheus` and `promtool`, as in Debian's package
-prometheus; without them it says so and ends with 0.
+`python -m tests.e2e.drills.dashboards` scrapes the demo using the files in infra/prometheus and
+infra/grafana, changing only addresses and intervals. The drill is skipped, with exit code 0, unless
+`prometheus` and `promtool` are installed (Debian package prometheus).
 """
 
 import json
@@ -34,11 +34,11 @@ RULES = INFRA / "prometheus/rules_test.yml"
 DASHBOARDS = sorted((INFRA / "grafana").glob("*.json"))
 APP = "shop"
 REQUESTS = 650
-"""Above the limit of a caller in a minute, so that there are errors, too."""
+"""Exceeds the per-minute caller limit so that some requests produce errors."""
 
 
 class Prometheus(Server):
-    """Scrapes the gateways of a demo each second."""
+    """Scrapes the demo's gateways every second."""
 
     def __init__(self, facts: dict[str, Any]) -> None:
         super().__init__()
@@ -67,7 +67,7 @@ class Prometheus(Server):
         return "Server is ready" in self.log()
 
     def ask(self, path: str, **parameters: str) -> Any:
-        """Return the data of an answer of its API."""
+        """Call the Prometheus API and return the response's data."""
         where = ApiEndpoint(f"127.0.0.1:{self.port}")
         return done(ask_api(where, "GET", f"/api/v1/{path}?{urlencode(parameters)}"))["data"]
 
@@ -77,7 +77,7 @@ class Prometheus(Server):
 
 
 def queries(dashboard: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
-    """Yield each query of a dashboard with the title of its panel, its variables filled in."""
+    """Yield each dashboard query, with variables substituted, and its panel title."""
     for panel in dashboard["panels"]:
         for target in panel["targets"]:
             text = target["expr"].replace("$cluster", ".*").replace("$apps", ".*")
@@ -99,7 +99,7 @@ def values(
 
 
 def main() -> int:
-    """Run `promtool`, then the queries; 0 if all is right."""
+    """Run `promtool` and then the queries, and return 0 if all checks pass."""
     missing = [name for name in ("prometheus", "promtool") if shutil.which(name) is None]
     if missing:
         print(f"skipped: {', '.join(missing)} is missing; apt-get install prometheus")
@@ -124,7 +124,7 @@ def main() -> int:
 
 def unanswered(prometheus: Prometheus, facts: dict[str, Any]) -> Iterator[str]:
     """Send requests, and yield the queries without data."""
-    # The gateways count by app from the first scrape on.
+    # Gateways start collecting per-app metrics at the first scrape.
     wait_until(lambda: prometheus.has_data("min(up) == 1 and count(up) == 4"), what="scrapes")
     for number in range(REQUESTS):
         ask(facts, "/", app=APP, by=number % 2)

@@ -1,8 +1,8 @@
-"""How soon a write at any gateway of any cluster is in force at all of them.
+"""Measures how quickly a write on any gateway is applied on all gateways in all clusters.
 
-`python -m tests.e2e.drills.decisions [--writes 100]`: in the real demo, an app is suspended and
-resumed through each gateway's API in turn, and every gateway is asked for it until it answers so.
-Prints how many writes were in force everywhere within two seconds, and the slowest.
+`python -m tests.e2e.drills.decisions [--writes 100]` suspends and resumes a demo app through each
+gateway's API and polls every gateway until it reflects the change. It prints how many writes were
+applied everywhere within two seconds, and the slowest time.
 """
 
 from __future__ import annotations
@@ -26,11 +26,11 @@ Facts = dict[str, Any]
 
 
 def write(cluster: Facts, token: str, state: str) -> int:
-    """Have the gateway of a cluster decide about the app; the status of its answer."""
+    """Set the app's state through a cluster's gateway and return the response status."""
     connection = http.client.HTTPConnection(cluster["internal"], timeout=10)
     fields = {"Authorization": f"Bearer {token}", "Content-Type": "application/json"}
     try:
-        # It is asked for more often than one caller may ask by default.
+        # The drill polls the app more often than the default caller limit allows.
         body = json.dumps({"state": state, "limit": 1_000_000})
         connection.request("PUT", f"/api/v3/apps/{APP}", body, fields)
         return connection.getresponse().status
@@ -39,7 +39,7 @@ def write(cluster: Facts, token: str, state: str) -> int:
 
 
 def status(facts: Facts, cluster: Facts) -> int:
-    """What a client gets for the app at the gateway of a cluster."""
+    """Return the status that a client gets for the app from a cluster's gateway."""
     connection = http.client.HTTPConnection(cluster["http"], timeout=10)
     try:
         connection.request("GET", "/echo", headers={"Host": f"{APP}.{facts['base_domain']}"})
@@ -49,7 +49,7 @@ def status(facts: Facts, cluster: Facts) -> int:
 
 
 def spread(facts: Facts, wanted: int) -> float:
-    """Seconds until every gateway answers so."""
+    """Return the seconds until every gateway responds with the expected status."""
     begun = time.monotonic()
     waiting = list(facts["clusters"])
     while waiting and time.monotonic() < begun + _GIVEN_UP:

@@ -1,8 +1,9 @@
-"""What a directory of clusters may do to its readers without costing a request (contract 4.4).
+"""Checks that cluster directory failures do not cause failed requests (contract 4.4).
 
-`python -m tests.e2e.drills.directory [NAME...] [--hold 40] [--grace 30] [--interval 5]`. Two
-clusters follow one validator under load while it fails in each way. Prints the figure last; exit
-code 1 when a request failed. The same, short, is tests/e2e/gateway/test_directory_outages.py.
+In `python -m tests.e2e.drills.directory [NAME...] [--hold 40] [--grace 30] [--interval 5]`, two
+clusters under load poll one validator while it fails in different ways. The drill prints its result
+last and exits with 1 if a request failed. tests/e2e/gateway/test_directory_outages.py is a shorter
+version.
 """
 
 from __future__ import annotations
@@ -31,7 +32,7 @@ CLIENTS = 4
 
 @dataclass(frozen=True, slots=True)
 class Scale:
-    """Seconds that a failure lasts, of the grace, and between two polls."""
+    """The failure duration, grace period and poll interval, in seconds."""
 
     hold: float = 40.0
     grace: float = 30.0
@@ -39,7 +40,7 @@ class Scale:
 
 
 class Trial:
-    """Two clusters under load, and their validator; counts what went wrong."""
+    """Two clusters under load and their validator. Records all failed requests."""
 
     def __init__(self, scale: Scale, nats: Nats) -> None:
         self.scale = scale
@@ -58,14 +59,14 @@ class Trial:
         ]
 
     def begin(self) -> None:
-        """Give the list, then the load."""
+        """Publish the cluster list, then start the load."""
         self.validator.says = self.good()
         self.wait_for("fresh")
         for thread in self._threads:
             thread.start()
 
     def end(self) -> None:
-        """End all but the bus."""
+        """Stop everything except NATS."""
         self._over.set()
         for thread in self._threads:
             if thread.is_alive():
@@ -75,7 +76,7 @@ class Trial:
         self.validator.close()
 
     def good(self, *more: dict[str, Any]) -> bytes:
-        """The answer that is right, with further clusters."""
+        """Return a valid directory response, optionally with extra clusters."""
         entries = [
             {
                 "id": gateway.cluster.cluster_id,
@@ -88,11 +89,11 @@ class Trial:
         return answer(list_text(*entries, *more))
 
     def mode(self, gateway: Gateway) -> str:
-        """The directory's mode, as the status of a gateway shows it."""
+        """Return the directory mode from a gateway's status."""
         return str(json.loads(gateway.internal("/api/v3/status")[1])["peers"]["mode"])
 
     def forwarded(self) -> int:
-        """How many requests the gateways have taken from each other."""
+        """Return the number of requests forwarded between the gateways."""
         texts = [gateway.internal("/metrics")[1].decode() for gateway in self.gateways]
         counts = [
             re.search(r"^smartgw_forward_tokens_accepted_total (\d+)", text, re.MULTILINE)
@@ -116,7 +117,7 @@ class Trial:
             "poll_interval": self.scale.interval,
             "grace_period": self.scale.grace,
         }
-        # One of them with workers, which are told what the first process knows.
+        # One gateway has workers, which get the directory from the control process.
         processes = {"workers": IDS.index(cluster.cluster_id) + 1}
         identity = {"seed_file": str(seed)}
         return cluster.gateway({"identity": identity, "peers": peers, "processes": processes})
@@ -151,7 +152,7 @@ Failure = Callable[[Trial], str]
 
 
 def stopped(trial: Trial) -> str:
-    """Connections are refused: the last list serves for the grace, then owners are unknown."""
+    """Refuse connections. The last list is used for the grace period, then owners are unknown."""
     trial.validator.refuse()
     trial.wait_for("grace", "unknown")
     time.sleep(trial.scale.hold)
@@ -172,7 +173,7 @@ def _answering(says: bytes | Sequence[bytes] | None) -> Failure:
 
 
 def empty(trial: Trial) -> str:
-    """A valid list without clusters: owners are unknown at once."""
+    """Return a valid but empty list, which makes owners unknown immediately."""
     trial.validator.says = answer(list_text())
     trial.wait_for("unknown")
     time.sleep(trial.scale.hold / 4)
@@ -180,7 +181,7 @@ def empty(trial: Trial) -> str:
 
 
 def changing(trial: Trial) -> str:
-    """100 changes a second; the list names, now and then, a cluster that nobody can reach."""
+    """Change the list 100 times per second, sometimes including an unreachable cluster."""
     stranger = {
         "id": "c3",
         "gateways": [f"http://127.0.0.1:{free_port()}"],
@@ -211,7 +212,7 @@ FAILURES: dict[str, Failure] = {
 
 @contextmanager
 def trial_of(scale: Scale) -> Iterator[Trial]:
-    """Two clusters with their load."""
+    """Run two clusters under load."""
     nats = Nats().start()
     try:
         trial = Trial(scale, nats)
@@ -225,7 +226,7 @@ def trial_of(scale: Scale) -> Iterator[Trial]:
 
 
 def sit_out(trial: Trial, name: str) -> str:
-    """Let the directory fail in one way; returns the figure, raises AssertionError for harm."""
+    """Inject one directory failure and return a summary. Raises if a request fails."""
     before = trial.requests
     note = FAILURES[name](trial)
     trial.validator.says = trial.good()

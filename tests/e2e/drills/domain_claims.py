@@ -1,8 +1,8 @@
-"""Does an app's name that is claimed through the API wait for what gateways write by themselves?
+"""Checks that background writes by gateways do not delay hostname claims through the API.
 
-`python -m tests.e2e.drills.domain_claims [--claims 3000] [--looks 100]`. One gateway claims names,
-in turns alone and while others store this many new results of domain checks a second. Prints how
-long a claim takes. Fails if the slowest of a hundred takes more than 1.5 times as long.
+In `python -m tests.e2e.drills.domain_claims [--claims 3000] [--looks 100]`, one gateway claims
+names, alternately on an idle store and while other gateways write the given number of domain check
+results per second. The drill prints the claim latency and fails if the p99 rises by more than 1.5x.
 """
 
 import argparse
@@ -35,7 +35,7 @@ TOKEN = "k5h2m7q4x6w3t2r7n5p4b6c3d2f7g5j4"
 
 
 async def write_looks(url: str, a_second: int) -> None:
-    """Store new results of checks without end, as the gateways of another cluster do."""
+    """Write check results continuously, as the gateways of another cluster would."""
     client = await nats.connect(url)
     due = time.monotonic()
     for number in itertools.count():
@@ -52,13 +52,13 @@ async def write_looks(url: str, a_second: int) -> None:
             looks=seen,
         )
         await client.publish(jetstream.subject(BUCKET, key_of(claim)), encode(claim))
-        # What was missed while it stood still is not made up for.
+        # Do not catch up on writes that were missed while the process was paused.
         due = max(due + 1 / a_second, time.monotonic() - 0.02)
         await asyncio.sleep(due - time.monotonic())
 
 
 class Others:
-    """The other gateways, in a process of their own. They write only inside `with`."""
+    """Simulates other gateways in a separate process that writes only inside `with`."""
 
     def __init__(self, url: str, a_second: int) -> None:
         parent = os.getpid()
@@ -74,13 +74,13 @@ class Others:
         self._process.send_signal(signal.SIGSTOP)
 
     def end(self) -> None:
-        """End the process."""
+        """Stop the process."""
         self._process.kill()
         self._process.wait()
 
 
 async def claims(side: Side, first: int, count: int) -> list[float]:
-    """Claim so many names, one after another; returns the seconds that each took."""
+    """Claim `count` names sequentially and return the duration of each claim in seconds."""
     took = []
     for number in range(first, first + count):
         app = AppWrite(hostnames=[f"www.{number}.example.net"])
@@ -92,12 +92,12 @@ async def claims(side: Side, first: int, count: int) -> list[float]:
 
 
 async def drill(count: int, a_second: int) -> bool:
-    """Measure both; tells whether checks are in nobody's way."""
+    """Measure both cases and return whether claims are unaffected by the check results."""
     server = Nats(jetstream=True).start()
     gateways = Gateways(server)
     gateway = await gateways.add()
     side = Side(gateway, Table(), "gw-1")
-    # Its own checks would be more than are to be written.
+    # The gateway's own checks would exceed the intended write rate.
     gateway.follow = lambda *_: None
     others = Others(server.url, a_second)
     for pid in (os.getpid(), server.pid):
@@ -129,7 +129,7 @@ async def drill(count: int, a_second: int) -> bool:
 
 
 def main(argv: Sequence[str]) -> int:
-    """Run it; 0 when all is within its bound."""
+    """Run the drill and return 0 if the latency is within the limit."""
     parser = argparse.ArgumentParser(
         "domain_claims", description=(__doc__ or "").partition("\n")[0]
     )

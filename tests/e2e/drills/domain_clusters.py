@@ -1,10 +1,10 @@
-"""Three clusters with networks of their own: how soon does each gateway serve a proven domain?
+"""Measures how quickly gateways in three isolated clusters serve a verified domain.
 
-`python -m tests.e2e.drills.domain_clusters [--domains 20] [--gateways 2]`. Each cluster is a
-machine with a NATS server, a Valkey, a resolver and gateways. One more has the customers' DNS, by
-Knot, and their web server. For each proof as many domains are claimed and found wanting. Then the
-record is set as the claim shows it, and checked. Fails if a gateway serves one later than 2 s after
-the verdict, or if a request to another app fails meanwhile. Needs root, iproute2, Knot and BIND.
+In `python -m tests.e2e.drills.domain_clusters [--domains 20] [--gateways 2]`, each cluster is a
+machine with NATS, Valkey, a resolver and gateways. A fourth machine runs the customers' DNS (Knot)
+and web server. For each proof type, domains are claimed and fail their first check. The drill then
+creates the requested record and checks again. It fails if a gateway serves a domain more than 2 s
+after verification, or if a request to another app fails. Requires root, iproute2, Knot and BIND.
 """
 
 from __future__ import annotations
@@ -38,9 +38,9 @@ WITHIN = 2.0
 CLUSTERS = {"eu": "10.18.0.1", "us": "10.18.0.2", "asia": "10.18.0.3"}
 APP = "shop"
 TENANTS = 4
-"""Domains that are set up at the same time."""
+"""The number of domains that are set up concurrently."""
 EVERY = 0.1
-"""Seconds between two looks at what gateways serve; so much more is measured."""
+"""Seconds between polls of the gateways. Measurements can be too high by this amount."""
 
 
 class CustomersWeb:
@@ -68,7 +68,7 @@ class OwnGateway(Gateway):
     """A gateway in the network of the thread that starts it."""
 
     def command(self) -> list[str]:
-        # A fork of the nursery would have the nursery's network.
+        # A process forked from the nursery would inherit the nursery's network namespace.
         return ["env", *super().command()]
 
 
@@ -96,7 +96,7 @@ class Side:
         }
 
     def start(self) -> Paced:
-        """Start the gateways and hosts; returns the traffic of other apps."""
+        """Start the gateways and hosts, and return the background traffic to other apps."""
         made = []
         for link in self.links:
             port = free_port()
@@ -110,7 +110,7 @@ class Side:
         return Paced(self.cluster, made[0], rate=10)
 
     def stop(self) -> None:
-        """End all."""
+        """Stop all servers."""
         self.cluster.stop()
         for server in self._servers:
             server.stop()
@@ -168,7 +168,7 @@ class Clusters:
         self.ask(0, "/api/v3/dns/app-wildcards", "PUT", wildcard)
 
     def ask(self, number: int, path: str, method: str = "GET", body: object = None) -> Any:
-        """Ask the API of a gateway."""
+        """Call a gateway's API."""
         machine, gateway = self.gateways[number % len(self.gateways)]
         with machine.inside():
             status, text = gateway.internal(path, method, body)
@@ -176,7 +176,7 @@ class Clusters:
         return json.loads(text)
 
     def without(self, domain: str) -> int:
-        """How many gateways do not serve a domain."""
+        """Return the number of gateways that do not serve a domain."""
         found = 0
         for machine, gateway in self.gateways:
             with machine.inside():
@@ -184,7 +184,7 @@ class Clusters:
         return found
 
     def set(self, record: Mapping[str, str], domain: str) -> None:
-        """Do what a claim asks its customer for."""
+        """Create the record or file that a claim requires from the customer."""
         with self.customers.inside():
             if record["type"] == "file":
                 self.web.files[record["name"].removeprefix("http://")] = record["value"]
@@ -194,14 +194,14 @@ class Clusters:
                 self.dns.change({}, {(record["name"], record["type"]): value})
 
     def prove(self, proof: DomainProof, number: int) -> float:
-        """Bring one domain; returns the seconds from the verdict to the last gateway."""
+        """Verify one domain and return the seconds until the last gateway serves it."""
         domain = f"{proof}-{number}.{ZONE}"
         path = f"/api/v3/apps/{APP}/domains/{domain}"
         claim = self.ask(number, path, "PUT", {"mapped": True})
         poll(lambda: len(self.ask(number, path)["checks"]) == len(CLUSTERS))
         assert self.without(domain) == len(self.gateways)
         self.set(next(one for one in claim["expected"] if one["proof"] == proof), domain)
-        # The verdict may come by what another gateway sees while this one still looks.
+        # Another gateway may verify the domain while this gateway is still checking it.
         checking = self.checks.submit(self.ask, number + 1, f"{path}/check", "POST")
         poll(lambda: self.ask(number, path)["served"])
         poll(lambda: not self.without(domain))
@@ -211,7 +211,7 @@ class Clusters:
 
 
 def poll(condition: Callable[[], object]) -> None:
-    """Wait for what gateways tell, and leave them the time to do it."""
+    """Wait for a condition, polling slowly enough not to load the gateways."""
     until = time.monotonic() + PATIENCE
     while not condition():
         assert time.monotonic() < until
@@ -219,7 +219,7 @@ def poll(condition: Callable[[], object]) -> None:
 
 
 def drill(folder: Path, domains: int, gateways: int) -> bool:
-    """Bring the domains; tells whether all was in time."""
+    """Verify the domains and return whether all were served in time."""
     clusters = Clusters(folder, gateways)
     first(os.getpid())
     good = 0
@@ -245,7 +245,7 @@ def drill(folder: Path, domains: int, gateways: int) -> bool:
 
 
 def main(argv: Sequence[str]) -> int:
-    """Run it; 0 when all is as it must be."""
+    """Run the drill and return 0 if it passes."""
     parser = argparse.ArgumentParser(
         "domain_clusters", description=(__doc__ or "").partition("\n")[0]
     )

@@ -1,9 +1,9 @@
-"""A day of many domains on a fast clock: how often their DNS is asked, and what is written.
+"""Simulates a day of domain checks on a fast clock, counting DNS queries and writes.
 
-`python -m tests.e2e.drills.domain_days [--domains 100000]`. All are due at the same moment and have
-one name server. On the first day it answers, on the second it is silent. Fails when it is asked
-more than 10 times a second, when a domain is not looked at, when anything is written that is not
-new, or when a domain moves.
+In `python -m tests.e2e.drills.domain_days [--domains 100000]`, all domains are due at once and
+share one name server, which responds on the first day and is silent on the second. The drill fails
+if the server gets more than 10 queries per second, a domain is not checked, an unchanged result is
+written, or a domain stops being served.
 """
 
 import argparse
@@ -60,7 +60,7 @@ RECORDS = {
 UNCLEAR = ProofFinding(ProofVerdict.UNCLEAR, ProofFault.NO_ANSWER)
 MISSED = ProofFinding(ProofVerdict.GONE, ProofFault.NOTHING_THERE)
 ALMOST = 6.99 * DAY
-"""For how long the DNS of one domain in a hundred has missed its proof."""
+"""How long the proof has been missing for 1% of the domains."""
 
 
 class Wire:
@@ -75,7 +75,7 @@ class Wire:
     async def exchange(
         self, question: dns.message.Message, host: str, port: int
     ) -> dns.message.Message | None:
-        """Answer in the place of `authority._exchange`."""
+        """Replace the DNS exchange function with an in-memory response."""
         name, kind = question.question[0].name, question.question[0].rdtype
         if host == SERVER:
             self.asked[name.to_text(omit_final_dot=True)] += 1
@@ -91,7 +91,7 @@ class Wire:
 
 
 class Silence:
-    """A DNS that does not answer, in the place of a `ProofProber`."""
+    """A fake `ProofProber` that simulates unresponsive DNS."""
 
     async def look(self, claim: Claim, only: DomainProof | None = None) -> Seen:
         await asyncio.sleep(len(DomainProof) * authority.SECONDS)
@@ -99,7 +99,7 @@ class Silence:
 
 
 def claims(count: int, *, failing: bool) -> list[Record]:
-    """Domains that are served, all since the same moment, of many apps; `failing`: some are."""
+    """Return served domains for many apps. With `failing`, some have lost their proof."""
     seen, missed = (Look(START, DomainProof.TXT, finding) for finding in (PROVEN, MISSED))
     made: list[Record] = [register(app_id=f"app-{number}") for number in range(APPS)]
     for number in range(count):
@@ -122,7 +122,7 @@ def claims(count: int, *, failing: bool) -> list[Record]:
 
 
 async def day(clock: FastClock, prober: ProofProber, records: Sequence[Record]) -> FollowedStore:
-    """Let a gateway look at domains for a day; returns what its store has after it."""
+    """Run a gateway's domain checks for a simulated day and return its store."""
     store = FollowedStore()
     draft = Draft(store.desired)
     for revision, record in enumerate(records, 1):
@@ -150,7 +150,7 @@ def found(store: FollowedStore) -> list[tuple[DomainClaim, int]]:
 
 
 def drill(count: int) -> bool:
-    """Let both days pass; tells whether all was as it must be."""
+    """Simulate both days and return whether all checks passed."""
     is_public_suffix("com")
     clock = FastClock()
     wire = Wire(clock)
@@ -177,7 +177,7 @@ def drill(count: int) -> bool:
 
 
 def main(argv: Sequence[str]) -> int:
-    """Run it; 0 when all is as it must."""
+    """Run the drill and return 0 if it passes."""
     parser = argparse.ArgumentParser("domain_days", description=(__doc__ or "").partition("\n")[0])
     parser.add_argument("--domains", type=int, default=100_000)
     return 0 if drill(parser.parse_args(argv).domains) else 1

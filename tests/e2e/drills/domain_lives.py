@@ -1,8 +1,8 @@
-"""Tenants who want the same domains: does each name have one holder, and the right one?
+"""Checks that each domain has exactly one, correct holder when tenants compete for it.
 
-`python -m tests.e2e.drills.domain_lives [--races 1000] [--lives 100]`. Two gateways with their API,
-a store each on one nats-server, and a DNS that is a table. Counts names that two tenants or nobody
-got, requests that would reach the heir of a deleted app's id, and new owners who had to wait.
+`python -m tests.e2e.drills.domain_lives [--races 1000] [--lives 100]` runs two gateways with their
+APIs, one NATS server and an in-memory DNS. It counts names assigned to two tenants or to none,
+requests that would reach a tenant who reuses a deleted app's ID, and new owners who had to wait.
 """
 
 import argparse
@@ -38,14 +38,14 @@ from tests.support.servers import Nats
 from tests.support.state_stores import Gateways, OneGateway, until
 
 AT_ONCE = 10
-"""Races and lives under way: enough that the writes of others come between."""
+"""The number of concurrent scenarios, which is high enough for writes to interleave."""
 GONE = ProofFinding(ProofVerdict.GONE, ProofFault.NOTHING_THERE)
 OPERATOR = Caller(Role.SERVICE, "operator", "drill", "drill")
 
 
 @dataclass
 class Table:
-    """A DNS: the tokens whose records stand at each domain. Takes the place of a `ProofProber`."""
+    """A fake `ProofProber` that holds the tokens published for each domain."""
 
     tokens: defaultdict[str, set[str]] = field(default_factory=lambda: defaultdict(set))
 
@@ -55,7 +55,7 @@ class Table:
 
 
 class Side:
-    """One gateway: its store, its looks and its API."""
+    """One gateway's store, domain watcher and API."""
 
     def __init__(self, gateway: OneGateway, table: Table, name: str) -> None:
         self.store = gateway.store
@@ -77,7 +77,7 @@ class Side:
     async def ask(
         self, operation: str, app_id: str, domain: str = "", body: BaseModel | None = None
     ) -> tuple[int, Any]:
-        """Call an operation of the API; returns status and body."""
+        """Call an API operation and return the status and body."""
         request = make_mocked_request("GET", "/")
         request[REQUEST_ID] = "drill"
         path = {"app_id": app_id, "domain": domain}
@@ -90,14 +90,14 @@ class Side:
 
 
 class Lives:
-    """Two gateways, and what may happen to a domain at them."""
+    """Domain lifecycle scenarios on two gateways."""
 
     def __init__(self, sides: Sequence[Side], table: Table) -> None:
         self.sides = sides
         self.table = table
 
     async def claim(self, side: Side, app_id: str, domain: str, *, mapped: bool = True) -> str:
-        """Ask for a domain; returns its token."""
+        """Claim a domain and return its token."""
         status, claim = await side.ask("put_domain", app_id, domain, DomainWrite(mapped=mapped))
         assert status in (200, 201), (status, claim)
         found = get_claim(side.store.desired, domain, app_id)
@@ -105,13 +105,13 @@ class Lives:
         return found.token
 
     async def prove(self, side: Side, app_id: str, domain: str, *, mapped: bool = True) -> bool:
-        """Claim a domain and set its record; tells whether one look is enough to have it served."""
+        """Claim a domain, publish its record, and return whether one check activates it."""
         self.table.tokens[domain].add(await self.claim(side, app_id, domain, mapped=mapped))
         _, claim = await side.ask("check_domain", app_id, domain)
         return bool(claim["served"])
 
     async def race(self, number: int) -> bool:
-        """7.8: two tenants have proven one name, and map it at the same moment."""
+        """7.8: two tenants have verified the same name and map it simultaneously."""
         domain = f"race-{number}.example.com"
         apps = ("shop", "blog")
         for side, app_id in zip(self.sides, apps, strict=True):
@@ -132,7 +132,7 @@ class Lives:
         return [claim is not None and claim.served for claim in claims].count(True) == 1
 
     async def inherit(self, number: int) -> bool:
-        """7.4: an app is deleted, its record stays, and another tenant gets the id."""
+        """7.4: an app is deleted, its DNS record remains, and another tenant reuses the ID."""
         first, second = self.sides
         app_id = f"left-{number}"
         domain = domain_of(app_id)
@@ -150,7 +150,7 @@ class Lives:
         return not claim["served"] and not any(app_id in side.reached for side in self.sides)
 
     async def move(self, number: int) -> bool:
-        """7.8: the record of the old owner is gone, and the new one proves the domain."""
+        """7.8: the old owner's record is removed and the new owner verifies the domain."""
         domain = f"sold-{number}.example.com"
         first, second = self.sides
         assert await self.prove(first, "shop", domain)
@@ -159,12 +159,12 @@ class Lives:
 
 
 def domain_of(app_id: str) -> str:
-    """Return the domain of an app whose id is inherited."""
+    """Return the domain of an app whose ID is reused."""
     return f"{app_id}.example.com"
 
 
 async def many(events: Iterator[Awaitable[bool]]) -> int:
-    """Let events happen, some at once; returns how many went as they must."""
+    """Run scenarios concurrently and return how many passed."""
     good = 0
 
     async def some() -> None:
@@ -180,7 +180,7 @@ async def many(events: Iterator[Awaitable[bool]]) -> int:
 
 
 async def drill(races: int, lives: int) -> bool:
-    """Do all of it; tells whether every name ended with who must have it."""
+    """Run all scenarios and return whether every name ended up with the right holder."""
     nats = Nats(jetstream=True).start()
     gateways, table = Gateways(nats), Table()
     sides = []
@@ -207,7 +207,7 @@ async def drill(races: int, lives: int) -> bool:
 
 
 def main(argv: Sequence[str]) -> int:
-    """Run it; 0 when all is as it must."""
+    """Run the drill and return 0 if it passes."""
     parser = argparse.ArgumentParser("domain_lives", description=(__doc__ or "").partition("\n")[0])
     parser.add_argument("--races", type=int, default=1_000)
     parser.add_argument("--lives", type=int, default=100)

@@ -1,8 +1,8 @@
-"""The common mistakes with a domain's records, made in real zones: is each named, and mended?
+"""Checks that common DNS mistakes in real zones are diagnosed and that the hints fix them.
 
-`python -m tests.e2e.drills.domain_mistakes`. Knot has the zone at two name servers, below a signed
-root. BIND is the resolver, and validates. The first look must name each mistake, and after what its
-hint says the next one must pass. Needs root, iproute2, Knot and BIND.
+In `python -m tests.e2e.drills.domain_mistakes`, Knot serves the zone on two name servers under a
+signed root, and BIND is a validating resolver. The first check must identify each mistake, and the
+next must pass once the hint has been followed. Requires root, iproute2, Knot and BIND.
 """
 
 import asyncio
@@ -22,12 +22,12 @@ from tests.support.domains.mistakes import BASE, MISTAKES, Records, Tenant, txt
 
 SECOND = "10.18.0.54"
 BOGUS = 31.0
-"""Seconds after which BIND looks again at signatures that were wrong."""
+"""Seconds until BIND revalidates signatures that were bogus."""
 WRONG_DS = f"1 13 2 {'0' * 64}"
 
 
 class Customer(Tenant):
-    """A tenant whose zone is at name servers; `behind` are those that have no change yet."""
+    """A tenant with real name servers. `behind` lists the servers that do not get updates."""
 
     def __init__(
         self, domain: str, resolver: tuple[str, int], servers: Sequence[CustomersDns]
@@ -45,7 +45,7 @@ class Customer(Tenant):
         return Catalog.of([zone("* A 198.51.100.7\n", f"{BASE}.")])
 
     def publish(self) -> None:
-        """Have the name servers show the records."""
+        """Publish the records on the name servers."""
         for server in self._servers:
             if server not in self.behind:
                 server.change(self._there[server], self.records, self._zone)
@@ -57,7 +57,7 @@ class Customer(Tenant):
 
 
 async def drill(servers: Sequence[CustomersDns], resolver: tuple[str, int]) -> bool:
-    """Make them one after the other; tells whether all were named and mended."""
+    """Make each mistake and return whether all were diagnosed and fixed."""
     good = 0
 
     async def mended(what: str, tenant: Customer, first: Seen, reason: ProofFault) -> int:
@@ -88,7 +88,7 @@ async def drill(servers: Sequence[CustomersDns], resolver: tuple[str, int]) -> b
     tenant.behind = ()
     good += await mended("a name server behind", tenant, first, ProofFault.NOT_EVERYWHERE)
 
-    # The resolver has not yet been asked whether this zone is signed.
+    # The resolver has not yet cached whether this zone is signed.
     servers[0].change({}, {(OTHER_ZONE, "DS"): WRONG_DS}, ".")
     tenant = Customer(f"shop.{OTHER_ZONE}", resolver, servers)
     tenant.records = txt(tenant)
@@ -102,7 +102,7 @@ async def drill(servers: Sequence[CustomersDns], resolver: tuple[str, int]) -> b
 
 
 def main() -> int:
-    """Run it; 0 when all is as it must be."""
+    """Run the drill and return 0 if it passes."""
     network = Network()
     customers, gateway = network.machine(CUSTOMERS, SECOND), network.machine("10.18.0.1")
     with contextlib.ExitStack() as stack:

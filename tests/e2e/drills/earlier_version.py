@@ -1,7 +1,8 @@
-"""This version beside an earlier one from git, on one shared state (contract 16.1, 16.4).
+"""Runs this version and an earlier one from git on one shared state (contract 16.1, 16.4).
 
-`beside`: no app vanishes or opens at either, and what the earlier one cannot read is refused.
-`cost`: the CPU time of a plain write at 100,000 apps, at the writer and at another gateway.
+`beside`: no app disappears or becomes accessible on either version, and changes that the earlier
+version cannot read are rejected. `cost`: measures the CPU time of a simple write with 100,000 apps,
+on the writer and on another gateway.
 """
 
 import argparse
@@ -74,7 +75,7 @@ def own_bus() -> Iterator[Cluster]:
 
 def beside(folder: Path, _: int) -> tuple[str, bool]:
     with own_bus() as cluster:
-        # The earlier one makes the bucket.
+        # The earlier version creates the bucket.
         (old,) = cluster.start(Released(cluster, checked_out(WITHOUT_RULES, folder), folder, "old"))
         (new,) = cluster.start(Released(cluster, REPO, folder, "new"))
         served, shut = cluster.host().app, cluster.host().app
@@ -115,8 +116,8 @@ def cost(folder: Path, apps: int) -> tuple[str, bool]:
                 gateways[-1].spawn()
         wait_until(lambda: all(gateway.ready() for gateway in gateways), 600)
         while max(_spent(gateways, 0, 5)) > 0.1:
-            pass  # the first copy on disk and the first version are a part of the start
-        # Long, for an error in it is multiplied.
+            pass  # the first snapshot and the first version count as startup work
+        # Measure for a long time, because any error in the idle cost is multiplied.
         idle = [spent / 30 * (WRITES / PER_SECOND + 5) for spent in _spent(gateways, 0, 30)]
         busy = _spent(gateways, WRITES, 5)
     each = [1000 * (spent - rest) / WRITES for spent, rest in zip(busy, idle, strict=True)]
@@ -128,7 +129,7 @@ def cost(folder: Path, apps: int) -> tuple[str, bool]:
 
 
 def _spent(gateways: list[Gateway], writes: int, rest: float) -> list[float]:
-    """The CPU seconds of each gateway during some writes and `rest` seconds after them."""
+    """Return each gateway's CPU seconds during the writes and `rest` seconds afterward."""
     before, began = [*map(cpu, gateways)], time.monotonic()
     for number in range(writes):
         for writer in gateways[::2]:
