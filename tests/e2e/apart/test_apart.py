@@ -1,4 +1,4 @@
-"""Real gateways apart, and the command for bundles (contract 16.5, 16.8, 16.9)."""
+"""End-to-end tests of remote gateways and the bundle command (contract 16.5, 16.8, 16.9)."""
 
 import base64
 import json
@@ -44,7 +44,7 @@ def platform() -> Iterator[Platform]:
 
 @pytest.fixture(scope="module")
 def edge(platform: Platform) -> Gateway:
-    """Its first source is away."""
+    """A remote gateway whose first source is unreachable."""
     made = platform.apart("edge-1", "acme", "http://127.0.0.1:9", platform.url)
     platform.cluster.start(made)
     wait_until(lambda: made.ask(SHOP).status == 200 and platform.row("edge-1"))
@@ -56,7 +56,7 @@ def smartgw(platform: Platform, *words: object) -> int:
 
 
 def test_it_serves_its_own_tenants_and_acknowledges(platform: Platform, edge: Gateway) -> None:
-    """16.9, 16.4: an ACK is true there too, and changes of others keep nobody waiting."""
+    """16.9, 16.4: an ACK means the change is applied; other tenants' changes don't wait."""
     assert reason(edge.ask(f"hidden.{BASE_DOMAIN}")) == "unknown_host"
     for state, expected in (("suspended", "app_suspended"), ("active", None)):
         written = platform.done("PUT", "apps/shop?wait=30", {"tenant": "acme", "state": state})
@@ -73,7 +73,7 @@ def test_it_serves_its_own_tenants_and_acknowledges(platform: Platform, edge: Ga
 
 
 def test_it_has_no_control_api(edge: Gateway) -> None:
-    """16.9: its operator can look at it, and nothing more."""
+    """16.9: the API of a remote gateway is read-only, except for draining."""
     assert edge.internal("/api/v3/apps/shop", "PUT", {})[0] == 404
     assert edge.internal("/api/v3/bundle")[0] == 404
     paths = json.loads(edge.internal("/api/v3/openapi.json")[1])["paths"]
@@ -83,7 +83,7 @@ def test_it_has_no_control_api(edge: Gateway) -> None:
 
 
 def test_a_secret_that_it_cannot_open_is_named(platform: Platform, edge: Gateway) -> None:
-    """16.4, 16.17: a gateway without the vault's key gives no ACK."""
+    """16.4, 16.17: a gateway without the encryption key does not acknowledge the change."""
     assert platform.done("PUT", "secrets/s?tenant=acme&wait=30", {"value": "v"})["refused"] == []
     rules = {"plugins": [{"headers": {"request": {"set": {"X-Key": "secret:s"}}}}]}
     written = platform.done("PUT", "apps/shop/rules?wait=30", rules)
@@ -94,7 +94,7 @@ def test_a_secret_that_it_cannot_open_is_named(platform: Platform, edge: Gateway
 
 
 def test_a_rotation_needs_no_restart(platform: Platform, edge: Gateway) -> None:
-    """16.9: the old token works until the new one was used."""
+    """16.9: the old token stays valid until the new token is first used."""
     old = (edge.folder / "token").read_text().strip()
     lost, new = (platform.done("POST", "remote-gateways/edge-1/rotate")["token"] for _ in range(2))
     assert platform.call("GET", "gateways/edge-1/bundle", token=old).status == 200
@@ -107,7 +107,7 @@ def test_a_rotation_needs_no_restart(platform: Platform, edge: Gateway) -> None:
 
 
 def test_only_its_own_token_and_certificate_count(platform: Platform, edge: Gateway) -> None:
-    """16.9: for another gateway's bundle 401, as without a token."""
+    """16.9: requesting another gateway's bundle returns the same 401 as having no token."""
     wanted = {"tenants": ["beta"], "cert_sha256": sha256(b"der").hexdigest()}
     token = platform.done("PUT", "remote-gateways/pinned", wanted)["token"]
     shown = f":{base64.b64encode(b'der').decode()}:"
@@ -127,7 +127,7 @@ def test_only_its_own_token_and_certificate_count(platform: Platform, edge: Gate
 
 
 def client_certificate(pem: Path, kind: str = "ed25519") -> str:
-    """Write a certificate with its key. Return its digest."""
+    """Write a certificate and its key to `pem`, and return the certificate's digest."""
     openssl = find_binary("openssl")
     pem.touch(0o600)
     request = f"req -x509 -subj /CN=edge -newkey {kind} -nodes -keyout -"
@@ -138,7 +138,7 @@ def client_certificate(pem: Path, kind: str = "ed25519") -> str:
 
 @pytest.mark.parametrize("kind", ["ed25519", "rsa:2048", "ec -pkeyopt ec_paramgen_curve:P-256"])
 def test_a_certificate_counts_with_its_key(platform: Platform, tmp_path: Path, kind: str) -> None:
-    """16.9: no terminator is needed. A proof is for one token, and for a short time."""
+    """16.9: no TLS terminator is needed. A proof is bound to one token and expires quickly."""
     own, other = tmp_path / "own.pem", tmp_path / "other.pem"
     client_certificate(other, kind)
     wanted = {"tenants": ["beta"], "cert_sha256": client_certificate(own, kind)}
@@ -155,7 +155,7 @@ def test_a_certificate_counts_with_its_key(platform: Platform, tmp_path: Path, k
 
 
 class Terminator(Server):
-    """nginx as the docs show it, in front of an internal listener. One field is `passed` on."""
+    """The documented nginx setup in front of an internal listener, forwarding one header."""
 
     def __init__(self, url: str, passed: str) -> None:
         super().__init__()
@@ -189,7 +189,10 @@ class Terminator(Server):
 def test_a_client_certificate_through_nginx(
     platform: Platform, tmp_path: Path, passed: str
 ) -> None:
-    """16.9: a terminator tells it, or the gateway does. That has workers, and outlives a reload."""
+    """16.9: either the TLS terminator or the gateway presents the certificate.
+
+    The remote gateway runs with workers and keeps working after a reload.
+    """
     wanted = {"tenants": ["acme"], "cert_sha256": client_certificate(pem := tmp_path / "edge.pem")}
     made = platform.done("PUT", "remote-gateways/edge-2", wanted)
     with Terminator(platform.url, passed) as nginx:
@@ -208,7 +211,7 @@ def test_a_client_certificate_through_nginx(
 
 
 def test_a_poll_waits_for_its_own_records(platform: Platform) -> None:
-    """16.9: the answer has the records that differ. A removal ends the wait."""
+    """16.9: the response contains only changed records. Removing the gateway ends the poll."""
     token = platform.done("PUT", "remote-gateways/polls", {"tenants": ["beta"]})["token"]
     path = "gateways/polls/bundle?have="
 
@@ -229,7 +232,7 @@ def test_a_poll_waits_for_its_own_records(platform: Platform) -> None:
 
 
 def test_a_report_speaks_for_its_own_gateway_only(platform: Platform) -> None:
-    """16.9: a gateway apart cannot change the state, or hold up other tenants."""
+    """16.9: a remote gateway cannot change the shared state or block other tenants."""
     own = f"gateway-{platform.gateway.port}"
     assert platform.call("PUT", f"remote-gateways/{own}", {"tenants": ["evil"]}).status == 409
     token = platform.done("PUT", "remote-gateways/liar", {"tenants": ["evil"]})["token"]
@@ -252,7 +255,7 @@ def test_a_report_speaks_for_its_own_gateway_only(platform: Platform) -> None:
     rollout = f"rollouts/{platform.done('POST', 'changes', change)['rollout']['id']}"
     platform.done("POST", f"{rollout}/start")
     wait_until(lambda: platform.done("GET", rollout)["state"] == "complete")
-    # The last one fits the limit of the request, but not once its default values are added.
+    # The last report fits the request size limit only until its defaults are filled in.
     answers = [{"id": "", "step": 0}] * 2_000
     for invalid in ({"revision": 10**400}, {"revision": -1}, {"rollouts": answers}):
         assert platform.call("POST", "gateways/liar/report", report | invalid, token).status in (
@@ -265,7 +268,7 @@ def test_a_report_speaks_for_its_own_gateway_only(platform: Platform) -> None:
 
 
 def test_commands(platform: Platform, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    """16.5, 16.9: a bundle is made, checked and compared; the docs' program finds its version."""
+    """16.5, 16.9: create, verify and diff a bundle, and run the docs' version script."""
     assert smartgw(platform, "remote-gateways", "create", "edge-9", "--tenant", "acme") == 0
     settings = tomllib.loads(capsys.readouterr().out.partition("settings:")[2])
     assert settings["state"]["public_keys"] == [SIGNER.public_key.text]
@@ -296,7 +299,7 @@ def test_commands(platform: Platform, tmp_path: Path, capsys: pytest.CaptureFixt
 def test_without_sources_and_with_bad_ones(
     platform: Platform, edge: Gateway, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """16.8: it serves its last good bundle. Old, foreign and forged ones are named."""
+    """16.8: the last good bundle stays active; stale, foreign and forged ones are reported."""
     old = platform.done("GET", "bundle?gateway=edge-1")
     platform.done("PUT", "apps/shop?wait=30", {"tenant": "acme", "hostnames": ["new.example"]})
     edge.kill()

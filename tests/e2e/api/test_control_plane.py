@@ -1,4 +1,4 @@
-"""The control plane as its users see it: real gateways of one cluster, a real bus and store."""
+"""End-to-end tests of the control plane, with real gateways in one cluster and real NATS."""
 
 import json
 import re
@@ -32,7 +32,7 @@ def cluster() -> Iterator[Cluster]:
 
 @pytest.fixture(scope="module")
 def gateways(cluster: Cluster, tmp_path_factory: pytest.TempPathFactory) -> list[Gateway]:
-    """Two gateways; the second carries traffic with two workers."""
+    """Two gateways, the second of which serves traffic with two workers."""
     settings = issuing.settings(tmp_path_factory.mktemp("issuer"))
     return cluster.start(
         Gateway(cluster, settings),
@@ -48,7 +48,7 @@ def gateway(gateways: list[Gateway], request: pytest.FixtureRequest) -> Gateway:
 def test_a_write_is_in_force_at_all_gateways_soon(
     cluster: Cluster, gateways: list[Gateway]
 ) -> None:
-    """10, 3.4: a state that is written at any gateway is in force at all within 2 s."""
+    """10, 3.4: an app state written at any gateway is applied everywhere within 2 s."""
     host = cluster.host()
     for number in range(10):
         service = Service(gateways[number % 2])
@@ -66,7 +66,7 @@ def test_a_write_is_in_force_at_all_gateways_soon(
 def test_a_suspended_or_retired_app_is_refused_and_its_streams_go_on(
     cluster: Cluster, gateways: list[Gateway]
 ) -> None:
-    """3.4: 503 `app_suspended` or `app_retired`, and what is under way ends by itself."""
+    """3.4: new requests get 503 `app_suspended` or `app_retired`; active streams finish."""
     host = cluster.host()
     service = Service(gateways[0])
     service.put(host.app)
@@ -75,12 +75,12 @@ def test_a_suspended_or_retired_app_is_refused_and_its_streams_go_on(
         wait_until(lambda: gateways[0].ask(host.hostname).status == 503)
         assert reason(gateways[0].ask(host.hostname)) == f"app_{state}"
     assert service.call("DELETE", f"/api/v3/apps/{host.app}").status == 204
-    # Announced by a host and registered by nobody: the settings' own policy holds again.
+    # The app is announced by a host but not registered, so the default policy applies again.
     wait_until(lambda: gateways[0].ask(host.hostname).status == 200)
 
 
 def test_a_custom_domain_may_share_its_cookies(cluster: Cluster, gateways: list[Gateway]) -> None:
-    """3.5: Domain goes for a base domain alone, whoever has hostnames below another."""
+    """3.5: the cookie Domain attribute is stripped only when it covers a base domain."""
     domains = ["example.com", "shop.example.com", BASE_DOMAIN, BASE_DOMAIN.rpartition(".")[2]]
     fields = [f"Set-Cookie: c{number}=1; Domain={name}" for number, name in enumerate(domains)]
     host = cluster.host(answering_as("shop", "200 OK", *fields))
@@ -96,7 +96,7 @@ def test_a_custom_domain_may_share_its_cookies(cluster: Cluster, gateways: list[
 def test_control_routes_on_an_apps_hostname_are_the_apps(
     cluster: Cluster, gateway: Gateway
 ) -> None:
-    """3.1: on an app's hostname everything is the app's, whatever credential is shown there."""
+    """3.1: every path on an app's hostname goes to the app, regardless of credentials."""
     host = cluster.host()
     service = Service(gateway)
     for path in ("/api/v3/apps", "/api/v3/explain?host=x", "/healthz", "/api/v3/openapi.json"):
@@ -110,7 +110,7 @@ def test_control_routes_on_an_apps_hostname_are_the_apps(
 
 
 def test_both_listeners_answer_the_same_401(gateway: Gateway) -> None:
-    """10.1: one body through the data path as well; nothing of our own stands in its header."""
+    """10.1: the public listener returns the same body, with no internal headers."""
     seen = set()
     for kind, fields in issuing.forged().items():
         lines = [f"Authorization: {field}" for field in fields]
@@ -118,7 +118,7 @@ def test_both_listeners_answer_the_same_401(gateway: Gateway) -> None:
         assert answer.status == 401, kind
         assert not answer.all("X-Smartgw-Caller")
         seen.add(answer.body)
-    # Whatever the method, and with a body that nobody takes.
+    # The result is the same for any method, even when the request body is never read.
     for method in ("FOO", "get", "PROPFIND"):
         answer = gateway.ask(issuing.API, "/api/v3/apps", method, body=b"some")
         assert answer.status == 401, method
@@ -129,7 +129,7 @@ def test_both_listeners_answer_the_same_401(gateway: Gateway) -> None:
 
 
 def test_an_enrollment_lets_a_host_in_and_out(cluster: Cluster, gateways: list[Gateway]) -> None:
-    """1.4: trust comes from an enrollment, and a removed one ends routing within 2 s."""
+    """1.4: enrolling a host makes it trusted, and removal stops routing within 2 s."""
     host = cluster.host(host_id="stranger", app=cluster.new_app(), wait=False)
     wait_until(lambda: gateways[0].state("stranger") == "provisional")
     service = Service(gateways[1])
@@ -145,7 +145,7 @@ def test_an_enrollment_lets_a_host_in_and_out(cluster: Cluster, gateways: list[G
 
 
 def test_concurrent_changes_are_applied_in_full_or_refused(gateways: list[Gateway]) -> None:
-    """10.3: each of many conflicting changes at two gateways is whole, or 409 or 412."""
+    """10.3: conflicting changes at two gateways apply atomically or fail with 409 or 412."""
     services = [Service(gateway) for gateway in gateways]
 
     def change(number: int) -> int:
@@ -173,14 +173,15 @@ def test_concurrent_changes_are_applied_in_full_or_refused(gateways: list[Gatewa
 
 
 def audit(gateway: Gateway) -> list[dict[str, Any]]:
-    """The lines of the audit log that a gateway writes to."""
+    """Return the entries in the gateway's audit log."""
     log = gateway.config.read_text().split('audit = "')[1].partition('"')[0]
     return [json.loads(line) for line in Path(log).read_text().splitlines()]
 
 
 def test_a_gateway_that_lags_loses_no_change(gateways: list[Gateway]) -> None:
-    """10.3: what was written at one gateway a moment ago counts at the other, too: to write the
-    value of before again is a change, and its ETag is known there.
+    """10.3: a write at one gateway is immediately taken into account by the other.
+
+    Writing the previous value back counts as a change, and the new ETag is recognized.
     """
     one, other = map(Service, gateways)
     one.put("swinging", limit=1)
@@ -198,7 +199,7 @@ def test_a_gateway_that_lags_loses_no_change(gateways: list[Gateway]) -> None:
 
 
 def test_the_audit_log_tells_of_each_change(gateways: list[Gateway]) -> None:
-    """10.1: one line a change, from whatever gateway it was made at."""
+    """10.1: each change produces one audit entry, regardless of which gateway received it."""
     Service(gateways[0]).put("audited", limit=7)
     lines = audit(gateways[0])
     (found,) = (line for line in lines if line.get("app_id") == "audited")
@@ -210,7 +211,7 @@ def test_the_audit_log_tells_of_each_change(gateways: list[Gateway]) -> None:
 
 
 def test_a_drain_is_in_the_audit_log(cluster: Cluster, gateways: list[Gateway]) -> None:
-    """10.1: taking a host out of use, and back, is a change as well."""
+    """10.1: draining and undraining a host are audited like other changes."""
     host = cluster.host()
     service = Service(gateways[0])
     for undo in (False, True):
@@ -226,7 +227,7 @@ def test_a_drain_is_in_the_audit_log(cluster: Cluster, gateways: list[Gateway]) 
 def test_control_is_taken_off_the_public_listener_by_a_reload(
     cluster: Cluster, tmp_path: Path
 ) -> None:
-    """10.2, 11.1: the public listener can be told not to serve control while the gateway runs."""
+    """10.2, 11.1: the control API can be disabled on the public listener without a restart."""
     settings = issuing.settings(tmp_path)
     gateway = cluster.gateway(settings)
     service = Service(gateway)
@@ -244,7 +245,7 @@ def test_control_is_taken_off_the_public_listener_by_a_reload(
 @pytest.mark.slow
 @pytest.mark.timeout(1200)
 def test_generated_requests_find_no_fault(gateways: list[Gateway]) -> None:
-    """10.3: schemathesis: no server error, no undocumented status; a short run of api_cases."""
+    """10.3: a short Schemathesis run finds no server errors or undocumented statuses."""
     cases, faults = api_cases.run(gateways[0], 150, seed=1)
     assert faults == 0
     assert cases >= 150
@@ -256,7 +257,7 @@ def test_generated_requests_find_no_fault(gateways: list[Gateway]) -> None:
 def test_explain_says_what_a_request_then_gets(
     cluster: Cluster, gateway: Gateway, gateways: list[Gateway]
 ) -> None:
-    """10.4: the same answer as the request then gets, for every end that a request can come to."""
+    """10.4: `explain` matches the actual response for every possible outcome."""
     service = Service(gateway)
     host = cluster.host()
     apps = {name: cluster.new_app(name) for name in ("off", "gone", "empty", "own", "few")}
@@ -294,7 +295,7 @@ def test_explain_says_what_a_request_then_gets(
         (issuing.API, {"path": "/healthz"}),
     ]
     if gateway is not gateways[1]:
-        # Workers without a store count apart, so which one is asked matters.
+        # Without Redis each worker counts separately, so the result depends on the worker.
         situations += [(few.hostname, {})] * 5
     ends = {("refused", "rate_limited")} if gateway is gateways[1] else set()
     for hostname, asked in situations:
@@ -320,7 +321,7 @@ def test_explain_says_what_a_request_then_gets(
             assert f"limit: 3 of 3 requests used: {found['detail']}" in [
                 f"{step['step']}: {step['result']}" for step in found["steps"]
             ]
-        # A host that is well is not among those that are not asked.
+        # A healthy host is not listed as skipped.
         assert not found["unrouted"], (hostname, asked)
         ends.add((found["outcome"], found["reason"]))
     assert ends == {
@@ -332,7 +333,7 @@ def test_explain_says_what_a_request_then_gets(
 
 
 def test_explain_does_nothing(cluster: Cluster, gateway: Gateway) -> None:
-    """10.4: without doing it: no request goes to the host, no window and no counter moves."""
+    """10.4: `explain` sends nothing to the host and changes no rate limit or counter."""
     host = cluster.host()
     service = Service(gateway)
     seen = len(host.upstream.requests)
@@ -348,7 +349,7 @@ def test_explain_does_nothing(cluster: Cluster, gateway: Gateway) -> None:
 def test_explain_names_hosts_that_get_no_requests_and_why(
     cluster: Cluster, gateway: Gateway
 ) -> None:
-    """10.4: and why: a host that announces the app and is not routed is told with its reason."""
+    """10.4: a host that announces the app but gets no traffic is listed with the reason."""
     host = cluster.host(host_id="nobody-knows", app=cluster.new_app(), wait=False)
     service = Service(gateway)
     service.put(host.app)

@@ -1,4 +1,4 @@
-"""The API while the bus, or another cluster, is away."""
+"""API behavior while NATS or another cluster is unavailable."""
 
 import json
 from pathlib import Path
@@ -13,9 +13,7 @@ from tests.support.servers import Nats
 
 
 def test_without_the_bus_reads_go_on_and_writes_are_refused(tmp_path: Path) -> None:
-    """10, 11.2: the bus away: traffic and reads go on, writes are 503, and all is well again
-    when it is back.
-    """
+    """10, 11.2: traffic and reads continue without NATS; writes get 503 until it recovers."""
     nats = Nats(jetstream=True).start()
     cluster = Cluster(nats=nats)
     try:
@@ -47,7 +45,7 @@ def test_without_the_bus_reads_go_on_and_writes_are_refused(tmp_path: Path) -> N
 
 
 def test_explain_knows_who_owns_an_app_and_who_is_asked_next(tmp_path: Path) -> None:
-    """10.4: with several clusters, the order in which a request then meets them."""
+    """10.4: `explain` lists the clusters in the order a request would try them."""
     with Federation(tmp_path) as clusters:
         app = clusters.app("c2")
         for one in ("c1", "c2"):
@@ -70,7 +68,7 @@ def test_explain_knows_who_owns_an_app_and_who_is_asked_next(tmp_path: Path) -> 
         clusters.gateways["c2"].stop()
         assert ask().one("X-Failover-Cluster") == "c1"
         assert ask("POST").status in (502, 503, 504)
-        # The one that keeps failing is set aside, which changes who is asked first.
+        # The circuit opens for the failing cluster, which changes the order of attempts.
         for _ in range(20):
             ask()
         found = explain()

@@ -1,4 +1,4 @@
-"""Questions about DNS over HTTP through real gateways, with a real store of counters (8.1, 8.5)."""
+"""DNS queries over HTTP through real gateways, with counters in Redis (8.1, 8.5)."""
 
 import json
 from collections import Counter
@@ -30,14 +30,14 @@ LIMITS = {
 
 @pytest.fixture(scope="module")
 def valkey() -> Iterator[Valkey]:
-    """The store of the counters."""
+    """The Redis server that holds the counters."""
     with Valkey() as server:
         yield server
 
 
 @pytest.fixture(scope="module")
 def gateways(valkey: Valkey, tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[Gateway]]:
-    """Two gateways of a cluster that count together; the second carries traffic with workers."""
+    """Two gateways that share counters, the second of which runs with workers."""
     nats = Nats(jetstream=True).start()
     cluster = Cluster(nats=nats, enrolled=1)
     settings: dict[str, Any] = {
@@ -63,12 +63,12 @@ def gateways(valkey: Valkey, tmp_path_factory: pytest.TempPathFactory) -> Iterat
 
 
 def known(gateway: Gateway) -> bool:
-    """Whether it has the zone."""
+    """Return whether the gateway has loaded the zone."""
     return bool(json.loads(gateway.internal("/api/v3/status")[1])["dns"]["zones"])
 
 
 class Session:
-    """A session at an address of its own; `number` names both."""
+    """A session with its own client address, both derived from `number`."""
 
     def __init__(self, gateways: list[Gateway], number: int, address: str = "") -> None:
         self.gateways = gateways
@@ -76,7 +76,7 @@ class Session:
         self.token = issuing.token("session", sid=f"session-{number}")
 
     def ask(self, turn: int = 0, path: str = RESOLVE, body: object = None) -> Answer:
-        """Ask one of the gateways, in turns."""
+        """Send a query to one of the gateways, chosen round-robin by index."""
         fields = [f"X-Forwarded-For: {self.client}"]
         if self.token:
             fields.append(f"Authorization: Bearer {self.token}")
@@ -88,12 +88,12 @@ class Session:
         return gateway.ask(issuing.API, path, method, *fields, body=data)
 
     def batch(self, turn: int = 0, count: int = 10) -> Answer:
-        """Ask for several at once."""
+        """Send several queries in one request."""
         queries = [{"name": f"n{number}.apps.z"} for number in range(count)]
         return self.ask(turn, "/api/v3/dns/resolve/batch", {"queries": queries})
 
     def left(self) -> tuple[int, int, int]:
-        """What remains of address, session and day, one query more being counted as not asked."""
+        """Return the remaining address, session and daily quotas, ignoring this query's cost."""
         answer = self.ask()
         names = ("", "-Identity", "-Identity-Quota")
         one, two, three = (int(answer.one(f"X-RateLimit{n}-Remaining")) + 1 for n in names)
@@ -101,12 +101,12 @@ class Session:
 
 
 def statuses(answers: Iterator[Answer]) -> Counter[int]:
-    """How many answers have which status."""
+    """Count the responses by status code."""
     return Counter(answer.status for answer in answers)
 
 
 def test_with_fifty_left_exactly_fifty_of_two_hundred(gateways: list[Gateway]) -> None:
-    """8.5: 200 parallel resolves at two gateways with 50 left: exactly 50."""
+    """8.5: with 50 units left, exactly 50 of 200 parallel queries at two gateways succeed."""
     session = Session(gateways, 1)
     for turn in range(7):
         assert session.batch(turn).status == 200
@@ -114,14 +114,14 @@ def test_with_fifty_left_exactly_fifty_of_two_hundred(gateways: list[Gateway]) -
         assert statuses(pool.map(session.ask, range(200))) == {200: 50, 429: 150}
     answer = session.ask()
     assert answer.one("X-RateLimit-Identity-Remaining") == "0"
-    # What is refused costs nothing.
+    # Rejected queries are not charged.
     assert answer.one("X-RateLimit-Remaining") == "480"
     assert answer.one("X-RateLimit-Identity-Quota-Remaining") == "9880"
     assert 0 < int(answer.one("Retry-After")) <= 60
 
 
 def test_of_the_address_exactly_what_is_left(gateways: list[Gateway]) -> None:
-    """6.2, 8.5: all calls of an address share one window, whatever they are, a query a unit."""
+    """6.2, 8.5: all calls from an address share one window, and each query costs one unit."""
     sessions = [Session(gateways, number, "198.51.100.7") for number in range(10, 16)]
     stranger = Session(gateways, 0, "198.51.100.7")
     stranger.token = ""
@@ -142,7 +142,7 @@ def test_of_the_address_exactly_what_is_left(gateways: list[Gateway]) -> None:
 def test_a_flood_of_strangers_gets_no_further_than_the_data_path(
     gateways: list[Gateway],
 ) -> None:
-    """6.2, 6.3: whose address has used its window up is refused without a credential looked at."""
+    """6.2, 6.3: an address over its limit is rejected before credentials are checked."""
     stranger = Session(gateways, 0, "198.51.100.9")
     stranger.token = ""
     with ThreadPoolExecutor(16) as pool:
@@ -157,14 +157,14 @@ def test_a_flood_of_strangers_gets_no_further_than_the_data_path(
 
 
 def refused_credentials(gateway: Gateway) -> float:
-    """How many calls without a credential that counts the API has looked at."""
+    """Return how many calls the API has rejected for missing or invalid credentials."""
     return metric(gateway, 'smartgw_api_auth_failures_total{reason="missing"}') + metric(
         gateway, 'smartgw_api_auth_failures_total{reason="malformed"}'
     )
 
 
 def test_one_process_counts_in_memory_as_well(gateways: list[Gateway], tmp_path: Path) -> None:
-    """6.6, 8.5: without a store the data path and the API count in one and the same window."""
+    """6.6, 8.5: without Redis, the data path and the API still share one window."""
     settings = issuing.settings(tmp_path)
     rates = {**LIMITS, "api_requests": 12, "dns_queries": 11}
     trusted = {"trusted_proxies": ["127.0.0.1/32"]}
@@ -189,7 +189,7 @@ def test_one_process_counts_in_memory_as_well(gateways: list[Gateway], tmp_path:
 
 
 def test_batches_at_two_gateways_take_ten_or_none(gateways: list[Gateway]) -> None:
-    """8.5: a batch of 10 takes 10 of each budget or none, however many come at once."""
+    """8.5: a batch of 10 takes either 10 units from every budget or none, even in parallel."""
     session = Session(gateways, 2)
     for turn in range(5):
         assert session.ask(turn).status == 200
@@ -203,7 +203,7 @@ def test_batches_at_two_gateways_take_ten_or_none(gateways: list[Gateway]) -> No
 
 @pytest.mark.parametrize("turn", [0, 1], ids=["one process", "workers"])
 def test_each_query_costs_its_address_one_unit(gateways: list[Gateway], turn: int) -> None:
-    """8.5: the data path and the API count it once together, and tell its numbers once."""
+    """8.5: the data path and the API charge a query once and send one set of limit headers."""
     session = Session([gateways[turn]], 20 + turn)
     for number in range(3):
         answer = session.ask()
@@ -216,7 +216,7 @@ def test_each_query_costs_its_address_one_unit(gateways: list[Gateway], turn: in
 
 
 def test_spellings_of_a_path_are_not_free(gateways: list[Gateway]) -> None:
-    """6.2: whatever a client writes, somebody charges it."""
+    """6.2: a request is charged no matter how the client spells the path."""
     session = Session(gateways, 3)
     for path in (
         "/api/v3/dns/%72esolve?name=www.z",
@@ -236,7 +236,7 @@ def test_spellings_of_a_path_are_not_free(gateways: list[Gateway]) -> None:
 def test_nothing_is_given_away_while_the_counters_are_away(
     gateways: list[Gateway], valkey: Valkey
 ) -> None:
-    """6.6, 8.5: metered budgets fail closed with 503, other calls go on."""
+    """6.6, 8.5: metered budgets fail closed with 503, while other calls still succeed."""
     session = Session(gateways, 4)
     stranger = Session(gateways, 5)
     stranger.token = ""
@@ -259,7 +259,7 @@ def test_nothing_is_given_away_while_the_counters_are_away(
 
 
 def test_a_service_asks_from_a_window_of_its_own(gateways: list[Gateway], tmp_path: Path) -> None:
-    """6.2: services have their own, and their address pays nothing."""
+    """6.2: a service has its own window, and its address is not charged."""
     session = Session(gateways, 6)
     service = Session(gateways, 6)
     service.token = issuing.token("service", sub="asking")

@@ -1,4 +1,4 @@
-"""Records in the bucket that no gateway can read, and what the API may do to them (10.3)."""
+"""How the API handles records in the bucket that no gateway can read (10.3)."""
 
 import json
 from collections.abc import Iterator
@@ -28,7 +28,7 @@ UNREADABLE = [
 
 @dataclass(frozen=True)
 class Kind:
-    """One kind of record: its keys and paths by a name, and what is written to it."""
+    """A kind of record, with templates for its key and API path and a sample body."""
 
     path: str
     body: object
@@ -64,7 +64,7 @@ def gateways(cluster: Cluster, tmp_path_factory: pytest.TempPathFactory) -> list
 
 @pytest.fixture
 def service(gateways: list[Gateway]) -> Iterator[Service]:
-    """Calls the first gateway; nothing unreadable may be left after a test."""
+    """A client for the first gateway. Checks that the test leaves no unreadable records."""
     service = Service(gateways[0])
     yield service
     for gateway in gateways:
@@ -72,13 +72,13 @@ def service(gateways: list[Gateway]) -> Iterator[Service]:
 
 
 def skipped(gateway: Gateway) -> int:
-    """How many records a gateway cannot read."""
+    """Return the number of records that the gateway cannot read."""
     text = gateway.internal("/metrics")[1].decode()
     return int(text.partition("\nsmartgw_state_unreadable_records ")[2].split("\n")[0])
 
 
 def spoil(cluster: Cluster, key: str, value: bytes) -> None:
-    """Put a value into the bucket as its operator may, past every gateway."""
+    """Write a value directly to the bucket, bypassing the gateways."""
     cluster.bus.publish(f"$KV.smartgw.{key}", value)
     cluster.bus.flush()
 
@@ -93,7 +93,7 @@ def put(service: Service, kind: Kind, name: str) -> Answer:
 
 @pytest.mark.parametrize("name", KINDS)
 def test_what_cannot_be_read_is_written_over(cluster: Cluster, service: Service, name: str) -> None:
-    """10.3: the API writes over a record that no gateway can read, of any kind, as a new one."""
+    """10.3: the API overwrites an unreadable record of any kind as if it were new."""
     kind = KINDS[name]
     for number, value in enumerate(UNREADABLE):
         thing = f"{name.replace(' ', '-')}-{number}"
@@ -107,7 +107,7 @@ def test_what_cannot_be_read_is_written_over(cluster: Cluster, service: Service,
 
 @pytest.mark.parametrize("name", ["app", "enrollment", "zone"])
 def test_what_cannot_be_read_is_deleted(cluster: Cluster, service: Service, name: str) -> None:
-    """10.3: it can be deleted too; until then nothing is there that could be read."""
+    """10.3: an unreadable record can be deleted, and reads return 404 in the meantime."""
     kind = KINDS[name]
     for number, value in enumerate(UNREADABLE[:4]):
         thing = f"gone-{name}-{number}"
@@ -116,7 +116,7 @@ def test_what_cannot_be_read_is_deleted(cluster: Cluster, service: Service, name
         assert made.status == 201, made.body
         spoil(cluster, kind.key(thing), value)
         if name == "app" and number == 0:
-            # It may have been closed, and its hosts are not opened by this (14.3).
+            # The app may have required callers, so deleting it must not expose its hosts (14.3).
             cluster.host(app=thing)
             wait_until(lambda path=path: service.call("GET", path).status == 404)  # type: ignore[misc]
             refused = service.call("DELETE", path)
@@ -129,7 +129,7 @@ def test_what_cannot_be_read_is_deleted(cluster: Cluster, service: Service, name
 
 @pytest.mark.parametrize("name", KINDS)
 def test_what_a_later_version_wrote_stays(cluster: Cluster, service: Service, name: str) -> None:
-    """10.3: of what a later version wrote nothing is lost, and the caller is told why."""
+    """10.3: a record written by a newer version is left intact, and the error explains why."""
     kind, thing = KINDS[name], f"later-{name.replace(' ', '-')}"
     whole = kind.path.format(thing).removesuffix("/file")
     spoil(cluster, kind.key(thing), b'{"v":99,"more":1}')
@@ -144,9 +144,7 @@ def test_what_a_later_version_wrote_stays(cluster: Cluster, service: Service, na
 def test_a_zone_whose_record_was_spoilt_can_be_changed(
     cluster: Cluster, gateways: list[Gateway], service: Service
 ) -> None:
-    """8.6: what was in force goes on being served, and the next change of it is stored as a
-    whole, for all gateways.
-    """
+    """8.6: the active zone is still served, and the next change stores it again in full."""
     zone, file = KINDS["zone"], KINDS["zone file"]
     assert put(service, file, "kept").status == 201
     spoil(cluster, zone.key("kept"), b"{}")

@@ -39,7 +39,7 @@ def run(
     capsys: pytest.CaptureFixture[str],
     monkeypatch: pytest.MonkeyPatch,
 ) -> Run:
-    """Runs a command in the test's folder. Returns its exit code and all that it has printed."""
+    """Run a command in the test's directory and return its exit code and output."""
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("SMARTGW_ENDPOINT", f"127.0.0.1:{both[0].internal_port}")
     return lambda line: (main(shlex.split(line)), "".join(capsys.readouterr()))
@@ -50,7 +50,7 @@ def roll_back(gateway: Gateway, change: Any, status: int = 200, **more: object) 
 
 
 def test_the_page_works_as_printed(both: list[Gateway], run: Run) -> None:
-    """16.2, 16.17: diff, apply, gateways, changes and rollback of docs/changes.md."""
+    """16.2, 16.17: the commands in docs/changes.md work as documented."""
     page = (REPO / "docs/changes.md").read_text()
     file, first, printed, second = re.findall(r"```\w*\n(.*?)```", page, re.DOTALL)[:4]
     Path("site.toml").write_text(file)
@@ -68,8 +68,10 @@ def test_the_page_works_as_printed(both: list[Gateway], run: Run) -> None:
 
 
 def test_one_fault_stores_nothing(both: list[Gateway], run: Run) -> None:
-    """16.2: each fault is told with its file (Traefik 10135). Good records are not stored, so
-    nothing is left to undo (decK 664), and no change goes unreported (decK 1840).
+    """16.2: each error is reported with its file (Traefik 10135).
+
+    Valid records are not stored either, so there is nothing to undo (decK 664) and no change goes
+    unreported (decK 1840).
     """
     Path("a.json").write_text(json.dumps({"apps": {f"a{n}": {"limit": 0} for n in range(30)}}))
     Path("b.toml").write_text('delete = ["keys/x"]\n[apps.fine]\n[rules.nobody]\n')
@@ -86,7 +88,7 @@ def test_one_fault_stores_nothing(both: list[Gateway], run: Run) -> None:
 
 
 def test_nothing_cascades(both: list[Gateway]) -> None:
-    """16.2, 14.3: neither a change nor a plain DELETE takes away what others need."""
+    """16.2, 14.3: neither a change nor a DELETE removes a record that others depend on."""
     rules = {"routes": [{"name": "all", "to": "b"}], "upstreams": {"b": {"app": "back"}}}
     apply(both[0], apps={"front": {}, "back": {}}, rules={"front": rules})
     for error in (
@@ -100,7 +102,7 @@ def test_nothing_cascades(both: list[Gateway]) -> None:
 
 
 def test_an_app_and_its_rules_go_as_one(both: list[Gateway]) -> None:
-    """16.2: after a DELETE, no generation has the app without its guards."""
+    """16.2: a DELETE never produces a generation that has the app without its rules."""
     apply(both[0], apps={"guarded": {}}, rules={"guarded": saying("no")})
     deleted = call(both[1], "DELETE", "/api/v3/apps/guarded?wait=60")
     roll_back(both[0], {"generation": deleted["generation"] - 1}, 404)
@@ -108,7 +110,7 @@ def test_an_app_and_its_rules_go_as_one(both: list[Gateway]) -> None:
 
 
 def test_an_ack_is_true(both: list[Gateway], run: Run) -> None:
-    """16.4: after a plain write with `wait`, no process serves the old (Traefik 9670)."""
+    """16.4: after a write with `wait`, no process serves the old rules (Traefik 9670)."""
     apply(both[0], apps={"acked": {}}, rules={"acked": saying(0)})
     for number in range(1, 11):
         written = call(both[number % 2], "PUT", "/api/v3/apps/acked/rules?wait=60", saying(number))
@@ -122,7 +124,7 @@ def test_an_ack_is_true(both: list[Gateway], run: Run) -> None:
 
 
 def test_a_worker_that_stands_still_holds_back_the_ack(both: list[Gateway]) -> None:
-    """16.4: an ACK speaks for all processes."""
+    """16.4: an ACK covers all of the gateway's processes."""
     pid = both[0].pid
     children = Path(f"/proc/{pid}/task/{pid}/children").read_text().split()
     worker = next(
@@ -137,7 +139,7 @@ def test_a_worker_that_stands_still_holds_back_the_ack(both: list[Gateway]) -> N
 
 
 def test_a_rollback_brings_back_the_version(both: list[Gateway]) -> None:
-    """16.17: also of rules in several records, and not over later changes unless forced."""
+    """16.17: a rollback covers multi-record rules and overrides later changes only if forced."""
     routes = [{"name": f"r{n}", "match": [{"path": f"/{n}/{'x' * 150}"}]} for n in range(300)]
     rules = {"routes": [*routes, {"name": "rest"}], **saying("old")}
     apply(both[0], apps={"undone": {}}, rules={"undone": rules})
@@ -154,7 +156,7 @@ def test_a_rollback_brings_back_the_version(both: list[Gateway]) -> None:
 
 
 def test_a_suspension_stays(both: list[Gateway]) -> None:
-    """16.3: through the same file again and through forced rollbacks, until a file ends it."""
+    """16.3: a suspension survives reapplying and forced rollbacks until a file lifts it."""
     changes = [apply(both[0], apps={"held": {"limit": limit}}) for limit in (5, 6)]
     shut = {"limit": 6, "state": "suspended", "callers": ["keys"]}
     call(both[0], "PUT", "/api/v3/apps/held", shut)
@@ -167,7 +169,7 @@ def test_a_suspension_stays(both: list[Gateway]) -> None:
 
 
 def test_a_refusal_is_seen_everywhere(both: list[Gateway], folder: Path, run: Run) -> None:
-    """16.3, 16.4, 16.17: the writer, the status and the log have it (Envoy Gateway 9198)."""
+    """16.3, 16.4, 16.17: the response, status and log show a rejection (Envoy Gateway 9198)."""
     plugin = "def before_request(request):\n    return None\n"
     (folder / "gw-0/plugins/geo.py").write_text(plugin)
     apply(both[0], apps={"a": {}, "b": {}}, rules={"a": saying("old"), "b": saying("old")})
@@ -198,7 +200,7 @@ def test_a_refusal_is_seen_everywhere(both: list[Gateway], folder: Path, run: Ru
 
 
 def test_a_change_that_kills_is_left(both: list[Gateway]) -> None:
-    """16.7: after the second death, not the first."""
+    """16.7: the gateway abandons the change after the second crash, not the first."""
     apply(both[0], apps={"deadly": {}}, rules={"deadly": saying("old")})
     change = apply(both[0], rules={"deadly": saying("new")})
     for served in ("new", "old"):
@@ -212,7 +214,7 @@ def test_a_change_that_kills_is_left(both: list[Gateway]) -> None:
 
 
 def test_an_older_gateway_is_named(both: list[Gateway]) -> None:
-    """16.4: what it cannot read is refused, as long as it reports."""
+    """16.4: records that an older gateway cannot read are rejected while it still reports."""
 
     def report(*, leaving: bool) -> None:
         facts = {"gateway": "old", "cluster": "c1", "version": "0.1", "revision": 0, "mode": "live"}

@@ -123,7 +123,7 @@ def test_a_wrong_input_prunes_nothing(platform: Platform, run: Run) -> None:
 def test_repositories_with_the_same_directory_name_do_not_prune_each_other(
     platform: Platform, run: Run
 ) -> None:
-    """Neither by the default manager, nor by an explicit one that has the directory's name."""
+    """This holds for the default manager and for an explicit one named after the directory."""
     write("east/deploy/apps.json", apps={"east": {}})
     write("west/deploy/apps.json", apps={"west": {}})
     run("apply east/deploy")
@@ -150,7 +150,7 @@ def test_a_record_recreated_by_hand_is_not_managed(platform: Platform) -> None:
 
 
 def test_a_rollback_restores_the_managers(platform: Platform) -> None:
-    """It undoes an adoption and a takeover, but not what later changes assigned."""
+    """A rollback undoes adoptions and takeovers, but not assignments by later changes."""
     platform.done("PUT", "apps/adopted", {})
     apply(platform, manager="one", apps={"taken": {}})
     change = apply(platform, manager="two", apps={"adopted": {}, "taken": {}, "added": {}})
@@ -205,7 +205,7 @@ def test_a_staged_rollout_on_one_gateway_waits_for_requests(platform: Platform) 
 
 
 def test_domains_zones_and_tenants(platform: Platform, run: Run) -> None:
-    """They are created, compared, left alone when unchanged, and pruned."""
+    """Each kind is created, diffed, skipped when unchanged, and pruned."""
     write("all/keep.json", manager="all", apps={"kept": {}})
     write(
         "all/more.json",
@@ -247,7 +247,7 @@ def test_domains_zones_and_tenants(platform: Platform, run: Run) -> None:
 
 
 def test_a_pruned_domain_is_released(platform: Platform) -> None:
-    """A rollback claims it again with the same DNS records, and it does not block its app."""
+    """A pruned domain does not block its app, and a rollback reuses its DNS records."""
     path = "apps/named/domains/named.example.org"
     base: dict[str, Any] = {"manager": "names", "apps": {"named": {}}}
     apply(platform, **base, domains={"named.example.org": {"app": "named"}})
@@ -263,7 +263,7 @@ def test_a_pruned_domain_is_released(platform: Platform) -> None:
 
 
 def test_tenants_stay_within_their_rights(platform: Platform) -> None:
-    """The rights and quotas are those of each record's own API, and managers are per tenant."""
+    """Permissions and quotas match each record's own API, and managers are per tenant."""
     red = issuing.token(tenants=["red"])
     blue = issuing.token(tenants=["blue"])
     apply(platform, tenants={"red": {"quotas": {"domains": 1}}})
@@ -298,7 +298,7 @@ def test_tenants_stay_within_their_rights(platform: Platform) -> None:
 
 
 def test_rules_accepts_a_file_for_apply(platform: Platform, run: Run) -> None:
-    """Errors point into the file, and a note does not turn "in force" into "stored"."""
+    """Errors give the location in the file, and a note does not change the reported status."""
     platform.done("PUT", "apps/ruled", {})
     shadowed = {"routes": [{"name": "first", "priority": 1}, {"name": "second"}]}
     write("ruled.json", apps={"ruled": {}}, rules={"ruled": shadowed})

@@ -1,4 +1,4 @@
-"""A gateway applies a write to its own traffic before it answers the write."""
+"""A gateway applies a write to its own traffic before responding to the write."""
 
 from pathlib import Path
 
@@ -9,7 +9,7 @@ from tests.support.plugin_gateway import Plugged
 
 @pytest.mark.parametrize("workers", [1, 2])
 def test_the_next_request_meets_the_new_rules(tmp_path: Path, workers: int) -> None:
-    """16.4: Rules are compiled in slices, between which the gateway serves requests."""
+    """16.4: this holds even though requests are served while rules compile incrementally."""
     with Plugged(tmp_path, {"processes": {"workers": workers}}) as plugged:
         host = plugged.app([])
         for status in (401, 402, 403, 404, 405):

@@ -1,4 +1,4 @@
-"""17.23: a shell completes commands, options and ids by Tab."""
+"""17.23: shell tab completion for commands, options and IDs."""
 
 import os
 import subprocess
@@ -20,9 +20,7 @@ printf '%s\\n' "${COMPREPLY[@]}"
 
 
 def test_tab_in_bash(gateway: Gateway, make_host: MakeHost, tmp_path: Path) -> None:
-    """17.23: Tab completes actions, options, and the ids that the gateway knows at that moment.
-    An id that a shell would run is none of them.
-    """
+    """17.23: Tab completes actions, options and current IDs, omitting shell-unsafe IDs."""
     host = make_host(serve, (app := gateway.cluster.new_app(), f"{app}$(reboot)", f"{app} b"))
     (tmp_path / "script").write_text(completion.script("bash") + TAB)
     environment = os.environ | {
@@ -47,7 +45,7 @@ def test_tab_in_bash(gateway: Gateway, make_host: MakeHost, tmp_path: Path) -> N
 
 @pytest.mark.parametrize("shell", completion.SHELLS)
 def test_scripts_can_be_read(shell: str) -> None:
-    """17.23: each shell reads its script, where it is installed."""
+    """17.23: each installed shell can parse its completion script."""
     script = completion.script(shell)
     assert "smartgw completion apps" in script
     program = find_binary(shell)

@@ -1,5 +1,4 @@
-"""17.31: `smartgw host --check` tries each step in turn, and says what to do about the first that
-fails."""
+"""17.31: `smartgw host --check` runs its steps in order and explains the first failure."""
 
 import json
 from collections.abc import Iterator
@@ -34,7 +33,7 @@ def app() -> Iterator[Upstream]:
 
 
 class Given:
-    """The options of a host that is enrolled, each of which may be made wrong."""
+    """Valid options for an enrolled host, which tests can override one at a time."""
 
     def __init__(self, cluster: Cluster, app: Upstream, folder: Path) -> None:
         self.host_id = cluster.new_host_id()
@@ -61,7 +60,7 @@ def given(cluster: Cluster, app: Upstream, tmp_path: Path) -> Given:
 
 
 def check(capsys: pytest.CaptureFixture[str], argv: list[str]) -> tuple[int, list[str], str]:
-    """Exit code, the names of the steps, and what the last one says."""
+    """Return the exit code, the step names and the last step's message."""
     code = main.main([*argv, "--check", "--json"])
     steps = [json.loads(line) for line in capsys.readouterr().out.splitlines()]
     assert [step["ok"] for step in steps[:-1]] == [True] * (len(steps) - 1)
@@ -70,7 +69,7 @@ def check(capsys: pytest.CaptureFixture[str], argv: list[str]) -> tuple[int, lis
 
 
 def test_all_is_well(given: Given, capsys: pytest.CaptureFixture[str]) -> None:
-    """17.31: one line a step, exit code 0."""
+    """17.31: the check prints one line per step and exits with 0."""
     assert check(capsys, given.argv())[:2] == (0, STEPS)
     assert main.main([*given.argv(), "--check"]) == 0
     lines = capsys.readouterr().out.splitlines()
@@ -80,7 +79,7 @@ def test_all_is_well(given: Given, capsys: pytest.CaptureFixture[str]) -> None:
 def test_the_first_that_fails_has_a_remedy(
     given: Given, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """17.31: app, key, port, bus: what was wrong, what to do, and no step after it; exit code 1."""
+    """17.31: the check stops at the first failure, prints a fix and exits with 1."""
     nowhere = f"127.0.0.1:{free_port()}"
     other = Upstream(serve)
     for step, changes, said in (
@@ -116,7 +115,7 @@ def test_a_rejected_nkey_is_printed(
 
 
 def test_an_app_without_tls_at_https(given: Given, capsys: pytest.CaptureFixture[str]) -> None:
-    """17.31: the app runs, so to start it is no remedy."""
+    """17.31: the app is already running, so the check must not suggest starting it."""
     plain = Upstream(refuse_tls)
     code, steps, text = check(capsys, given.argv(to=f"https://127.0.0.1:{plain.port}"))
     plain.close()
@@ -125,13 +124,13 @@ def test_an_app_without_tls_at_https(given: Given, capsys: pytest.CaptureFixture
 
 
 def refuse_tls(connection: Connection) -> None:
-    """Answer a TLS handshake as a server of plain HTTP does."""
+    """Respond to a TLS handshake the way a plain HTTP server does."""
     connection.more()
     connection.reply(b"", "400 Bad Request")
 
 
 def test_a_bus_that_permits_nothing(given: Given, capsys: pytest.CaptureFixture[str]) -> None:
-    """17.31: the bus is reached and refuses the announcement: what has to be permitted is named."""
+    """17.31: when NATS rejects the announcement, the check lists the required permissions."""
     deny = 'authorization { users: [{user: a, password: b, permissions: {publish: "other"}}] }'
     with Nats(deny) as nats:
         url = nats.url.replace("//", "//a:b@")
@@ -142,7 +141,7 @@ def test_a_bus_that_permits_nothing(given: Given, capsys: pytest.CaptureFixture[
 
 
 def test_a_host_that_is_not_enrolled(given: Given, capsys: pytest.CaptureFixture[str]) -> None:
-    """17.31: nobody challenges it; the entry that would help is the remedy."""
+    """17.31: no gateway challenges the host, so the check prints the entry to add."""
     code, steps, text = check(capsys, given.argv(id="stranger"))
     assert (code, steps[-1]) == (1, "enrolled")
     [entry] = enrollment.parse(text[text.index("[[host]]") :])
@@ -154,7 +153,7 @@ def test_a_host_that_is_not_enrolled(given: Given, capsys: pytest.CaptureFixture
 def test_a_gateway_of_ours_says_why(
     cluster: Cluster, given: Given, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """17.31: whoever operates the gateway gets its own reason."""
+    """17.31: an operator with access to the gateway sees the gateway's own reason."""
     gateway = f"http://127.0.0.1:{cluster.gateways[0].internal_port}"
     code, steps, text = check(capsys, given.argv(id="stranger-2", gateway=gateway))
     assert (code, steps[-1]) == (1, "enrolled")
@@ -168,7 +167,7 @@ def test_a_gateway_of_ours_says_why(
 def test_a_host_that_runs_is_not_disturbed(
     cluster: Cluster, given: Given, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """17.31: beside the running host no second one is started; its gateway is asked."""
+    """17.31: if the host is already running, the check queries its gateway instead."""
     gateway = cluster.gateways[0]
     named = {"gateway": f"http://127.0.0.1:{gateway.internal_port}"}
     running = Program([*SMARTGW, *given.argv(**named)])

@@ -1,4 +1,4 @@
-"""13: `smartgw host --tunnel` serves an app without an open port, on an install without a bus."""
+"""13: `smartgw host --tunnel` serves an app without an open port or access to NATS."""
 
 import asyncio
 import json
@@ -32,7 +32,7 @@ from tests.support.upstreams import Upstream, serve
 
 @dataclass(frozen=True, slots=True)
 class Place:
-    """A gateway that takes tunnels over TLS, and an app."""
+    """A gateway that accepts tunnels over TLS, and an app."""
 
     cluster: Cluster
     gateway: Gateway
@@ -48,7 +48,7 @@ class Place:
         return f"{name}.{BASE_DOMAIN}"
 
     def serves(self, hostname: str) -> bool:
-        """Whether the app answers."""
+        """Return whether the app responds."""
         return self.gateway.ask(hostname).status == 200
 
 
@@ -67,7 +67,7 @@ def place(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Place]:
 
 
 def test_it_dials_a_gateway_that_proves_the_pinned_key(place: Place, tmp_path: Path) -> None:
-    """13.4: over TLS with the key of the cluster; with another key nothing is sent."""
+    """13.4: the host connects if the cluster key matches, and sends nothing otherwise."""
     key = tmp_path / "far.seed"
     hostname = place.enroll("far", key)
     argv = (place.app.address, "--app", "far", "--id", "far", "--key", str(key))
@@ -115,14 +115,14 @@ def test_upstream_options_apply_through_a_tunnel(place: Place, tmp_path: Path) -
 def test_a_check_says_what_is_wrong(
     place: Place, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """13.3, 17.31: it opens a tunnel and leaves again, and names the remedy for a refusal."""
+    """13.3, 17.31: the check opens and closes a tunnel, and suggests a fix if it is rejected."""
     key = tmp_path / "checked.seed"
     place.enroll("checked", key)
     argv = ["host", place.app.address, "--app", "checked", "--key", str(key), "--check"]
     argv += ["--tunnel", place.url, "--pin", place.pin]
     assert main([*argv, "--id", "checked"]) == 0
     assert f"ok      tunnel      {place.url} accepts this host" in capsys.readouterr().out
-    # 1.5: it has left, so nothing is wrong.
+    # 1.5: the host left cleanly, so no problem is reported.
     wait_until(lambda: place.gateway.reason("checked") == "left")
     assert main([*argv, "--id", "unchecked"]) == 1
     output = capsys.readouterr().out
@@ -133,14 +133,14 @@ def test_a_check_says_what_is_wrong(
 def test_one_string_is_a_whole_host(
     place: Place, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """13.5: it enrolls one host, for good. Taking the token back ends that host's tunnels."""
+    """13.5: a join string enrolls one host permanently; revoking it closes the tunnels."""
     hostname = f"joined.{BASE_DOMAIN}"
     at = ("--endpoint", f"127.0.0.1:{place.gateway.internal_port}", "--json")
     assert main(["join-tokens", "create", "--app", "joined", *at]) == 0
     made = json.loads(capsys.readouterr().out)
     assert main(["join-tokens", "create", "--app", "joined", *at[:2]]) == 0
     command = capsys.readouterr().out.partition("\n\n")[0]
-    # A shell takes the command as it is printed, in two lines.
+    # The printed two-line command can be pasted into a shell as is.
     shell = f"smartgw() {{ printf '%s\\n' \"$@\"; }}; {command}"
     words = subprocess.run(["sh", "-c", shell], capture_output=True, text=True, check=True).stdout
     assert re.fullmatch(r"host\n--to\nhttp://\S+\n--join=smartgw-join:\S+\n", words)
@@ -178,7 +178,7 @@ def join_string(place: Place, capsys: pytest.CaptureFixture[str], *options: str)
 def test_a_joining_host_registers_its_app_and_prints_the_url(
     place: Place, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """13.5: the host is listed under its machine's name, and a new string finds the same host."""
+    """13.5: the host is listed under its machine name, even with a new join string."""
     for _ in range(2):
         argv = (place.app.address, "--join", join_string(place, capsys, "--app", "printed"))
         with host(*argv, XDG_STATE_HOME=str(tmp_path)) as process:
@@ -198,7 +198,7 @@ def test_a_joining_host_registers_its_app_and_prints_the_url(
 def test_a_host_never_joins_another_cluster_than_it_was_given(
     place: Place, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """13.5: every way to mix up two clusters ends in an error that says so."""
+    """13.5: every way of mixing up two clusters produces a clear error."""
     endpoint = ("--endpoint", f"127.0.0.1:{place.gateway.internal_port}")
     assert main(["join-tokens", "create", "--app", "a", "--cluster", "north", *endpoint]) == 1
     assert "--url" in capsys.readouterr().err
@@ -215,7 +215,7 @@ def test_a_host_never_joins_another_cluster_than_it_was_given(
 def test_a_hundred_hosts_join_with_one_token_without_a_rejection(
     place: Place, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """13.5, 13.12: they start together and share one address."""
+    """13.5, 13.12: the hosts start at the same time from the same address."""
     joining = read_join(join_string(place, capsys, "--app", "fleet", "--uses", "100"))
 
     def rejections() -> list[bytes]:
@@ -249,7 +249,7 @@ def test_a_hundred_hosts_join_with_one_token_without_a_rejection(
 
 @pytest.mark.needs("node")
 def test_a_host_in_another_language_serves(place: Place, tmp_path: Path) -> None:
-    """13.2: the example of the documentation, on the HTTP/2 server of Node.js."""
+    """13.2: the documented example works with the Node.js HTTP/2 server."""
     key = tmp_path / "node.seed"
     hostname = place.enroll("node", key)
     variables = {"GATEWAY": place.url, "PIN": place.pin, "HOST": "node", "APP": "node"}
@@ -277,7 +277,7 @@ def test_a_host_in_another_language_serves(place: Place, tmp_path: Path) -> None
 def test_it_says_what_is_missing(
     argv: list[str], wanted: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """13.5: a wrong string is named, and nothing of it shown."""
+    """13.5: an invalid join string is reported without echoing any part of it."""
     with pytest.raises(SystemExit) as ended:
         main(["host", "http://127.0.0.1:1", *argv])
     error = capsys.readouterr().err

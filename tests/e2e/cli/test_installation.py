@@ -45,7 +45,7 @@ def installation(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Installat
 
 @pytest.fixture
 def run(capsys: pytest.CaptureFixture[str]) -> Run:
-    """Return a function that runs a command at a gateway, with all whitespace made single."""
+    """Return a function that runs a command against a gateway and collapses whitespace."""
 
     def run(gateway: Gateway, *words: str) -> tuple[int, str]:
         code = main([*words, "--endpoint", f"127.0.0.1:{gateway.internal_port}"])
@@ -63,7 +63,7 @@ def name(gateway: Gateway) -> str:
 
 
 def shows(run: Run, gateway: Gateway, command: str, *texts: str) -> str:
-    """Repeat a command until its output has all texts, and return that output."""
+    """Repeat a command until its output contains every expected text, then return it."""
     output = ""
 
     def has_texts() -> bool:
@@ -85,7 +85,7 @@ def all_ready(run: Run, installation: Installation) -> None:
 
 
 def test_status_is_complete_at_every_gateway(installation: Installation, run: Run) -> None:
-    """17.37: gateways, hosts and Redis of both clusters."""
+    """17.37: the status covers the gateways, hosts and Redis of both clusters."""
     federation = installation.federation
     host = federation.host("west", federation.app("west"))
     redis = f"up (127.0.0.1:{installation.redis.port})"
@@ -115,7 +115,7 @@ def test_status_is_complete_at_every_gateway(installation: Installation, run: Ru
 
 
 def test_hosts_and_explain_cover_the_other_cluster(installation: Installation, run: Run) -> None:
-    """17.9, 17.37: a host, a URL and a request id of west, seen from east."""
+    """17.9, 17.37: a host, URL and request ID in west can be looked up from east."""
     federation, east, west = installation.federation, installation.east2, installation.west
     host = federation.host("west", federation.app("west"))
     shows(run, east, "hosts", name(east), name(west), f"{host.host_id} healthy")
@@ -140,7 +140,7 @@ def test_explain_names_the_routes_that_exist(installation: Installation, run: Ru
 
 
 def test_a_drain_holds_at_every_gateway(installation: Installation, run: Run) -> None:
-    """11.1: drained from another cluster, and still drained after a gateway restarts."""
+    """11.1: a host can be drained from another cluster and stays drained across a restart."""
     federation, east1, east2 = installation.federation, installation.east1, installation.east2
     host = federation.host("east", federation.app("east"), host_id="host-50")
     federation.host("west", federation.app("west"), host_id="host-50")
@@ -175,7 +175,7 @@ def test_tenants_cannot_query_other_gateways(installation: Installation, path: s
 
 
 def test_a_lost_gateway_is_reported_once(installation: Installation, run: Run) -> None:
-    """17.5, 17.37: frozen, then killed. A gateway that starts afterward learns of it, too."""
+    """17.5, 17.37: a frozen, then killed gateway is reported, even by one that starts later."""
     east1, east2, west = installation.east1, installation.east2, installation.west
     all_ready(run, installation)
     east2.freeze()
@@ -210,7 +210,7 @@ def test_commands_find_the_gateway_of_this_machine(
     monkeypatch: pytest.MonkeyPatch,
     capsys: pytest.CaptureFixture[str],
 ) -> None:
-    """12.4: no --endpoint, although the internal listener is not at 127.0.0.1."""
+    """12.4: --endpoint is not needed, even if the internal listener is not on 127.0.0.1."""
     internal = f"127.0.0.2:{free_port()}"
 
     def without_other_tests(users: Collection[int]) -> Iterator[Path]:
@@ -229,7 +229,8 @@ def test_commands_find_the_gateway_of_this_machine(
         gateway.spawn()
         wait_until(lambda: main(["status"]) == 0)
         assert name(gateway) in capsys.readouterr().out
-        # Commands ask for the operator's token without credentials, which is not a refusal.
+        # Commands fetch the operator token without credentials, which must not count as a
+        # rejection.
         assert "credential is refused" not in gateway.log()
     finally:
         gateway.stop()

@@ -1,4 +1,4 @@
-"""17.30: beside a running demo `smartgw host URL` makes an app a whole host, for all clusters."""
+"""17.30: `smartgw host URL` joins a running demo and serves an app through all clusters."""
 
 import asyncio
 import json
@@ -29,7 +29,7 @@ from tests.support.programs import SMARTGW, Program
 from tests.support.servers import PATIENCE, free_port
 
 CLUSTERS = ("east", "north", "west")
-# What a variable of the shell holds must not reach a demo (10.1).
+# Values from the shell environment must never be sent to a demo (10.1).
 BAIT = {"SMARTGW_TOKEN": "of-production", "SMARTGW_ENDPOINT": "127.0.0.1:1"}
 
 
@@ -40,7 +40,7 @@ def demo(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Demo]:
 
 
 class Host:
-    """`smartgw host` in a folder, with what it has printed."""
+    """A `smartgw host` process running in a directory, with its output captured."""
 
     def __init__(self, folder: Path, *argv: str) -> None:
         folder.mkdir(exist_ok=True)
@@ -51,15 +51,15 @@ class Host:
         return self._process.errors
 
     def url(self) -> str:
-        """The URL that it prints once the app is served."""
+        """Return the URL that the command prints once the app is being served."""
         return self._process.stdout.readline().strip()
 
     def says(self, text: str) -> None:
-        """Wait until the log has a text."""
+        """Wait until the log contains `text`."""
         wait_until(lambda: text in self.log, within=60, what=lambda: f"{text!r} in {self.log}")
 
     def end(self, number: signal.Signals = signal.SIGINT) -> int:
-        """End it; returns the exit code."""
+        """Stop the process and return its exit code."""
         self._process.send_signal(number)
         return self._process.wait(30)
 
@@ -86,7 +86,7 @@ def name_owned_by(cluster: str, prefix: str = "own") -> str:
 
 
 def used(demo: Demo, hostname: str, name: str, by: str = "") -> list[Any]:
-    """What came of using an app, through each gateway or that of one cluster."""
+    """Exercise an app through every gateway, or one cluster's, and return the results."""
     clusters = demo.facts()["clusters"]
     gateways = [f"http://{one['http']}" for one in clusters if by in ("", one["id"])]
 
@@ -97,7 +97,7 @@ def used(demo: Demo, hostname: str, name: str, by: str = "") -> list[Any]:
 
 
 def status(demo: Demo, hostname: str, cluster: str) -> int:
-    """What a GET gives at the gateway of a cluster."""
+    """Return the status of a GET request to the cluster's gateway."""
     (address,) = (one["http"] for one in demo.facts()["clusters"] if one["id"] == cluster)
     client = HTTPConnection(address, timeout=PATIENCE)
     try:
@@ -109,8 +109,10 @@ def status(demo: Demo, hostname: str, cluster: str) -> int:
 
 @pytest.mark.parametrize("cluster", CLUSTERS)
 def test_an_own_app_by_one_command(demo: Demo, tmp_path: Path, cluster: str) -> None:
-    """17.30: named after the folder, whichever cluster owns it: GET, POST, upload and WebSocket
-    work through all gateways, with a limit that a page of many files does not reach.
+    """17.30: the app is named after its directory and works whichever cluster owns it.
+
+    GET, POST, uploads and WebSocket work through all gateways, and the rate limit is high enough
+    for a page with many assets.
     """
     name = name_owned_by(cluster)
     with OwnApp(name) as app, host(tmp_path / name, f"{app.url}/", *of(demo)) as running:
@@ -123,7 +125,7 @@ def test_an_own_app_by_one_command(demo: Demo, tmp_path: Path, cluster: str) -> 
 def test_what_was_decided_about_the_app_stays(
     demo: Demo, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """17.30: of an app that is registered already only a limit that nobody chose is another one."""
+    """17.30: for an already registered app, only a rate limit left at its default changes."""
     assert set(MEMBERS) == set(AppWrite.model_fields)
     name = name_owned_by("east", "decided")
     there = ["--dir", str(demo.folder), "--json"]
@@ -141,8 +143,10 @@ def test_what_was_decided_about_the_app_stays(
 
 
 def test_it_can_be_started_again_and_beside_another(demo: Demo, tmp_path: Path) -> None:
-    """17.30: nothing that one start leaves behind is in the way of the next: the same command,
-    after Ctrl-C or SIGKILL, another port, and a second app of the same folder.
+    """17.30: state left by one run never blocks the next.
+
+    This covers rerunning after Ctrl-C or SIGKILL, changing the port, and running a second app from
+    the same directory.
     """
     folder = tmp_path / "Mein Büro (2)"
     with OwnApp("one") as one, OwnApp("two") as two:
@@ -169,7 +173,7 @@ def test_the_first_host_may_have_an_id_of_its_own(demo: Demo, tmp_path: Path) ->
 
 
 def test_it_waits_for_the_app(demo: Demo, tmp_path: Path) -> None:
-    """17.30: an app that does not listen yet is told, and waited for."""
+    """17.30: if the app is not listening yet, the host says so and waits."""
     port = free_port()
     with host(tmp_path, f"http://localhost:{port}", "--app", "Late One", *of(demo)) as running:
         running.says(f"app at http://localhost:{port} refuses connections: waiting for it")
@@ -179,7 +183,7 @@ def test_it_waits_for_the_app(demo: Demo, tmp_path: Path) -> None:
 
 
 def test_the_demos_own_apps_keep_their_names(demo: Demo, tmp_path: Path) -> None:
-    """17.30: in a folder that is called as an app of the demo, or as a name that is reserved."""
+    """17.30: the directory may be named after a demo app or have a reserved name."""
     with OwnApp("x") as app:
         for folder in ("shop", "verify"):
             with host(tmp_path / folder, app.url, *of(demo)) as running:
@@ -187,8 +191,10 @@ def test_the_demos_own_apps_keep_their_names(demo: Demo, tmp_path: Path) -> None
 
 
 def test_by_hand_beside_a_demo_it_finds_the_demos_bus(demo: Demo, tmp_path: Path) -> None:
-    """17.30, 17.31: options that are given keep their meaning, so nobody enrolls this host; it says
-    so, and the entry that it prints helps. A foreign bus at the usual port is never asked.
+    """17.30, 17.31: with explicit options, the host is not enrolled automatically.
+
+    The host prints a working enrollment entry, and never contacts an unrelated NATS server on the
+    default port.
     """
     name = name_owned_by("north", "hand")
     (tmp_path / ".demo").symlink_to(demo.folder)
@@ -207,7 +213,7 @@ def test_by_hand_beside_a_demo_it_finds_the_demos_bus(demo: Demo, tmp_path: Path
             running.says("a gateway has challenged this host")
             hostname = f"{name}.smart-app.localhost"
             wait_until(lambda: status(demo, hostname, "north") == 200, what="it is served")
-            # Only its own cluster knows an app that nobody has registered.
+            # An unregistered app is known only in its host's cluster.
             assert used(demo, hostname, name, "north") == [{**USED, "limit": "600"}]
         finally:
             file.write_text(before)
@@ -216,7 +222,7 @@ def test_by_hand_beside_a_demo_it_finds_the_demos_bus(demo: Demo, tmp_path: Path
 def test_check_names_the_cluster_that_the_writes_go_to(
     demo: Demo, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """17.31: a host in another cluster than the app's owner, which has none: writes would fail."""
+    """17.31: the check warns that writes will fail if the owner cluster has no hosts."""
     name = name_owned_by("west", "astray")
     with OwnApp(name) as app:
         argv = ["host", app.url, "--app", name, *of(demo), "--check"]
@@ -227,11 +233,11 @@ def test_check_names_the_cluster_that_the_writes_go_to(
         assert main(argv) == 0, capsys.readouterr().out
 
 
-# ---- a demo.json that is not to be trusted ----
+# ---- untrusted demo.json ----
 
 
 def planted(folder: Path, address: str) -> Path:
-    """A demo.json that names one address for everything."""
+    """Write a demo.json that uses one address for everything."""
     (folder / ".demo").mkdir()
     cluster = {"id": "east", "http": address, "internal": address, "nats": address}
     facts = {"clusters": [cluster], "apps": [], "tokens": {"service": "planted"}}
@@ -245,7 +251,7 @@ def planted(folder: Path, address: str) -> Path:
 def test_only_loopback_is_a_demos(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, address: str
 ) -> None:
-    """17.30: a demo.json that leads elsewhere is refused, before anybody is asked."""
+    """17.30: a demo.json with a non-loopback address is rejected before any request is sent."""
     planted(tmp_path, address)
     monkeypatch.chdir(tmp_path)
     with pytest.raises(CommandError, match="not a valid demo description"):
@@ -253,7 +259,7 @@ def test_only_loopback_is_a_demos(
 
 
 def test_another_users_demo_is_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """17.30: what another user has written, or could have, is not gone by."""
+    """17.30: a demo.json that another user owns or can write to is not trusted."""
     file = planted(tmp_path, "127.0.0.1:9")
     monkeypatch.chdir(tmp_path)
     assert join.find() is not None
@@ -270,7 +276,7 @@ def test_another_users_demo_is_refused(tmp_path: Path, monkeypatch: pytest.Monke
 def test_a_demo_is_shown_its_own_token_only(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """10.1: a planted demo.json gets no token of the environment to see."""
+    """10.1: a planted demo.json never receives a token from the environment."""
     for name, value in BAIT.items():
         monkeypatch.setenv(name, value)
     got: list[bytes] = []
@@ -296,7 +302,7 @@ def test_a_demo_is_shown_its_own_token_only(
 def test_a_cluster_that_the_demo_lacks(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """17.30: it is a real cluster, which needs more options, or a slip."""
+    """17.30: the name is either a real cluster, which needs more options, or a typo."""
     monkeypatch.chdir(tmp_path)
     planted(tmp_path, "127.0.0.1:9").chmod(0o600)
     with pytest.raises(SystemExit):
@@ -307,7 +313,7 @@ def test_a_cluster_that_the_demo_lacks(
 def test_without_a_demo_it_says_what_is_needed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """17.30: no demo: the options of a real cluster, and that a demo would do."""
+    """17.30: the error lists the options for a real cluster and suggests starting a demo."""
     monkeypatch.chdir(tmp_path)
     monkeypatch.delenv(join.STARTED_AS, raising=False)
     with pytest.raises(SystemExit) as ended:
@@ -333,5 +339,5 @@ def test_without_a_demo_it_says_what_is_needed(
     ],
 )
 def test_a_label_is_made_of_a_folders_name(folder: str, label: str) -> None:
-    """17.30: any folder's name becomes a hostname label, where anything of it can stand in one."""
+    """17.30: any directory name with usable characters becomes a hostname label."""
     assert join.label_of(folder) == label

@@ -22,7 +22,7 @@ VOLATILE = ("since", "since_seconds", "verified_at")
 def recorded(
     tmp_path_factory: pytest.TempPathFactory,
 ) -> Iterator[tuple[Gateway, Path, list[Host]]]:
-    """A gateway that recorded what happened to three hosts, and still runs."""
+    """A running gateway that has recorded the events of three hosts."""
     path = tmp_path_factory.mktemp("replay") / "discovery.jsonl"
     cluster = Cluster()
     try:
@@ -51,7 +51,7 @@ def recorded(
 
 
 def replay(*args: object) -> tuple[int, str, str]:
-    """Exit code, stdout and stderr."""
+    """Run `smartgw replay` and return its exit code, stdout and stderr."""
     out, err = io.StringIO(), io.StringIO()
     with contextlib.redirect_stdout(out), contextlib.redirect_stderr(err):
         try:
@@ -69,7 +69,7 @@ def table(*args: object) -> dict[str, Any]:
 
 
 def test_the_same_table(recorded: tuple[Gateway, Path, list[Host]]) -> None:
-    """1.9: The replayed table is that of the live gateway, with the same reasons and times."""
+    """1.9: the replayed table matches the live gateway's, including reasons and times."""
     gateway, path, _ = recorded
     live = gateway.hosts()
     found = {host["host_id"]: host for host in table(path)["hosts"]}
@@ -84,7 +84,7 @@ def test_the_same_table(recorded: tuple[Gateway, Path, list[Host]]) -> None:
 
 
 def _around(text: str) -> set[str]:
-    """The second of a time, and the one before and after: its milliseconds are rounded."""
+    """Return timestamp prefixes within one second of `text`, to allow for rounding."""
     second = int(text[17:19])
     return {f"{text[:17]}{other:02d}." for other in (second - 1, second, second + 1)}
 
@@ -111,7 +111,7 @@ def test_why(recorded: tuple[Gateway, Path, list[Host]]) -> None:
     _, path, (stays, leaves, fails) = recorded
     code, out, _ = replay(path, "--history", leaves.host_id)
     assert code == 0
-    # What does not fit in a line goes on in the next, further in than any line begins.
+    # Long lines wrap with a deeper indent than any regular line has.
     announced, verified, left = re.sub(r"\n {9,}", " ", out).splitlines()
     assert f"[message on smartgw.c1.host.{leaves.host_id}.announce]" in announced
     assert "provisional (unverified)" in announced
@@ -124,7 +124,7 @@ def test_why(recorded: tuple[Gateway, Path, list[Host]]) -> None:
 
 
 def test_for_people(recorded: tuple[Gateway, Path, list[Host]]) -> None:
-    """12.4: Human output by default: the table of status, with reasons."""
+    """12.4: the default output is the status table, with reasons."""
     _, path, (stays, leaves, _) = recorded
     code, out, _ = replay(path)
     assert code == 0
@@ -137,7 +137,7 @@ def test_for_people(recorded: tuple[Gateway, Path, list[Host]]) -> None:
 def test_what_cannot_be_replayed(
     recorded: tuple[Gateway, Path, list[Host]], tmp_path: Path
 ) -> None:
-    """1.9: A cut last line is tolerated, an altered file refused with its line, exit code 1."""
+    """1.9: a truncated last line is tolerated; a modified line is reported with exit code 1."""
     _, path, _ = recorded
     data = path.read_bytes()
     lines = data.splitlines(keepends=True)
@@ -173,7 +173,7 @@ def test_what_cannot_be_replayed(
 
 
 def test_a_message_that_was_ignored_is_told(recorded: tuple[Gateway, Path, list[Host]]) -> None:
-    """1.2, 1.9: A message that a host's gateway refused is shown with its reason."""
+    """1.2, 1.9: a host message that the gateway rejected is shown with the reason."""
     gateway, path, (stays, _, _) = recorded
     cluster = stays.cluster
     subject, payload = stays.message(MessageKind.HEARTBEAT)

@@ -40,7 +40,7 @@ REQUESTS = [*product(("GET", "POST", "PUT"), PATHS, ("curl/7.88.1", "curl/8.1", 
 
 
 def run(plugged: Plugged, host: Host, name: str) -> list[dict[str, Any]]:
-    """Send all requests. Return their lines in the access log."""
+    """Send all requests and return their access log entries."""
     for number, (method, path, agent) in enumerate(REQUESTS):
         fields = f"User-Agent: {agent}", f"X-Request-Id: {name}-{number}"
         plugged.gateway.ask(host.hostname, path, method, *fields)
@@ -56,7 +56,7 @@ def run(plugged: Plugged, host: Host, name: str) -> list[dict[str, Any]]:
 def test_a_trial_names_what_goes_elsewhere(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """15.8: exactly the requests that get another route when the run is repeated."""
+    """15.8: the report lists exactly the requests that the new rules route differently."""
     with Plugged(tmp_path) as plugged:
         host = plugged.app(BEFORE)
         first = run(plugged, host, "first")
@@ -79,7 +79,7 @@ def test_a_trial_names_what_goes_elsewhere(
 
 
 def test_the_order_names_the_plugins(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    """15.8: a closed path does not look as if the hosts served it."""
+    """15.8: a path blocked by a plugin is not shown as being served by the hosts."""
     (tmp_path / "after.json").write_text(json.dumps(AFTER))
     assert main.main(["rules", "test", "shop", str(tmp_path / "after.json")]) == 0
     (line,) = [line for line in capsys.readouterr().out.splitlines() if " docs " in line]

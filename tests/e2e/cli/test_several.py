@@ -1,4 +1,4 @@
-"""Commands that ask the gateways of a real demo, all of them and with one that is gone."""
+"""Commands that query all gateways of a real demo, including when one gateway is down."""
 
 import os
 import signal
@@ -32,8 +32,10 @@ ASKING = (
 def test_all_and_all_but_one(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """12.4: Output fits 80 columns. When one of several gateways is gone, every command that
-    asks them shows what the others say, names that one with the reason, and ends with 1.
+    """12.4: output fits in 80 columns.
+
+    When one gateway is down, each command shows the other gateways' results, reports the
+    unreachable gateway with the reason, and exits with 1.
     """
     for name in ("ENDPOINT", "TOKEN", "TOKEN_FILE"):
         monkeypatch.delenv(f"SMARTGW_{name}", raising=False)
@@ -59,7 +61,7 @@ def test_all_and_all_but_one(
             if words == "hosts" or "--hosts" in words:
                 assert f"{there['id']}-1" in out
                 assert f"{gone['id']}-1" not in out
-        # A change is made, by whoever is there: who reads the exit code must not make it again.
+        # Any reachable gateway can make a change, and the exit code must not prompt a retry.
         assert smartgw("apps suspend shop")[0] == 0
         unknown = f"host {gone['id']}-1 was not found on any gateway that responded\n"
         assert smartgw(f"hosts show {gone['id']}-1")[2].endswith(unknown)

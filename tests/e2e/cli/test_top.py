@@ -1,4 +1,4 @@
-"""17.22: `smartgw top` shows the views of the page in a terminal, and changes nothing."""
+"""17.22: `smartgw top` shows the dashboard's views in a terminal and is read-only."""
 
 import asyncio
 import sys
@@ -17,15 +17,17 @@ from tests.support.upstreams import serve
 
 
 async def until(there: Callable[[], bool]) -> None:
-    """Return when the screen is as wanted."""
+    """Wait until the screen meets the condition."""
     async with asyncio.timeout(PATIENCE):
         while not there():  # noqa: ASYNC110
             await asyncio.sleep(0.02)
 
 
 async def test_by_keys_alone(gateway: Gateway, make_host: MakeHost) -> None:
-    """17.22: The arrows choose a view and a row, `/` filters, `s` sorts and Enter shows more. Below
-    the rows stands the command that would change one. What a host says of itself is no markup.
+    """17.22: arrow keys select a view and row, `/` filters, `s` sorts and Enter expands.
+
+    The command that changes the selected row appears below the table. Text reported by a host is
+    not interpreted as markup.
     """
     app = gateway.cluster.new_app()
     hosts = [make_host(serve, (app, f"[red]{app}")) for _ in range(2)]
@@ -49,7 +51,7 @@ async def test_by_keys_alone(gateway: Gateway, make_host: MakeHost) -> None:
         await pilot.press("right", "s")
         await until(lambda: {host.host_id for host in hosts} <= {*first_cells()})
         assert first_cells() == sorted(first_cells(), key=str.casefold)
-        # By which column they are sorted can be seen (k9s 3768).
+        # The sort column is marked (k9s 3768).
         heads = [str(column.label) for column in top.query_one(Rows).ordered_columns]
         assert heads[:2] == ["HOST ▲", "CLUSTER"]
         await pilot.press("slash", *hosts[0].host_id, "enter")
@@ -64,7 +66,7 @@ async def test_by_keys_alone(gateway: Gateway, make_host: MakeHost) -> None:
 def test_without_its_extra(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """17.22: without Textual it says what to install, and what works without."""
+    """17.22: without Textual, the command says what to install and suggests an alternative."""
     monkeypatch.setattr(sys.stdout, "isatty", lambda: True)
     monkeypatch.setitem(sys.modules, "textual", None)
     assert main.main(["top"]) == 1
@@ -78,7 +80,7 @@ def row(key: str, seconds: float, count: str, *, wrong: bool = False) -> ViewRow
 
 
 def test_rows_in_order() -> None:
-    """17.22: What is wrong is first. Durations and numbers are sorted as such, not as texts."""
+    """17.22: rows with problems come first. Durations and numbers sort numerically."""
     rows = [
         row("b", 7_200, "9 of 10"),
         row("a", 540, "10 of 10", wrong=True),

@@ -1,4 +1,4 @@
-"""What a person sees: the demo page in a real browser, served through the gateway."""
+"""The demo page in a real browser, served through the gateway."""
 
 from __future__ import annotations
 
@@ -25,9 +25,7 @@ def demo_host(cluster: Cluster, gateway: Gateway) -> Iterator[DemoHost]:
 async def test_demo_page_in_a_browser(
     gateway: Gateway, demo_host: DemoHost, chromium: Chromium
 ) -> None:
-    """12.3: page, counter, server-sent events and WebSocket work in a browser, served by a verified
-    host.
-    """
+    """12.3: the page, counter, server-sent events and WebSocket all work in a browser."""
     url = f"http://{demo_host.app}.{BROWSER_DOMAIN}:{gateway.port}/"
     async with chromium.page(url) as page:
         await use(page, demo_host)
@@ -36,7 +34,7 @@ async def test_demo_page_in_a_browser(
 async def test_demo_page_by_http2(
     cluster: Cluster, gateway: Gateway, demo_host: DemoHost, tmp_path: Path
 ) -> None:
-    """3.12, 9.4: the same over HTTPS, all of it on one connection by HTTP/2."""
+    """3.12, 9.4: the demo page also works over HTTPS, on a single HTTP/2 connection."""
     port = free_port()
     names = (BROWSER_DOMAIN, f"*.{BROWSER_DOMAIN}")
     certs = {"files": [write_certificate(tmp_path, names=names)]}

@@ -1,4 +1,4 @@
-"""CORS as a real browser enforces it: what a page's script gets from an app of another origin."""
+"""CORS as enforced by a real browser when a script calls an app on another origin."""
 
 from __future__ import annotations
 
@@ -17,12 +17,12 @@ from tests.support.upstreams import Connection, Request, each
 PAGE, STRANGER, API, OWN = "cors-page", "cors-stranger", "cors-api", "cors-own-api"
 LIMITED, LIMIT = "cors-limited", 3
 
-# A new tab is an empty page at first.
+# A new tab starts out as a blank page.
 LOADED = "location.protocol == 'http:' && document.readyState == 'complete'"
 
 
 def api(connection: Connection, request: Request) -> None:
-    """Answer as an app that knows nothing of CORS, with a cookie; `/broken` is no HTTP."""
+    """Respond as a CORS-unaware app that sets a cookie. `/broken` returns invalid HTTP."""
     connection.read_body(request)
     if request.raw_target == b"/broken":
         connection.send(b"nonsense\r\n\r\n")
@@ -37,20 +37,20 @@ def api(connection: Connection, request: Request) -> None:
 
 
 def cors_passthrough(connection: Connection, request: Request) -> None:
-    """Answer as an app that lets everybody read."""
+    """Respond as an app that allows all origins."""
     connection.read_body(request)
     connection.reply(b'"open"', "200 OK", "Access-Control-Allow-Origin: *")
 
 
 @pytest.fixture(scope="module")
 def log(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """The access log of `shared`."""
+    """The path of the gateway's access log."""
     return tmp_path_factory.mktemp("cors") / "access.log"
 
 
 @pytest.fixture(scope="module")
 def shared(cluster: Cluster, log: Path) -> Iterator[PolicyGateway]:
-    """A gateway at which the page's origin, and no other, may read the API."""
+    """A gateway that allows only the page's origin to read the API."""
     made = PolicyGateway(cluster, {}, {"log": {"access": str(log)}})
     origin = f"http://{PAGE}.{BROWSER_DOMAIN}:{made.port}"
     policies: dict[str, dict[str, Any]] = {
@@ -74,7 +74,7 @@ def host(make_host: MakeHost) -> Host:
 async def page(
     shared: PolicyGateway, chromium: Chromium, make_host: MakeHost, host: Host
 ) -> AsyncIterator[Page]:
-    """A page of the origin that is allowed."""
+    """A page on the allowed origin."""
     make_host(app=PAGE)
     async with chromium.page(url(shared, PAGE)) as page:
         await page.until(LOADED)
@@ -82,12 +82,12 @@ async def page(
 
 
 def url(gateway: PolicyGateway, app: str, path: str = "/") -> str:
-    """Where a browser finds an app."""
+    """Return the app's URL for use in a browser."""
     return f"http://{app}.{BROWSER_DOMAIN}:{gateway.port}{path}"
 
 
 async def fetched(page: Page, address: str, **options: Any) -> Any:
-    """What `fetch` gave the page: status, body, and fields that it may read; or the error."""
+    """Call `fetch` in the page and return the status, body and headers, or the error."""
     return await page.evaluate(
         f"fetch({json.dumps(address)}, {json.dumps(options)}).then(async answer => ({{"
         "status: answer.status, body: await answer.text(), fields: [...answer.headers.keys()]"
@@ -96,13 +96,13 @@ async def fetched(page: Page, address: str, **options: Any) -> Any:
 
 
 def logged(log: Path, path: str) -> list[str]:
-    """The methods of the requests for this path, in order."""
+    """Return the methods of the logged requests for this path, in order."""
     entries = map(json.loads, log.read_text().splitlines())
     return [entry["method"] for entry in entries if entry["uri"] == path]
 
 
 async def test_allowed_origin(shared: PolicyGateway, page: Page) -> None:
-    """3.9: a page of a listed origin reads the app's answer, and the fields that are exposed."""
+    """3.9: a page on an allowed origin can read the response and its exposed headers."""
     answer = await fetched(page, url(shared, API))
     assert answer["status"] == 200
     assert json.loads(answer["body"])["method"] == "GET"
@@ -113,7 +113,7 @@ async def test_allowed_origin(shared: PolicyGateway, page: Page) -> None:
 async def test_refused_origin(
     shared: PolicyGateway, chromium: Chromium, make_host: MakeHost, host: Host
 ) -> None:
-    """3.9: a page of any other origin reads nothing, and what needs a preflight is never sent."""
+    """3.9: other origins can read nothing, and preflighted requests are never sent."""
     make_host(app=STRANGER)
     async with chromium.page(url(shared, STRANGER)) as page:
         await page.until(LOADED)
@@ -124,7 +124,7 @@ async def test_refused_origin(
 
 
 async def test_credentials(shared: PolicyGateway, page: Page, host: Host) -> None:
-    """3.9: with credentials the app gets its cookie, and the page the answer."""
+    """3.9: with credentials, the app receives its cookie and the page can read the response."""
     first = await fetched(page, url(shared, API), credentials="include")
     again = await fetched(page, url(shared, API), credentials="include")
     without = await fetched(page, url(shared, API))
@@ -135,7 +135,7 @@ async def test_credentials(shared: PolicyGateway, page: Page, host: Host) -> Non
 async def test_preflight_is_cached(
     shared: PolicyGateway, page: Page, host: Host, log: Path
 ) -> None:
-    """3.9: the browser asks once and keeps the answer; the app is never asked."""
+    """3.9: the browser caches the preflight response, and the app never sees the preflight."""
     for _ in range(3):
         answer = await fetched(
             page,
@@ -152,7 +152,7 @@ async def test_preflight_is_cached(
 
 
 async def test_our_error_can_be_read(shared: PolicyGateway, page: Page) -> None:
-    """3.9, 3.10: a page reads why the gateway has no answer of the app for it, write or not."""
+    """3.9, 3.10: a page can read gateway errors for both reads and writes."""
     for method in ("GET", "POST", "DELETE"):
         answer = await fetched(page, url(shared, API, "/broken"), method=method)
         assert answer["status"] == 502
@@ -162,9 +162,7 @@ async def test_our_error_can_be_read(shared: PolicyGateway, page: Page) -> None:
 
 
 async def test_a_limit_can_be_read(shared: PolicyGateway, page: Page, make_host: MakeHost) -> None:
-    """3.9, 6.2, 6.3: a page reads what is left to it, and over the limit why and for how long;
-    preflights are free.
-    """
+    """3.9, 6.2, 6.3: a page can read its quota and retry delay. Preflights are not counted."""
     host = make_host(each(api), LIMITED)
     read = "answer.headers.get('x-ratelimit-remaining')"
     call = (
@@ -185,7 +183,7 @@ async def test_a_limit_can_be_read(shared: PolicyGateway, page: Page, make_host:
 async def test_error_behind_a_preflight_with_no_host(
     shared: PolicyGateway, page: Page, host: Host
 ) -> None:
-    """3.9: with every upstream down the preflight is answered, so that the page reads the 502."""
+    """3.9: preflights succeed when every upstream is down, so the page can read the 502."""
     host.upstream.kill()
     answer = await fetched(page, url(shared, API, "/down"), method="DELETE")
     assert answer["status"] in (502, 503)
@@ -193,7 +191,7 @@ async def test_error_behind_a_preflight_with_no_host(
 
 
 async def test_cors_passthrough(shared: PolicyGateway, page: Page, make_host: MakeHost) -> None:
-    """3.9: an app that does its own CORS decides by itself who reads it."""
+    """3.9: an app that handles CORS itself controls which origins can read it."""
     make_host(each(cors_passthrough), OWN)
     answer = await fetched(page, url(shared, OWN))
     assert (answer["status"], answer["body"]) == (200, '"open"')

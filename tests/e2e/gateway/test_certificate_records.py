@@ -1,4 +1,4 @@
-"""Records of certificates that no gateway has written (contract 9.4)."""
+"""Certificate records that were not written by a gateway (contract 9.4)."""
 
 import json
 import re
@@ -28,7 +28,7 @@ KEY = certificate_key(BASE_DOMAIN)
 
 @pytest.fixture(scope="module")
 def gateways(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[int, Gateway]]:
-    """Two that sign their certificates themselves, by their ports for HTTPS."""
+    """Two gateways that self-sign their certificates, keyed by HTTPS port."""
     folder = tmp_path_factory.mktemp("records")
     vault = {"key_file": str(seed_file(folder / "vault.seed", "vault"))}
     with Nats(jetstream=True) as nats:
@@ -50,7 +50,7 @@ def gateways(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[int, Gat
 
 
 def listed(gateway: Gateway) -> dict[str, Any]:
-    """What it says of all certificates."""
+    """Return the gateway's certificate list."""
     status, body = gateway.internal("/api/v3/certificates")
     assert status == 200, body
     found: dict[str, Any] = json.loads(body)
@@ -58,20 +58,21 @@ def listed(gateway: Gateway) -> dict[str, Any]:
 
 
 def served(gateway: Gateway) -> bool:
-    """Whether each base domain has its certificate."""
+    """Return whether every base domain has a certificate."""
     states = {one["name"]: one["state"] for one in listed(gateway)["certificates"]}
     return states == {BASE_DOMAIN: "valid", BROWSER_DOMAIN: "valid"}
 
 
 def ordered(gateways: Mapping[int, Gateway]) -> Counter[str]:
-    """How often each name was ordered, whichever gateway did."""
+    """Count the orders for each name across all gateways."""
     said = "".join(gateway.log() for gateway in gateways.values())
     return Counter(re.findall(r"ordering a certificate for (\S+)", said))
 
 
 def test_gateways_share_an_order_and_make_none_for_strangers(gateways: dict[int, Gateway]) -> None:
-    """9.2, 9.3: who needs the same certificate orders it once (traefik/traefik 2025, 8815). Names
-    that somebody tries, each longer than the last, have none (caddyserver/caddy 6188).
+    """9.2, 9.3: gateways order a shared certificate only once (traefik/traefik 2025, 8815).
+
+    Probing ever longer names does not trigger any orders (caddyserver/caddy 6188).
     """
     wait_until(lambda: all(map(served, gateways.values())))
     before, tried = ordered(gateways), BASE_DOMAIN
@@ -100,8 +101,10 @@ def test_gateways_share_an_order_and_make_none_for_strangers(gateways: dict[int,
 
 
 def test_whoever_writes_into_the_bucket_stops_no_gateway(gateways: dict[int, Gateway]) -> None:
-    """9.4, 9.9: what is no record of ours is ignored, now and after a restart, and the certificate
-    in whose place it stands is ordered anew; clients are told no root but the gateways' own.
+    """9.4, 9.9: foreign records are ignored, even after a restart.
+
+    The overwritten certificate is ordered again, and clients only ever receive the gateways' own
+    root.
     """
     gateway = next(iter(gateways.values()))
     wait_until(lambda: served(gateway))
@@ -146,7 +149,7 @@ GOOD = json.loads(CertificateRecord((BASE_DOMAIN,)).encode())
     ids=str,
 )
 def test_a_record_of_another_form_is_refused(change: dict[str, Any]) -> None:
-    """9.4: whoever reads one has to reckon with a ValueError alone."""
+    """9.4: decoding a malformed record only ever raises ValueError."""
     assert CertificateRecord.decode(KEY, json.dumps(GOOD).encode()).names == (BASE_DOMAIN,)
     with pytest.raises(ValueError, match=r"\w"):
         CertificateRecord.decode(KEY, json.dumps(GOOD | change).encode())

@@ -1,4 +1,4 @@
-"""The directory of clusters in real gateways: from a file, from each other, and without one."""
+"""The cluster directory in real gateways: loaded from a file, from peers, or missing."""
 
 import json
 import os
@@ -49,9 +49,10 @@ def degraded(gateway: Gateway) -> list[str]:
 
 
 def test_a_gateway_is_a_validator_for_others(clusters: list[Cluster], tmp_path: Path) -> None:
-    """4.3: validators are polled at the very endpoint that each gateway serves; 4.4: when the one
-    that has the file is gone, the list serves for its grace and no longer, though gateways that
-    have it from each other go on.
+    """4.3, 4.4: every gateway serves the endpoint that validators are polled on.
+
+    When the gateway with the file stops, the list expires after its grace period, even if the
+    remaining gateways keep polling each other.
     """
     path = tmp_path / "clusters.json"
     path.write_bytes(list_text(listed("c1", 1), listed("c2", 2)))
@@ -72,7 +73,7 @@ def test_a_gateway_is_a_validator_for_others(clusters: list[Cluster], tmp_path: 
     assert (known["owner"], known["mode"]) == (parse(path.read_bytes()).owner("shop"), "fresh")
     path.write_bytes(list_text(listed("c1", 1), listed("c2", 2), listed("c3", 3)))
     wait_until(lambda: voters(follower) == ["c1", "c2", "c3"])
-    # From now on the two could only have it from each other.
+    # From here on, the two gateways can only get the list from each other.
     second = clusters[1].gateway(
         config(
             tmp_path,
@@ -92,7 +93,7 @@ def test_a_gateway_is_a_validator_for_others(clusters: list[Cluster], tmp_path: 
 
 
 def test_a_gateway_without_its_directory_serves(clusters: list[Cluster], tmp_path: Path) -> None:
-    """11.2: started without a directory it serves and says so; a list counts when it comes."""
+    """11.2: a gateway without a directory serves in degraded mode until a list arrives."""
     path = tmp_path / "clusters.json"
     gateway = clusters[0].gateway(config(tmp_path, "c1", file=str(path)))
     host = clusters[0].host()
@@ -106,7 +107,7 @@ def test_a_gateway_without_its_directory_serves(clusters: list[Cluster], tmp_pat
 
 
 def test_a_gateway_that_is_not_listed_is_told(clusters: list[Cluster], tmp_path: Path) -> None:
-    """4.5: a cluster whose entry lacks its key is told so, for peers believe no forward of it."""
+    """4.5: a key missing from the directory is reported, because peers will reject forwards."""
     path = tmp_path / "clusters.json"
     path.write_bytes(list_text(listed("c1", 1, keys=[identity_of("other").public_key.text])))
     gateway = clusters[0].gateway(config(tmp_path, "c1", file=str(path)))
@@ -117,7 +118,7 @@ def test_a_gateway_that_is_not_listed_is_told(clusters: list[Cluster], tmp_path:
 
 
 def test_a_reload_takes_a_directory_in(clusters: list[Cluster], tmp_path: Path) -> None:
-    """11.1: SIGHUP takes a directory in, or another one."""
+    """11.1: SIGHUP loads a newly configured or changed directory."""
     gateway = clusters[0].gateway(config(tmp_path, "c1"))
     assert told(gateway)[1]["error"]["reason"] == "no_directory"
     path = tmp_path / "clusters.json"

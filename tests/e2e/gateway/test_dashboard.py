@@ -1,4 +1,4 @@
-"""The operators' page in a real browser, as somebody on call opens it."""
+"""The dashboard in a real browser, as an on-call operator would use it."""
 
 import signal
 import subprocess
@@ -48,7 +48,7 @@ globalThis.fetch = async (path, options) => {
 };
 document.dispatchEvent(new Event("visibilitychange"));
 """
-"""Has the page draw its hosts 100 times, each time in another order."""
+"""Script that renders the host list 100 times, each time in a different order."""
 HIDE = """
 const ask = fetch, streams = [];
 globalThis.fetch = (path, options) => {
@@ -60,18 +60,18 @@ Object.defineProperty(document, "hidden", { value: true });
 document.dispatchEvent(new Event("visibilitychange"));
 streams.map(signal => signal.aborted);
 """
-"""Has the page follow the gateway anew, then hides it. Says which streams have ended."""
+"""Script that reconnects the dashboard, hides it, and reports which streams closed."""
 
 
 def link_to(gateway: Gateway, *options: str) -> str:
-    """Return what `smartgw dashboard` prints."""
+    """Return the link that `smartgw dashboard` prints."""
     address = f"127.0.0.1:{gateway.internal_port}"
     return run("dashboard", "--endpoint", address, *options)[1].strip()
 
 
 @asynccontextmanager
 async def signed_in(chromium: Chromium, gateway: Gateway, *options: str) -> AsyncIterator[Page]:
-    """Open the page by its link."""
+    """Open the dashboard using its sign-in link."""
     async with chromium.page("about:blank") as page:
         await page.command("Page.navigate", url=link_to(gateway, *options))
         await page.until("!!document.querySelector('#chart canvas')")
@@ -81,8 +81,9 @@ async def signed_in(chromium: Chromium, gateway: Gateway, *options: str) -> Asyn
 async def test_the_page_shows_what_is_wrong(
     cluster: Cluster, chromium: Chromium, tmp_path: Path
 ) -> None:
-    """17.13, 17.16, 17.19: the cause and the next step; how old that is while the gateway does not
-    answer; whoever is signed in stays so while it restarts.
+    """17.13, 17.16, 17.19: the dashboard shows each problem's cause and next step.
+
+    It shows the age of its data while the gateway is down, and sessions survive a restart.
     """
     with Gateway(cluster, {"state": {"dir": str(tmp_path / "state")}}) as gateway:
         text = gateway.config.read_text()
@@ -94,7 +95,8 @@ async def test_the_page_shows_what_is_wrong(
             problem = await page.until("document.querySelector('.warning')?.innerText")
             assert "nonsense: is not a known setting" in problem
             assert "Next: Fix the file" in problem
-            # 17.17: a sign and a word, not only a color (Kubernetes dashboard 7132).
+            # 17.17: severity uses a symbol and a label, not just a color (Kubernetes dashboard
+            # 7132).
             assert problem.split()[:2] == ["▲", "warning"]
             gateway.config.write_text(text)
             gateway.kill()
@@ -110,8 +112,9 @@ async def test_the_page_shows_what_is_wrong(
 async def test_everybody_can_use_the_page(
     gateway: Gateway, make_host: MakeHost, chromium: Chromium, tmp_path: Path
 ) -> None:
-    """17.13, 17.15: WCAG 2.2 AA as far as axe-core sees it, on a phone, in light and dark; and all
-    of it by the keyboard.
+    """17.13, 17.15: the dashboard is keyboard accessible and passes axe-core (WCAG 2.2 AA).
+
+    The checks run at phone size, in both light and dark mode.
     """
     axe = _axe(tmp_path)
     host = make_host()
@@ -148,7 +151,7 @@ async def test_everybody_can_use_the_page(
 async def test_an_update_takes_nothing_away(
     gateway: Gateway, make_host: MakeHost, chromium: Chromium
 ) -> None:
-    """17.13: neither the focus nor the place nor what was typed, in 100 updates."""
+    """17.13: focus, scroll position and typed text survive 100 updates."""
     hosts = [make_host() for _ in range(4)]
     wait_until(lambda: {gateway.state(host.host_id) for host in hosts} == {"healthy"})
     async with signed_in(chromium, gateway) as page:
@@ -166,7 +169,7 @@ async def test_an_update_takes_nothing_away(
 async def test_buttons_say_what_would_happen(
     gateway: Gateway, make_host: MakeHost, chromium: Chromium
 ) -> None:
-    """17.19: with `--write`, and they ask once."""
+    """17.19: buttons require `--write` and ask for confirmation once."""
     host = make_host()
     wait_until(lambda: gateway.state(host.host_id) == "healthy")
     async with signed_in(chromium, gateway, "--write") as page:
@@ -183,7 +186,7 @@ async def test_buttons_say_what_would_happen(
 
 
 async def test_a_page_knows_routes_tunnels_and_changes(chromium: Chromium) -> None:
-    """17.15: where an app's requests go, how a host is reached, and who changed what."""
+    """17.15: the dashboard shows an app's routes, how hosts connect, and the change history."""
     cluster = Cluster(nats=Nats(jetstream=True).start())
     try:
         gateway = cluster.gateway({"state": {"bucket": BUCKET}})
@@ -200,12 +203,12 @@ async def test_a_page_knows_routes_tunnels_and_changes(chromium: Chromium) -> No
                 ):
                     await page.evaluate(f"location.hash = {view!r}")
                     await page.until(f"{MAIN}.innerText.includes({text!r})")
-                # The oldest one is the last.
+                # The oldest entry is listed last.
                 await page.evaluate("[...document.querySelectorAll('main th a')].pop().click()")
                 await page.until(f"{HEADING} == 'app.create of {host.app}'")
                 await page.until(f"{MAIN}.innerText.includes('limit')")
-                # 17.16: a tab that nobody sees asks for nothing (linkerd2 3773), and holds none
-                # of the browser's six connections (freenet-core 5213).
+                # 17.16: a hidden tab sends no requests (linkerd2 3773) and holds none of the
+                # browser's six connections (freenet-core 5213).
                 assert await page.evaluate(HIDE) == [True]
                 assert await page.errors() == []
     finally:
@@ -216,7 +219,7 @@ async def test_a_page_knows_routes_tunnels_and_changes(chromium: Chromium) -> No
 async def test_more_windows_than_the_browser_has_connections(
     cluster: Cluster, chromium: Chromium
 ) -> None:
-    """17.16: eight visible windows open, and each learns of a problem (freenet-core 5213)."""
+    """17.16: eight visible windows all load and show a new problem (freenet-core 5213)."""
     with Gateway(cluster) as gateway:
         async with AsyncExitStack() as stack:
             pages = []

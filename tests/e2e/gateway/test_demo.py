@@ -1,4 +1,4 @@
-"""The real demo: what it says, what it serves, and that it leaves nothing behind."""
+"""End-to-end tests of the demo's output, the apps it serves, and its cleanup."""
 
 import http.client
 import json
@@ -30,7 +30,7 @@ def demo(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Demo]:
 
 
 def test_demo_json_says_what_runs_where(demo: Demo) -> None:
-    """12.2: it writes demo.json before READY; keys for parts that do not exist yet are null."""
+    """12.2: demo.json is written before READY, with null for components not yet started."""
     facts = demo.facts()
     (cluster,) = facts.pop("clusters")
     assert list(facts.pop("tokens")) == ["service", "session", "caller", "key"]
@@ -52,7 +52,7 @@ def test_demo_json_says_what_runs_where(demo: Demo) -> None:
 
 
 def test_it_prints_lines_to_copy_and_pages_to_open(demo: Demo) -> None:
-    """12.1: prints what to try (copy-and-paste lines, the pages to open), then READY."""
+    """12.1: the demo prints commands to copy and pages to open, followed by READY."""
     port = demo.facts()["clusters"][0]["http"].rpartition(":")[2]
     text = "".join(demo.lines)
     assert f"  http://shop.smart-app.localhost:{port}/\n" in text
@@ -64,7 +64,7 @@ def test_it_prints_lines_to_copy_and_pages_to_open(demo: Demo) -> None:
 
 
 def test_it_serves_https(demo: Demo) -> None:
-    """9.1, 12.2: with a certificate of its own authority, `ca` in demo.json, and by HTTP/2."""
+    """9.1, 12.2: the demo serves HTTP/2 with a certificate from its CA (`ca` in demo.json)."""
     facts = demo.facts()
     port = int(facts["clusters"][0]["https"].rpartition(":")[2])
     context = ssl.create_default_context(cafile=facts["ca"])
@@ -80,7 +80,7 @@ def test_it_serves_https(demo: Demo) -> None:
 
 @pytest.mark.needs("dig")
 def test_names_of_apps_resolve(demo: Demo) -> None:
-    """12.1, 8.4: any app's hostname resolves, by the wire and over HTTP."""
+    """12.1, 8.4: every app hostname resolves, over both DNS and HTTP."""
     port = demo.facts()["clusters"][0]["dns"].rpartition(":")[2]
     wire = ["dig", "@127.0.0.1", "-p", port, "shop.smart-app.localhost", "+short"]
     done = subprocess.run(wire, capture_output=True, text=True, timeout=PATIENCE)
@@ -109,7 +109,7 @@ def test_secrets_are_for_their_owner_alone(demo: Demo) -> None:
 
 
 def test_the_tokens_count(demo: Demo) -> None:
-    """12.2, 10.1: demo.json has tokens: a service's, and a session's, which controls nothing."""
+    """12.2, 10.1: demo.json has a service token and a session token without control access."""
     facts = demo.facts()
     statuses = {
         role: api(facts, "/api/v3/status", {"Authorization": f"Bearer {token}"})
@@ -121,9 +121,9 @@ def test_the_tokens_count(demo: Demo) -> None:
 
 
 def test_its_apps_can_be_suspended_and_stay_so(tmp_path: Path) -> None:
-    """12.1, 10: the line that it prints suspends an app; a demo that starts again knows of it.
+    """12.1, 10: the printed command suspends an app, and the suspension survives a restart.
 
-    It also keeps the key for its model, so that READY waits for no write.
+    The demo also reuses its model key, so READY does not have to wait for a write.
     """
     keys = set()
     options = ("--port", "0", "--hosts", "1", "--clusters", "1")
@@ -154,7 +154,7 @@ def test_its_apps_can_be_suspended_and_stay_so(tmp_path: Path) -> None:
 
 
 def api(facts: dict[str, Any], path: str, fields: dict[str, str]) -> int:
-    """The status of a GET on the gateway's own hostname."""
+    """Return the status of a GET request to the gateway's own hostname."""
     (cluster,) = facts["clusters"]
     connection = http.client.HTTPConnection(cluster["http"], timeout=PATIENCE)
     try:
@@ -165,7 +165,7 @@ def api(facts: dict[str, Any], path: str, fields: dict[str, str]) -> int:
 
 
 def test_the_page_shows_who_served_it(demo: Demo) -> None:
-    """12.3: `/` shows app id, cluster, host id, the client address it was told, and a counter."""
+    """12.3: `/` shows the app ID, cluster, host ID, client address and a counter."""
     status, body = ask(demo.facts(), "/", app="blog")
     text = body.decode()
     assert status == 200
@@ -177,7 +177,7 @@ def test_the_page_shows_who_served_it(demo: Demo) -> None:
 
 
 def test_echo_tells_the_request_as_it_came(demo: Demo) -> None:
-    """12.3: `/echo` with JSON of method, raw target, headers in order, body length and sha256."""
+    """12.3: `/echo` returns the method, raw target, ordered headers, body length and SHA-256."""
     status, body = ask(demo.facts(), "/echo?a=%2F%27&", "PUT", body=b"abc")
     echo = json.loads(body)
     assert status == 200
@@ -194,7 +194,7 @@ def test_the_counter_is_kept_per_cluster(demo: Demo) -> None:
 
 
 def test_a_host_dials_its_gateway(demo: Demo) -> None:
-    """12.1, 13.1: it starts after READY, and its app is served like any other."""
+    """12.1, 13.1: the tunnel host starts after READY, and its app is served like any other."""
     wait_until(lambda: ask(demo.facts(), "/echo", app="wiki")[0] == 200)
     assert json.loads(ask(demo.facts(), "/echo", app="wiki")[1])["host_id"] == "laptop"
 
@@ -212,7 +212,7 @@ def test_status_bytes_and_slow(demo: Demo) -> None:
 
 
 async def test_events_and_websockets_pass(demo: Demo) -> None:
-    """12.3: `/sse` an event a second; `/ws` echoes WebSocket messages."""
+    """12.3: `/sse` sends one event per second, and `/ws` echoes WebSocket messages."""
     facts = demo.facts()
     origin = f"http://{facts['clusters'][0]['http']}"
     headers = {"Host": "shop.smart-app.localhost"}
@@ -241,7 +241,7 @@ def test_smartgw_status_finds_the_demo(demo: Demo) -> None:
 
 
 def test_one_demo_a_folder(demo: Demo) -> None:
-    """12.4: refused is exit code 1, and the remedy is named."""
+    """12.4: a second demo exits with 1 and suggests a fix."""
     with Demo(demo.folder) as second:
         _, errors = second.process.communicate(timeout=PATIENCE)
         assert second.process.returncode == 1
@@ -251,7 +251,7 @@ def test_one_demo_a_folder(demo: Demo) -> None:
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
 def test_the_end_leaves_no_process_and_no_port(tmp_path: Path, number: signal.Signals) -> None:
-    """12.1: it runs until Ctrl-C, which leaves no process and no port behind."""
+    """12.1: the demo runs until Ctrl-C and leaves no processes or open ports behind."""
     with Demo(tmp_path, "--port", "0", "--clusters", "1") as demo:
         facts = demo.ready().facts()
         demo.process.send_signal(number)
@@ -263,7 +263,7 @@ def test_the_end_leaves_no_process_and_no_port(tmp_path: Path, number: signal.Si
 
 
 def test_sigkill_leaves_no_process_and_no_port(tmp_path: Path) -> None:
-    """12.1: also after SIGKILL; and the folder can be used again at once."""
+    """12.1: SIGKILL also cleans up, and the directory can be reused immediately."""
     with Demo(tmp_path, "--port", "0", "--clusters", "2", "--hosts", "1") as demo:
         facts = demo.ready().facts()
         demo.process.kill()
@@ -278,7 +278,7 @@ def test_sigkill_leaves_no_process_and_no_port(tmp_path: Path) -> None:
 
 
 def test_a_taken_port_is_left_alone_and_a_dead_child_is_reported(tmp_path: Path) -> None:
-    """12.1: free ports where the wanted one is taken, on a wildcard address too."""
+    """12.1: the demo picks a free port if the requested one is in use, even on 0.0.0.0."""
     with socket.create_server(("0.0.0.0", 0)) as taken:
         wanted = taken.getsockname()[1]
         with Demo(tmp_path, "--port", str(wanted), "--hosts", "1", "--clusters", "1") as demo:
