@@ -1,8 +1,8 @@
-"""Every case of data/nats/messages.jsonl, and sisters of them, through wire and pool.
+"""Runs every case in data/nats/messages.jsonl, and variants of them, through decoder and pool.
 
-Where a case is not about the signature, its message is signed by an enrolled key, so that
-nothing but the fault can refuse it. Headers and reply subjects (N27, N28) never come this far:
-the gateway takes nothing but subject and payload.
+Unless a case is about the signature, its message is signed by an enrolled key, so that only the
+defect under test can cause a rejection. Headers and reply subjects (N27, N28) never get this
+far, because the gateway reads only the subject and payload.
 """
 
 import json
@@ -41,7 +41,7 @@ Published = tuple[str, bytes]
 
 
 class Gateway:
-    """Wire and pool as the listener joins them. h1 (shop) is healthy, h2 (blog) enrolled."""
+    """A decoder and pool wired like the listener. h1 (shop) is healthy; h2 (blog) is enrolled."""
 
     def __init__(self) -> None:
         self.pool = Pool(CLUSTER)
@@ -75,7 +75,7 @@ class Gateway:
         return record
 
     def drops(self, published: Published, *reasons: MessageFault) -> None:
-        """The message is counted under one of `reasons`, and nothing else comes of it."""
+        """Assert that the message is counted under one of `reasons` and has no other effect."""
         records, counted = self.pool.records(), sum(self.pool.counters.values())
         (ignored,) = self.publish(published)
         assert isinstance(ignored, Ignored)
@@ -84,7 +84,7 @@ class Gateway:
         assert ignored.detail.isprintable()
         assert self.pool.records() == records
         assert sum(self.pool.counters.values()) == counted + 1
-        # The connection lives: what h1 says next is heard.
+        # The next valid message from h1 is still accepted.
         self.h1.sequence += 1000
         assert self.publish(self.encoded(self.h1, MessageKind.HEARTBEAT)) == []
 
@@ -95,7 +95,7 @@ def gateway() -> Gateway:
 
 
 def resigned(gateway: Gateway, **members: object) -> Published:
-    """A good announcement of h1 with other members, signed by h1's enrolled key."""
+    """Return an announcement from h1 with overridden fields, signed by its enrolled key."""
     good = members_of(gateway.h1.message(MessageKind.ANNOUNCE, NOW))
     return sign_raw(ANNOUNCE, json.dumps(good | members).encode(), gateway.h1.identity)
 
@@ -304,13 +304,13 @@ CASES: dict[str, Callable[[Gateway], None]] = {
 
 
 def test_every_case_is_tried() -> None:
-    """1.2: Whatever stands in the file has a test here."""
+    """1.2: every case has a test."""
     assert list(CASES) == list(ROWS)
 
 
 @pytest.mark.parametrize("case", CASES)
 def test_case(gateway: Gateway, case: str) -> None:
-    """1.2: What comes of each message is what the file says; see `want` there."""
+    """1.2: Each message has the outcome given in its `want` field."""
     CASES[case](gateway)
 
 
@@ -318,7 +318,7 @@ Publish = Callable[[Gateway], Published]
 
 
 def h1_with(kind: MessageKind, **changes: int) -> Publish:
-    """h1's next message, with its counters changed relative to what they are."""
+    """Build h1's next message, with the given offsets added to its counters."""
 
     def publish(gateway: Gateway) -> Published:
         now = {name: getattr(gateway.h1, name) + change for name, change in changes.items()}
@@ -335,7 +335,7 @@ def h1_signed(kind: MessageKind, cluster: str = CLUSTER, signer: str = "h1") -> 
 
 
 def h1_moved(kind: MessageKind) -> Publish:
-    """A message that h1 signed for another cluster, on the subject of this one."""
+    """Build a message that h1 signed for another cluster, on this cluster's subject."""
 
     def publish(gateway: Gateway) -> Published:
         _, payload = encode(gateway.h1.message(kind, NOW), "c2", gateway.h1.identity)
@@ -403,12 +403,12 @@ for each in MessageKind:
 
 @pytest.mark.parametrize(("publish", "reason"), SIBLINGS.values(), ids=SIBLINGS.keys())
 def test_sibling(gateway: Gateway, publish: Publish, reason: MessageFault) -> None:
-    """1.2: Refused, counted by reason and ignored."""
+    """1.2: Each variant is rejected, counted by reason and ignored."""
     gateway.drops(publish(gateway), reason)
 
 
 def test_captured_stream_is_worth_nothing(gateway: Gateway) -> None:
-    """1.2: Replayed messages are refused, in any order, after a leave and after a new boot."""
+    """1.2: Replays are rejected in any order, after a leave and after a restart."""
     kinds = (MessageKind.HEARTBEAT, MessageKind.ANNOUNCE, MessageKind.HEARTBEAT, MessageKind.LEAVE)
     captured = [gateway.encoded(gateway.h1, kind) for kind in kinds]
     for published in captured:
@@ -426,7 +426,7 @@ def test_captured_stream_is_worth_nothing(gateway: Gateway) -> None:
 
 
 def test_no_apps_is_not_a_fault(gateway: Gateway) -> None:
-    """1.3: A heartbeat carries the full description, be its list of apps empty."""
+    """1.3: empty app list is valid."""
     actions = gateway.publish(resigned(gateway, apps=[]))
     assert any(isinstance(action, Update) for action in actions)
     assert gateway.at("h1").apps == ()

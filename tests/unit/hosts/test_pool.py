@@ -1,4 +1,4 @@
-"""The pool's rules, one by one: what comes in, and what the pool says is to be done."""
+"""Tests each rule of the host pool: its inputs and the resulting actions."""
 
 from collections import Counter
 from dataclasses import replace
@@ -43,7 +43,7 @@ def h1() -> Speaker:
     return Speaker()
 
 
-# 1.2 and 1.3: which messages count
+# 1.2 and 1.3: message validation
 
 
 @pytest.mark.parametrize("kind", [ANNOUNCE, HEARTBEAT])
@@ -61,7 +61,7 @@ def test_first_message_is_announcement(play: Playbook, h1: Speaker, kind: Messag
 
 
 def test_badly_signed(play: Playbook, h1: Speaker) -> None:
-    """1.2: A forged `leave` must not remove a host; a forged heartbeat not keep a dead one."""
+    """1.2: A forged `leave` cannot remove a host, and a forged heartbeat cannot keep it alive."""
     play.routed(h1)
     for kind in MessageKind:
         play.refused(signed(h1.message(kind), identity_of("h2")), MessageFault.BAD_SIGNATURE)
@@ -80,7 +80,7 @@ def test_replay(play: Playbook, h1: Speaker) -> None:
 
 
 def test_superseded_boot(play: Playbook, h1: Speaker) -> None:
-    """1.2: Messages of a superseded boot are refused, a leave of it too."""
+    """1.2: Messages from a superseded boot are rejected, including `leave`."""
     old = replace(h1, boot=99, sequence=500)
     play.routed(h1)
     for kind in MessageKind:
@@ -88,7 +88,7 @@ def test_superseded_boot(play: Playbook, h1: Speaker) -> None:
 
 
 def test_new_boot_counts_anew(play: Playbook, h1: Speaker) -> None:
-    """1.2: The sequence rises within a boot; a higher boot id begins anew."""
+    """1.2: The sequence increases within a boot and restarts with a higher boot ID."""
     h1.sequence = 900
     play.routed(h1)
     h1.boot = 101
@@ -100,7 +100,7 @@ def test_new_boot_counts_anew(play: Playbook, h1: Speaker) -> None:
 
 @pytest.mark.parametrize("late", [-600.0, -30.1, 30.1, 600.0])
 def test_stale(play: Playbook, h1: Speaker, late: float) -> None:
-    """1.2: Stale messages (beyond ±30 s) are counted and ignored; the skew is told."""
+    """1.2: Messages more than 30 s off are counted and ignored, and the skew is reported."""
     play.refused(h1.signed(HEARTBEAT, now=late), MessageFault.STALE)
     (ignored,) = play.receive(h1.signed(HEARTBEAT, now=late))
     assert isinstance(ignored, Ignored)
@@ -129,7 +129,7 @@ def test_not_enrolled_is_never_dialed(h1: Speaker) -> None:
 
 
 def test_provisional_goes_after_30_s(h1: Speaker) -> None:
-    """1.5: Provisional: known, never routed, gone after 30 s."""
+    """1.5: A provisional host is never routed to."""
     play = Playbook()
     play.say(h1, ANNOUNCE)
     assert play.tick(29.9) == []
@@ -138,7 +138,7 @@ def test_provisional_goes_after_30_s(h1: Speaker) -> None:
 
 
 def test_other_reasons_for_no_trust(h1: Speaker) -> None:
-    """1.4: An enrollment gives the cluster a host belongs to and an expiry."""
+    """1.4: An enrollment is valid only for its cluster and until it expires."""
     for entry, reason in (
         (enrollment(cluster="c2"), "wrong_cluster"),
         (enrollment(expires=WALL), "expired_enrollment"),
@@ -149,7 +149,7 @@ def test_other_reasons_for_no_trust(h1: Speaker) -> None:
 
 
 def test_entry_of_our_cluster_counts(h1: Speaker) -> None:
-    """1.4: An enrollment gives the cluster a host belongs to."""
+    """1.4: local cluster entry takes precedence."""
     play = Playbook(enrollment(cluster="c2", key_of="x"), enrollment(), enrollment(cluster="c3"))
     play.routed(h1)
 
@@ -160,13 +160,13 @@ def test_unknown_key(play: Playbook) -> None:
 
 
 def test_leave_of_nobody(play: Playbook) -> None:
-    """1.2: A leave of a host that is not known changes nothing."""
+    """1.2: A leave from an unknown host changes nothing."""
     assert play.say(Speaker(), LEAVE) == []
     play.refused(Speaker("h9").signed(LEAVE), MessageFault.NOT_ENROLLED)
 
 
 def test_stranger_leaves(h1: Speaker) -> None:
-    """1.5: A provisional host that leaves is gone."""
+    """1.5: A provisional host is removed when it leaves."""
     play = Playbook()
     play.say(h1, ANNOUNCE)
     play.refused(signed(h1.message(LEAVE), identity_of("h2")), MessageFault.BAD_SIGNATURE)
@@ -174,7 +174,7 @@ def test_stranger_leaves(h1: Speaker) -> None:
 
 
 def test_stranger_is_bound_to_its_first_key(h1: Speaker) -> None:
-    """N03: Old binding kept, refused and counted; never a silent key change."""
+    """N03: A different key is rejected and counted, never silently adopted."""
     play = Playbook()
     play.say(h1, ANNOUNCE)
     play.refused(Speaker(key_of="other", boot=999).signed(ANNOUNCE), MessageFault.KEY_CHANGED)
@@ -211,7 +211,7 @@ def test_enrollment_expires(h1: Speaker) -> None:
 
 
 def test_enrolled_key_changes(play: Playbook, h1: Speaker) -> None:
-    """1.4: The enrollment list gives the key: another key there ends the old one at once."""
+    """1.4: Changing the enrolled key immediately invalidates the old key."""
     play.routed(h1)
     record = updated(play.enroll(enrollment(key_of="new"), now=1.0))
     assert (record.state, record.reason) == (UNHEALTHY, "key_changed")
@@ -225,7 +225,7 @@ def test_enrolled_key_changes(play: Playbook, h1: Speaker) -> None:
 
 
 def test_enrolled_later(h1: Speaker) -> None:
-    """1.4: What a stranger becomes is the enrollment list's to say: its key's, and no other."""
+    """1.4: A provisional host is promoted only if the enrollment list has its key."""
     play = Playbook()
     play.say(h1, ANNOUNCE)
     actions = play.enroll(enrollment(), now=1.0)
@@ -239,7 +239,7 @@ def test_enrolled_later(h1: Speaker) -> None:
 
 
 def test_apps_are_granted_one_by_one() -> None:
-    """1.4: An announcement for an app its host may not serve is refused for that app."""
+    """1.4: Only the announced apps that the host is not enrolled for are rejected."""
     play = Playbook(enrollment(apps=("shop", "blog-*")))
     host = Speaker(apps=("shop", "admin", "blog-7", "Shop"))
     record = play.routed(host)
@@ -251,7 +251,7 @@ def test_apps_are_granted_one_by_one() -> None:
 
 
 def test_enrolled_apps_change(play: Playbook, h1: Speaker) -> None:
-    """1.4: The list in force says which apps a host may serve; routing others ends at once."""
+    """1.4: Routing stops immediately for apps that are removed from the enrollment."""
     play.routed(h1)
     record = updated(play.enroll(enrollment(apps=("blog",)), now=1.0))
     assert (record.state, record.apps) == (HEALTHY, ())
@@ -259,7 +259,7 @@ def test_enrolled_apps_change(play: Playbook, h1: Speaker) -> None:
 
 
 def test_first_use() -> None:
-    """1.4: `trust = "first-use"` exists for development, is off by default."""
+    """1.4: `first-use` mode is meant for development and is off by default."""
     assert PoolSettings().trust == "enrollment"
     play = Playbook(enrollment("h2"), settings=PoolSettings(trust="first-use"))
     record = play.routed(Speaker(apps=("any", "thing")))
@@ -286,7 +286,7 @@ def test_three_missed_heartbeats(play: Playbook, h1: Speaker) -> None:
 
 
 def test_only_a_later_ping_counts(play: Playbook, h1: Speaker) -> None:
-    """1.7: A lease expires only after the bus answered a PING sent after the lease was due."""
+    """1.7: A lease expires only after NATS answers a PING that was sent after it was due."""
     play.routed(h1)
     assert play.tick(15.0) == [AskBus()]
     assert play.tick(16.0) == []
@@ -299,7 +299,7 @@ def test_only_a_later_ping_counts(play: Playbook, h1: Speaker) -> None:
 
 
 def test_bus_that_does_not_answer_is_asked_again(play: Playbook, h1: Speaker) -> None:
-    """1.7: A lease expires only after the bus has answered."""
+    """1.7: A lease expires only after NATS has answered."""
     play.routed(h1)
     asked = [now for now in range(15, 35) if AskBus() in play.tick(float(now))]
     assert asked == list(range(15, 35, 2))
@@ -307,7 +307,7 @@ def test_bus_that_does_not_answer_is_asked_again(play: Playbook, h1: Speaker) ->
 
 
 def test_bus_away(play: Playbook, h1: Speaker) -> None:
-    """1.7: While the bus is away nothing expires; on return leases get a full term."""
+    """1.7: Nothing expires during an outage, and leases restart in full afterward."""
     play.routed(h1)
     play.pool.bus_lost(10.0)
     assert play.tick(1000.0)
@@ -320,7 +320,7 @@ def test_bus_away(play: Playbook, h1: Speaker) -> None:
 
 
 def test_nobody_is_forgotten_while_the_bus_is_away(play: Playbook, h1: Speaker) -> None:
-    """1.7: While the bus is away nothing expires, and verification goes on."""
+    """1.7: Nothing expires, and verification continues."""
     play.say(Speaker("x1"), ANNOUNCE)
     asked = verify(play.say(h1, ANNOUNCE))
     play.pool.bus_lost(1.0)
@@ -331,7 +331,7 @@ def test_nobody_is_forgotten_while_the_bus_is_away(play: Playbook, h1: Speaker) 
 
 
 def test_all_come_back_at_once() -> None:
-    """1.7: On return of the bus re-verification is spread out."""
+    """1.7: Reverification is spread out after NATS recovers."""
     hosts = [Speaker(f"h{n}") for n in range(300)]
     play = Playbook(*(enrollment(host.host_id) for host in hosts))
     for host in hosts:
@@ -353,7 +353,7 @@ def test_all_come_back_at_once() -> None:
 
 
 def test_stall(play: Playbook, h1: Speaker) -> None:
-    """1.7: A 12 s stall costs no host its place."""
+    """1.7: A 12 s event loop stall does not make any host unhealthy."""
     play.routed(h1)
     play.say(h1, HEARTBEAT, 5.0)
     play.pool.stalled(12.0, 20.0)
@@ -365,7 +365,7 @@ def test_stall(play: Playbook, h1: Speaker) -> None:
 
 @pytest.mark.parametrize("step", [3600.0, -3600.0, 1e9])
 def test_clock_jump(step: float) -> None:
-    """1.7: A gateway whose clock jumped must not demote anyone for it."""
+    """1.7: A jump in the gateway's clock does not demote any host."""
     hosts = [Speaker(f"h{n}") for n in range(3)]
     play = Playbook(*(enrollment(h.host_id, expires=WALL + 1800) for h in hosts))
     for host in hosts:
@@ -384,7 +384,7 @@ def test_clock_jump(step: float) -> None:
 
 
 def test_clock_set_right(h1: Speaker) -> None:
-    """1.2: The time counts by the wall clock: once that was set right, hosts are heard."""
+    """1.2: Messages are accepted again once the wall clock is corrected."""
     play = Playbook(enrollment(), wall=WALL + 3600)
     play.refused(h1.signed(HEARTBEAT, 1.0), MessageFault.STALE, 1.0)
     play.wall = WALL
@@ -406,7 +406,7 @@ def test_leave(play: Playbook, h1: Speaker) -> None:
 
 
 def test_back_from_unhealthy(play: Playbook, h1: Speaker) -> None:
-    """1.5: From unhealthy back to healthy always takes a fresh verification."""
+    """1.5: An unhealthy host must be verified again to become healthy."""
     play.routed(h1)
     old = verify(play.say(h1, ANNOUNCE, 5.0))
     play.say(h1, LEAVE, 6.0)
@@ -418,7 +418,7 @@ def test_back_from_unhealthy(play: Playbook, h1: Speaker) -> None:
 
 
 def test_good_verdict_for_a_silent_host(play: Playbook, h1: Speaker) -> None:
-    """1.5: Healthy is verified and lease fresh."""
+    """1.5: A host is healthy only if it is verified and its lease is current."""
     asked = verify(play.say(h1, ANNOUNCE))
     assert play.pool.verdict(asked.ticket, OK, 15.0) == []
     assert play.at(h1).state is PROVISIONAL
@@ -438,7 +438,7 @@ def test_transitions_are_total() -> None:
 
 
 def test_flood_by_number(play: Playbook, h1: Speaker) -> None:
-    """1.5: Provisional hosts are capped in number, and push out nobody."""
+    """1.5: The number of provisional hosts is capped, and they evict no other host."""
     play.routed(h1)
     for n in range(1000):
         play.say(Speaker(f"x{n}"), ANNOUNCE)
@@ -452,7 +452,7 @@ def test_flood_by_number(play: Playbook, h1: Speaker) -> None:
 
 
 def test_flood_by_bytes(play: Playbook, h1: Speaker) -> None:
-    """1.5: Provisional hosts are capped in bytes, by what they say later too."""
+    """1.5: The size of provisional hosts is capped, including their later messages."""
     play.routed(h1)
     big = tuple("a" * 250 + str(n) for n in range(200))
     hosts = [Speaker(f"x{n}", apps=big) for n in range(100)]
@@ -480,7 +480,7 @@ def test_cap_of_hosts() -> None:
 
 
 def test_first_use_is_capped_until_verified() -> None:
-    """1.5: Capped in number: a host that nobody vouches for counts until it has proven its key."""
+    """1.5: A first-use host counts toward the provisional cap until it proves its key."""
     play = Playbook(settings=PoolSettings(trust="first-use", max_provisional=1))
     asked = verify(play.say(Speaker("h1"), ANNOUNCE))
     play.refused(Speaker("h2").signed(ANNOUNCE), MessageFault.TOO_MANY)
@@ -492,7 +492,7 @@ def test_first_use_is_capped_until_verified() -> None:
 
 
 def test_verified_again(play: Playbook, h1: Speaker) -> None:
-    """2.2: Verified again every 60 s (jittered)."""
+    """2.2: Hosts are reverified every 60 s, with jitter."""
     play.routed(h1)
     asked = []
     for second in range(1, 601):
@@ -510,7 +510,7 @@ def test_verified_again(play: Playbook, h1: Speaker) -> None:
 
 @pytest.mark.parametrize("why", ["announce", "boot", "suspect"])
 def test_verified_when_something_happened(play: Playbook, h1: Speaker, why: str) -> None:
-    """2.2: Verified again on re-announce; 3.7: a suspect is challenged at once."""
+    """2.2: Announcing again triggers verification, as does being suspected (3.7)."""
     play.routed(h1)
     if why == "boot":
         h1.boot += 1
@@ -525,7 +525,7 @@ def test_verified_when_something_happened(play: Playbook, h1: Speaker, why: str)
 
 
 def test_challenges_are_spaced(play: Playbook, h1: Speaker) -> None:
-    """1.8: However often a host announces, challenges stay few."""
+    """1.8: Frequent announcements do not cause frequent challenges."""
     play.routed(h1)
     asked = 0
     for tenth in range(1, 101):
@@ -538,7 +538,7 @@ def test_challenges_are_spaced(play: Playbook, h1: Speaker) -> None:
 
 
 def test_failed_verification(play: Playbook, h1: Speaker) -> None:
-    """2.2: Signing wrongly drops the host until it verifies again."""
+    """2.2: An invalid signature removes the host from routing until it is verified again."""
     play.routed(h1)
     asked = verify(play.say(h1, ANNOUNCE, 5.0))
     record = updated(play.pool.verdict(asked.ticket, BAD, 5.0))
@@ -558,7 +558,7 @@ def test_failed_verification(play: Playbook, h1: Speaker) -> None:
 
 
 def test_silent_failure_is_not_tried_for_ever(play: Playbook, h1: Speaker) -> None:
-    """1.5: Unhealthy hosts are kept 5 minutes; a silent one is not challenged meanwhile."""
+    """1.5: A silent unhealthy host is kept for 5 minutes without challenges."""
     play.pool.verdict(verify(play.say(h1, ANNOUNCE)).ticket, BAD, 0.0)
     asked = 0
     for second in range(1, 300):
@@ -571,7 +571,7 @@ def test_silent_failure_is_not_tried_for_ever(play: Playbook, h1: Speaker) -> No
 
 
 def test_talking_failure_is_kept(play: Playbook, h1: Speaker) -> None:
-    """1.5: Kept for status while it is heard: status must not forget why it is not routed."""
+    """1.5: Status keeps showing why the host is not routed to."""
     for second in range(0, 1000, 5):
         for action in play.say(h1, HEARTBEAT, second) + play.tick(second):
             assert not isinstance(action, Remove)
@@ -581,7 +581,7 @@ def test_talking_failure_is_kept(play: Playbook, h1: Speaker) -> None:
 
 
 def test_stale_verdict(play: Playbook, h1: Speaker) -> None:
-    """2.2: A verdict counts once, and only for the boot and the address it was asked for."""
+    """2.2: A verdict applies once, and only to the boot and address it was requested for."""
     first = verify(play.say(h1, ANNOUNCE))
     h1.boot += 1
     actions = play.say(h1, ANNOUNCE, 1.0)
@@ -601,13 +601,13 @@ def test_stale_verdict(play: Playbook, h1: Speaker) -> None:
 
 
 def test_heartbeat_that_says_nothing_new(play: Playbook, h1: Speaker) -> None:
-    """1.8: Traffic does not feel it: an unchanged heartbeat asks for nothing."""
+    """1.8: unchanged heartbeat causes no actions."""
     play.routed(h1)
     assert play.say(h1, HEARTBEAT, 5.0) == []
 
 
 def test_description_changes(play: Playbook, h1: Speaker) -> None:
-    """1.3: A heartbeat carries the full description; what changed in it counts at once."""
+    """1.3: Changes to the description in a heartbeat apply immediately."""
     play.routed(h1)
     message = altered(h1.message(HEARTBEAT, 5.0), weight=7, region="us", version="2", apps=())
     record = updated(play.receive(signed(message, h1.identity), 5.0))
@@ -615,17 +615,17 @@ def test_description_changes(play: Playbook, h1: Speaker) -> None:
     assert record.state is HEALTHY
 
 
-# 3.7: hosts whose app takes no connections
+# 3.7: hosts whose app is not accepting connections
 
 
 def test_a_host_without_its_app_is_not_routed(play: Playbook, h1: Speaker) -> None:
-    """3.7: A sidecar whose app takes no connections says so: no traffic, and status tells why."""
+    """3.7: A sidecar whose app is down gets no traffic, and status shows the reason."""
     play.routed(h1)
     h1.ready = False
     record = updated(play.say(h1, HEARTBEAT, 1.0))
     assert (record.state, record.reason) == (UNHEALTHY, "app_unreachable")
     assert "URL" in record.detail
-    # Neither its turn nor the data path has it verified meanwhile, which could only mislead.
+    # Neither the schedule nor the data plane triggers a verification in the meantime.
     assert play.say(h1, ANNOUNCE, 2.0) == play.pool.suspect("h1", 2.0) == play.tick(70.0) == []
     h1.ready = True
     asked = verify(play.say(h1, ANNOUNCE, 71.0))
@@ -634,7 +634,7 @@ def test_a_host_without_its_app_is_not_routed(play: Playbook, h1: Speaker) -> No
 
 
 def test_a_host_that_begins_without_its_app(play: Playbook, h1: Speaker) -> None:
-    """3.7: It is shown with its reason from the first word on, and serves when its app does."""
+    """3.7: The host is listed with its reason at once, and serves when its app is ready."""
     h1.ready = False
     assert updated(play.say(h1, ANNOUNCE)).reason == "app_unreachable"
     h1.ready = True
@@ -643,7 +643,7 @@ def test_a_host_that_begins_without_its_app(play: Playbook, h1: Speaker) -> None
 
 
 def test_an_app_that_goes_while_its_host_is_verified(play: Playbook, h1: Speaker) -> None:
-    """3.7, 2.2: A verdict that was on its way makes no host healthy whose app has gone."""
+    """3.7, 2.2: A pending verdict does not make a host healthy after its app stops."""
     asked = verify(play.say(h1, ANNOUNCE))
     h1.ready = False
     play.say(h1, HEARTBEAT, 0.1)
@@ -652,7 +652,7 @@ def test_an_app_that_goes_while_its_host_is_verified(play: Playbook, h1: Speaker
 
 
 def test_a_host_moves_while_its_app_is_away(play: Playbook, h1: Speaker) -> None:
-    """2.2, 3.7: What serves nothing keeps no old address."""
+    """2.2, 3.7: A host that is not serving does not keep its old address."""
     play.routed(h1)
     h1.ready = False
     h1.address = "http://10.0.0.2:8001"
@@ -663,7 +663,7 @@ def test_a_host_moves_while_its_app_is_away(play: Playbook, h1: Speaker) -> None
 
 
 def test_a_stranger_without_its_app_is_a_stranger(play: Playbook) -> None:
-    """1.5: Nobody is told more of a host that is not enrolled."""
+    """1.5: Status reveals nothing more about an unenrolled host."""
     stranger = Speaker("x1", ready=False)
     assert updated(play.say(stranger, ANNOUNCE)).reason == "not_enrolled"
     play.say(stranger, HEARTBEAT, 1.0)

@@ -1,4 +1,4 @@
-"""A dump of a pool has all that it is: whatever field is added must be in it."""
+"""Tests that a pool dump contains every field, including fields added later."""
 
 import json
 from collections.abc import Callable, Iterator
@@ -26,17 +26,17 @@ GIVEN: dict[type, set[str]] = {
     Leases: {"_term"},
     WallClock: {"_skew"},
 }
-"""What whoever loads a dump gives, from the configuration of the recording."""
+"""Fields that the loader supplies from the recording's configuration."""
 DERIVED: dict[type, set[str]] = {
     Pool: {"_apps", "_strangers", "_stranger_bytes", "_changed", "_out"},
     HealthCheckSchedule: {"_by_ticket"},
     Timers: {"_queued", "_heap"},
 }
-"""What follows from the rest, or is empty between two inputs; compared after a load."""
+"""Fields that are derived or empty between inputs. They are compared after loading."""
 
 
 def lived() -> Pool:
-    """A pool in which every kind of thing has happened."""
+    """Return a pool that has processed every kind of event."""
     pool = Pool(CLUSTER, PoolSettings())
     key = identity_of("h1").public_key
     pool.enroll([Enrollment("h1", key, CLUSTER, ("*", "named"), WALL + 999.0)], 0.0, WALL)
@@ -58,7 +58,7 @@ def names(part: object) -> set[str]:
 
 
 def fields(part: object) -> Iterator[tuple[str, object, str]]:
-    """Where each field is: a path for people, the object and the name, of all parts."""
+    """Yield a readable path, the owning object and the name of every field, recursively."""
     for name in names(part) - GIVEN.get(type(part), set()) - DERIVED.get(type(part), set()):
         value = getattr(part, name)
         path = f"{type(part).__name__}.{name}"
@@ -73,7 +73,7 @@ def fields(part: object) -> Iterator[tuple[str, object, str]]:
 
 
 def another(value: Any) -> Any:
-    """A value of the same kind that is another one."""
+    """Return a different value of the same type."""
     if isinstance(value, dict):
         return dict(list(value.items())[1:]) if value else {"x": 1.0}
     if isinstance(value, bool):
@@ -84,7 +84,7 @@ def another(value: Any) -> Any:
 
 
 def state(part: Any) -> Any:
-    """All that a part is, as values that can be compared."""
+    """Return the full state of a component as comparable values."""
     if isinstance(part, PARTS):
         kept = names(part) - ({"_heap", "_queued"} if isinstance(part, Timers) else set())
         return type(part).__name__, {name: state(getattr(part, name)) for name in kept}
@@ -94,7 +94,7 @@ def state(part: Any) -> Any:
 
 
 def test_every_field_is_dumped() -> None:
-    """1.9: what is not in a dump could not be explained from one."""
+    """1.9: a dump must contain everything needed to explain the pool's behavior."""
     pool = lived()
     before = plain_of(pool)
     seen = set()
@@ -113,7 +113,7 @@ def plain_of(pool: Pool) -> str:
 
 
 def change(dumped: Callable[[], str], before: str) -> bool:
-    """Whether the dump is another one; a value that cannot even be dumped is in it."""
+    """Return whether the dump changed. A value that breaks dumping counts as a change."""
     try:
         return dumped() != before
     except (TypeError, AttributeError):
@@ -122,7 +122,7 @@ def change(dumped: Callable[[], str], before: str) -> bool:
 
 @pytest.mark.parametrize("through_json", [False, True])
 def test_what_is_loaded_is_what_was_dumped(through_json: bool) -> None:
-    """1.9: a pool that was loaded is the one that was dumped, in every field."""
+    """1.9: a loaded pool equals the dumped pool in every field."""
     pool = lived()
     data = pool.dump()
     loaded = Pool.load(CLUSTER, pool.settings, json.loads(plain_of(pool)) if through_json else data)

@@ -1,4 +1,4 @@
-"""The pool's rules for a host that says it is at another address (contract 2.2, N04)."""
+"""Tests how the pool handles a host that changes its address (contract 2.2, N04)."""
 
 from collections import Counter
 
@@ -39,7 +39,7 @@ def moved(play: Playbook, h1: Speaker, now: float = 5.0) -> tuple[str, Verify]:
 
 
 def test_new_address(play: Playbook, h1: Speaker) -> None:
-    """N04: New url unverified until challenged there; old url keeps its own state."""
+    """N04: The new URL is unverified until challenged, and the old URL keeps its own state."""
     play.routed(h1)
     before, asked = moved(play, h1)
     record = play.at(h1)
@@ -59,9 +59,8 @@ def test_new_address(play: Playbook, h1: Speaker) -> None:
 def test_old_address_is_left_alone_while_the_new_is_asked(
     play: Playbook, h1: Speaker, kind: MessageKind
 ) -> None:
-    """2.2 and N04: What serves goes on serving until the new address is verified.
-
-    A host that has moved signs no longer for its old address; asking there would end it.
+    """2.2 and N04: The old address serves until the new one is verified. Challenging it would fail,
+    because the host no longer signs for it.
     """
     play.routed(h1)
     before, h1.address = h1.address, "http://10.0.0.2:8001"
@@ -81,7 +80,7 @@ def test_old_address_is_left_alone_while_the_new_is_asked(
 def test_host_moves_while_its_old_address_is_asked(
     play: Playbook, h1: Speaker, proof: Proof, late: bool
 ) -> None:
-    """2.2 and N04: The verdict on the old address counts for nothing once a move is announced."""
+    """2.2 and N04: The verdict on the old address is ignored once a move is announced."""
     play.routed(h1)
     old = verify(play.say(h1, ANNOUNCE, 5.0))
     before, asked = moved(play, h1, 5.1)
@@ -97,7 +96,7 @@ def test_host_moves_while_its_old_address_is_asked(
 
 
 def test_new_boot_at_a_new_address(play: Playbook, h1: Speaker) -> None:
-    """2.2 and N04: What serves goes on serving when its host starts again elsewhere."""
+    """2.2 and N04: The old address keeps serving when the host restarts elsewhere."""
     play.routed(h1)
     h1.boot = 101
     h1.sequence = 0
@@ -108,7 +107,7 @@ def test_new_boot_at_a_new_address(play: Playbook, h1: Speaker) -> None:
 
 
 def test_old_address_has_its_turn_when_the_move_fails(play: Playbook, h1: Speaker) -> None:
-    """2.2: Again every 60 s: the old address goes on while its own verification holds."""
+    """2.2: The old address serves as long as it passes its 60 s checks."""
     play.routed(h1)
     before, asked = moved(play, h1)
     play.pool.verdict(asked.ticket, BAD, 5.0)
@@ -127,7 +126,7 @@ def test_old_address_has_its_turn_when_the_move_fails(play: Playbook, h1: Speake
 
 
 def test_old_address_fails_while_the_new_is_asked(play: Playbook, h1: Speaker) -> None:
-    """N04: A failure at the old address never drops the move, nor begins it again."""
+    """N04: The failure neither cancels nor restarts the move."""
     play.routed(h1)
     before, asked = moved(play, h1)
     play.pool.verdict(asked.ticket, BAD, 5.0)
@@ -147,7 +146,7 @@ def test_old_address_fails_while_the_new_is_asked(play: Playbook, h1: Speaker) -
 
 
 def test_spacing_is_of_an_address(play: Playbook, h1: Speaker) -> None:
-    """1.8 and 2.2: A new address is challenged at once, but a restless host not for ever."""
+    """1.8 and 2.2: A new address is challenged at once, unless the host keeps moving."""
     play.routed(h1, 4.9)
     asked = Counter[str]()
     for tenth in range(50, 150):
@@ -164,7 +163,7 @@ def test_spacing_is_of_an_address(play: Playbook, h1: Speaker) -> None:
 
 
 def test_move_taken_back(play: Playbook, h1: Speaker) -> None:
-    """N04: An address that is no longer announced is no longer of interest."""
+    """N04: An address that is no longer announced is forgotten."""
     play.routed(h1)
     before, asked = moved(play, h1)
     h1.address = before
@@ -175,7 +174,7 @@ def test_move_taken_back(play: Playbook, h1: Speaker) -> None:
 
 
 def test_new_address_of_unhealthy_host(play: Playbook, h1: Speaker) -> None:
-    """2.2: Verified on a change of address and after any unhealthy spell."""
+    """2.2: A host is verified after an address change and after being unhealthy."""
     play.routed(h1)
     play.say(h1, LEAVE, 1.0)
     _, asked = moved(play, h1)

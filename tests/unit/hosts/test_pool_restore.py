@@ -1,4 +1,4 @@
-"""The pool when it begins with the hosts of before a restart."""
+"""Tests restoring the pool's hosts after a restart."""
 
 from dataclasses import replace
 
@@ -22,7 +22,7 @@ def restored(play: Playbook, host: Speaker, now: float = 0.0) -> int:
 
 
 def test_a_restored_host_serves_after_a_challenge() -> None:
-    """11.2: Each of the last healthy hosts serves only after a fresh challenge."""
+    """11.2: A previously healthy host serves only after passing a new challenge."""
     play, host = Playbook(enrollment()), Speaker()
     ticket = restored(play, host)
     record = play.at(host)
@@ -42,14 +42,14 @@ def test_a_restored_host_serves_after_a_challenge() -> None:
     ids=["none", "another key", "another cluster", "expired"],
 )
 def test_trust_is_that_of_today(entries: tuple[object, ...]) -> None:
-    """1.4, 11.2: A host whose enrollment is gone, expired or of another key is not restored."""
+    """1.4, 11.2: A host is not restored if its enrollment is removed, expired or rekeyed."""
     play = Playbook(*entries)  # type: ignore[arg-type]
     assert play.pool.restore([known(Speaker())], 0.0, WALL) == []
     assert play.pool.records() == []
 
 
 def test_apps_are_those_of_today() -> None:
-    """1.4: A restored host serves the apps that it may serve now."""
+    """1.4: A restored host serves only the apps it is currently allowed to."""
     play = Playbook(enrollment(apps=("blog",)))
     host = Speaker(apps=("shop", "blog"))
     restored(play, host)
@@ -58,7 +58,7 @@ def test_apps_are_those_of_today() -> None:
 
 
 def test_the_lease_starts_when_the_bus_returns() -> None:
-    """11.2: The lease of a restored host starts when the bus returns: a full term."""
+    """11.2: A restored host gets a full lease once NATS is available."""
     play, host = Playbook(enrollment()), Speaker()
     play.pool.verdict(restored(play, host), OK, 0.1)
     for now in range(1, 520):
@@ -70,7 +70,7 @@ def test_the_lease_starts_when_the_bus_returns() -> None:
 
 
 def test_a_restored_host_that_does_not_answer_is_tried_again() -> None:
-    """11.2: While the bus is away a restored host that was down is challenged again and again."""
+    """11.2: During a NATS outage, a restored host that is down is challenged repeatedly."""
     play, host = Playbook(enrollment()), Speaker()
     play.pool.verdict(restored(play, host), BAD, 0.1)
     assert play.at(host).state is UNHEALTHY
@@ -80,7 +80,7 @@ def test_a_restored_host_that_does_not_answer_is_tried_again() -> None:
 
 
 def test_a_restored_host_that_nobody_hears_is_forgotten() -> None:
-    """1.5: A restored host that never proved itself is gone once the bus does not tell of it."""
+    """1.5: An unverified restored host is removed if it sends no messages."""
     play, host = Playbook(enrollment()), Speaker()
     restored(play, host)
     play.tick(100.0)
@@ -92,7 +92,7 @@ def test_a_restored_host_that_nobody_hears_is_forgotten() -> None:
 
 
 def test_the_bus_knows_better() -> None:
-    """1.3: What the bus told already is not overwritten, and a message beats what was stored."""
+    """1.3: live messages override stored hosts."""
     play, host = Playbook(enrollment()), Speaker()
     play.routed(host)
     assert play.pool.restore([known(replace(host, address="http://10.0.0.9:1"))], 1.0, WALL) == []
@@ -111,7 +111,7 @@ def test_the_bus_knows_better() -> None:
 
 
 def test_the_same_boot_needs_no_second_challenge() -> None:
-    """1.7: When the bus returns, restored hosts that were verified are not all asked again."""
+    """1.7: Restored hosts that are already verified are not rechallenged when NATS returns."""
     play, host = Playbook(enrollment()), Speaker()
     play.pool.verdict(restored(play, host), OK, 0.1)
     play.pool.bus_answered(1.0, 1.1)

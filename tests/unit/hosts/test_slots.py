@@ -1,4 +1,4 @@
-"""Who gets a place: that no crowd keeps a gateway out."""
+"""Tests that a connection flood cannot lock a gateway out of a host."""
 
 import pytest
 
@@ -8,9 +8,7 @@ IDLE = "idle".__eq__
 
 
 def test_an_address_that_has_challenges_answered_keeps_no_gateway_out() -> None:
-    """3.11: anybody who knows the host can open with a challenge, so an idle connection of the
-    address that has most gives way.
-    """
+    """3.11: anyone can send a challenge, so the busiest address loses an idle connection."""
     places: ConnectionSlots[str] = ConnectionSlots(4, lambda one: one != "a0")
     for one in ("g0", "a0", "a1", "a2"):
         assert places.enter(one, one[0]) == (True, None)
@@ -21,7 +19,7 @@ def test_an_address_that_has_challenges_answered_keeps_no_gateway_out() -> None:
 
 
 def test_a_crowd_that_says_nothing_gives_way() -> None:
-    """3.11: a connection that has not said what it is gives way to a new one, the oldest first."""
+    """3.11: unidentified connections are evicted oldest first."""
     places: ConnectionSlots[str] = ConnectionSlots(8, IDLE)
     for number in range(8):
         assert places.enter(f"c{number}", f"a{number}") == (True, None)
@@ -34,7 +32,7 @@ def test_a_crowd_that_says_nothing_gives_way() -> None:
 
 
 def test_half_of_the_places_are_for_those_who_open_with_a_challenge() -> None:
-    """3.11: connections that do not open with a challenge hold at most half of the places."""
+    """3.11: half of the slots are reserved for challenges."""
     places: ConnectionSlots[str] = ConnectionSlots(8, IDLE)
     for number in range(5):
         places.enter(f"c{number}", f"a{number}")
@@ -52,7 +50,7 @@ def test_half_of_the_places_are_for_those_who_open_with_a_challenge() -> None:
 
 
 def test_an_address_holds_a_quarter() -> None:
-    """3.11: of connections that have not opened with a challenge an address holds a quarter."""
+    """3.11: one address can hold at most a quarter of the unidentified connections."""
     places: ConnectionSlots[str] = ConnectionSlots(8, IDLE)
     assert places.enter("c0", "a") == (True, None)
     assert places.enter("c1", "a") == (True, None)
@@ -69,7 +67,7 @@ def test_an_address_holds_a_quarter() -> None:
 
 @pytest.mark.parametrize("proven", [True, False])
 def test_only_the_opening_counts(proven: bool) -> None:
-    """3.11: what a connection opened with holds for its life."""
+    """3.11: a connection's first request classifies it permanently."""
     places: ConnectionSlots[str] = ConnectionSlots(2, IDLE)
     places.enter("c", "a")
     assert places.opened("c", proven=proven)

@@ -1,4 +1,4 @@
-"""strict_json.py: one reading or none."""
+"""Tests that strict JSON parsing rejects ambiguous documents."""
 
 import contextlib
 import json
@@ -40,7 +40,7 @@ from smartgw_hosts.protocol.strict_json import parse_object
     ],
 )
 def test_what_two_readers_could_take_differently_is_refused(text: bytes, fault: str) -> None:
-    """1.2: a signature is over bytes, so the bytes may mean one thing only."""
+    """1.2: signed bytes must have exactly one interpretation."""
     with pytest.raises(ValueError, match=fault):
         parse_object(text)
 
@@ -55,6 +55,6 @@ def test_an_object_is_read() -> None:
 
 @given(st.binary(max_size=200) | st.text(max_size=80).map(str.encode))
 def test_any_bytes_give_an_object_or_a_value_error(data: bytes) -> None:
-    """1.2: nothing that stands on the bus can raise anything else."""
+    """1.2: no NATS payload can raise any other exception."""
     with contextlib.suppress(ValueError):
         assert parse_object(data) == json.loads(data)

@@ -1,4 +1,4 @@
-"""Background tasks end when they are told to."""
+"""Tests canceling background tasks."""
 
 import asyncio
 
@@ -9,7 +9,7 @@ from smartgw_hosts.tasks import end, wait_at_most
 
 @pytest.mark.parametrize("iterations", range(4))
 async def test_a_task_ends_that_is_woken_at_the_same_time(iterations: int) -> None:
-    """13.11: a host ends although its gateway has just closed a tunnel."""
+    """13.11: a host stops even if its gateway has just closed a tunnel."""
     event = asyncio.Event()
 
     async def keep() -> None:

@@ -1,4 +1,6 @@
-"""Openings of tunnels, enrollment tokens and join strings (contract 13.2 to 13.5, 13.9, 13.12)."""
+"""Tests tunnel handshakes, enrollment tokens and join strings (contract 13.2 to 13.5,
+13.9, 13.12).
+"""
 
 import pytest
 
@@ -39,7 +41,7 @@ URL = "https://gw.example:8443"
 
 @pytest.mark.parametrize("part", tunnel_cases.PARTS, ids=lambda part: part.__name__)
 def test_cases(part: Part) -> None:
-    """13.3 to 13.21: answers to openings, retries, limits of callers, and models."""
+    """13.3 to 13.21: covers handshake responses, retries, caller limits and models."""
     found = [*part(CASES)]
     assert found
     assert [(case, want, got) for case, want, got in found if want != got] == []
@@ -52,7 +54,7 @@ def opening() -> bytes:
 
 
 def test_an_opening_is_read_as_it_was_written() -> None:
-    """13.2: the members of an announcement, the nonce, and what the host allows."""
+    """13.2: a handshake has the announcement fields, the nonce and the host's limits."""
     assert read_greeting(GREETING.encode()) == GREETING
     assert len(GREETING.nonce) * 3 // 4 == NONCE_BYTES
     data = opening()
@@ -63,7 +65,7 @@ def test_an_opening_is_read_as_it_was_written() -> None:
 
 
 def test_an_opening_is_no_message_of_the_bus() -> None:
-    """13.2: on the bus it is `bad_subject`, and as an announcement it is not signed."""
+    """13.2: it fails as `bad_subject`, or as a badly signed announcement."""
     with pytest.raises(BusMessageRefused) as refused:
         decode("smartgw.eu-1.host.gpu-7.tunnel", opening(), cluster="eu-1")
     assert refused.value.reason is MessageFault.BAD_SUBJECT
@@ -73,7 +75,7 @@ def test_an_opening_is_no_message_of_the_bus() -> None:
 
 
 def test_a_join_string_holds_all_that_a_host_needs() -> None:
-    """13.5: one string with address, pin and secret; an error shows nothing of it."""
+    """13.5: the string holds the address, pin and secret, none of which appear in errors."""
     joining = JoinString(URL, IDENTITY.public_key, "join-1.secret", ("shop",), "edge-")
     assert read_join(joining.encode()) == joining
     with pytest.raises(ValueError, match="invalid join string") as refused:
@@ -82,7 +84,7 @@ def test_a_join_string_holds_all_that_a_host_needs() -> None:
 
 
 def test_strangers_have_sixty_openings_a_minute() -> None:
-    """13.12: 60 openings in any 60 s, however many good ones come between; 0 turns a limit off."""
+    """13.12: the limit is 60 per 60 s, ignoring valid ones; 0 disables it."""
     limit, endless = StrangerLimit(), StrangerLimit(0, 0)
     for number in range(60):
         assert not limit.wait("a", number / 10, known=False)
@@ -96,7 +98,7 @@ def test_strangers_have_sixty_openings_a_minute() -> None:
 
 
 def test_a_window_grows_while_its_reader_keeps_up() -> None:
-    """13.10: from 64 KiB to 4 MiB, all of a process by 64 MiB, and back at the end."""
+    """13.10: windows grow from 64 KiB to 4 MiB, within a 64 MiB budget per process."""
     windows = Windows()
     window = GrowingWindow(windows)
     assert not window.passed(FIRST_WINDOW, paused=True)

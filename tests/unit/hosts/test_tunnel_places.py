@@ -1,4 +1,4 @@
-"""places.py: which gateway processes a host dials, and when."""
+"""Tests which gateway replicas a host dials, and when."""
 
 from pathlib import Path
 
@@ -11,7 +11,7 @@ URL = "https://gw-2.example:8443"
 
 
 def test_each_place_gets_its_tunnels() -> None:
-    """13.6: by its own URL, else by the common address until step a has named every place."""
+    """13.6: replicas are dialed by their own URL, or else through the shared address."""
     plan = TunnelPlan(2)
     assert plan.start(0.0) == [None]
     assert plan.start(0.0) == []
@@ -25,7 +25,7 @@ def test_each_place_gets_its_tunnels() -> None:
     assert set(plan.missing()) == {"b", "c"}
     plan.opened("b")
     assert plan.start(1.0) == [None]
-    # It met a place that has enough: again at once, then soon.
+    # The dial reached a replica that has enough tunnels: retry at once, then shortly after.
     plan.dialed(None, 1.0, 0.5, useful=False)
     assert plan.start(1.0) == [None]
     plan.dialed(None, 1.0, 0.5, useful=False)
@@ -36,7 +36,7 @@ def test_each_place_gets_its_tunnels() -> None:
 
 
 def test_dials_become_rarer() -> None:
-    """13.7: at a random moment of the next second, then of 2, 4 and up to 30 s."""
+    """13.7: the jittered delay grows from 1 s to 2, 4 and at most 30 s."""
     plan = TunnelPlan(1)
     plan.start(0.0)
     plan.opened("a")
@@ -55,7 +55,7 @@ def test_dials_become_rarer() -> None:
 
 
 def test_a_place_that_no_dial_meets_is_reported() -> None:
-    """13.6: after 20 dials in a row."""
+    """13.6: a replica is reported after 20 consecutive dials miss it."""
     plan = TunnelPlan(1)
     plan.opened("a")
     plan.told("a", {"a": None, "b": None})
@@ -69,7 +69,7 @@ def test_a_place_that_no_dial_meets_is_reported() -> None:
 
 @pytest.mark.parametrize("url", [None, URL])
 def test_a_gateway_that_starts_anew_is_dialed_at_once(url: str | None) -> None:
-    """13.6: it waits for its hosts, which have dialed its predecessor in vain."""
+    """13.6: a restarted gateway waits for hosts that had been backing off."""
     plan, now = TunnelPlan(1), 0.0
     plan.opened("a")
     plan.told("a", {"a": "https://gw-1.example", "b": url})
@@ -87,7 +87,7 @@ def test_a_gateway_that_starts_anew_is_dialed_at_once(url: str | None) -> None:
 
 
 def test_a_gateway_that_ends_during_a_renewal_is_dialed_no_more() -> None:
-    """13.6: when its last old tunnel has ended, the host asks the common address anew."""
+    """13.6: after its last tunnel closes, the host redials the shared address."""
     plan = TunnelPlan(1)
     plan.opened("a")
     plan.told("a", {"a": URL})
@@ -111,7 +111,7 @@ def test_places_are_read_strictly(body: bytes) -> None:
 
 
 def test_the_only_gateway_is_replaced() -> None:
-    """13.11: one that drains names no place. Its successor gets tunnels before its own end."""
+    """13.11: a draining gateway lists no replicas, and its successor is connected first."""
     plan = TunnelPlan(1)
     plan.start(0.0)
     plan.opened("a")
@@ -127,7 +127,7 @@ def test_the_only_gateway_is_replaced() -> None:
 
 
 def connected(places: dict[str, str | None], search: list[str] | None) -> TunnelPlan:
-    """Return a plan with a tunnel to each place, all of which place "a" has named."""
+    """Return a plan with a tunnel to every replica, as listed by replica "a"."""
     plan = TunnelPlan(1)
     for place in places:
         plan.opened(place)
@@ -136,7 +136,7 @@ def connected(places: dict[str, str | None], search: list[str] | None) -> Tunnel
 
 
 def longest_pause(plan: TunnelPlan) -> float:
-    """Let many dials of the common address meet a known place. Return the last pause."""
+    """Simulate many dials that reach a known replica, and return the last delay."""
     now = wait = 100.0
     for _ in range(MOST_UNMET + 10):
         now += wait
@@ -147,7 +147,7 @@ def longest_pause(plan: TunnelPlan) -> float:
 
 
 def test_a_search_continues_until_the_list_is_complete() -> None:
-    """13.13: slowly, unless a place is known to be missing."""
+    """13.13: the search is slow unless a replica is known to be missing."""
     plan = connected({"a": None, "b": None}, search=[])
     assert longest_pause(plan) == 10
     assert not plan.search_failing
@@ -164,7 +164,7 @@ def test_a_search_continues_until_the_list_is_complete() -> None:
 
 
 def test_a_search_includes_a_gateway_that_left_within_a_day() -> None:
-    """13.13: it may start again while NATS is down."""
+    """13.13: the gateway may restart while NATS is down."""
     own = "https://gw-1.example:8443"
     plan = connected({"a": own}, search=[URL])
     plan.told("a", {"a": own})

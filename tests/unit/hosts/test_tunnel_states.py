@@ -1,4 +1,4 @@
-"""The hosts that have dialed a gateway: their states, without a connection."""
+"""Tests the states of tunnel hosts without real connections."""
 
 from dataclasses import replace
 
@@ -21,7 +21,7 @@ def opening(boot: int = 5, sequence: int = 1, *, ready: bool = True) -> TunnelOp
 
 
 def test_a_host_lives_as_long_as_its_last_tunnel_and_a_little_longer() -> None:
-    """13.7: healthy for 2 s without a tunnel, then `tunnels_lost`, then forgotten."""
+    """13.7: it stays healthy for 2 s, becomes `tunnels_lost` and is then removed."""
     hosts = TunneledHosts(patience=2.0, kept=300.0)
     hosts.opened(("a", 1), opening(), GRANT, 10.0)
     hosts.opened(("b", 1), opening(sequence=2), GRANT, 10.0)
@@ -39,7 +39,7 @@ def test_a_host_lives_as_long_as_its_last_tunnel_and_a_little_longer() -> None:
 
 
 def test_the_newest_word_of_a_host_counts() -> None:
-    """13.2: by boot, then sequence, in whatever order its openings come."""
+    """13.2: handshakes are ordered by boot and sequence, not by arrival."""
     hosts = TunneledHosts(patience=2.0, kept=300.0)
     hosts.opened(("a", 1), opening(5, 9, ready=False), GRANT, 1.0)
     hosts.opened(("a", 2), opening(5, 8), GRANT, 1.0)
@@ -50,7 +50,7 @@ def test_the_newest_word_of_a_host_counts() -> None:
 
 
 def test_enrollments_count_as_for_other_hosts() -> None:
-    """1.4: one that is taken back, or given another key, ends the traffic at the next look."""
+    """1.4: a revoked or rekeyed enrollment stops traffic at the next check."""
     hosts = TunneledHosts(patience=2.0, kept=300.0)
     hosts.opened(("a", 1), opening(), GRANT, 1.0)
     other = replace(GRANT, key=Identity.from_seed(b"8" * 32).public_key)
@@ -68,7 +68,7 @@ def test_enrollments_count_as_for_other_hosts() -> None:
 
 
 def test_an_id_joins_in_one_way() -> None:
-    """13.1: a process that announces itself on the bus replaces an older one that has dialed."""
+    """13.1: a process announced on NATS replaces an older tunneled process."""
     hosts = TunneledHosts(patience=2.0, kept=300.0)
     hosts.opened(("a", 1), opening(), GRANT, 1.0)
     (record,) = hosts.records()
@@ -80,7 +80,7 @@ def test_an_id_joins_in_one_way() -> None:
 
 
 def test_a_boot_counts_only_while_it_has_tunnels() -> None:
-    """13.3: a host may come back with its clock in 1970, or after a thief with the highest boot."""
+    """13.3: a host can return with a reset clock, or after an impostor with a higher boot ID."""
     hosts = TunneledHosts(patience=2.0, kept=300.0)
     hosts.opened(("a", 1), opening(9, ready=False), GRANT, 1.0)
     hosts.ended(("a", 1), "lost", 2.0)

@@ -1,4 +1,4 @@
-"""Bytes posted and bytes written leave in the order in which they were said."""
+"""Tests that buffered and direct writes are sent in order."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from smartgw_hosts.http.writer import JOIN_LIMIT, BufferedWriter, FlushQueue
 
 
 class Transport:
-    """Remembers what it was told."""
+    """Records the calls that it receives."""
 
     def __init__(self) -> None:
         self.said: list[str] = []
@@ -50,7 +50,7 @@ class Transport:
 
 
 class Loop:
-    """Runs what is due soon when it is told that a turn is over."""
+    """Runs scheduled callbacks when the test ends a loop iteration."""
 
     def __init__(self) -> None:
         self.soon: list[Any] = []
@@ -75,7 +75,7 @@ def outlets(count: int) -> tuple[Any, list[Any], list[Any]]:
 
 
 def test_posts_of_a_turn_leave_together_at_its_end() -> None:
-    """3.6: a turn holds nothing longer than its own end, and has one for all connections."""
+    """3.6: one flush per loop iteration covers all connections."""
     loop, transports, (one, two) = outlets(2)
     one.post(b"a")
     two.post(b"b")
@@ -93,7 +93,7 @@ def test_posts_of_a_turn_leave_together_at_its_end() -> None:
 
 @pytest.mark.parametrize(("size", "writes"), [(JOIN_LIMIT, 1), (JOIN_LIMIT + 1, 2)])
 def test_a_small_write_takes_along_what_was_posted(size: int, writes: int) -> None:
-    """3.6: a head and the start of its body leave in one packet. A large part is not copied."""
+    """3.6: a head and a small body share a packet; large parts are not copied."""
     transport: Any = Transport()
     loop: Any = Loop()
     writer = BufferedWriter(transport, FlushQueue(loop))
@@ -104,7 +104,7 @@ def test_a_small_write_takes_along_what_was_posted(size: int, writes: int) -> No
 
 
 def test_a_turn_can_be_ended_before_other_work() -> None:
-    """1.8: what requests have to say does not wait for callbacks that were there before it."""
+    """1.8: flush can run before other callbacks."""
     loop, transports, (one, two) = outlets(2)
     one.post(b"a")
     two.post(b"b")
@@ -117,7 +117,7 @@ def test_a_turn_can_be_ended_before_other_work() -> None:
 
 
 def test_what_is_made_late_is_written_together() -> None:
-    """3.12: first the frames of all connections are made, then all are written, in one turn."""
+    """3.12: frames for all connections are built first, then written."""
     loop, transports, (one, two) = outlets(2)
     seen: list[list[list[str]]] = []
 
@@ -134,7 +134,7 @@ def test_what_is_made_late_is_written_together() -> None:
 
 
 def test_what_cannot_be_written_costs_only_its_connection() -> None:
-    """3.6: an error of one transport ends that one, and the others say what they have to."""
+    """3.6: write error affects only its connection."""
     loop, (bad, good), (one, two) = outlets(2)
 
     def broken(_data: bytes) -> None:
@@ -149,7 +149,7 @@ def test_what_cannot_be_written_costs_only_its_connection() -> None:
 
 
 def test_what_was_posted_is_not_written_to_a_connection_that_ended() -> None:
-    """3.6: a client that goes away within the turn costs the others of that turn nothing."""
+    """3.6: a client that disconnects does not affect the others."""
     loop, (gone, there), (one, two) = outlets(2)
     one.post(b"a")
     two.post(b"b")
@@ -176,7 +176,7 @@ ENDS = {
     st.sampled_from([*ENDS, ""]),
 )
 def test_all_leaves_in_its_order(calls: list[str], end: str) -> None:
-    """3.6: whatever was posted comes before whatever was asked for after it, the end included."""
+    """3.6: posted data precedes every later operation, including close."""
     loop, (transport,), (outlet,) = outlets(1)
     said = []
     for number, call in enumerate(calls):

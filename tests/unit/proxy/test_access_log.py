@@ -1,4 +1,4 @@
-"""The access log: what a line says, and that nothing its sink does can hurt traffic."""
+"""Tests the content of the access log, and that a failing sink never affects traffic."""
 
 import asyncio
 import fcntl
@@ -43,7 +43,7 @@ async def until(condition: Callable[[], bool], seconds: float = PATIENCE) -> Non
 
 
 def test_a_line_says_who_asked_what_and_how_it_went() -> None:
-    """11.3: one JSON access-log line a request."""
+    """11.3: each request produces one JSON line."""
     assert one_line(entry(), offset=1_700_000_000.0 - 100.0 + 0.0421) == {
         "time": "2023-11-14T22:13:20.042Z",
         "duration_ms": 1.234,
@@ -71,13 +71,13 @@ def test_a_line_says_who_asked_what_and_how_it_went() -> None:
 
 
 def test_no_query_is_logged() -> None:
-    """11.3: secrets stand in queries, so a line holds the path and `?` alone."""
+    """11.3: queries may contain secrets, so only the path and `?` are logged."""
     assert one_line(entry(target=b"/reset?token=secret?x"))["uri"] == "/reset?"
 
 
 @given(st.binary(max_size=300), st.binary(max_size=300), st.text(max_size=80))
 def test_a_line_is_valid_json_for_any_bytes(target: bytes, agent: bytes, app_id: str) -> None:
-    """11.3: one line each, whatever a client sends: no byte can end a line or forge a member."""
+    """11.3: no client input can break a line or inject a field."""
     record = one_line(entry(target=target, user_agent=agent, app_id=app_id))
     path, mark, _ = target.partition(b"?")
     assert record["uri"].encode("latin-1") == path + mark
@@ -86,7 +86,7 @@ def test_a_line_is_valid_json_for_any_bytes(target: bytes, agent: bytes, app_id:
 
 
 def test_what_is_remembered_is_bounded() -> None:
-    """11.3: hostnames and user agents of outsiders do not fill memory."""
+    """11.3: untrusted hostnames and user agents cannot exhaust memory."""
     formatter = Formatter()
     formatter.lines(
         [
@@ -100,14 +100,14 @@ def test_what_is_remembered_is_bounded() -> None:
 
 
 def test_an_entry_that_cannot_be_formatted_costs_only_itself() -> None:
-    """11.3: one line a request, also beside a broken one."""
+    """11.3: malformed entry does not affect other lines."""
     broken: Any = ("not", "an", "entry")
     data, failed = Formatter().lines([entry(), broken, entry()], 0.0)
     assert (data.count(b"\n"), failed) == (2, 1)
 
 
 async def test_lines_are_written_within_moments_and_on_stop(tmp_path: Path) -> None:
-    """11.3: lines are written in batches every 0.1 s, and the last ones before the end."""
+    """11.3: lines are flushed every 0.1 s and at shutdown."""
     path = tmp_path / "access.log"
     log = AccessLog(str(path))
     log.start()
@@ -125,7 +125,7 @@ async def test_lines_are_written_within_moments_and_on_stop(tmp_path: Path) -> N
 
 
 async def test_off_keeps_nothing() -> None:
-    """11.3, 17.8: switched off, the log keeps no lines; requests are counted all the same."""
+    """11.3, 17.8: a disabled log stores no lines but still counts requests."""
     log = AccessLog("off")
     log.start()
     for _ in range(1000):
@@ -137,7 +137,7 @@ async def test_off_keeps_nothing() -> None:
 
 
 def test_wrong_requests_are_kept() -> None:
-    """17.10: errors, refusals and slow answers, the last ones of each kind, without the query."""
+    """17.10: recent errors, rejections and slow responses are kept without queries."""
     log = AccessLog("off")
     good = entry(target=b"/?token=secret")
     for status, seconds, reason in (
@@ -160,7 +160,7 @@ def test_wrong_requests_are_kept() -> None:
 
 
 async def test_a_deleted_file_is_made_again_and_reopen_follows_a_moved_one(tmp_path: Path) -> None:
-    """11.3: a file that was deleted or rotated away never hurts traffic nor swallows lines."""
+    """11.3: log file is recreated after deletion or rotation."""
     path = tmp_path / "access.log"
     log = AccessLog(str(path))
     log.start()
@@ -179,7 +179,7 @@ async def test_a_deleted_file_is_made_again_and_reopen_follows_a_moved_one(tmp_p
 
 
 async def test_a_blocked_pipe_drops_and_counts_and_never_blocks_the_loop(tmp_path: Path) -> None:
-    """11.3: a reader that has stopped reading costs lines, counted, and no time of the loop."""
+    """11.3: if the reader stalls, lines are dropped and counted without blocking the loop."""
     fifo = tmp_path / "pipe"
     os.mkfifo(fifo)
     reader = os.open(fifo, os.O_RDONLY | os.O_NONBLOCK)
@@ -189,7 +189,7 @@ async def test_a_blocked_pipe_drops_and_counts_and_never_blocks_the_loop(tmp_pat
         for _ in range(40):
             for _ in range(500):
                 log.append(entry())
-            # Blocked once, the loop would stand still for ever: nobody reads.
+            # Nothing reads the pipe, so a single blocking write would hang the loop forever.
             await asyncio.sleep(0.001)
         await until(lambda: len(log._entries) == 0)
         assert log.dropped > 10_000
@@ -199,7 +199,7 @@ async def test_a_blocked_pipe_drops_and_counts_and_never_blocks_the_loop(tmp_pat
 
 
 async def test_a_dead_pipe_is_survived_and_taken_up_again(tmp_path: Path) -> None:
-    """11.3: a reader that died costs lines, counted, until another one reads."""
+    """11.3: lines are dropped and counted until a new reader appears."""
     fifo = tmp_path / "pipe"
     os.mkfifo(fifo)
     reader = os.open(fifo, os.O_RDONLY | os.O_NONBLOCK)
@@ -220,7 +220,7 @@ async def test_a_dead_pipe_is_survived_and_taken_up_again(tmp_path: Path) -> Non
 
 @pytest.mark.skipif(not os.path.exists("/dev/full"), reason="this system has no /dev/full")
 async def test_a_full_disk_drops_and_counts() -> None:
-    """11.3: a full disk costs lines, counted, and nothing else."""
+    """11.3: a full disk only causes lines to be dropped and counted."""
     log = AccessLog("/dev/full")
     log.start()
     for _ in range(10):
@@ -246,7 +246,7 @@ async def test_the_queue_is_bounded() -> None:
 
 
 def test_workers_share_a_pipe(tmp_path: Path) -> None:
-    """11.1, 11.3: several processes log into one pipe, and no line is cut by another's."""
+    """11.1, 11.3: lines from several processes are never interleaved in a shared pipe."""
     fifo = tmp_path / "log"
     os.mkfifo(fifo)
     got = bytearray()
@@ -264,7 +264,7 @@ def test_workers_share_a_pipe(tmp_path: Path) -> None:
         try:
             writer.open()
         except OSError:
-            time.sleep(0.01)  # the reader has not come yet
+            time.sleep(0.01)  # the reader has not opened the pipe yet
             continue
         writers.append(writer)
     lines = [bytes([65 + number]) * 299 + b"\n" for number in range(3)]
@@ -282,7 +282,7 @@ def test_workers_share_a_pipe(tmp_path: Path) -> None:
 
 
 def test_a_descriptor_beyond_a_thousand_that_is_full() -> None:
-    """11.3: a full pipe is waited for by its thread, whatever its descriptor's number is."""
+    """11.3: the writer thread can wait on descriptors above 1023."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     if soft < 2048:
         resource.setrlimit(resource.RLIMIT_NOFILE, (2048, hard))

@@ -1,4 +1,4 @@
-"""What the end of an attempt says of a peer: the path over a link on which nothing happens."""
+"""Tests how the outcome of an attempt affects a peer's circuit breaker."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ SETTINGS = {
 
 
 class Still(ConnectionPool):
-    """A link on which requests wait."""
+    """A peer connection pool whose requests never progress."""
 
     def for_app(self, app_id: str, request: object) -> Still:
         return self
@@ -48,7 +48,7 @@ class Still(ConnectionPool):
 
 
 class Client:
-    """The downstream. `status`: what it was answered."""
+    """A fake downstream that records the response status."""
 
     client_address, status = SimpleNamespace(peer="192.0.2.1", scheme=b"http"), 0
 
@@ -59,7 +59,7 @@ class Client:
 
 
 class Entry:
-    """A gateway of c1, whose list has c2 besides; what goes there waits on `link`."""
+    """A gateway in c1 whose requests to c2 wait on a stalled connection."""
 
     def __init__(self) -> None:
         loop = asyncio.get_running_loop()
@@ -79,7 +79,7 @@ class Entry:
         return self.path.router.failover.aside()
 
     def write(self, ago: float = 0.0) -> Exchange:
-        """A write for one more app of c2's, on its way there since so many seconds."""
+        """Start a write for another app of c2, as if it was sent `elapsed` seconds ago."""
         client: Any = Client()
         request = no_request()
         request.method = b"POST"
@@ -102,7 +102,7 @@ TOLD = [reason for reason, answer in ANSWERS.items() if answer.status in (502, 5
 
 @pytest.mark.parametrize("reason", TOLD)
 async def test_a_failure_that_a_peer_tells_of_ends_its_breaker(reason: Reason) -> None:
-    """5.2: a gateway that says why it cannot serve is there, whatever the reason."""
+    """5.2: a peer that reports any error is reachable."""
     made = Entry()
     made.set_aside()
     exchange = made.write()
@@ -122,7 +122,7 @@ async def test_a_failure_that_a_peer_tells_of_ends_its_breaker(reason: Reason) -
     ("left", "reason"), [(0.02, Reason.UPSTREAM_TIMEOUT), (5.0, Reason.UPSTREAM_REFUSED)]
 )
 async def test_a_peer_may_be_the_first_to_know_of_the_deadline(left: float, reason: Reason) -> None:
-    """5: past the deadline it is 504, by whose clock ever; before it the first failure is told."""
+    """5: an expired deadline is a 504 on either clock; otherwise the first failure is reported."""
     made = Entry()
     exchange = made.write(30.0 - left)
     exchange.sent = Sent.FULL
@@ -134,7 +134,7 @@ async def test_a_peer_may_be_the_first_to_know_of_the_deadline(left: float, reas
 
 
 async def test_what_failed_before_an_answer_is_not_why_that_stalled() -> None:
-    """5: the first failure is told where there was no answer; else the answer's own."""
+    """5: the first failure is reported only if there was no response."""
     made = Entry()
     exchange = made.write()
     exchange.track_attempts().failure = Reason.UPSTREAM_RESET
@@ -146,7 +146,7 @@ async def test_what_failed_before_an_answer_is_not_why_that_stalled() -> None:
 
 @pytest.mark.parametrize("reason", [Reason.OVERLOADED, Reason.NO_UPSTREAM])
 async def test_what_is_ours_is_no_failure_of_a_peer(reason: Reason) -> None:
-    """5.2: no peer is set aside since we have no room for a connection, or it left the list."""
+    """5.2: local connection limits and list changes do not open the circuit."""
     made = Entry()
     for _ in range(10):
         made.path.attempt_failed(made.write(), reason)
@@ -155,7 +155,7 @@ async def test_what_is_ours_is_no_failure_of_a_peer(reason: Reason) -> None:
 
 @pytest.mark.parametrize("sent", Sent)
 async def test_who_waits_in_vain_says_nothing_of_a_peer(sent: Sent) -> None:
-    """5.2: an app there is slow, or all connections are in use: no failure of the peer's."""
+    """5.2: a slow app or a busy connection pool is not a peer failure."""
     made = Entry()
     for _ in range(10):
         exchange = made.write(30.0)
@@ -166,7 +166,7 @@ async def test_who_waits_in_vain_says_nothing_of_a_peer(sent: Sent) -> None:
 
 
 async def test_nothing_continues_a_request_whose_error_waits_for_a_plugin() -> None:
-    """5.5: neither the answer of the rate limit's store, nor the next look for a moving host."""
+    """5.5: neither a Redis reply nor a retry for a moving host resumes the request."""
     made = Entry()
     exchange = made.write()
     exchange.routed = Routed(None, ())

@@ -1,4 +1,4 @@
-"""The cases of keys, fields, tokens and scopes, which others can run, too (14.24)."""
+"""Runs the portable test cases for keys, headers, tokens and scopes (14.24)."""
 
 import pytest
 
@@ -15,6 +15,6 @@ FOLDER = DATA_DIR / "admission"
     ids=lambda case: case[0],
 )
 def test_case(case: Outcome) -> None:
-    """14.4 to 14.9: what counts as a credential, and what it opens."""
+    """14.4 to 14.9: which credentials are recognized, and what they grant access to."""
     _, want, got = case
     assert got == want

@@ -206,7 +206,7 @@ async def test_each_cached_token_identifies_its_own_caller(
 async def test_tokens_with_unknown_keys_share_one_query(
     proxy: InProcessProxy, source: KeySource
 ) -> None:
-    """Each answer carries the whole key set, so one for each request would overflow a worker."""
+    """Each response carries the whole key set, so one query per request would overload a worker."""
     await warm(proxy, bearer(token()))
     source.content = issuing.key_set("k1", "k2")
     before = source.fetches

@@ -1,4 +1,4 @@
-"""Which tokens count, claim by claim, and what of a JWK set."""
+"""Tests JWT validation claim by claim, and JWK set parsing."""
 
 import base64
 import hashlib
@@ -63,7 +63,7 @@ def token(
 
 
 def by_hand(header: Mapping[str, Any], claims: Mapping[str, Any], signature: bytes = b"") -> str:
-    """A token with any header at all."""
+    """Build a token with an arbitrary header."""
     parts = [b64(json.dumps(part).encode()) for part in (header, claims)]
     return ".".join([*parts, b64(signature)])
 
@@ -73,10 +73,10 @@ def verdict(text: str | Refusal, roles: tuple[Role, ...] = ()) -> Caller | Refus
 
 
 def test_a_token_of_the_issuer_counts() -> None:
-    """10.2: services are EdDSA JWTs of configured issuers."""
+    """10.2: service tokens are EdDSA JWTs from configured issuers."""
     assert verdict(token()) == Caller(Role.SERVICE, ISSUER, "deploy", "deploy")
     assert verdict(token(aud=["other", AUDIENCE])) == verdict(token())
-    # Without a key id the only key is meant.
+    # Without a key ID, the only key is used.
     assert isinstance(verdict(jwt.encode(CLAIMS, KEY, "EdDSA")), Caller)
 
 
@@ -89,7 +89,7 @@ def test_a_session_is_its_issuer_with_sid_or_sub() -> None:
 
 
 def test_the_role_is_one_that_the_issuer_may_grant() -> None:
-    """10.2: an issuer of sessions makes no service, whatever its tokens say."""
+    """10.2: an issuer that may grant only sessions cannot issue service tokens."""
     only = (Role.SESSION,)
     assert verdict(token(role="service"), only) is Refusal.ROLE_NOT_GRANTED
     named = verdict(token(without="role"), only)
@@ -139,25 +139,25 @@ def test_claims_have_one_shape_each(changes: dict[str, Any], refusal: Refusal) -
 
 @pytest.mark.parametrize("name", ["exp", "sub", "aud"])
 def test_what_a_token_must_have(name: str) -> None:
-    """10.2: a token without expiry, subject or audience is none."""
+    """10.2: a token must have an expiry, a subject and an audience."""
     assert verdict(token(without=name)) is Refusal.BAD_CLAIMS
 
 
 def test_clocks_may_differ_by_the_skew() -> None:
-    """10.2: times are judged with the configured skew and not beyond."""
+    """10.2: times are checked with exactly the configured clock skew."""
     assert isinstance(verdict(token(exp=NOW - SKEW + 1)), Caller)
     assert isinstance(verdict(token(nbf=NOW + SKEW, iat=NOW + SKEW)), Caller)
 
 
 def test_no_other_algorithm_counts() -> None:
-    """10.2: the algorithm is pinned: `none`, HS256 with the public key, Ed448 and a lie."""
+    """10.2: this covers `none`, HS256 with the public key, Ed448 and a false `alg`."""
     claims = dict(CLAIMS)
     header = {"alg": "none", "kid": "k1"}
     for alg in ("none", "None", "NONE", "", "eddsa", "Ed25519", "ES256", None, 1, ["EdDSA"]):
         for signature in (b"", KEY.sign(b"x")):
             text = by_hand({**header, "alg": alg}, claims, signature)
             assert verdict(text) in (Refusal.WRONG_ALGORITHM, Refusal.MALFORMED)
-    # HMAC with what everybody knows: the public key, as raw bytes and as PEM.
+    # HMAC with the public key as the secret, both raw and as PEM.
     pem = KEY.public_key().public_bytes(Encoding.PEM, PublicFormat.SubjectPublicKeyInfo)
     for secret in (raw(KEY), pem, jwks(jwk())):
         for alg in ("HS256", "EdDSA"):
@@ -181,7 +181,7 @@ def test_a_key_in_the_token_is_not_asked() -> None:
     [{"crit": ["exp"], "exp": 1}, {"b64": True}, {"typ": "logout+jwt"}, {"typ": 1}, {"kid": None}],
 )
 def test_what_must_be_understood_and_is_not_refuses_the_token(header: dict[str, Any]) -> None:
-    """10.2: no extension is understood, and a token of another kind is no credential."""
+    """10.2: critical extensions and other token types are rejected."""
     full = {"alg": "EdDSA", "kid": "k1", **header}
     signed = by_hand(full, CLAIMS).rstrip(".")
     text = f"{signed}.{b64(KEY.sign(signed.encode()))}"
@@ -189,7 +189,7 @@ def test_what_must_be_understood_and_is_not_refuses_the_token(header: dict[str, 
 
 
 def test_a_token_has_one_spelling() -> None:
-    """10.2: what two readers could read in two ways is no token."""
+    """10.2: ambiguous token is rejected."""
     good = token()
     head, payload, signature = good.split(".")
     twice = b'{"iss":"https://id.example","iss":"https://evil.example"}'
@@ -222,7 +222,7 @@ def test_a_token_has_one_spelling() -> None:
     ],
 )
 def test_a_request_has_one_bearer_token(fields: list[str]) -> None:
-    """10.2: exactly one Authorization field of the one form, bounded in length."""
+    """10.2: exactly one well-formed Authorization header of bounded length is required."""
     assert bearer(fields) is Refusal.MALFORMED
 
 
@@ -235,13 +235,13 @@ def test_bearer_counts_in_any_case() -> None:
 
 @given(st.text(max_size=200) | st.binary(max_size=200).map(b64))
 def test_nothing_makes_the_judge_fail(text: str) -> None:
-    """10.2: any text at all gets a verdict."""
+    """10.2: any input produces a verdict."""
     for candidate in (text, f"{text}.{text}.{text}", token()[: len(text)]):
         assert isinstance(verdict(candidate), Refusal)
 
 
 def test_every_verdict_costs_one_signature(monkeypatch: pytest.MonkeyPatch) -> None:
-    """10.1: one timing: whatever is shown, exactly one signature is verified."""
+    """10.1: every input verifies exactly one signature, so that timing reveals nothing."""
     verified: list[str] = []
     real = tokens._verified
 
@@ -265,7 +265,7 @@ def test_every_verdict_costs_one_signature(monkeypatch: pytest.MonkeyPatch) -> N
 
 
 def test_keys_of_other_kinds_are_passed_over() -> None:
-    """10.2: an issuer may have keys that are not for us; those for encryption are not."""
+    """10.2: a key set may include other keys, such as encryption keys."""
     rsa = {"kty": "RSA", "kid": "r", "n": "AQAB", "e": "AQAB"}
     found = parse_keys(
         jwks(rsa, jwk(kid="a"), jwk(OTHER, kid="b", use="enc"), jwk(OTHER, kid="c", alg="ES256"))
@@ -279,7 +279,7 @@ def test_two_keys_serve_while_one_replaces_the_other() -> None:
     for key, kid in ((KEY, "old"), (OTHER, "new")):
         text = token(key=key, header={"kid": kid})
         assert isinstance(judge(text, known, now=NOW, skew=SKEW), Caller)
-    # With two keys, a token has to say which it means.
+    # With two keys, a token must have a key ID.
     nameless = jwt.encode(CLAIMS, KEY, "EdDSA")
     assert judge(nameless, known, now=NOW, skew=SKEW) is Refusal.UNKNOWN_KEY
 
@@ -308,6 +308,6 @@ def test_two_keys_serve_while_one_replaces_the_other() -> None:
     ],
 )
 def test_a_key_set_that_is_refused(data: bytes, said: str) -> None:
-    """10.2, 2.4: a set comes into force as a whole or not at all; weak keys never."""
+    """10.2, 2.4: a key set is applied atomically, and weak keys are never accepted."""
     with pytest.raises(KeysRefused, match=said):
         parse_keys(data)

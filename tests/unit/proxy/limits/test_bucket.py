@@ -1,4 +1,4 @@
-"""14.11, 14.16: a bucket refills in exact fractions; all budgets of a call change, or none."""
+"""14.11, 14.16: buckets refill exactly, and a call's budgets are charged atomically."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def memory() -> MemoryBudgets:
 
 @given(st.integers(1, 70), STEPS)
 def test_no_fraction_is_lost(limit: int, steps: list[tuple[int, int, bool]]) -> None:
-    """14.11: used units fall by the capacity in 60 s, evenly, however often one looks."""
+    """14.11: usage drains evenly over 60 s, however often the bucket is read."""
     bucket, used, now = UnitBucket(), Fraction(0), 0
     for passed, units, _ in steps:
         now += passed
@@ -56,7 +56,7 @@ def test_no_fraction_is_lost(limit: int, steps: list[tuple[int, int, bool]]) -> 
 def test_all_budgets_change_or_none(
     limits: tuple[int, int, int], steps: list[tuple[int, int, bool]]
 ) -> None:
-    """14.11: for any order of calls, settlements and times. None is ever above full."""
+    """14.11: this holds for any order of calls and settlements, and no bucket overfills."""
     counts, now, taken = memory(), 0, [0]
     names = ("app", "caller", "day")
 
@@ -86,7 +86,7 @@ def test_all_budgets_change_or_none(
 
 
 def test_buckets_in_memory_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
-    """6.7: a flood of callers is refused, until the buckets of others are full again."""
+    """6.7: a flood of new callers is rejected until existing buckets have refilled."""
     monkeypatch.setattr(budgets, "MOST_QUOTAS", 100)
     counts, now = memory(), SECOND
     one = Budget(("one",), 60, None, 60, refills=True)

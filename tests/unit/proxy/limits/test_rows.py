@@ -6,12 +6,12 @@ from tests.support.paths import REPO
 
 TESTS = REPO / "tests"
 ROWS = TESTS / "data/ratelimit/sequences.tsv"
-# A batch of eleven queries: refused by its form, before any window (8.1).
+# A batch of eleven queries is rejected as malformed before any rate limit applies (8.1).
 OF_THE_DNS_API = {"R15"}
 
 
 def test_every_row_is_tried() -> None:
-    """6: the sequences are tried against the pure core, a real Valkey, or over real sockets."""
+    """6: each sequence is tested against the core, a real Valkey or real sockets."""
     rows = set(re.findall(r"^(R[0-9]+)\t", ROWS.read_text(), re.MULTILINE))
     named: set[str] = set()
     for path in (*TESTS.glob("*/proxy/limits/*.py"), *TESTS.glob("*/proxy/test_*limit*")):

@@ -27,7 +27,7 @@ def charge(table: Table, key: object, now: int, limit: int = 600) -> int:
     )
 )
 def test_with_room_each_key_has_its_own_window(steps: list[tuple[int, int]]) -> None:
-    """6.7: what is dropped was empty, so no caller is handed a fresh window."""
+    """6.7: only empty windows are dropped, so no caller gets a fresh allowance."""
     table, alone, now = Table(MINUTE, 1_000), [Window() for _ in range(10)], 0
     for key, pause in steps:
         now += pause
@@ -38,7 +38,7 @@ def test_with_room_each_key_has_its_own_window(steps: list[tuple[int, int]]) -> 
 
 @given(st.lists(st.tuples(st.integers(0, 60), st.integers(0, 3 * SECOND)), max_size=200))
 def test_without_room_nobody_gets_more_than_the_limit(steps: list[tuple[int, int]]) -> None:
-    """6.7: a caller without a window of its own shares one, and never gets more by it."""
+    """6.7: callers that share an overflow window never exceed their limit."""
     table, now = Table(MINUTE, 5), 0
     admitted: dict[int, list[int]] = {}
     for key, pause in steps:
@@ -60,7 +60,7 @@ def test_a_flood_does_not_free_a_busy_caller() -> None:
 
 
 def test_a_flood_lets_newcomers_through() -> None:
-    """6.7: newcomers share windows while there is no room, and have their own afterwards."""
+    """6.7: new callers share windows while the table is full, and get their own later."""
     table = Table(MINUTE, 1_000)
     refused = sum(charge(table, number, number) > 0 for number in range(500_000))
     assert refused == 0
@@ -75,7 +75,7 @@ def test_a_flood_lets_newcomers_through() -> None:
 
 
 def test_memory_is_given_back_in_small_parts() -> None:
-    """6.7: callers that are gone are forgotten, a bounded part of them at a time."""
+    """6.7: idle callers are removed in bounded batches."""
     table, now = Table(MINUTE, 100_000), 0
     for number in range(60_000):
         charge(table, number, now)
@@ -89,7 +89,7 @@ def test_memory_is_given_back_in_small_parts() -> None:
 
 
 def test_what_a_caller_of_one_request_costs() -> None:
-    """6.7: 200,000 callers at once, the default, take less than 80 MiB."""
+    """6.7: the default of 200,000 callers takes less than 80 MiB."""
     keys = [("app", f"10.{n >> 16}.{n >> 8 & 255}.{n & 255}") for n in range(20_000)]
     table = Table(MINUTE, 20_000)
     tracemalloc.start()

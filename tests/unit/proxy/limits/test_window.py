@@ -15,19 +15,19 @@ from smartgw.proxy.limits.window import DAY, NEVER, Quota, Window
 
 MINUTE = Span.of(60)
 LIMIT = 600
-# A Monday, as microseconds since the epoch: what the store's clock says.
+# A Redis clock reading, in microseconds since the epoch.
 EPOCH = 1_700_000_000_123_457
 
 
 class Model:
-    """The same window by brute force: every charge is kept, and counted anew each time."""
+    """A brute-force window that stores every charge and recounts each time."""
 
     def __init__(self, span: Span) -> None:
         self.span = span
         self.charges: list[tuple[int, int]] = []
 
     def stamp(self, at: int) -> int:
-        """Return the stamp that a charge counts with: the last of its cell, rounded up if older."""
+        """Return a charge's effective time: the last in its cell, rounded up for older cells."""
         cell = at // self.span.cell
         last = max(t for t, _ in self.charges if t // self.span.cell == cell)
         if cell == max(t for t, _ in self.charges) // self.span.cell:
@@ -35,7 +35,7 @@ class Model:
         return -(-last // self.span.place) * self.span.place
 
     def used(self, now: int) -> int:
-        """Return what counts, and forget the rest."""
+        """Drop expired charges and return the units in the window."""
         kept = [(t, u) for t, u in self.charges if self.stamp(t) + self.span.length > now]
         self.charges = kept
         return sum(units for _, units in kept)
@@ -64,7 +64,7 @@ steps = st.lists(
 def test_it_counts_as_the_model_does(
     steps: list[tuple[int, int]], limit: int, seconds: float, start: int
 ) -> None:
-    """6.1: the window counts what brute force counts, after each step and whatever the span."""
+    """6.1: the counts match after every step, for any span."""
     span = Span.of(seconds)
     window, model, now = Window(), Model(span), start
     for pause, units in steps:
@@ -79,7 +79,7 @@ def test_it_counts_as_the_model_does(
 
 @given(steps, st.integers(1, 40))
 def test_never_more_than_the_limit_in_any_window(steps: list[tuple[int, int]], limit: int) -> None:
-    """6.1: never more than 600 admitted in any window; refused at most 250 ms too long."""
+    """6.1: no window admits more than the limit, and rejections last at most 250 ms too long."""
     window, now = Window(), 0
     charges: list[tuple[int, int]] = []
     for pause, units in steps:
@@ -95,7 +95,7 @@ def test_never_more_than_the_limit_in_any_window(steps: list[tuple[int, int]], l
 def test_a_refused_caller_is_admitted_after_exactly_the_time_it_was_told(
     steps: list[tuple[int, int]], units: int, limit: int
 ) -> None:
-    """6.1: a refused caller is admitted after exactly the time it was told, and not before."""
+    """6.1: a rejected caller is admitted after exactly the reported delay."""
     window, now = Window(), 0
     for pause, cost in steps:
         now += pause
@@ -131,7 +131,7 @@ def test_reset_is_when_remaining_next_rises(steps: list[tuple[int, int]], limit:
 def test_a_lowered_limit_waits_until_something_remains(
     steps: list[tuple[int, int]], lower: int, limit: int
 ) -> None:
-    """6.1: a limit that was lowered counts what was used before, and promises truly."""
+    """6.1: a lowered limit counts earlier usage and reports an accurate delay."""
     window, now = Window(), 0
     for pause, cost in steps:
         now += pause
@@ -149,7 +149,7 @@ def test_a_lowered_limit_waits_until_something_remains(
 def test_a_refund_is_never_too_early(
     steps: list[tuple[int, int]], limit: int, which: list[int]
 ) -> None:
-    """6.1: after refunds too there are never more than the limit in any window."""
+    """6.1: refunds never allow more than the limit in any window."""
     window, now = Window(), 0
     charges: list[tuple[int, int]] = []
     for number, (pause, units) in enumerate(steps):
@@ -167,7 +167,7 @@ def test_a_refund_is_never_too_early(
 
 
 def test_a_refund_of_what_was_just_charged_leaves_no_trace() -> None:
-    """6.1: a unit that is given back at once counts no more."""
+    """6.1: immediate refund leaves no trace."""
     window = Window()
     for _ in range(3):
         window.charge(EPOCH, 200, LIMIT, MINUTE)
@@ -178,7 +178,7 @@ def test_a_refund_of_what_was_just_charged_leaves_no_trace() -> None:
 
 
 def test_600_then_one_more_and_the_promise() -> None:
-    """R01, R02, R03: 600 pass, the next is told how long, and passes after exactly that."""
+    """R01, R02, R03: 600 requests pass, and the next passes after exactly the reported delay."""
     window = Window()
     left = []
     for _ in range(600):
@@ -215,7 +215,7 @@ def test_599_at_t_59_then_20_a_second() -> None:
         if window.charge(now, 1, LIMIT, MINUTE) == 0:
             admitted.append(now)
             assert sum(t > now - 60 * SECOND for t in admitted) <= LIMIT
-    # And it is used: after the burst has left, all of 20 a second fits until 600 are reached.
+    # After the burst expires, 20 per second are admitted until the limit is reached.
     assert len(admitted) > 599 + 1_100
 
 
@@ -229,20 +229,20 @@ def test_a_batch_is_taken_whole_or_not_at_all() -> None:
 
 
 def test_what_a_window_can_never_hold_is_refused_for_good() -> None:
-    """8.5: a batch larger than what a window can ever hold never fits."""
+    """8.5: oversized batch is rejected permanently."""
     assert Window().charge(EPOCH, 601, LIMIT, MINUTE) == NEVER
     assert Window().charge(EPOCH, 1, 0, MINUTE) == NEVER
 
 
 def test_a_clock_that_is_set_back_neither_frees_nor_locks_anybody() -> None:
-    """6.6: the store's clock set back by an hour: the window goes on from where it was."""
+    """6.6: the window continues if the Redis clock is set back an hour."""
     window = Window()
     for number in range(600):
         window.charge(EPOCH + number * SECOND // 10, 1, LIMIT, MINUTE)
     now = EPOCH + 59_900_000 - 3600 * SECOND
     wait = window.charge(now, 1, LIMIT, MINUTE)
     assert 0 < wait <= SECOND
-    # The two that were merged into one stamp leave together.
+    # The two charges that were merged expire together.
     assert [window.charge(now + wait, 1, LIMIT, MINUTE) > 0 for _ in range(3)] == [0, 0, 1]
 
 
@@ -251,7 +251,7 @@ jumps = st.lists(st.tuples(st.integers(-100 * SECOND, 90 * SECOND), st.integers(
 
 @given(jumps)
 def test_a_clock_that_jumps_about_breaks_nothing(steps: list[tuple[int, int]]) -> None:
-    """6.6: whatever the store's clock does, used is what is remembered, not above the limit."""
+    """6.6: usage matches the stored charges and stays within the limit."""
     window, now = Window(), EPOCH
     for pause, units in steps:
         now += pause
@@ -276,14 +276,14 @@ def test_a_full_key_takes_little_memory() -> None:
     key = ("app", "an-app-with-a-name", "2001:db8:ffff::/48")
     numbers = [window.due, window.newest, window.end, window.used, window.count]
     own = sys.getsizeof(window) + sum(map(sys.getsizeof, numbers)) + 5 * 8
-    # A place in a dictionary: an entry of 24 bytes and an index of 4, a third of them free.
+    # A dict slot has a 24-byte entry and a 4-byte index, and a third of the slots are free.
     place = sys.getsizeof(key) + sys.getsizeof(key[2]) + 28 * 3 // 2
     assert own + sys.getsizeof(bytes(worst)) + place <= 1331
 
 
 @pytest.mark.parametrize("seconds", [0.001, 1, 59.9, 60, 86_400])
 def test_a_span_is_cut_into_cells_that_a_byte_can_count(seconds: float) -> None:
-    """6.1: whatever the span, gaps and places fit into a byte each."""
+    """6.1: for any span, gaps and cell indexes each fit in a byte."""
     span = Span.of(seconds)
     assert span.length // span.cell + 2 <= 255
     assert span.cell // span.place == 250
@@ -291,12 +291,12 @@ def test_a_span_is_cut_into_cells_that_a_byte_can_count(seconds: float) -> None:
 
 
 def test_a_resolution_of_at_most_250_ms() -> None:
-    """6.1: stamps of a window of 60 s are merged within 250 ms."""
+    """6.1: in a 60 s window, timestamps are merged within 250 ms."""
     assert MINUTE.cell == 250_000
 
 
 def test_a_quota_is_a_day_of_utc() -> None:
-    """8.5: the daily quota begins anew at midnight UTC, and the wait is until then."""
+    """8.5: the quota resets at midnight UTC, and the wait lasts until then."""
     quota = Quota()
     now = 3 * DAY + 5 * SECOND
     quota.settle(now)

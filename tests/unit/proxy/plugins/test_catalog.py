@@ -1,4 +1,4 @@
-"""15.8, 15.13: what is wrong in an entry of plugins, and where."""
+"""15.8, 15.13: validation of plugin entries, and the location of errors."""
 
 from __future__ import annotations
 
@@ -71,13 +71,13 @@ WRONG: list[tuple[object, str]] = [
 
 
 def test_right_entries() -> None:
-    """15.13: each plugin of the table has an entry that is accepted."""
+    """15.13: every plugin in the catalog has a valid example."""
     assert {read_plugin(entry, "/p/0", frozenset()).name for entry in RIGHT} == set(PLUGINS)
 
 
 @pytest.mark.parametrize(("entry", "at"), WRONG, ids=lambda value: str(value)[:60])
 def test_a_fault_has_its_pointer(entry: object, at: str) -> None:
-    """15.8: what is wrong is told where it is, and never with a password's hash."""
+    """15.8: errors give their location and never include a password hash."""
     with pytest.raises(RulesRefused) as refused:
         read_plugin(entry, "/p/0", frozenset(("id",)))
     assert [fault.pointer for fault in refused.value.faults] == [f"/p/0{at}"]
