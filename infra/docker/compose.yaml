@@ -1,4 +1,4 @@
-# One cluster on one machine: a bus, a store of counters, a gateway, and an app with its sidecar.
+# One cluster on one machine: NATS, Redis for counters, a gateway, and an app with its sidecar.
 #
 #   cd infra/docker
 #   mkdir -p secrets && echo "HOST_UID=$(id -u)" > .env

@@ -1,4 +1,4 @@
-# The gateways of one cluster. Bus, store and keys are yours: the chart names them and brings none.
+# The gateways of one cluster. You provide NATS, Redis and the keys; the chart only references them.
 #
 #   helm install eu-1 infra/helm --values eu-1.yaml
 #
@@ -35,7 +35,7 @@ dns: false
 # Annotations of the Service that clients reach, for your load balancer.
 annotations: {}
 
-# Size of a disk for each gateway, such as 1Gi. With one, a gateway can start while the bus is down.
+# Size of a disk for each gateway, such as 1Gi. With one, a gateway can start while NATS is down.
 # Kubernetes does not change it later. First run: kubectl delete statefulset NAME --cascade=orphan
 disk: ""
 resources:

@@ -12,7 +12,7 @@ metadata:
 spec:
   replicas: {{ .Values.replicas }}
   serviceName: {{ .Release.Name }}-gateways
-  # Each knows its hosts from the bus, and needs no other gateway.
+  # Each knows its hosts from NATS, and needs no other gateway.
   podManagementPolicy: Parallel
   selector:
     matchLabels: *labels
