@@ -26,7 +26,7 @@ from tests.support.state_stores import until
 
 
 class Ear:
-    """What a gateway would hear, each message verified."""
+    """Collects and verifies the messages that a gateway would receive."""
 
     def __init__(self) -> None:
         self.messages: list[Message] = []
@@ -57,7 +57,7 @@ async def listening(url: str) -> AsyncIterator[Ear]:
 
 
 async def test_announces_beats_and_leaves() -> None:
-    """1.1-1.3: announce, heartbeats with the full description, leave; boot and sequence rise."""
+    """1.1-1.3: heartbeats carry the full description, and boot and sequence numbers increase."""
     async with Nats() as nats, listening(nats.url) as ear:
         before = time.time_ns() // 1_000_000
         async with make(nats.url, heartbeat=0.05) as agent:
@@ -82,7 +82,7 @@ async def test_announces_beats_and_leaves() -> None:
 
 
 async def test_update_announces_at_once() -> None:
-    """2.2: a change of address is announced at once, the old one still signed for a while."""
+    """2.2: a new address is announced immediately, and the old one stays valid for a while."""
     async with Nats() as nats, listening(nats.url) as ear, make(nats.url) as agent:
         await ear.until(1)
         agent.update(address="http://10.0.0.6:9000/", apps=["shop"])
@@ -102,7 +102,7 @@ async def test_update_announces_at_once() -> None:
 
 
 async def test_says_at_once_whether_the_app_is_there() -> None:
-    """3.7: a host whose app takes no connections says so, and when that is over."""
+    """3.7: a host announces when its app stops and resumes accepting connections."""
     async with Nats() as nats, listening(nats.url) as ear:
         agent = make(nats.url)
         agent.update(ready=False)
@@ -117,7 +117,7 @@ async def test_says_at_once_whether_the_app_is_there() -> None:
 
 
 async def test_old_address_is_given_up(monkeypatch: pytest.MonkeyPatch) -> None:
-    """2.1: only an address that is announced now is signed for, once the move is over."""
+    """2.1: after a move, the host signs challenges only for its current address."""
     monkeypatch.setattr(agent_module, "OLD_ADDRESS", 0.05)
     agent = make("nats://127.0.0.1:1")
     agent.update(address="http://10.0.0.6:9000")
@@ -127,7 +127,7 @@ async def test_old_address_is_given_up(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 async def test_bus_away_hurts_nobody() -> None:
-    """1.7: without a bus the agent starts, is silent, keeps nothing for later, and ends."""
+    """1.7: without NATS, the agent starts, queues no messages and stops cleanly."""
     port = free_port()
     async with asyncio.timeout(PATIENCE), make(f"nats://127.0.0.1:{port}", heartbeat=0.02) as agent:
         await asyncio.sleep(0.1)
@@ -136,7 +136,7 @@ async def test_bus_away_hurts_nobody() -> None:
 
 
 async def test_announces_again_when_the_bus_returns() -> None:
-    """1.3: after the bus was away the first message is a fresh announce, and no stale heartbeat."""
+    """1.3: the first message after an outage is a fresh announcement, not a stale heartbeat."""
     async with Nats() as nats, listening(nats.url) as ear, make(nats.url, heartbeat=0.3) as agent:
         await ear.until(1)
         nats.kill()
@@ -148,12 +148,12 @@ async def test_announces_again_when_the_bus_returns() -> None:
         await ear.until(heard + 1)
         fresh = ear.messages[heard:]
         assert all(message.time_ms >= back for message in fresh)
-        # The ear may be back after the agent, and then hears its next heartbeat first.
+        # The subscriber may reconnect after the agent, and then sees a heartbeat first.
         assert fresh[0].sequence > ear.messages[heard - 1].sequence
 
 
 async def test_frozen_bus_does_not_hold_up_the_exit() -> None:
-    """1.1: leave is best effort, and saying it takes a bounded time."""
+    """1.1: the leave message is best effort and has a timeout."""
     async with Nats() as nats:
         async with asyncio.timeout(PATIENCE), make(nats.url) as agent:
             await until(lambda: agent.bus_connected)
@@ -162,7 +162,7 @@ async def test_frozen_bus_does_not_hold_up_the_exit() -> None:
 
 
 async def test_boot_rises(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """1.2: boot ids rise across restarts, also when the clock stepped back meanwhile."""
+    """1.2: boot IDs increase across restarts, even if the clock goes backward."""
     kept = tmp_path / "boot"
     future = time.time_ns() // 1_000_000 + 3_600_000
     kept.write_text(f"{future}\n")
@@ -170,7 +170,7 @@ async def test_boot_rises(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> No
     async with Nats() as nats, listening(nats.url) as ear:
         for life in (1, 2):
             async with make(nats.url, boot_file=kept):
-                # The word of the life before that it leaves may be heard in this one.
+                # The previous run's leave message may arrive during this run.
                 await until(lambda life=life: ear.kinds().count(MessageKind.ANNOUNCE) >= life)  # type: ignore[misc]
     boots = [message.boot for message in ear.messages if message.kind is MessageKind.ANNOUNCE]
     assert boots == [future + 1, future + 2]
@@ -191,7 +191,7 @@ async def test_boot_rises(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> No
     ],
 )
 def test_refuses_what_no_gateway_takes(change: dict[str, object], fault: str) -> None:
-    """1.2: what no gateway would accept is refused where it is written, before anything is sent."""
+    """1.2: values that no gateway would accept are rejected before anything is sent."""
     right: dict[str, object] = {
         "cluster": "c1",
         "host_id": "h1",

@@ -1,4 +1,4 @@
-"""The bus against a real nats-server: every known way in which a NATS client falls silent."""
+"""Tests the NATS client against a real server, covering every known silent failure mode."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ async def running(
     ping_interval: float = 5.0,
     patience: float = 10.0,
 ) -> AsyncIterator[tuple[Bus, Got]]:
-    """A started bus that tries again soon, and what it has received."""
+    """Yield a started client with a short reconnect delay, and the messages that it receives."""
     got: Got = []
     bus = Bus(
         servers,
@@ -79,7 +79,7 @@ async def connected(bus: Bus) -> None:
 
 
 async def received(bus: Bus, got: Got, payload: bytes) -> bool:
-    """Whether a message that the bus sends to itself comes back."""
+    """Return whether the client receives a message that it publishes itself."""
     if not bus.publish("t.probe", payload):
         return False
     await bus.ping()
@@ -87,7 +87,7 @@ async def received(bus: Bus, got: Got, payload: bytes) -> bool:
 
 
 def user() -> tuple[str, str]:
-    """An NKey user: seed, public key."""
+    """Return the seed and public key of a new NKey user."""
     seed = nkeys.encode_seed(random_bytes(32), nkeys.PREFIX_BYTE_USER)
     return seed.decode(), nkeys.from_seed(bytearray(seed)).public_key.decode()
 
@@ -98,12 +98,12 @@ def users(*public: str, permissions: str = "") -> str:
 
 
 async def raw_publish(server: Nats, *commands: bytes) -> None:
-    """What a hostile publisher writes, with no client in between."""
+    """Write raw protocol commands to the server, as a malicious publisher would."""
     reader, writer = await asyncio.open_connection("127.0.0.1", server.port)
     await reader.readline()
     writer.write(b'CONNECT {"verbose":false,"headers":true}\r\n' + b"".join(commands) + b"PING\r\n")
     while (line := await reader.readline()) != b"PONG\r\n":
-        assert line == b"PING\r\n"  # the server asks of a connection that is some seconds old
+        assert line == b"PING\r\n"  # the server pings connections that are a few seconds old
     writer.close()
     await writer.wait_closed()
 
@@ -113,7 +113,7 @@ def lines(caplog: pytest.LogCaptureFixture, part: str) -> list[str]:
 
 
 async def test_publish_ping_and_receive() -> None:
-    """A message comes back, and ping() returns the round trip after it was handled."""
+    """A published message is received, and ping() returns only after it was handled."""
     async with Nats() as server, running(server.url) as (bus, got):
         assert bus.publish("t.a", b"1")
         assert await bus.ping() > 0
@@ -121,7 +121,7 @@ async def test_publish_ping_and_receive() -> None:
 
 
 async def test_a_late_pong_ends_nothing() -> None:
-    """A PONG that comes after ping() gave up does not end the read loop."""
+    """A PONG that arrives after ping() timed out does not end the read loop."""
     async with Nats() as server, running(server.url, patience=0.5) as (bus, got):
         server.freeze()
         with pytest.raises(BusAway):
@@ -152,7 +152,7 @@ async def test_a_raising_handler_hurts_only_its_message(caplog: pytest.LogCaptur
 
 
 async def test_a_raising_on_state_hurts_nothing() -> None:
-    """An exception in a callback of ours does not end the connection nor its supervision."""
+    """An exception in the callback stops neither the connection nor its supervision."""
     states = []
 
     def on_state(up: bool) -> None:
@@ -169,7 +169,7 @@ async def test_a_raising_on_state_hurts_nothing() -> None:
 
 
 async def test_a_user_removed_and_restored(caplog: pytest.LogCaptureFixture) -> None:
-    """A server error that closes the library's client for good is survived; told once a change."""
+    """The client recovers from an error that closes the library's client, logging each change."""
     seed, public = user()
     _, other = user()
     async with (
@@ -185,13 +185,13 @@ async def test_a_user_removed_and_restored(caplog: pytest.LogCaptureFixture) -> 
         assert await received(bus, got, b"after")
     told = lines(caplog, "cannot connect")
     assert "authorization violation" in told[0].lower()
-    # A busy server may close before it has said why: another reason, and told once, too.
+    # A busy server may close before sending its error. That is a new reason, also logged once.
     assert len(told) == len(set(told)) < bus.counters["dial_failures"]
     assert seed not in caplog.text
 
 
 async def test_bad_credentials_end_no_start(caplog: pytest.LogCaptureFixture) -> None:
-    """start() returns with credentials that are refused, and the bus comes when they are not."""
+    """start() returns despite rejected credentials, and connects once they are accepted."""
     seed, public = user()
     _, other = user()
     async with (
@@ -208,9 +208,9 @@ async def test_bad_credentials_end_no_start(caplog: pytest.LogCaptureFixture) ->
 
 
 async def test_too_many_subscriptions_is_no_connection(caplog: pytest.LogCaptureFixture) -> None:
-    """`max_subscriptions` closes the library's client; the bus is away until the limit is lifted.
+    """The client stays disconnected until the server's `max_subscriptions` limit is lifted.
 
-    A connection that lacks a subscription would answer PINGs and bring no heartbeat.
+    A connection that lacks a subscription would answer PINGs but deliver no heartbeats.
     """
     async with (
         Nats("max_subscriptions: 1") as server,
@@ -227,7 +227,7 @@ async def test_too_many_subscriptions_is_no_connection(caplog: pytest.LogCapture
 
 
 async def test_a_refused_subscription_is_no_connection(caplog: pytest.LogCaptureFixture) -> None:
-    """A subscription refused or withdrawn by the server makes the bus away, not silent."""
+    """A denied or revoked subscription is reported as an outage instead of failing silently."""
     seed, public = user()
     allowed, denied = users(public), users(public, permissions=", permissions: {subscribe: x}")
     async with Nats(denied) as server, running(server.url, nkey_seed=seed, up=False) as (bus, got):
@@ -246,7 +246,7 @@ async def test_a_refused_subscription_is_no_connection(caplog: pytest.LogCapture
 async def test_a_refused_publish_is_told_and_the_connection_stays(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    """A publish that permissions refuse is logged once and ends nothing."""
+    """The permission error is logged only once."""
     seed, public = user()
     config = users(public, permissions=", permissions: {publish: t.ok}")
     async with Nats(config) as server, running(server.url, nkey_seed=seed) as (bus, got):
@@ -277,7 +277,7 @@ def test_a_publish_on_a_broken_connection_raises_nothing() -> None:
 
 
 async def test_publishes_while_offline_are_never_replayed() -> None:
-    """While the bus is away publish() returns False, and nothing of it is sent later."""
+    """While NATS is unavailable, publish() returns False and the message is dropped."""
     async with (
         Nats() as server,
         running(server.url) as (speaker, _),
@@ -296,7 +296,7 @@ async def test_publishes_while_offline_are_never_replayed() -> None:
 
 
 async def test_a_slow_bus_is_given_more_time() -> None:
-    """11.1: a server that a thousand clients dial at once answers late; giving up keeps it so."""
+    """11.1: a server that 1,000 clients dial at once is slow, and redialing keeps it slow."""
     with Nats() as server, Relay(server.port) as relay:
         relay.delay = 0.3
         async with running(f"nats://127.0.0.1:{relay.port}", patience=0.2) as (bus, _):
@@ -304,12 +304,12 @@ async def test_a_slow_bus_is_given_more_time() -> None:
 
 
 async def test_a_flood_leaves_the_loop_its_turns() -> None:
-    """Handlers run in batches: 20,000 queued messages hold the event loop only for moments."""
+    """Handlers run in batches, so 20,000 queued messages block the event loop only briefly."""
     count, turns, busy = 20_000, 0, 0
 
     def handler(subject: str, payload: bytes) -> None:
         nonlocal busy
-        busy += sum(range(500))  # some 10 microseconds of work
+        busy += sum(range(500))  # about 10 microseconds of work
 
     async with (
         Nats() as server,
@@ -324,7 +324,7 @@ async def test_a_flood_leaves_the_loop_its_turns() -> None:
 
 
 async def test_a_slow_consumer_is_counted(caplog: pytest.LogCaptureFixture) -> None:
-    """What exceeds the queue is dropped, counted and told; nothing is lost silently."""
+    """Messages that overflow the queue are dropped, counted and logged."""
     async with Nats() as server, running(server.url, limit=10) as (bus, got):
         await raw_publish(server, b"PUB t.a 2\r\nhi\r\n" * 1000)
         await until(lambda: bus.counters["messages"] == 1000)
@@ -336,8 +336,10 @@ async def test_a_slow_consumer_is_counted(caplog: pytest.LogCaptureFixture) -> N
 
 
 async def test_a_frozen_server_is_noticed() -> None:
-    """A server that holds the connection and says nothing is given up after three ping intervals,
-    6 s by default, and published messages do not pile up meanwhile."""
+    """An unresponsive server is abandoned after three ping intervals (6 s by default).
+
+    Published messages do not pile up in the meantime.
+    """
     default = inspect.signature(Bus).parameters["ping_interval"].default
     assert 3 * default <= 6
     async with Nats() as server, running(server.url, ping_interval=0.2) as (bus, got):
@@ -351,7 +353,7 @@ async def test_a_frozen_server_is_noticed() -> None:
 
 
 async def test_a_restarted_server_is_found_again(caplog: pytest.LogCaptureFixture) -> None:
-    """After SIGKILL and restart the subscriptions are back without help; each return is logged."""
+    """Subscriptions are restored after SIGKILL and a restart, and each reconnect is logged."""
     caplog.set_level("INFO")
     async with Nats() as server, running(server.url) as (bus, got):
         for turn in (2, 3):
@@ -364,7 +366,7 @@ async def test_a_restarted_server_is_found_again(caplog: pytest.LogCaptureFixtur
 
 
 async def test_no_server_yet() -> None:
-    """11.2: started without a bus; it is there when the bus is."""
+    """11.2: the client starts without a server and connects when one appears."""
     server = Nats()
     try:
         async with running(server.url, up=False) as (bus, got):
@@ -377,7 +379,7 @@ async def test_no_server_yet() -> None:
 
 
 async def test_servers_in_order_of_preference() -> None:
-    """The first server that answers is used, and another when that one goes."""
+    """The first responding server is used, with failover to the next one."""
     async with Nats() as first, Nats() as second:
         nobody = f"nats://127.0.0.1:{free_port()}"
         async with running(nobody, first.url, second.url) as (bus, got):
@@ -389,7 +391,7 @@ async def test_servers_in_order_of_preference() -> None:
 
 
 async def test_other_servers_of_the_cluster_are_learnt() -> None:
-    """Servers that the configured one names are dialed when it is gone."""
+    """Servers that the configured server advertises are dialed when it goes down."""
     ports = free_port(), free_port()
 
     def member(number: int) -> str:
@@ -409,7 +411,7 @@ async def test_other_servers_of_the_cluster_are_learnt() -> None:
 
 
 async def test_hostile_messages_hurt_no_other() -> None:
-    """1.2, 1.8: a subject that is not UTF-8 and a broken header block end no read loop."""
+    """1.2, 1.8: neither a non-UTF-8 subject nor a corrupt header block ends the read loop."""
     async with Nats() as server, running(server.url) as (bus, got):
         await raw_publish(
             server,
@@ -423,7 +425,7 @@ async def test_hostile_messages_hurt_no_other() -> None:
 
 
 async def test_a_read_loop_that_ended_is_replaced() -> None:
-    """A connection whose reader has ended is given up, though the library calls it connected."""
+    """A connection whose reader has exited is replaced, although the library reports it as up."""
     visits = 0
 
     async def visit(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -446,7 +448,7 @@ async def test_a_read_loop_that_ended_is_replaced() -> None:
 
 
 def certificate(folder: Path) -> None:
-    """A certificate for 127.0.0.1 that signs itself: cert.pem and key.pem."""
+    """Write a self-signed certificate for 127.0.0.1 to cert.pem and key.pem."""
     key = ec.generate_private_key(ec.SECP256R1())
     name = x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, "bus")])
     now = datetime.now(UTC)
@@ -466,7 +468,7 @@ def certificate(folder: Path) -> None:
 
 
 async def test_tls(tmp_path: Path) -> None:
-    """Over TLS the bus comes back after a restart too, and trusts only the configured CA."""
+    """A TLS client reconnects after a restart and trusts only the configured CA."""
     certificate(tmp_path)
     config = f'tls {{ cert_file: "{tmp_path}/cert.pem", key_file: "{tmp_path}/key.pem" }}'
     trusted = ssl.create_default_context(cafile=str(tmp_path / "cert.pem"))
@@ -502,7 +504,7 @@ async def test_tls_is_never_given_up(caplog: pytest.LogCaptureFixture) -> None:
 
 
 async def test_no_secret_is_told(caplog: pytest.LogCaptureFixture) -> None:
-    """Passwords, tokens and seeds stand in no log line, no error and no repr."""
+    """Passwords, tokens and seeds appear in no log line, error or repr."""
     caplog.set_level(logging.DEBUG)
     async with Nats("authorization { user: u, password: right }") as server:
         url = f"nats://u:s3cr%40t@127.0.0.1:{server.port}"
@@ -522,7 +524,7 @@ async def test_no_secret_is_told(caplog: pytest.LogCaptureFixture) -> None:
 
 
 async def test_a_password_is_percent_decoded() -> None:
-    """A password with characters of its own in a URL signs in, percent-encoded there."""
+    """A password with special characters works when it is percent-encoded in the URL."""
     async with (
         Nats('authorization { user: u, password: "p@/:%" }') as server,
         running(f"nats://u:p%40%2F%3A%25@127.0.0.1:{server.port}") as (bus, got),
@@ -531,7 +533,7 @@ async def test_a_password_is_percent_decoded() -> None:
 
 
 async def test_stop_lets_the_last_words_out() -> None:
-    """What was published before stop() reaches the server; stop() ends and may be repeated."""
+    """Messages published before stop() reach the server, and stop() is idempotent."""
     async with Nats() as server, running(server.url) as (listener, got):
         async with running(server.url) as (speaker, _):
             for number in range(100):
@@ -548,7 +550,7 @@ async def test_stop_lets_the_last_words_out() -> None:
 
 
 class Slow:
-    """A job that notes on which threads it was worked; one of `bad` raises there."""
+    """A job that records the threads it runs on, and raises if its payload equals `bad`."""
 
     threads: ClassVar[set[int]] = set()
 
@@ -570,14 +572,13 @@ class Slow:
 
 
 async def test_others_come_before_each_piece_of_work() -> None:
-    """1.8: whoever has something to say says it before messages are read, and before some are
-    handled, however many have come."""
+    """1.8: the hook runs before messages are read and before each batch is handled."""
     events: list[str] = []
     bus = Bus(("nats://127.0.0.1:1",), name="before", before=lambda: events.append("before"))
 
     def handle(_subject: str, _payload: bytes) -> None:
         events.append("message")
-        end = time.perf_counter() + 0.001  # longer than a turn
+        end = time.perf_counter() + 0.001  # longer than the budget for one loop iteration
         while time.perf_counter() < end:
             pass
 
@@ -602,8 +603,10 @@ async def test_others_come_before_each_piece_of_work() -> None:
 
 @pytest.mark.parametrize("hurry", [False, True])
 async def test_jobs_keep_their_order(hurry: bool) -> None:
-    """1.8: what takes long is done on a thread while the loop pauses, and messages are finished as
-    they came, each before a ping that was sent after it returns."""
+    """1.8: slow work runs on a thread while the loop is idle, and messages finish in order.
+
+    Each message finishes before a ping that was sent after it returns.
+    """
     done: list[bytes] = []
     Slow.threads.clear()
     count = 5 * JOBS + 3
@@ -626,7 +629,7 @@ async def test_jobs_keep_their_order(hurry: bool) -> None:
 
 
 async def test_a_raising_job_hurts_only_its_message(caplog: pytest.LogCaptureFixture) -> None:
-    """What a job raises, on its thread too, is counted and told, and the next ones are done."""
+    """A job's exception, even on the thread, is counted and logged, and later jobs still run."""
     done: list[bytes] = []
     bus = Bus(("nats://127.0.0.1:1",), name="jobs")
 
@@ -647,7 +650,7 @@ async def test_a_raising_job_hurts_only_its_message(caplog: pytest.LogCaptureFix
 
 
 async def test_no_job_waits_for_the_thread() -> None:
-    """1.8: a thread that stands still, as it does when the loop never sleeps, holds up nothing."""
+    """1.8: a thread that is starved, as it is when the loop never sleeps, blocks nothing."""
     done: list[bytes] = []
     stuck = threading.Event()
     loop_thread = threading.get_ident()
@@ -671,7 +674,7 @@ async def test_no_job_waits_for_the_thread() -> None:
 async def test_the_turns_go_on_whatever_fails(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """1.7: neither what comes before a turn nor a thread that cannot be started ends the bus."""
+    """1.7: neither a failing `before` hook nor a thread that cannot start stops the client."""
     done: list[bytes] = []
     fails = True
 
@@ -700,7 +703,7 @@ async def test_the_turns_go_on_whatever_fails(
 
 
 async def test_a_hurry_leaves_nothing_to_the_thread() -> None:
-    """1.8: what is kept is bounded though thousands are worked off without a pause."""
+    """1.8: memory stays bounded when thousands of jobs are processed without a pause."""
     done: list[bytes] = []
     bus = Bus(("nats://127.0.0.1:1",), name="jobs")
     most = 0
@@ -721,7 +724,7 @@ async def test_a_hurry_leaves_nothing_to_the_thread() -> None:
 
 
 async def test_jobs_end_with_the_bus() -> None:
-    """What waits and what is under way is let go, whoever waits for it goes on, no thread stays."""
+    """Queued and running jobs are dropped, waiters are released and the thread exits."""
     threads = set(threading.enumerate())
     done: list[bytes] = []
     bus = Bus(("nats://127.0.0.1:1",), name="jobs")
@@ -740,7 +743,7 @@ async def test_jobs_end_with_the_bus() -> None:
 
 
 async def test_what_makes_the_bus_press() -> None:
-    """1.8: much that waits, by number, by size or for long, holds others up for longer."""
+    """1.8: a backlog that is long, large or old gets more time on the event loop."""
     bus = Bus(("nats://127.0.0.1:1",), name="press")
     bus.subscribe("t.>", lambda *_: None, limit=100)
     now = time.monotonic()
@@ -753,7 +756,7 @@ async def test_what_makes_the_bus_press() -> None:
 
 
 async def test_all_that_is_kept_of_a_message_counts() -> None:
-    """1.8: what waits is bounded whatever part of a message is large."""
+    """1.8: the queue is bounded whichever part of a message is large."""
     for subject, payload, reply, headers in (
         (b"t." + b"\xff" * 4_000, b"", b"", b""),
         (b"t.a", bytes(8_000), b"", b""),

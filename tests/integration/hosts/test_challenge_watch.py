@@ -1,4 +1,4 @@
-"""17.31: when a host says that no gateway has challenged it, and what it says."""
+"""17.31: tests for the warning that a host logs when no gateway has challenged it."""
 
 import asyncio
 import logging
@@ -17,8 +17,10 @@ from tests.support.servers import Nats, free_port
 def warnings(
     until: float, *, bus: tuple[float, ...] = (0.0,), challenges: tuple[float, ...] = ()
 ) -> list[tuple[int, int]]:
-    """When a host warns that looks each second, and the silence that it tells. `bus`: when it comes
-    and goes, in turns."""
+    """Poll once per second, and return the time and reported silence of each warning.
+
+    `bus` lists the times at which NATS alternately connects and disconnects.
+    """
     watch, told, now = ChallengeWatch(0.0), [], 0.0
     while now < until:
         now += 1.0
@@ -38,26 +40,26 @@ def warnings(
         ({"until": 9}, []),
         ({"until": 600}, [(11, 10)]),
         ({"until": 1300}, [(11, 10), (611, 610), (1211, 1210)]),
-        # An enrolled host, challenged each minute.
+        # An enrolled host that is challenged every minute.
         ({"until": 3600, "challenges": tuple(range(1, 3600, 60))}, []),
-        # One that is forgotten after a while.
+        # A host that is no longer challenged after a while.
         ({"until": 400, "challenges": (1, 61)}, [(241, 180)]),
-        # Without a bus; and after it has come the silence is another one.
+        # Without NATS at first. Connecting starts a new period of silence.
         ({"until": 100, "bus": ()}, [(10, 10)]),
         ({"until": 100, "bus": (30,)}, [(10, 10), (40, 10)]),
-        # A bus that comes and goes is no reason to say it each time.
+        # A flapping NATS connection does not cause a warning each time.
         ({"until": 500, "bus": tuple(range(0, 500, 12))}, [(11, 10), (12, 11)]),
     ],
 )
 def test_it_is_said_once_and_then_rarely(
     arguments: dict[str, object], told: list[tuple[int, int]]
 ) -> None:
-    """17.31: after 10 s, then every 10 minutes; a host that is challenged says nothing."""
+    """17.31: it appears after 10 s and then every 10 minutes, unless the host is challenged."""
     assert warnings(**arguments) == told  # type: ignore[arg-type]
 
 
 def test_the_end_of_a_warning_is_told_once() -> None:
-    """17.31: whoever read the warning reads that it is over."""
+    """17.31: a warning is followed by a message when the problem is resolved."""
     watch = ChallengeWatch(0.0)
     assert not watch.challenged(1.0)
     assert watch.silence(200.0, connected=True) is not None
@@ -71,7 +73,7 @@ def test_the_end_of_a_warning_is_told_once() -> None:
 async def test_a_host_that_nobody_asks_says_why(
     caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """17.31: not enrolled, with the very entry to add; another cluster; another bus."""
+    """17.31: the causes are a missing enrollment (entry included) or a wrong cluster or NATS."""
     monkeypatch.setattr(agent, "FIRST_SECONDS", 0.3)
     monkeypatch.setattr(agent_module, "WATCH_INTERVAL", 0.05)
     caplog.set_level(logging.INFO)

@@ -1,4 +1,4 @@
-"""ownership/source.py: a gateway of the own cluster, asked once for the list of clusters."""
+"""Tests for how a host fetches the cluster list from a gateway of its own cluster."""
 
 from __future__ import annotations
 
@@ -17,17 +17,17 @@ from tests.support.servers import PATIENCE, free_port
 
 
 def source_of(running: ScriptedValidator) -> ClustersSource:
-    """The host's side of it."""
+    """Return a source that queries this validator."""
     return ClustersSource(parse_address(running.url))
 
 
 def refusal(status: int, reason: str) -> bytes:
-    """An error of a gateway's API."""
+    """Return an error response in the gateway API's format."""
     return answer(json.dumps({"error": {"reason": reason, "message": "..."}}).encode(), status)
 
 
 async def fault(source: ClustersSource) -> str:
-    """What is said of a gateway that gave nothing of use."""
+    """Return the error message of a fetch that must fail."""
     with pytest.raises(NoList) as told:
         await source.ask()
     text = str(told.value)
@@ -38,7 +38,7 @@ async def fault(source: ClustersSource) -> str:
 
 
 async def test_a_list_and_its_age() -> None:
-    """4.8: the host has the list from its cluster's gateway, and how old it is."""
+    """4.8: the host gets the list and its age from its cluster's gateway."""
     async with validator() as running:
         running.says = answer(list_text("a", "b"), 200, "Age: 7")
         source = source_of(running)
@@ -64,7 +64,7 @@ async def test_a_list_and_its_age() -> None:
     ],
 )
 async def test_every_framing(says: bytes | list[bytes]) -> None:
-    """RFC 9112 6.3: a list without a length, and one in chunks, are read as well."""
+    """RFC 9112 6.3: close-delimited and chunked responses are supported too."""
     async with validator() as running:
         running.says = says
         found = await source_of(running).ask()
@@ -74,7 +74,7 @@ async def test_every_framing(says: bytes | list[bytes]) -> None:
 
 @pytest.mark.parametrize("age", ["x", "-1", "1.5", "", "9" * 10, "1, 2"])
 async def test_an_age_that_cannot_be_read(age: str) -> None:
-    """4.4: a list of unknown age is too old."""
+    """4.4: a list of unknown age counts as expired."""
     async with validator() as running:
         running.says = answer(list_text("a"), 200, f"Age: {age}")
         found = await source_of(running).ask()
@@ -83,7 +83,7 @@ async def test_an_age_that_cannot_be_read(age: str) -> None:
 
 
 async def test_a_gateway_without_a_list() -> None:
-    """4.4, 4.8: a gateway that says so has no directory, or no list in force."""
+    """4.4, 4.8: the gateway reports that it has no directory or no active list."""
     async with validator() as running:
         running.says = refusal(404, "no_directory")
         assert await source_of(running).ask() is Without.ALONE
@@ -115,21 +115,21 @@ async def test_a_gateway_without_a_list() -> None:
     ids=range(17),
 )
 async def test_what_is_of_no_use(says: bytes | list[bytes], said: str) -> None:
-    """4.3: whatever else comes is no list, and is told in one plain line."""
+    """4.3: any other response is rejected with a one-line message."""
     async with validator() as running:
         running.says = says
         assert said in await fault(source_of(running))
 
 
 async def test_nobody_there() -> None:
-    """4.4: a gateway that refuses connections, or has no address."""
+    """4.4: the gateway refuses connections or its name does not resolve."""
     dead = ClustersSource(parse_address(f"http://127.0.0.1:{free_port()}"))
     assert await fault(dead) == "connection refused"
     assert await fault(ClustersSource(parse_address("http://nobody.invalid")))
 
 
 async def test_silence_is_not_waited_for(monkeypatch: pytest.MonkeyPatch) -> None:
-    """4.8: a gateway that takes connections and says nothing is given up."""
+    """4.8: the gateway accepts the connection but never responds."""
     monkeypatch.setattr(source, "TIMEOUT", 0.1)
     async with validator() as running:
         running.says = None

@@ -1,4 +1,4 @@
-"""The listener on a real nats-server: what hosts say becomes what the gateway may route to."""
+"""Tests that host messages on a real NATS server become routable hosts."""
 
 import asyncio
 import math
@@ -31,13 +31,13 @@ from tests.support.servers import PATIENCE, Nats
 
 TICK = 0.02
 SETTINGS = PoolSettings(heartbeat=1.0, missed=3)
-"""A lease of 3 s, far longer than a busy machine holds a heartbeat up."""
+"""A 3 s lease, far longer than a busy machine delays a heartbeat."""
 STEP = 0.5
-"""Seconds that the clock is set forward at once: less than what counts as a stall."""
+"""Seconds by which the clock advances per step, which is below the stall threshold."""
 
 
 class FakeProber:
-    """A prober of our own port: what it answers, how long it takes, and what it was asked."""
+    """A fake prober with configurable verdicts and latency that records its calls."""
 
     def __init__(self) -> None:
         self.verdicts: dict[str, Verdict] = {}
@@ -75,7 +75,7 @@ class FixedTrust:
 
 
 class Clock:
-    """The monotonic clock, which may be let jump."""
+    """A monotonic clock that tests can move forward."""
 
     def __init__(self) -> None:
         self.ahead = 0.0
@@ -86,7 +86,7 @@ class Clock:
 
 @dataclass
 class Ear:
-    """A gateway's discovery, and a bus to speak on."""
+    """A gateway's host discovery, plus a NATS client for publishing host messages."""
 
     listener: Discovery
     pool: Pool
@@ -124,27 +124,27 @@ class Ear:
             await asyncio.sleep(0.01)
 
     async def later(self, seconds: float) -> None:
-        """Have so many seconds pass for the listener, which ticks all the while."""
+        """Advance the listener's clock by `seconds` while it keeps ticking."""
         for _ in range(math.ceil(seconds / STEP)):
             self.clock.ahead += STEP
             await asyncio.sleep(2 * TICK)
 
     async def in_the_end(self, condition: Callable[[], object]) -> None:
-        """Have time pass for the listener until it is so."""
+        """Advance the listener's clock until the condition holds."""
         deadline = time.monotonic() + PATIENCE
         while not condition():
             assert time.monotonic() < deadline, f"not in time: {self.history} {self.pool.counters}"
             await self.later(STEP)
 
     async def stall(self) -> None:
-        """Let 12 s pass in which it does not run."""
+        """Simulate a 12 s stall of the listener."""
         before = self.listener.counters["stalls"]
         self.clock.ahead += 12
         await self.until(lambda: self.listener.counters["stalls"] > before)
 
     @asynccontextmanager
     async def beating(self, *speakers: Speaker) -> AsyncIterator[None]:
-        """While entered, these hosts send heartbeats, and their absence is not for lack of them."""
+        """Send heartbeats from these hosts for the duration of the context."""
 
         async def beat() -> None:
             while True:
@@ -228,7 +228,7 @@ async def test_leave() -> None:
 
 
 async def test_two_processes_with_one_id() -> None:
-    """17.7: the older one is named if it goes on speaking, and forgotten when it stops."""
+    """17.7: the older process is reported while it sends messages, and forgotten when it stops."""
     async with Nats() as server, ear(server) as heard:
         older = Speaker(address="http://10.0.0.2:8001")
 
@@ -260,14 +260,14 @@ async def test_missed_heartbeats_and_return() -> None:
         assert heard.state() == HostState.HEALTHY
         await heard.in_the_end(lambda: heard.state() == HostState.UNHEALTHY)
         assert heard.table["h1"].reason == "lease_expired"
-        await heard.later(1)  # one challenge a second to one address
+        await heard.later(1)  # an address gets at most one challenge per second
         async with heard.beating(speaker):
             await heard.until(lambda: heard.state() == HostState.HEALTHY)
         assert len(heard.prober.asked) == 2
 
 
 async def test_the_bus_away_demotes_nobody() -> None:
-    """1.7: while the bus is away nothing expires, nor when it comes back."""
+    """1.7: no lease expires during a NATS outage or right after it."""
     async with Nats() as server, ear(server) as heard:
         speakers = Speaker("h1"), Speaker("h2")
         async with heard.beating(*speakers):
@@ -281,7 +281,7 @@ async def test_the_bus_away_demotes_nobody() -> None:
                 await asyncio.wait_for(bus.wait_connected(), PATIENCE)
             await heard.later(5)
             assert heard.history[told:] == []
-        # And it is the bus that was the reason: now that it is there, silence counts.
+        # The outage was the cause: now that NATS is back, missed heartbeats count again.
         await heard.in_the_end(
             lambda: heard.state("h1") == heard.state("h2") == HostState.UNHEALTHY
         )
@@ -289,13 +289,12 @@ async def test_the_bus_away_demotes_nobody() -> None:
 
 @pytest.mark.parametrize("patience", [0.5, 5.0], ids=["no answer", "a late answer"])
 async def test_a_frozen_bus_demotes_nobody(patience: float) -> None:
-    """1.7: a bus that stood still was away: its answer to a PING that was sent meanwhile says
-    nothing of the hosts, whose heartbeats wait behind it."""
+    """1.7: a frozen server counts as an outage, because heartbeats queue behind its late PONG."""
     async with Nats() as server, ear(server, patience=patience) as heard:
         heard.say(Speaker())
         await heard.until(lambda: heard.state() == HostState.HEALTHY)
         await heard.later(1)
-        await heard.until(lambda: not heard.listener._asks)  # it was asked for the first time
+        await heard.until(lambda: not heard.listener._asks)  # the first ping has completed
         server.freeze()
         await heard.in_the_end(lambda: heard.listener._asks)  # the lease is due
         await asyncio.sleep(1.2 * SLOW)
@@ -307,7 +306,7 @@ async def test_a_frozen_bus_demotes_nobody(patience: float) -> None:
 
 
 async def test_a_stall_of_our_clock_demotes_nobody() -> None:
-    """1.7: a 12 s stall costs no host its place: after it every lease has a full term."""
+    """1.7: after a 12 s stall, every lease is renewed for a full term."""
     async with Nats() as server, ear(server) as heard:
         heard.say(Speaker())
         await heard.until(lambda: heard.state() == HostState.HEALTHY)
@@ -318,7 +317,7 @@ async def test_a_stall_of_our_clock_demotes_nobody() -> None:
 
 
 async def test_a_proof_that_fails_in_a_stall_is_repeated() -> None:
-    """1.7: an answer that could not reach us while we stood still is no fault of the host."""
+    """1.7: a response that was missed during a gateway stall does not count against the host."""
     async with Nats() as server, ear(server) as heard:
         heard.prober.verdicts["h1"] = Verdict(Proof.TIMEOUT)
         heard.prober.proceed.clear()
@@ -357,7 +356,7 @@ asyncio.run(main())
 
 
 async def test_a_proof_that_was_not_tried_says_nothing() -> None:
-    """2.2: without a port for the question a host keeps its state, and is asked later."""
+    """2.2: without a free port for the challenge, the host keeps its state and is retried."""
     lacking = Verdict(Proof.NOT_TRIED, "no port")
     speakers = Speaker(), Speaker("h2")
     async with Nats() as server, ear(server) as heard, heard.beating(*speakers):
@@ -374,7 +373,7 @@ async def test_a_proof_that_was_not_tried_says_nothing() -> None:
 
 
 async def test_a_stopped_gateway_demotes_nobody() -> None:
-    """1.7: a gateway that got no processor for two lease terms keeps its hosts."""
+    """1.7: a gateway that gets no CPU time for two lease terms keeps its hosts."""
     root = REPO
     async with Nats() as server, ear(server) as heard, heard.beating(Speaker()):
         process = await asyncio.create_subprocess_exec(
@@ -397,11 +396,11 @@ async def test_a_stopped_gateway_demotes_nobody() -> None:
 
 
 async def test_a_removed_enrollment_ends_routing(tmp_path: Path) -> None:
-    """1.4: a removed enrollment ends routing within 2 s; one that is added begins it."""
+    """1.4: removing an enrollment stops routing within 2 s, and adding one starts it."""
     file = tmp_path / "hosts.toml"
 
     def enroll(*hosts: str) -> None:
-        # A name that stands for a whole new file, as an operator's editor writes it.
+        # Replace the file by renaming, as an editor does.
         (tmp_path / "new").write_text(
             "".join(
                 f'[[host]]\nid = "{host}"\nkey = "{identity_of(host).public_key.text}"\n'
@@ -462,7 +461,7 @@ async def test_refused_messages_are_counted_and_hurt_no_other() -> None:
 async def test_a_failing_prober_and_a_failing_table_end_nothing(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """1.8: what raises for one host is a failed proof of that host, and the others go on."""
+    """1.8: an exception for one host fails only that host's proof."""
     monkeypatch.setattr(listener_module, "RETRY", 0.05)
     async with Nats() as server, ear(server) as heard:
         heard.prober.raises.add("h1")
@@ -485,7 +484,7 @@ async def test_a_failing_prober_and_a_failing_table_end_nothing(
 
 
 async def test_a_proof_that_never_ends_keeps_no_place(monkeypatch: pytest.MonkeyPatch) -> None:
-    """2.1: the answer must come in time, whatever the prober waits for."""
+    """2.1: a proof times out whatever the prober is waiting for."""
     monkeypatch.setattr(listener_module, "PROOF_TIMEOUT", 0.2)
     async with Nats() as server, ear(server) as heard, heard.beating(Speaker()):
         heard.prober.proceed.clear()
@@ -497,7 +496,7 @@ async def test_suspect_is_challenged_at_once() -> None:
     """3.7: a host that the data path could not reach is challenged at once."""
     async with Nats() as server, ear(server) as heard, heard.beating(Speaker()):
         await heard.until(lambda: heard.state() == HostState.HEALTHY)
-        await heard.later(1)  # one challenge a second to one address
+        await heard.later(1)  # an address gets at most one challenge per second
         heard.prober.verdicts["h1"] = Verdict(Proof.UNREACHABLE)
         heard.listener.suspect("h1")
         heard.listener.suspect("nobody")
@@ -505,7 +504,7 @@ async def test_suspect_is_challenged_at_once() -> None:
 
 
 async def test_drops_of_ours_count_against_nobody() -> None:
-    """1.7: heartbeats that we could not take in were not missed by the host."""
+    """1.7: heartbeats that the gateway dropped do not count against the host."""
     async with Nats() as server, ear(server) as heard:
         heard.say(Speaker())
         await heard.until(lambda: heard.state() == HostState.HEALTHY)
@@ -517,8 +516,7 @@ async def test_drops_of_ours_count_against_nobody() -> None:
 
 
 async def test_many_hosts_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
-    """1.8: of 1,000 hosts that announce at once all are verified, 64 at a time, and the changes
-    come in batches."""
+    """1.8: 1,000 simultaneous hosts are verified 64 at a time, and changes arrive in batches."""
     names = [f"h{number}" for number in range(1000)]
     async with Nats() as server, ear(server, FixedTrust(*names), PoolSettings()) as heard:
         monkeypatch.setattr(listener_module, "PROOF_TIMEOUT", PATIENCE)
@@ -540,7 +538,7 @@ async def test_many_hosts_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 async def test_hosts_with_many_apps_come_one_by_one() -> None:
-    """1.8, 1.4: each has a batch of its own, and one that loses its enrollment overtakes them."""
+    """1.8, 1.4: each gets its own batch, and a host that loses its enrollment jumps the queue."""
     names = [f"h{number}" for number in range(10)]
     trust, apps = FixedTrust(*names), tuple(f"app-{number}" for number in range(MANY_APPS))
     async with Nats() as server, ear(server, trust, PoolSettings()) as heard:
@@ -553,7 +551,7 @@ async def test_hosts_with_many_apps_come_one_by_one() -> None:
         await heard.until(lambda: len(heard.history) == len(names))
         assert heard.history[0] == (names[-1], HostState.UNHEALTHY, "not_enrolled")
         assert set(heard.batches) == {1}
-        # A host cannot overtake by announcing an app that it may not serve.
+        # A host cannot jump the queue by announcing an app that it may not serve.
         heard.history.clear()
         first, second = heard.listener._pool.records()[:2]
         greedy = replace(second, refused_apps=(("other", "not_granted"),))

@@ -1,4 +1,4 @@
-"""The guard in the middleware, for ASGI and aiohttp: who may write what (4.8)."""
+"""Tests for the write guard in the ASGI and aiohttp middleware (4.8)."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ MARK = f"c2; epoch={epoch(IDS)}"
 
 @asynccontextmanager
 async def agent(*, listed: bool = True) -> AsyncIterator[HostAgent]:
-    """The agent of a host of c1, not on the bus; `listed`: it has the list of clusters."""
+    """Yield an offline agent for a host in c1. If `listed` is set, it has the cluster list."""
     async with validator() as gateway:
         gateway.says = answer(list_text(*IDS), 200, "Age: 0")
         made = HostAgent(
@@ -53,7 +53,7 @@ async def agent(*, listed: bool = True) -> AsyncIterator[HostAgent]:
 
 
 def assert_refused(status: int, mark: str | None, body: bytes) -> None:
-    """It is the guard's 421."""
+    """Assert that the response is the guard's 421."""
     assert (status, mark) == (421, MARK)
     error = json.loads(body)["error"]
     assert (error["reason"], error["owner"], error["epoch"]) == ("not_owner", "c2", epoch(IDS))
@@ -63,7 +63,7 @@ def assert_refused(status: int, mark: str | None, body: bytes) -> None:
 
 
 class Asgi:
-    """An app behind the middleware, and what it was asked."""
+    """An app behind the middleware that records its requests."""
 
     def __init__(self, source: Any, **options: Any) -> None:
         self.seen: list[str] = []
@@ -78,7 +78,7 @@ class Asgi:
     async def ask(
         self, app: str, method: str = "POST", path: str = "/", body: bytes = b"", **scope: Any
     ) -> tuple[int, dict[bytes, bytes], bytes]:
-        """Status, fields and body."""
+        """Return the status, headers and body."""
         sent: list[Event] = []
 
         async def receive() -> Event:
@@ -102,7 +102,7 @@ class Asgi:
 
 
 async def test_asgi_refuses_a_write() -> None:
-    """4.8: the SDK does it by default: 421 with owner and epoch, marked, nothing done."""
+    """4.8: by default the SDK returns 421 with the owner and epoch, without calling the app."""
     async with agent() as source:
         server = Asgi(source)
         status, fields, body = await server.ask(THEIRS)
@@ -113,12 +113,12 @@ async def test_asgi_refuses_a_write() -> None:
         assert (await server.ask(THEIRS, "GET"))[:2] == (200, {b"x-a": b"1"})
         named = [(b"host", b"shop.example"), (b"x-smartgw-app", THEIRS.encode())]
         assert (await server.ask("", headers=named))[0] == 421
-        await server.ask(THEIRS, type="websocket")  # whatever else such a scope has
+        await server.ask(THEIRS, type="websocket")  # regardless of the scope's other keys
         assert server.seen == ["POST", "GET", "POST"]
 
 
 async def test_asgi_flags_what_nobody_is_sure_of() -> None:
-    """4.8: a host without a list accepts and flags."""
+    """4.8: a host without a cluster list accepts the write and flags it."""
     async with agent(listed=False) as source:
         server = Asgi(source)
         assert await server.ask(THEIRS) == (
@@ -130,7 +130,7 @@ async def test_asgi_flags_what_nobody_is_sure_of() -> None:
 
 
 async def test_asgi_still_answers_challenges() -> None:
-    """2.1, 4.8: a challenge is a POST, and no write."""
+    """2.1, 4.8: a challenge is a POST but does not count as a write."""
     async with agent() as source:
         asked = ask()
         status, fields, body = await Asgi(source).ask(
@@ -141,7 +141,7 @@ async def test_asgi_still_answers_challenges() -> None:
 
 
 async def test_whose_guard_it_is() -> None:
-    """4.8: the guard can be another one, or none; a Responder alone has none."""
+    """4.8: the guard can be replaced or disabled, and a bare Responder has none."""
     async with agent() as source:
         assert (await Asgi(source, guard=False).ask(THEIRS))[0] == 200
         assert (await Asgi(responder()).ask(THEIRS))[0] == 200
@@ -153,7 +153,7 @@ async def test_whose_guard_it_is() -> None:
 
 
 async def test_as_a_call() -> None:
-    """4.8: a function call that comes by another way than HTTP is judged by the same rule."""
+    """4.8: the same rule applies to calls that do not arrive over HTTP."""
     async with agent() as source:
         assert source.owner_of(THEIRS) == "c2"
         assert source.guard.check(OURS)
@@ -166,7 +166,7 @@ async def test_as_a_call() -> None:
 
 
 async def test_apps_that_are_announced_later() -> None:
-    """4.8: the guard knows the apps that the host announces now."""
+    """4.8: the guard uses the host's current list of apps."""
     async with agent() as source:
         source.update(apps=[THEIRS])
         named_by_nothing = [(b"host", b"10.0.0.5:9000")]
@@ -178,7 +178,7 @@ async def test_apps_that_are_announced_later() -> None:
 
 @asynccontextmanager
 async def served(source: HostAgent, **options: Any) -> AsyncIterator[tuple[str, list[str]]]:
-    """The URL of an aiohttp app behind the middleware, and what it did."""
+    """Yield the URL of an aiohttp app behind the middleware, and the requests that it handled."""
     done: list[str] = []
 
     async def hello(request: web.Request) -> web.StreamResponse:
@@ -208,7 +208,7 @@ async def served(source: HostAgent, **options: Any) -> AsyncIterator[tuple[str, 
 async def asked(
     url: str, app: str, method: str = "POST", data: bytes = b"{}"
 ) -> tuple[int, str | None, bytes]:
-    """Status, mark or flag, and body."""
+    """Return the status, the owner or owner-unknown header, and the body."""
     fields = {"Host": f"{app}.smart-app.example"}
     async with (
         ClientSession() as session,
@@ -220,7 +220,7 @@ async def asked(
 
 
 async def test_aiohttp_refuses_a_write() -> None:
-    """4.8: the SDK does it by default: 421 with owner and epoch, marked, nothing done."""
+    """4.8: by default the SDK returns 421 with the owner and epoch, without calling the app."""
     async with agent() as source, served(source) as (url, done):
         assert_refused(*await asked(url, THEIRS))
         assert_refused(*await asked(url, THEIRS, "PUT", b"x" * 200_000))
@@ -233,7 +233,7 @@ async def test_aiohttp_refuses_a_write() -> None:
 
 
 async def test_aiohttp_flags_what_nobody_is_sure_of() -> None:
-    """4.8: a host without a list accepts and flags, unless the handler has sent the head itself."""
+    """4.8: the write is accepted and flagged, unless the handler already sent the headers."""
     async with agent(listed=False) as source, served(source) as (url, _):
         assert await asked(url, THEIRS) == (200, "unknown: yes", b"app")
         assert (await asked(f"{url}/moved", THEIRS))[:2] == (302, "unknown: yes")

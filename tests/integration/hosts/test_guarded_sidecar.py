@@ -25,7 +25,7 @@ MARK = f"c2; epoch={epoch(IDS)}"
 
 @pytest.fixture(scope="module")
 def gateway() -> Iterator[LiveValidator]:
-    """What gives the list of three clusters."""
+    """Yield a fake gateway that serves a list of three clusters."""
     running = LiveValidator()
     running.says = answer(list_text(*IDS), 200, "Age: 0")
     yield running
@@ -36,7 +36,7 @@ def gateway() -> Iterator[LiveValidator]:
 def front(
     *gateways: LiveValidator, script: Script = serve, raw: bool = False
 ) -> Iterator[tuple[Upstream, Running]]:
-    """An app and the guarded sidecar before it, which has the list if there is one."""
+    """Yield an app and its guarded sidecar, after the sidecar has loaded any cluster list."""
     app = Upstream(script)
     urls = [gateway.url for gateway in gateways]
     try:
@@ -50,20 +50,20 @@ def front(
 
 
 def head(app: str, method: str = "POST", *lines: str, length: int = 0) -> bytes:
-    """A request head for an app."""
+    """Build a request head for an app."""
     fields = [f"{method} / HTTP/1.1", f"Host: {app}.smart-app.example", *lines]
     return "\r\n".join([*fields, f"Content-Length: {length}", "", ""]).encode()
 
 
 def asked(running: Running, *request: bytes, method: str = "POST") -> Answer:
-    """The answer to a request on a connection of its own."""
+    """Send a request on a new connection and return the response."""
     with running.connect() as client:
         client.send(*request)
         return client.answer(method)
 
 
 def assert_refused(got: Answer) -> None:
-    """It is the guard's 421, whole."""
+    """Assert that the response is the guard's complete 421."""
     assert (got.status, got.one("x-smartgw-owner")) == (421, MARK)
     error = json.loads(got.body)["error"]
     assert (error["status"], error["reason"]) == (421, "not_owner")
@@ -73,7 +73,7 @@ def assert_refused(got: Answer) -> None:
 
 @pytest.mark.parametrize("method", ["POST", "PUT", "PATCH", "DELETE", "MKCOL", "post"])
 def test_a_write_is_refused(gateway: LiveValidator, method: str) -> None:
-    """4.8: at a non-owner 421 with owner and epoch, marked as the SDK's, nothing done."""
+    """4.8: a non-owner returns the SDK's 421 with the owner and epoch, without calling the app."""
     with front(gateway) as (app, running):
         assert_refused(asked(running, head(THEIRS, method, length=2), b"{}"))
         assert asked(running, head(OURS, method, length=2), b"{}").status == 200
@@ -83,7 +83,7 @@ def test_a_write_is_refused(gateway: LiveValidator, method: str) -> None:
 
 @pytest.mark.parametrize("method", ["GET", "HEAD", "OPTIONS"])
 def test_reads_pass(gateway: LiveValidator, method: str) -> None:
-    """4.8: the rule is for writes; reads are done wherever they come, without a flag."""
+    """4.8: the rule applies only to writes, so reads are served anywhere and are not flagged."""
     with front(gateway) as (app, running):
         got = asked(running, head(THEIRS, method), method=method)
         assert (got.status, got.all("x-smartgw-owner")) == (200, [])
@@ -91,7 +91,7 @@ def test_reads_pass(gateway: LiveValidator, method: str) -> None:
 
 
 def test_the_gateway_names_the_app(gateway: LiveValidator) -> None:
-    """4.8: for a hostname that is not the app's label the gateway's X-Smartgw-App counts."""
+    """4.8: X-Smartgw-App identifies the app when the hostname does not contain its label."""
     with front(gateway) as (app, running):
         assert_refused(asked(running, head("shop", "POST", f"X-Smartgw-App: {THEIRS}")))
         assert asked(running, head(THEIRS, "POST", f"X-Smartgw-App: {OURS}")).status == 200
@@ -122,7 +122,7 @@ def test_the_connection_goes_on(gateway: LiveValidator) -> None:
 
 
 def test_expect(gateway: LiveValidator) -> None:
-    """4.8, RFC 9110 10.1.1: who waits for 100 gets the 421 instead, and sends no body."""
+    """4.8, RFC 9110 10.1.1: a client that expects 100 gets the 421 and sends no body."""
     with front(gateway) as (app, running), running.connect() as client:
         client.send(head(THEIRS, "PUT", "Expect: 100-continue", length=1_000_000))
         got = client.answer("PUT")
@@ -134,7 +134,7 @@ def test_expect(gateway: LiveValidator) -> None:
 
 
 def test_without_a_list_writes_are_flagged() -> None:
-    """4.8: a host without a list accepts and flags."""
+    """4.8: a host without a cluster list accepts the write and flags it."""
     with front() as (app, running):
         got = asked(running, head(THEIRS))
         assert (got.status, got.all("x-smartgw-owner")) == (200, [])
@@ -148,7 +148,7 @@ def test_without_a_list_writes_are_flagged() -> None:
 
 
 def test_a_flag_beside_other_lines_of_ours() -> None:
-    """4.8: the flag stands in an answer that is re-framed, and that ends its connection, too."""
+    """4.8: the flag is also set on a reframed response that closes its connection."""
     with front(script=answering(b"HTTP/1.1 200 OK\r\n\r\nok", then_close=True)) as (_, running):
         got = asked(running, head(THEIRS, "POST", "Connection: close"))
         assert (got.body, got.framing, got.one("connection")) == (b"ok", "chunked", "close")
@@ -156,7 +156,7 @@ def test_a_flag_beside_other_lines_of_ours() -> None:
 
 
 def test_an_app_cannot_set_the_mark(gateway: LiveValidator) -> None:
-    """4.8: the mark is the SDK's: an app behind the sidecar that sets it is not believed."""
+    """4.8: only the SDK may set the header, so the sidecar does not trust the app's value."""
     forged = b"x-smartgw-owner: c2; epoch=0\r\nX_Smartgw_Owner: c2\r\n"
     forged += b"X-Smartgw-Owner-Unknown: yes\r\n"
     said = b"HTTP/1.1 421 Misdirected\r\n" + forged + b"Content-Length: 0\r\n\r\n"
@@ -168,7 +168,7 @@ def test_an_app_cannot_set_the_mark(gateway: LiveValidator) -> None:
 
 
 def test_raw_relays_everything(gateway: LiveValidator) -> None:
-    """4.8: with --raw the sidecar refuses nothing: it knows no request."""
+    """4.8: with --raw, the sidecar does not parse requests and therefore rejects none."""
     with front(gateway, raw=True) as (app, running):
         got = asked(running, head(THEIRS))
         assert (got.status, got.all("x-smartgw-owner")) == (200, [])

@@ -17,7 +17,7 @@ from tests.support.tcp_servers import listening
 async def test_an_app_that_stands_still_holds_no_connection(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """3.7: each attempt to reach it ends its connection."""
+    """3.7: every failed attempt to reach the app closes its connection."""
     monkeypatch.setattr(http2_app, "CONNECT_TIMEOUT", 0.01)
     ended = asyncio.Event()
 

@@ -1,4 +1,4 @@
-"""The middleware, driven as a server of its kind drives it."""
+"""Tests for the ASGI and aiohttp middleware, driven as a real server would drive it."""
 
 import asyncio
 import subprocess
@@ -20,7 +20,7 @@ FIELDS = [(b"host", b"127.0.0.1:9000"), (b"content-type", b"application/json")]
 
 
 class AsgiServer:
-    """What an ASGI server does for one request: gives events, takes the answer."""
+    """A minimal ASGI server that sends the events of one request and collects the response."""
 
     def __init__(self) -> None:
         self.seen: list[Event] = []
@@ -35,7 +35,7 @@ class AsgiServer:
     async def request(
         self, body: list[bytes | None], hang: bool = False, **scope: Any
     ) -> tuple[int, bytes]:
-        """Status and body for `body`, given piece by piece; None is a client that goes away."""
+        """Send `body` in chunks and return the status and body. None simulates a disconnect."""
         pieces = list(body)
 
         async def receive() -> Event:
@@ -89,7 +89,7 @@ async def test_asgi_signs() -> None:
     ],
 )
 async def test_asgi_leaves_the_rest_to_the_app(scope: Event) -> None:
-    """2.1: another spelling of the path, a WebSocket and lifespan are the app's, untouched."""
+    """2.1: other spellings of the path, WebSockets and lifespan events pass through unchanged."""
     server = AsgiServer()
     await server.request([b""], **scope)
     assert len(server.seen) == 1
@@ -115,14 +115,14 @@ async def test_asgi_does_not_sign_what_is_no_challenge(scope: Event, expected: i
 
 
 async def test_asgi_without_a_raw_path() -> None:
-    """2.1: a server that gives no raw target gets an answer for the exact path."""
+    """2.1: if the server provides no raw path, the decoded path must match exactly."""
     asked = ask()
     status, answer = await AsgiServer().request([body_of(asked)], raw_path=None)
     assert proves(asked, status, answer)
 
 
 async def test_asgi_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
-    """2.1: neither a long nor a late body, nor a client that goes away, holds anything up."""
+    """2.1: an oversized body, a slow body or a disconnect blocks nothing."""
     monkeypatch.setattr(middleware, "BODY_TIMEOUT", 0.05)
     assert (await AsgiServer().request([b"x" * 4000] * 1000))[0] == 400
     assert (await AsgiServer().request([b"x" * 10_000_000]))[0] == 400
@@ -165,7 +165,7 @@ async def exchange(port: int, *parts: bytes, end: bool = False) -> tuple[int, by
 
 
 async def test_aiohttp_signs(port: int) -> None:
-    """2.1: over a real socket, without a route for it; everything else is the app's."""
+    """2.1: challenges need no route, and all other requests reach the app."""
     asked = ask()
     status, answer = await exchange(port, challenge.request(asked))
     assert proves(asked, status, answer)
@@ -186,7 +186,7 @@ async def test_aiohttp_signs(port: int) -> None:
     ],
 )
 async def test_aiohttp_does_not_sign(port: int, old: bytes, new: bytes, expected: int) -> None:
-    """2.1: nothing but exactly a challenge of its own is signed."""
+    """2.1: only a well-formed challenge for this host is signed."""
     request = challenge.request(ask())
     assert old in request
     status, answer = await exchange(port, request.replace(old, new, 1))
@@ -195,7 +195,7 @@ async def test_aiohttp_does_not_sign(port: int, old: bytes, new: bytes, expected
 
 
 async def test_aiohttp_is_bounded(port: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    """2.1: a long body is not read to its end, and a late one is not waited for."""
+    """2.1: an oversized body is not read to the end, and a slow body times out."""
     monkeypatch.setattr(middleware, "BODY_TIMEOUT", 0.05)
     head = b"POST " + PATH + b" HTTP/1.1\r\nHost: x\r\nContent-Length: %d\r\n\r\n"
     assert (await exchange(port, head % 1_000_000, b"x" * 20_000))[0] == 400

@@ -1,6 +1,6 @@
-"""resolver.py: nobody waits for another's names, and what was known serves while the DNS is away.
+"""Tests that lookups are isolated by owner and that cached addresses survive a DNS outage.
 
-Lookups ask a real DNS server on loopback that answers, or not, by the name.
+Lookups go to a real DNS server on loopback, which ignores queries for certain names.
 """
 
 import asyncio
@@ -18,9 +18,7 @@ from tests.support.dns.resolvers import Resolver, missing, stub
 
 
 class Zone:
-    """`addresses` of names; those that begin with `lost` get no answer, nor does anybody while
-    `away` is set.
-    """
+    """A DNS server for `addresses` that ignores `lost*` names, and all names during an outage."""
 
     def __init__(self) -> None:
         self.addresses = {"app.test.": ["127.0.0.1"], "other.test.": ["127.0.0.2"]}
@@ -55,21 +53,21 @@ async def _resolved(names: CachingResolver, name: str, owner: str = "") -> tuple
 
 
 async def _until(names: CachingResolver, *addresses: str) -> None:
-    """Wait until these are the addresses of `app.test`."""
+    """Wait until `app.test` resolves to these addresses."""
     async with asyncio.timeout(20):
         while await names.resolve("app.test", proven=True) != addresses:  # noqa: ASYNC110
             await asyncio.sleep(0.01)
 
 
 def _expire(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Have every answer be old from now on."""
+    """Make all cached answers expire immediately."""
     monkeypatch.setattr(resolver, "FRESH_SECONDS", 0.0)
 
 
 async def test_known_addresses_serve_while_the_dns_is_away(
     zone: Zone, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """2.5: a DNS outage ends nothing that works; what is new is followed when it is over."""
+    """2.5: an outage breaks nothing that works, and changes are picked up afterward."""
     names = CachingResolver(lookup=zone.lookup)
     _expire(monkeypatch)
     assert await _resolved(names, "app.test") == ("127.0.0.1",)
@@ -79,12 +77,12 @@ async def test_known_addresses_serve_while_the_dns_is_away(
     zone.addresses["app.test."] = ["127.0.0.9"]
     zone.away.clear()
     await _until(names, "127.0.0.9")
-    del zone.addresses["app.test."]  # "no such name" ends nothing either
+    del zone.addresses["app.test."]  # NXDOMAIN does not evict the address either
     assert await _resolved(names, "app.test") == ("127.0.0.9",)
 
 
 async def test_ever_new_names_of_one_host_hold_up_nobody(zone: Zone) -> None:
-    """2.5: a host has two lookups at a time, whatever it announces."""
+    """2.5: a host has at most two concurrent lookups, whatever it announces."""
     names = CachingResolver(threads=4, lookup=zone.lookup)
     greedy = [asyncio.create_task(names.resolve(f"lost{n}.test", "greedy")) for n in range(200)]
     assert await _resolved(names, "app.test", "modest") == ("127.0.0.1",)
@@ -100,7 +98,7 @@ async def test_ever_new_names_of_one_host_hold_up_nobody(zone: Zone) -> None:
 async def test_slow_owners_leave_half_of_the_threads_to_the_others(
     zone: Zone, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """2.5: nor do many hosts together hold up anybody by names that nobody resolves."""
+    """2.5: many hosts with unresolvable names cannot block other lookups either."""
     monkeypatch.setattr(resolver, "SLOW_SECONDS", 0.05)
     impatient, patient = stub(zone.server, zone.ending, 0.2), zone.lookup
     names = CachingResolver(threads=8, lookup=lambda name: look_up(name))
@@ -120,14 +118,14 @@ async def test_slow_owners_leave_half_of_the_threads_to_the_others(
 
 
 async def test_where_a_peer_has_proven_itself_outlives_an_answer_that_has_not(zone: Zone) -> None:
-    """2.5: the last good address serves until a proof says otherwise, not until the DNS does."""
+    """2.5: the last good address is used until a proof fails, not until DNS changes."""
     names = CachingResolver(lookup=zone.lookup)
     assert await names.resolve("app.test") == ("127.0.0.1",)
     names.accept("app.test", "127.0.0.1", proven=True)
     zone.addresses["app.test."] = ["192.0.2.1"]
-    names.reject("app.test", "127.0.0.3")  # whatever fails has the name looked up again
+    names.reject("app.test", "127.0.0.3")  # any failure triggers a new lookup
     await _until(names, "192.0.2.1", "127.0.0.1")
-    assert await names.resolve("app.test") == ("192.0.2.1",)  # for who asks for no proof
+    assert await names.resolve("app.test") == ("192.0.2.1",)  # for callers that need no proof
     names.reject("app.test", "192.0.2.1")
     assert await names.resolve("app.test", proven=True) == ("127.0.0.1", "192.0.2.1")
     names.reject("app.test", "127.0.0.1")
@@ -135,7 +133,7 @@ async def test_where_a_peer_has_proven_itself_outlives_an_answer_that_has_not(zo
 
 
 async def test_what_is_remembered_is_bounded(zone: Zone, monkeypatch: pytest.MonkeyPatch) -> None:
-    """2.5: a host that announces ever-new names that resolve makes others forget nothing."""
+    """2.5: a host that keeps announcing new names does not evict other hosts' entries."""
     monkeypatch.setattr(resolver, "OWNERS", 2)
     names = CachingResolver(lookup=zone.lookup)
     await names.resolve("app.test", "modest")
@@ -150,7 +148,7 @@ async def test_what_is_remembered_is_bounded(zone: Zone, monkeypatch: pytest.Mon
 
 
 async def test_names_without_an_address_are_refused(zone: Zone) -> None:
-    """2.5: what cannot be resolved is an error that says so, at once."""
+    """2.5: an unresolvable name fails immediately with a descriptive error."""
     names = CachingResolver(lookup=zone.lookup)
     for name in ("nobody.test", "nobody.test"):
         with pytest.raises(socket.gaierror, match="not known"):
@@ -160,7 +158,7 @@ async def test_names_without_an_address_are_refused(zone: Zone) -> None:
 
 
 async def test_addresses_and_the_names_of_this_machine_need_no_dns() -> None:
-    """2.5: what is an address already is not looked up."""
+    """2.5: an IP address is not looked up."""
 
     def fails(name: str) -> tuple[str, ...]:
         raise AssertionError(name)
@@ -173,7 +171,7 @@ async def test_addresses_and_the_names_of_this_machine_need_no_dns() -> None:
 
 
 async def test_another_process_tells_what_it_knows(zone: Zone) -> None:
-    """2.5, 11.1: a worker that starts while the DNS is away reaches what the others reach."""
+    """2.5, 11.1: a worker that starts during a DNS outage reaches the same hosts as the others."""
     zone.away.set()
     names = CachingResolver(lookup=zone.lookup)
     names.learn("app.test", ("127.0.0.5",), "h1")
@@ -183,7 +181,7 @@ async def test_another_process_tells_what_it_knows(zone: Zone) -> None:
 
 
 async def test_a_connection_goes_to_the_first_address_that_takes_it(zone: Zone) -> None:
-    """2.5: and the next ones begin there."""
+    """2.5: later connections try that address first."""
     server = await asyncio.start_server(lambda _, writer: writer.close(), "127.0.0.3", 0)
     port = server.sockets[0].getsockname()[1]
     zone.addresses["app.test."] = ["127.0.0.2", "127.0.0.3"]

@@ -17,7 +17,7 @@ from tests.support.api.zone_stores import with_zones
 
 @pytest.fixture
 async def gateway(request: pytest.FixtureRequest) -> AsyncIterator[FakeGateway]:
-    """A gateway that keeps zones, with the rates of the test's parameter."""
+    """Yield a gateway that serves zones, with the rate limits from the test's parameter."""
     store, dns = with_zones()
     yield FakeGateway(durable=store, dns=dns, rates=getattr(request, "param", RateLimitsConfig()))
     await dns.stop()
@@ -30,7 +30,7 @@ async def run(
     monkeypatch: pytest.MonkeyPatch,
     capsys: pytest.CaptureFixture[str],
 ) -> AsyncIterator[Callable[..., Any]]:
-    """Runs a command as a service; gives code, output and errors."""
+    """Yield a function that runs a command as a service and returns code, stdout and stderr."""
     for name in ("TOKEN", "TOKEN_FILE"):
         monkeypatch.delenv(f"SMARTGW_{name}", raising=False)
     api, credentials = api_of(gateway, issuing.auth(tmp_path))

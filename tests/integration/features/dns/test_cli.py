@@ -67,7 +67,7 @@ async def test_a_zone_is_made_filled_shown_and_deleted(run: Run) -> None:
 
 
 async def test_files_are_imported_compared_and_exported(run: Run, tmp_path: Path) -> None:
-    """12.4, 8.6: master files, with the number of the line that is wrong."""
+    """12.4, 8.6: errors in master files are reported with their line number."""
     path = tmp_path / "file.zone"
     path.write_text(FILE)
     code, out, _ = await run("zones", "import", str(path))
@@ -80,7 +80,7 @@ async def test_files_are_imported_compared_and_exported(run: Run, tmp_path: Path
     path.write_text(FILE + "www A 192.0.2.9\n")
     code, out, _ = await run("zones", "diff", "example.com", str(path))
     soa = "example.com. 3600 SOA ns1.example.com. hostmaster.example.com."
-    # What does not fit in a line goes on in the next.
+    # Long output continues on the next line.
     assert (code, re.sub(r"\n {6}", " ", out).splitlines()) == (
         0,
         [
@@ -104,7 +104,7 @@ async def test_files_are_imported_compared_and_exported(run: Run, tmp_path: Path
 
 
 async def test_the_export_of_a_provider_is_imported(run: Run, tmp_path: Path) -> None:
-    """8.6: as it is, with advice that can be followed to the letter."""
+    """8.6: the export imports unchanged, and the suggested command works verbatim."""
     path = tmp_path / "export.txt"
     path.write_text((PROVIDERS / "cloudflare.txt").read_text())
     code, out, _ = await run("zones", "import", str(path))
@@ -119,7 +119,7 @@ async def test_the_export_of_a_provider_is_imported(run: Run, tmp_path: Path) ->
 
 
 async def test_an_export_of_records_alone_is_imported(run: Run, tmp_path: Path) -> None:
-    """8.6: its refusal says what to do first, and then it is taken."""
+    """8.6: the error says what to do first, after which the import succeeds."""
     path = tmp_path / "example.org.txt"
     path.write_text((PROVIDERS / "cloudflare-records.txt").read_text())
     code, _, err = await run("zones", "import", str(path))
@@ -132,7 +132,7 @@ async def test_an_export_of_records_alone_is_imported(run: Run, tmp_path: Path) 
 
 
 async def test_a_text_with_blanks_is_one_string(run: Run) -> None:
-    """8.6: readers join strings without blanks (RFC 7208 3.3), so it is not cut at them."""
+    """8.6: it is not split at spaces, because readers join strings directly (RFC 7208 3.3)."""
     await run("zones", "create", "example.org", "--nameserver", "ns1.example.net.")
     for text in ("v=spf1 include:_spf.example.net ~all", "x" * 300):
         assert (await run("zones", "set", "example.org", "@", "TXT", text))[0] == 0
@@ -146,7 +146,7 @@ async def test_a_text_with_blanks_is_one_string(run: Run) -> None:
 
 
 async def test_a_folder_of_zones_is_imported(run: Run, tmp_path: Path) -> None:
-    """12.4: many at once; those that are refused are told, and the others made."""
+    """12.4: rejected files are reported, and the other zones are created."""
     folder = tmp_path / "zones"
     folder.mkdir()
     for number in range(5):
@@ -164,7 +164,7 @@ async def test_a_folder_of_zones_is_imported(run: Run, tmp_path: Path) -> None:
 async def test_a_file_that_cannot_be_taken_is_named(
     run: Run, gateway: FakeGateway, tmp_path: Path
 ) -> None:
-    """12.4: which of many files it was, and how far the import came."""
+    """12.4: the error says which file failed and how far the import got."""
     folder = tmp_path / "zones"
     folder.mkdir()
     for name in ("a.test", "b.test", "c.test"):
@@ -187,7 +187,7 @@ async def test_a_file_that_cannot_be_taken_is_named(
 async def test_an_import_takes_no_more_than_its_service_may(
     run: Run, gateway: FakeGateway, tmp_path: Path
 ) -> None:
-    """6.2, 12.4: a load of many zones waits where it is told to, and loses none."""
+    """6.2, 12.4: a bulk import waits when it is rate limited and skips no zone."""
     folder = tmp_path / "zones"
     folder.mkdir()
     for number in range(6):
@@ -204,7 +204,7 @@ async def test_an_import_takes_no_more_than_its_service_may(
         ("x", "; a comment\n$TTL 5\n$origin Example.com.\n@ SOA\n", "Example.com."),
         ("example.com", "\n", "example.com"),
         ("a.db", "", "a"),
-        # As BIND writes the zones of others, and named-compilezone all.
+        # The format that BIND uses for secondary zones and named-compilezone for all zones.
         (
             "db.x",
             "$ORIGIN .\n$TTL 5\nExample.com IN SOA ns. root. (\n 1 2 3 4 5)\n",
@@ -217,7 +217,7 @@ async def test_an_import_takes_no_more_than_its_service_may(
     ],
 )
 def test_which_zone_a_file_is_of(name: str, text: str, zone: str) -> None:
-    """12.4: the one whose SOA it begins with, else what its $ORIGIN says, else its name."""
+    """12.4: the name comes from the leading SOA, then $ORIGIN, then the file name."""
     assert zone_of(Path(name), text.encode()) == zone
 
 
@@ -232,14 +232,14 @@ def test_which_zone_a_file_is_of(name: str, text: str, zone: str) -> None:
     ],
 )
 async def test_an_empty_name_is_not_the_root(run: Run, words: tuple[str, ...]) -> None:
-    """12.4: what a script forgot to name is not the zone of all names."""
+    """12.4: an empty argument from a script is not interpreted as the root zone."""
     code, out, err = await run("zones", *words)
     assert (code, out) == (1, "")
     assert "a name is empty" in err
 
 
 async def test_the_app_wildcard_is_set(run: Run) -> None:
-    """8.4: by one command."""
+    """8.4: a single command sets the wildcard."""
     code, out, _ = await run("zones", "wildcard", "192.0.2.10", "2001:db8::10")
     assert code == 0
     assert "  + *.smart-app.test. 300 A 192.0.2.10\n" in out
@@ -248,7 +248,7 @@ async def test_the_app_wildcard_is_set(run: Run) -> None:
 
 
 async def test_dig_asks_as_a_session(run: Run) -> None:
-    """12.4: `smartgw dig` asks a gateway as a session would, and tells what is left."""
+    """12.4: `smartgw dig` queries a gateway as a session and shows the remaining quota."""
     await run("zones", "wildcard", "192.0.2.10")
     code, out, _ = await run("dig", "shop.smart-app.test", token="session")
     assert (code, out) == (
@@ -279,7 +279,7 @@ async def test_dig_asks_as_a_session(run: Run) -> None:
 
 
 async def test_wrong_usage_is_told(run: Run) -> None:
-    """12.4: exit codes 1 refused or failed, 2 wrong usage."""
+    """12.4: the exit code is 1 for a rejection or failure and 2 for a usage error."""
     assert (await run("zones", "set", "example.com"))[0] == 2
     code, _, err = await run("zones", "delete", "example.com", "www")
     assert (code, err) == (

@@ -39,7 +39,10 @@ async def gateway(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncItera
 
 @pytest.fixture
 async def zones(run: Run) -> Run:
-    """Runs `smartgw zones`, checks its code, and gives all output. `z` delegates the zone `a.z`."""
+    """Return a function that runs `smartgw zones`, checks the exit code and returns the output.
+
+    The zone `z` delegates `a.z`.
+    """
 
     async def zones(line: str, code: int = 0) -> str:
         found, out, err = await run("zones", *shlex.split(line))
@@ -56,7 +59,7 @@ def problems(gateway: FakeGateway) -> dict[str, Any]:
 
 
 async def test_a_parent_of_ours_needs_nobody(zones: Run, gateway: FakeGateway) -> None:
-    """8.10: the gateway sets, replaces and removes the DS, each at its time."""
+    """8.10: the gateway sets, replaces and removes the DS record at the right times."""
     keys, clock = gateway.dns.keys, [time.time()]
     keys.wall = lambda: clock[0]
 
@@ -93,7 +96,7 @@ async def test_a_parent_of_ours_needs_nobody(zones: Run, gateway: FakeGateway) -
 async def test_a_registrar_gets_the_ds_in_time(
     zones: Run, gateway: FakeGateway, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """8.10: a warning stands above the DS until it may be set."""
+    """8.10: a warning is printed above the DS record until it is safe to publish."""
 
     async def without_ds(origin: bytes) -> dict[str, DnsAnswer]:
         return {"ns.parent": DnsAnswer()}
@@ -109,7 +112,7 @@ async def test_a_registrar_gets_the_ds_in_time(
 
 
 async def test_no_write_breaks_a_signed_zone(zones: Run) -> None:
-    """8.11: nor a zone of ours below it. An import keeps the keys."""
+    """8.11: the same holds for a local child zone. An import keeps the keys."""
     await zones("create b.a.z -n ns.z")
     assert "zones set a.z. b.a.z. NS ns.z." in await zones("sign a.z", 1)
     await zones("set a.z. b.a.z. NS ns.z.")
@@ -135,7 +138,7 @@ async def test_a_ds_cannot_be_written_before_its_time(zones: Run) -> None:
 
 
 async def test_a_version_that_cannot_be_signed_is_not_in_force(zones: Run, gateway: Any) -> None:
-    """8.11: the former one stays, the status says why, and `--force` leads out."""
+    """8.11: the previous version stays active, the status says why, and `--force` recovers."""
     await zones("sign a.z")
     await gateway.dns.release()
     head = gateway.dns.store.head(CHILD)
@@ -152,7 +155,7 @@ async def test_a_version_that_cannot_be_signed_is_not_in_force(zones: Run, gatew
 
 
 async def test_an_import_over_a_spoilt_record_keeps_the_keys(zones: Run, gateway: Any) -> None:
-    """8.10: the parent may have their DS."""
+    """8.10: the parent zone may have a DS record for those keys."""
     await zones("sign a.z")
     await zones("export a.z -o child")
     key, store = gateway.dns.keys.signing(CHILD).keys[0], gateway.durable
@@ -175,7 +178,7 @@ async def test_a_wrong_clock_takes_no_step(zones: Run, gateway: Any) -> None:
 
 
 async def test_keys_follow_the_vault(zones: Run, gateway: Any, tmp_path: Path) -> None:
-    """8.9, 9.4: a key is sealed only so that all gateways can open it, in a rotation too."""
+    """8.9, 9.4: all gateways can decrypt a signing key, even during a rotation."""
 
     def other(*ids: str) -> list[GatewayReport]:
         fixed: Any = {"version": "1", "revision": 1, "mode": "live", "leaving": False}

@@ -1,4 +1,4 @@
-"""The secondaries of the settings at the wire server (8.7)."""
+"""Tests for configured secondaries against the DNS server (8.7)."""
 
 import contextlib
 import time
@@ -28,7 +28,7 @@ from tests.support.state_stores import BUCKET, fill, many, until
 async def test_busy_strangers_do_not_keep_a_secondary_out(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
-    """8.7: else it would get no change, and fall silent after EXPIRE. Any spelling names it."""
+    """8.7: otherwise the secondary's zone would expire. Any notation of its address matches."""
     monkeypatch.setattr(server, "_LEAST_IDLE_SECONDS", 2 * PATIENCE)
     table = SecondaryConfig.model_validate(secondary_table(tmp_path, "ns2", "[0:0::1]:53"))
     async with (
@@ -45,7 +45,7 @@ async def test_busy_strangers_do_not_keep_a_secondary_out(
 
 @contextlib.asynccontextmanager
 async def started_anew(bus: Nats, folder: Path) -> AsyncIterator[Callable[[], int]]:
-    """Run a gateway that remembers nothing. Yield what returns the serial of its catalog zone."""
+    """Run a gateway without saved state, and yield a function that returns its catalog serial."""
     (gateway,) = await start(bus, 1)
     table = SecondaryConfig.model_validate(secondary_table(folder, "ns2", catalog="cat.test"))
     settings = DnsConfig.model_construct(secondary=(table,))
@@ -65,7 +65,7 @@ async def started_anew(bus: Nats, folder: Path) -> AsyncIterator[Callable[[], in
 async def test_the_serial_of_a_catalog_rises_after_a_restore(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
-    """8.8: secondaries ignore a lower one. The clock raises it if no gateway saw the restore."""
+    """8.8: secondaries ignore a lower serial. The clock raises it if no gateway saw the restore."""
     async with Nats(jetstream=True) as bus, await nats.connect(bus.url) as client:
         async with started_anew(bus, tmp_path) as serial:
             backup, known = await back_up(client, BUCKET), serial() + 200

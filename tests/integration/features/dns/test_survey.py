@@ -1,4 +1,4 @@
-"""A parent that others serve: Knot, which is also asked in place of a resolver (8.10)."""
+"""Tests against an external parent zone served by Knot, which also acts as resolver (8.10)."""
 
 from smartgw.features.dns.survey import Answers, ZoneSurvey, parent_view
 from smartgw_dns.authority import Authority
@@ -22,7 +22,7 @@ open NS ns.elsewhere.
 
 
 async def test_each_server_of_the_parent_is_asked() -> None:
-    """8.10: a DS of any digest counts, and a server without an address leaves the answer open."""
+    """8.10: a DS of any digest type counts, and a server without an address is inconclusive."""
 
     async def nobody(*_: object) -> Answers:
         return {}

@@ -1,4 +1,4 @@
-"""Custom domains at the API for signed-in sessions, where the operator opens that (7.1)."""
+"""Tests for the custom domain API when the operator enables it for signed-in sessions (7.1)."""
 
 import asyncio
 import time
@@ -31,7 +31,7 @@ RESERVED = {"mapped": False}
 
 
 class Caller:
-    """Calls a gateway that sessions may ask for domains, as anybody."""
+    """Calls, in any role, a gateway that lets sessions claim domains."""
 
     def __init__(
         self, session: ClientSession, address: str, dns: Table, store: FollowedStore
@@ -62,7 +62,7 @@ async def call(tmp_path: Path) -> AsyncIterator[Caller]:
     gateway = FakeGateway(durable=store, domains=watcher, settings=settings)
     api, credentials = api_of(gateway, issuing.auth(tmp_path))
     credentials.start()
-    # Also where services must use the internal listener.
+    # This also applies when services must use the internal listener.
     async with serving(api.public(control=False)) as address, ClientSession() as session:
         yield Caller(session, address, dns, store)
     await credentials.stop()
@@ -70,7 +70,7 @@ async def call(tmp_path: Path) -> AsyncIterator[Caller]:
 
 
 async def test_a_session_asks_and_looks_and_a_service_maps(call: Caller) -> None:
-    """7.1: asking and looking may be opened to sessions, mapping never."""
+    """7.1: sessions may be allowed to claim and check domains, but never to map them."""
     status, refused = await call("session", "PUT", body={})
     assert (status, refused["error"]["reason"]) == (403, "not_allowed")
     status, claim = await call("session", "PUT", body=RESERVED)
@@ -79,14 +79,14 @@ async def test_a_session_asks_and_looks_and_a_service_maps(call: Caller) -> None
     status, claim = await call("session", "POST", f"{PATH}/check")
     assert (status, claim["state"], claim["served"]) == (200, "proven", False)
     assert (await call("service", "PUT", body={}))[1]["served"]
-    # To ask again takes nothing away.
+    # Repeating the claim removes nothing.
     assert (await call("session", "PUT", body=RESERVED))[1]["served"]
     assert (await call("session", "GET"))[1]["served"]
     assert (await call("session", "DELETE"))[0] == 405
 
 
 async def test_a_hint_names_the_cluster_that_misses_the_record(call: Caller) -> None:
-    """7.7: after a mistake is mended one cluster sees it first; the other's hint is the old one."""
+    """7.7: one cluster sees a corrected record first, while the other still has the old hint."""
     await call("session", "PUT", body=RESERVED)
     claim = get_claim(call.store.desired, DOMAIN, "shop")
     assert claim is not None
@@ -106,7 +106,7 @@ async def test_a_hint_names_the_cluster_that_misses_the_record(call: Caller) -> 
 async def test_the_command_checks_again_what_was_mended_at_once(
     call: Caller, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """12.4: asked too soon it waits, and does not repeat what was wrong before."""
+    """12.4: when run too soon, the command waits instead of repeating the previous error."""
     monkeypatch.setattr(lifecycle, "ASKED_EVERY", 0.5)
     monkeypatch.setenv("SMARTGW_ENDPOINT", call.address)
     monkeypatch.setenv("SMARTGW_TOKEN", issuing.token("service"))
@@ -122,7 +122,7 @@ async def test_the_command_checks_again_what_was_mended_at_once(
 async def test_sessions_fill_no_app_with_claims(
     call: Caller, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """7.1: what sessions ask for has a bound, and what was claimed before can be asked again."""
+    """7.1: an existing claim can still be repeated at the limit."""
     monkeypatch.setattr(domains, "_MOST_CLAIMS", 1)
     assert (await call("session", "PUT", body=RESERVED))[0] == 201
     assert (await call("session", "PUT", body=RESERVED))[0] == 200

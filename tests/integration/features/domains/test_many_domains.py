@@ -1,4 +1,4 @@
-"""Tenants who want the same domains, and days of many domains, as far as each run can show them."""
+"""Short simulations of tenants that compete for domains and of many domains over several days."""
 
 import pytest
 
@@ -7,14 +7,16 @@ from tests.e2e.drills import domain_days, domain_lives
 
 @pytest.mark.usefixtures("steady_bus")
 async def test_each_name_has_one_holder() -> None:
-    """7.4, 7.8: of two who race one is told 409, a record that was left behind proves nothing for
-    the heir of an app's id, and a new owner is served after one look.
+    """7.4, 7.8: the loser of a race gets 409, and a new owner is served after one check.
+
+    A leftover record proves nothing for a later app that reuses the ID.
     """
     assert await domain_lives.drill(races=10, lives=5)
 
 
 def test_two_days_of_many_domains() -> None:
-    """7.6: a name server is asked 10 times a second at most, nothing is written that is not new,
-    and no domain moves while the DNS is silent.
+    """7.6: a name server gets at most 10 queries per second, and only changes are written.
+
+    No domain changes owner while DNS is unavailable.
     """
     assert domain_days.drill(200)

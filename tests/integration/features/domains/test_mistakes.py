@@ -1,6 +1,4 @@
-"""The common mistakes with a domain's records: the first look names each, and doing what its hint
-says makes the next one pass (prober.py, hints.py).
-"""
+"""Tests that the first check names each common DNS mistake and that following the hint fixes it."""
 
 import asyncio
 from collections.abc import AsyncIterator
@@ -18,7 +16,7 @@ from tests.support.domains.mistakes import MISTAKES, Tenant
 
 @pytest.fixture
 async def resolver() -> AsyncIterator[Resolver]:
-    """Somebody else's DNS, which knows no name."""
+    """Yield an external resolver that knows no names."""
     made = Resolver(missing)
     yield made
     made.close()
@@ -26,7 +24,7 @@ async def resolver() -> AsyncIterator[Resolver]:
 
 @pytest.mark.parametrize("name", MISTAKES)
 async def test_the_hint_mends_the_mistake(name: str, resolver: Resolver) -> None:
-    """7.7: the first look names what is wrong, and what it says to do is enough."""
+    """7.7: the first check names the problem, and following its hint is sufficient."""
     make, reason = MISTAKES[name]
     tenant = Tenant("shop.example.com", resolver.address)
     tenant.records = make(tenant)
@@ -39,7 +37,7 @@ async def test_the_hint_mends_the_mistake(name: str, resolver: Resolver) -> None
 async def test_the_resolver_is_not_asked_too_early(
     resolver: Resolver, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """7.6: for a day it would remember that nothing is there, whatever the tenant sets."""
+    """7.6: the resolver would cache the negative answer for a day, whatever the tenant sets."""
     asked = list[str]()
     resolve = Authority.resolve
 
@@ -58,7 +56,7 @@ async def test_the_resolver_is_not_asked_too_early(
 
 @pytest.mark.parametrize("domain", ["example.com", "*.example.com", "*.shop.example.com"])
 async def test_a_name_that_can_have_no_alias(domain: str, resolver: Resolver) -> None:
-    """7.2: the zone itself and wildcards are proven by other records, which are what is shown."""
+    """7.2: a zone apex or wildcard is verified by other records, and only those are shown."""
     tenant = Tenant(domain, resolver.address)
     assert DomainProof.CNAME not in [one.proof for one in tenant.all_expected]
     seen = await tenant.look()
@@ -68,7 +66,7 @@ async def test_a_name_that_can_have_no_alias(domain: str, resolver: Resolver) ->
 
 
 async def test_a_long_name_has_the_records_that_fit(resolver: Resolver) -> None:
-    """7.2: no name of a record has more than 253 characters."""
+    """7.2: a record name is limited to 253 characters."""
     labels = ".".join(["a" * 49] * 4 + ["b" * 41])
     tenant = Tenant(f"{labels}.example.com", resolver.address)
     assert [one.proof for one in tenant.all_expected] == [DomainProof.CNAME, DomainProof.FILE]
@@ -80,7 +78,7 @@ async def test_a_long_name_has_the_records_that_fit(resolver: Resolver) -> None:
 async def test_a_look_ends_whatever_the_dns_does(
     resolver: Resolver, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """7.6: a look that takes too long is as unclear as a DNS that is silent."""
+    """7.6: a check that times out is inconclusive, like an unresponsive DNS server."""
     tenant = Tenant("shop.example.com", resolver.address)
     monkeypatch.setattr(prober, "LONGEST", 0.1)
     monkeypatch.setattr(Authority, "ask", lambda *_: asyncio.Event().wait())

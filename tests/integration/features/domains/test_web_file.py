@@ -1,4 +1,4 @@
-"""The file that proves a domain, fetched from real sockets (web_file.py)."""
+"""Tests for fetching a domain's verification file over real sockets."""
 
 import gzip
 from collections.abc import AsyncIterator, Callable
@@ -25,7 +25,7 @@ Answer = Callable[[web.Request], web.StreamResponse]
 
 
 class Site:
-    """A web server at a port of loopback. `answer` makes its answers."""
+    """A loopback web server whose responses come from `answer`."""
 
     def __init__(self) -> None:
         self.answer: Answer = lambda request: web.Response(text=file_content(TOKEN, "shop"))
@@ -49,7 +49,7 @@ class Site:
     async def fetch(
         self, *addresses: str, judge: Callable[[str], str | None] = LOOPBACK
     ) -> ProofFinding:
-        """Look at the file of a domain that leads to some addresses, by default to this site."""
+        """Fetch the file of a domain that resolves to `addresses` (by default, this site)."""
 
         async def resolve(name: str) -> tuple[str, ...]:
             assert name == "shop.example.com"
@@ -69,7 +69,7 @@ async def site() -> AsyncIterator[Site]:
 
 
 async def test_the_file_proves_the_domain(site: Site) -> None:
-    """7.2: fetched without cookies, and as it is."""
+    """7.2: the file is fetched without cookies or content encoding."""
     assert await site.fetch() == PROVEN
     (request,) = site.asked
     assert request.path == f"{FILE_FOLDER}{TOKEN}"
@@ -82,7 +82,7 @@ async def test_the_file_proves_the_domain(site: Site) -> None:
     ["127.0.0.1", "10.0.0.5", "169.254.169.254", "100.100.100.200", "::1", "::ffff:127.0.0.1"],
 )
 async def test_an_address_inside_is_never_dialed(site: Site, address: str) -> None:
-    """7.2: judged as dialed, whatever the name was a moment ago."""
+    """7.2: the address is validated at dial time, whatever the name resolved to earlier."""
     finding = await site.fetch(address, judge=public)
     assert (finding.reason, finding.seen) == (ProofFault.ADDRESS_REFUSED, address)
     assert site.asked == []
@@ -96,7 +96,7 @@ async def test_an_address_inside_is_never_dialed(site: Site, address: str) -> No
     ],
 )
 async def test_a_redirect_leads_nowhere_else(site: Site, location: str) -> None:
-    """7.2: to another host, port or protocol none is followed."""
+    """7.2: a redirect may not change the host, port or protocol."""
     site.answer = lambda request: web.Response(status=302, headers={"Location": location})
     finding = await site.fetch()
     assert (finding.reason, finding.seen) == (ProofFault.HTTP_ANSWER, f"redirect to {location}")
@@ -104,7 +104,7 @@ async def test_a_redirect_leads_nowhere_else(site: Site, location: str) -> None:
 
 
 async def test_each_dial_has_its_own_judgement(site: Site) -> None:
-    """7.2: a name that leads inside only after a redirect is not dialed there."""
+    """7.2: a name that resolves to a private address after a redirect is not dialed."""
     site.answer = lambda request: web.Response(
         status=302, headers={"Location": "http://shop.example.com/"}
     )
@@ -120,7 +120,7 @@ async def test_each_dial_has_its_own_judgement(site: Site) -> None:
 
 
 async def test_a_large_or_packed_answer_is_no_proof(site: Site) -> None:
-    """7.2: 1 KiB at most, and nothing is unpacked."""
+    """7.2: the limit is 1 KiB, and nothing is decompressed."""
     site.answer = lambda request: web.Response(body=b"x" * 10_000_000)
     assert (await site.fetch()).reason is ProofFault.HTTP_ANSWER
     packed = gzip.compress(file_content(TOKEN, "shop").encode())
@@ -129,13 +129,13 @@ async def test_a_large_or_packed_answer_is_no_proof(site: Site) -> None:
 
 
 async def test_a_page_that_echoes_the_path_is_no_proof(site: Site) -> None:
-    """7.2: the whole of it must be the content, for which the app's id is needed."""
+    """7.2: the entire body must match the expected content, which depends on the app ID."""
     site.answer = lambda request: web.Response(text=f"not found: {request.path}")
     assert (await site.fetch()).reason is ProofFault.HTTP_ANSWER
 
 
 async def test_nobody_there(site: Site) -> None:
-    """7.7: a web server that is down, and a name without addresses, are told as such."""
+    """7.7: a server that is down and a name without addresses have different reasons."""
     site.answer = lambda request: web.Response(status=503)
     assert (await site.fetch()).reason is ProofFault.HTTP_UNREACHABLE
 

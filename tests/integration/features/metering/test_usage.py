@@ -1,4 +1,4 @@
-"""14.22: what callers have used, by day, of all gateways together."""
+"""14.22: tests for callers' daily usage, summed across all gateways."""
 
 from __future__ import annotations
 
@@ -33,13 +33,12 @@ KEY = UsageKey("chat", "key1", "llama")
 
 
 def settings(gateway: str) -> Settings:
-    """Return the settings of a gateway."""
     required = {"cluster": "c1", "base_domains": ["a.example"], "host_networks": ["127.0.0.0/8"]}
     return Settings.model_validate({**required, "gateway": gateway})
 
 
 def test_a_day_is_written_in_parts(monkeypatch: pytest.MonkeyPatch) -> None:
-    """14.22: documents fit the bus, and hold all rows; what has no row of its own is added up."""
+    """14.22: documents fit in a NATS message, and rows beyond the limit are aggregated."""
     monkeypatch.setattr(usage, "MAX_ROWS", 3_000)
     made = UsageBook()
     for number in range(3_100):
@@ -54,7 +53,7 @@ def test_a_day_is_written_in_parts(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_documents_of_others_are_refused() -> None:
-    """14.22: what no gateway of this version has written is no usage."""
+    """14.22: only documents in this version's format count as usage."""
     for wrong in ({"v": 2, "rows": []}, {"v": 1, "rows": [["chat", "key1", 1]]}, {}):
         with pytest.raises(ValueError, match=r"version|form"):
             list(read_document(json.dumps(wrong).encode()))
@@ -87,7 +86,7 @@ def test_many_models_never_cost_a_caller_its_row(monkeypatch: pytest.MonkeyPatch
 
 
 async def test_gateways_add_up() -> None:
-    """14.22: each gateway tells the usage of all, and after a restart what it had before."""
+    """14.22: each gateway reports the total usage, and its own usage survives a restart."""
     with Nats(jetstream=True) as nats:
         buses = [Bus([nats.url], name=name) for name in ("one", "two")]
         one, two = (UsageLedger(settings(f"gw-{number}"), bus) for number, bus in enumerate(buses))
@@ -106,7 +105,7 @@ async def test_gateways_add_up() -> None:
 
 
 async def test_earlier_days_are_told_from_the_state(monkeypatch: pytest.MonkeyPatch) -> None:
-    """14.22: a gateway forgets a day that it has written, and still tells it."""
+    """14.22: a gateway drops a stored day from memory and can still report it."""
     with Nats(jetstream=True) as nats:
         bus, day = Bus([nats.url], name="one"), today()
         made = UsageLedger(settings("gw-1"), bus)
@@ -124,7 +123,7 @@ async def test_earlier_days_are_told_from_the_state(monkeypatch: pytest.MonkeyPa
 
 
 def test_days_that_nobody_takes_are_few() -> None:
-    """14.22: without a shared state, the oldest day goes."""
+    """14.22: without shared state, the oldest day is dropped."""
     made = UsageBook()
     for number in range(MAX_DAYS + 1):
         made.add(f"2027-{1 + number // 28:02}-{1 + number % 28:02}", CALLS)
@@ -133,7 +132,7 @@ def test_days_that_nobody_takes_are_few() -> None:
 
 
 async def test_a_gateway_alone() -> None:
-    """14.22: without a shared state, it is that of this gateway since its start."""
+    """14.22: without shared state, the report covers this gateway since it started."""
     made = UsageLedger(settings("gw-1"), None)
     made.add(CALLS)
     assert await made.read(today(), today()) == {today().isoformat(): {KEY: UsageSums(*SUMS)}}

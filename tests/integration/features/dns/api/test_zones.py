@@ -1,4 +1,4 @@
-"""Control of zones at the API: what is read and written, and what of it is refused (8.6, 10.3)."""
+"""Tests for reading, writing and validating zones through the API (8.6, 10.3)."""
 
 import asyncio
 import json
@@ -58,8 +58,9 @@ class Api:
     async def call(
         self, method: str, path: str, body: object = None, **fields: str
     ) -> tuple[int, Any, Mapping[str, str]]:
-        """Status, body (JSON where it is) and header fields; `body` bytes: a master file,
-        unless a field says what.
+        """Return the status, the body (parsed if it is JSON) and the headers.
+
+        A `bytes` body is sent as a master file unless a header sets another content type.
         """
         headers = {"Authorization": f"Bearer {issuing.token()}", **fields}
         data = None
@@ -75,7 +76,7 @@ class Api:
             return answer.status, found, CIMultiDict(answer.headers)
 
     async def done(self, method: str, path: str, body: object = None, **fields: str) -> Any:
-        """The body of a success."""
+        """Return the body of a request that must succeed."""
         status, found, _ = await self.call(method, path, body, **fields)
         assert status in (200, 201), found
         return found
@@ -83,26 +84,25 @@ class Api:
     async def refused(
         self, method: str, path: str, body: object = None, **fields: str
     ) -> tuple[int, dict[str, Any]]:
-        """Status and error of a refusal."""
+        """Return the status and error of a request that must fail."""
         status, found, _ = await self.call(method, path, body, **fields)
         assert status >= 400, found
         error: dict[str, Any] = found["error"]
         return status, error
 
     def ask(self, question: str) -> str:
-        """Answer `NAME TYPE` by the zones in force."""
+        """Answer the query `NAME TYPE` from the active zones."""
         return ask(question, *self.dns.zones.catalog)
 
 
 @pytest.fixture
 def gateway() -> FakeGateway:
-    """The gateway whose API it is."""
     return FakeGateway()
 
 
 @pytest.fixture
 async def api(gateway: FakeGateway, tmp_path: Path) -> AsyncIterator[Api]:
-    """The API of a gateway with a store in memory."""
+    """Yield the API of a gateway with an in-memory store."""
     store, dns = with_zones()
     gateway.dns = dns
     gateway.durable = store
@@ -117,7 +117,7 @@ async def api(gateway: FakeGateway, tmp_path: Path) -> AsyncIterator[Api]:
 
 @pytest.fixture
 async def example(api: Api) -> Api:
-    """The same, with the zone example.com."""
+    """Return the API with the zone example.com already imported."""
     await api.done("PUT", f"{ZONES}/example.com/file", FILE.encode())
     return api
 
@@ -126,7 +126,7 @@ async def example(api: Api) -> Api:
 
 
 async def test_a_zone_is_made_read_and_deleted(api: Api) -> None:
-    """8.6: zones are managed by services; the serial rises by itself."""
+    """8.6: services manage zones, and the serial increases automatically."""
     wanted: dict[str, Any] = {"nameservers": ["ns1.example.com.", "ns2.example.net."]}
     status, made, fields = await api.call("PUT", f"{ZONES}/Example.COM.", wanted)
     assert (status, made["zone"], made["records"], made["changed"]) == (
@@ -169,7 +169,7 @@ async def test_a_zone_is_made_read_and_deleted(api: Api) -> None:
 
 
 async def test_a_name_server_counts_once_in_whatever_case(api: Api) -> None:
-    """8.6: names are the same without their case, and records that are the same are one."""
+    """8.6: names are case-insensitive, and duplicate records are merged."""
     servers = ["ns1.example.net.", "NS1.example.net.", "ns2.example.net.", "ns1.example.net."]
     made = await api.done("PUT", f"{ZONES}/example.com", {"nameservers": servers})
     assert made["records"] == 3
@@ -178,7 +178,7 @@ async def test_a_name_server_counts_once_in_whatever_case(api: Api) -> None:
 
 
 async def test_zones_come_in_pages_by_name(api: Api) -> None:
-    """10.3: pagination where lists grow."""
+    """10.3: lists that can grow are paginated."""
     names = [f"{letter}.example." for letter in "dacbe"]
     for name in names:
         await api.done("PUT", f"{ZONES}/{name}", {"nameservers": ["ns."]})
@@ -208,7 +208,7 @@ async def test_zones_come_in_pages_by_name(api: Api) -> None:
 async def test_a_zone_that_cannot_be_is_refused(
     api: Api, path: str, body: object, status: int, told: dict[str, str]
 ) -> None:
-    """8.6, 10.3: what was wrong, and where."""
+    """8.6, 10.3: the error says what is wrong and where."""
     found, error = await api.refused("PUT", f"{ZONES}/{path}", body)
     assert (found, {name: error.get(name) for name in told}) == (status, told)
 
@@ -217,7 +217,7 @@ async def test_a_zone_that_cannot_be_is_refused(
 
 
 async def test_an_rrset_is_set_read_and_deleted(example: Api) -> None:
-    """8.6: REST over rrsets: name, type, ttl and a list of rdata."""
+    """8.6: an RRset is a REST resource with a name, type, TTL and list of rdata."""
     path = f"{ZONES}/example.com/rrsets/www.example.com/A"
     wanted = {"ttl": 60, "rdata": ["192.0.2.2", "192.0.2.3", "192.0.2.2"]}
     status, written, fields = await example.call("PUT", path, wanted)
@@ -246,7 +246,7 @@ async def test_an_rrset_is_set_read_and_deleted(example: Api) -> None:
 
 
 async def test_a_write_names_other_names_whose_answers_change(example: Api) -> None:
-    """8.6, D04: a write that shadows a wildcard says whose answers change."""
+    """8.6, D04: a write that shadows a wildcard lists the names whose answers change."""
     path = f"{ZONES}/example.com/rrsets/_443._tcp.www.example.com/TLSA"
     wanted = {"ttl": 300, "rdata": ["3 1 1 " + "ab" * 32]}
     told = await example.done("PUT", path, wanted)
@@ -291,7 +291,7 @@ async def test_a_dry_run_tells_the_same_and_stores_nothing(example: Api) -> None
 
 
 async def test_changes_are_made_together_or_not_at_all(example: Api) -> None:
-    """8.6: an alias takes the place of addresses in one change."""
+    """8.6: a CNAME replaces address records in a single change."""
     www = {"name": "www.example.com.", "type": "A"}
     first = [{**www, "ttl": 60, "rdata": ["192.0.2.2"]}]
     await example.done("PATCH", f"{ZONES}/example.com", {"changes": first})
@@ -347,7 +347,7 @@ async def test_changes_are_made_together_or_not_at_all(example: Api) -> None:
 async def test_records_that_cannot_be_are_refused(
     example: Api, path: str, body: object, status: int, told: dict[str, str]
 ) -> None:
-    """8.6, 10.3: CNAME-and-other-data and out-of-zone names are refused, with what is wrong."""
+    """8.6, 10.3: CNAME conflicts and out-of-zone names are rejected with a reason."""
     found, error = await example.refused("PUT", f"{ZONES}/example.com/rrsets/{path}", body)
     assert (found, {name: error.get(name) for name in told}) == (status, told)
     assert example.dns.zones.version(wire("example.com.")).zone.serial == 7  # type: ignore[union-attr]
@@ -355,14 +355,14 @@ async def test_records_that_cannot_be_are_refused(
 
 @pytest.mark.parametrize("case", BAD, ids=lambda case: str(case["want"]))
 async def test_a_bad_record_is_refused(api: Api, case: dict[str, Any]) -> None:
-    """8.6: CNAME-and-other-data, out-of-zone names and whatever is no record are refused."""
+    """8.6: CNAME conflicts, out-of-zone names and malformed records are rejected."""
     zone = f"{ZONES}/smart-app.test"
     await api.done("PUT", f"{zone}/file", (DATA / "smart-app.test.zone").read_bytes())
     rdata = [case["rdata"]]
     if rdata == ["(second SOA)"]:
         there = await api.done("GET", f"{zone}/rrsets/smart-app.test/SOA")
         rdata = [*there["rdata"], "ns. root. 2 2 3 4 5"]
-    # As it stands in the cases: to Python 1e400 is Infinity, which is no JSON.
+    # Send the case verbatim, because Python parses 1e400 as Infinity, which is not valid JSON.
     body = json.dumps({"ttl": case.get("ttl", 300), "rdata": rdata}).replace("Infinity", "1e400")
     path = f"{zone}/rrsets/{quote(case['name'], safe='')}/{case['type']}"
     fields = {"Content-Type": "application/json"}
@@ -371,7 +371,7 @@ async def test_a_bad_record_is_refused(api: Api, case: dict[str, Any]) -> None:
 
 
 async def test_the_last_ns_or_soa_of_a_zone_stays(example: Api) -> None:
-    """8.6: a zone has an SOA and name servers."""
+    """8.6: a zone must have an SOA record and name servers."""
     for rdtype, rule in (("NS", "no_ns"), ("SOA", "no_soa")):
         path = f"{ZONES}/example.com/rrsets/example.com/{rdtype}"
         status, error = await example.refused("DELETE", path)
@@ -379,7 +379,7 @@ async def test_the_last_ns_or_soa_of_a_zone_stays(example: Api) -> None:
 
 
 async def test_rrsets_come_in_pages_in_canonical_order(example: Api) -> None:
-    """10.3: pagination where lists grow; by name or type where that is asked for."""
+    """10.3: the list is paginated and can be filtered by name or type."""
     found: list[tuple[str, str]] = []
     cursor: str | None = ""
     while cursor is not None:
@@ -404,7 +404,7 @@ async def test_rrsets_come_in_pages_in_canonical_order(example: Api) -> None:
 
 
 async def test_long_records_come_in_short_pages(api: Api, monkeypatch: pytest.MonkeyPatch) -> None:
-    """10.3: a page is bounded whatever is in it, and what takes long is done beside the loop."""
+    """10.3: the page size is bounded in bytes, and slow work runs off the event loop."""
     threads: list[threading.Thread] = []
     shown = models.rrset_json
 
@@ -431,7 +431,7 @@ async def test_long_records_come_in_short_pages(api: Api, monkeypatch: pytest.Mo
 async def test_what_becomes_of_long_records_is_told_beside_the_loop(
     api: Api, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """8.6: a zone of few records that are long keeps no traffic waiting either."""
+    """8.6: a zone with a few long records does not block traffic either."""
     threads: list[threading.Thread] = []
 
     def counted(differences: Iterable[Difference]) -> list[dict[str, Any]]:
@@ -452,7 +452,7 @@ async def test_what_becomes_of_long_records_is_told_beside_the_loop(
 
 
 async def test_a_change_that_another_made_is_not_lost(example: Api) -> None:
-    """10.3: ETag and If-Match: 412 for who has not seen the newest version."""
+    """10.3: a write with a stale ETag gets 412."""
     path = f"{ZONES}/example.com/rrsets/www.example.com/A"
     _, _, first = await example.call("GET", f"{ZONES}/example.com")
     wanted = {"ttl": 60, "rdata": ["192.0.2.2"]}
@@ -485,7 +485,7 @@ async def test_a_change_that_another_made_is_not_lost(example: Api) -> None:
 
 
 async def test_changes_at_once_are_all_made(example: Api) -> None:
-    """8.6: without a condition who comes second changes what the first has made."""
+    """8.6: an unconditional write is applied on top of the preceding one."""
     paths = [f"{ZONES}/example.com/rrsets/h{n}.example.com/A" for n in range(5)]
     wanted = {"ttl": 60, "rdata": ["192.0.2.2"]}
     done = await asyncio.gather(*(example.done("PUT", path, wanted) for path in paths))
@@ -497,7 +497,7 @@ async def test_changes_at_once_are_all_made(example: Api) -> None:
 async def test_many_changes_at_once_do_not_starve_one_another(
     example: Api, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """8.6: writes to one zone at one gateway wait for one another, however many there are."""
+    """8.6: a gateway serializes any number of writes to one zone."""
     write = example.store.write
 
     async def slowly(record: Record, expect: int | None = None) -> Stored:
@@ -512,7 +512,7 @@ async def test_many_changes_at_once_do_not_starve_one_another(
 
 
 async def test_what_cannot_be_stored_is_refused(example: Api) -> None:
-    """7.5, 10.3: 503 while the bus is away; reads and dry runs go on."""
+    """7.5, 10.3: writes get 503, while reads and dry runs keep working."""
     example.store.away = True
     path = f"{ZONES}/example.com/rrsets/www.example.com/A"
     wanted = {"ttl": 60, "rdata": ["192.0.2.2"]}
@@ -523,7 +523,7 @@ async def test_what_cannot_be_stored_is_refused(example: Api) -> None:
     await example.done("PUT", f"{path}?dry_run=true", wanted)
 
 
-# ---- whole files ----
+# ---- zone files ----
 
 
 async def test_a_zone_is_exported_as_it_was_imported(example: Api) -> None:
@@ -538,7 +538,7 @@ async def test_a_zone_is_exported_as_it_was_imported(example: Api) -> None:
         "alias 300 IN CNAME www.example.com.",
         "ns1 300 IN A 192.0.2.53",
     ]
-    # Some editors put a byte order mark before what they save.
+    # Some editors start a file with a byte order mark.
     for data in (text, b"\xef\xbb\xbf" + text):
         again = await example.done("PUT", f"{ZONES}/example.com/file", data)
         assert (again["changed"], again["serial"]) == (False, 7)
@@ -549,7 +549,7 @@ async def test_a_zone_is_exported_as_it_was_imported(example: Api) -> None:
 
 
 async def test_an_import_replaces_the_zone_and_tells_what_changes(example: Api) -> None:
-    """8.6: serials rise by themselves; the file's counts where it is higher."""
+    """8.6: the serial increases automatically, unless the file's serial is higher."""
     changed = FILE.replace("* A 192.0.2.1\n", "www A 192.0.2.9\n")
     told = await example.done("PUT", f"{ZONES}/example.com/file", changed.encode())
     assert told["serial"] == 8
@@ -582,7 +582,7 @@ async def test_an_import_replaces_the_zone_and_tells_what_changes(example: Api) 
 async def test_what_is_wrong_in_a_file_is_told_with_its_line(
     example: Api, line: str, rule: str | None
 ) -> None:
-    """8.6: refused with the line number; nothing of the file is stored."""
+    """8.6: nothing from a rejected file is stored."""
     text = f"{FILE}\n; a comment\n{line}\n"
     status, error = await example.refused("PUT", f"{ZONES}/example.com/file", text.encode())
     assert (status, error["reason"], error.get("rule")) == (400, "bad_zone_file", rule)
@@ -592,8 +592,9 @@ async def test_what_is_wrong_in_a_file_is_told_with_its_line(
 
 
 async def test_a_zone_that_is_not_in_force_is_replaced_as_a_whole_only(example: Api) -> None:
-    """8.6: a gateway that cannot put a zone in force, as others may have done, changes none of it
-    by what it knows; whoever sends all of it, or deletes it, loses nothing.
+    """8.6: a gateway that cannot apply a zone rejects edits, because its copy may be stale.
+
+    Replacing or deleting the entire zone is still safe.
     """
     example.dns.zones.faults[wire("example.com.")] = "one of its stored parts is missing"
     writes = example.store.writes
@@ -617,7 +618,7 @@ async def test_a_zone_that_is_not_in_force_is_replaced_as_a_whole_only(example: 
 async def test_what_may_take_long_is_done_beside_traffic(
     example: Api, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """8.6: neither a short file that makes many records nor many names at once hold anybody up."""
+    """8.6: neither a short file that generates many records nor a large batch blocks traffic."""
     aside: list[object] = []
     run = example.dns.aside.run
 
@@ -656,7 +657,7 @@ async def test_a_file_is_of_the_zone_that_the_path_names(api: Api) -> None:
 
 
 async def test_a_large_zone_is_imported_and_changed(api: Api) -> None:
-    """8.6: the number of records does not matter, what is listed is bounded."""
+    """8.6: the listing of changes is bounded regardless of the number of records."""
     text = FILE + "".join(f"h{n} A 10.0.{n >> 8}.{n & 255}\n" for n in range(5_000))
     told = await api.done("PUT", f"{ZONES}/example.com/file", text.encode())
     assert (told["records"], len(told["direct"]), told["complete"]) == (5_005, 500, False)
@@ -673,7 +674,7 @@ async def test_a_large_zone_is_imported_and_changed(api: Api) -> None:
 
 
 async def test_the_app_wildcard_leads_to_the_gateways(api: Api) -> None:
-    """8.4: the app wildcard record of each base domain, by one call."""
+    """8.4: one call sets the app wildcard record of every base domain."""
     wanted = {"addresses": ["192.0.2.10", "192.0.2.11", "2001:db8::10"]}
     (told,) = (await api.done("PUT", "/api/v3/dns/app-wildcards", wanted))["zones"]
     assert (told["zone"], told["changed"]) == ("smart-app.test.", True)
@@ -684,7 +685,7 @@ async def test_the_app_wildcard_leads_to_the_gateways(api: Api) -> None:
     )
     (again,) = (await api.done("PUT", "/api/v3/dns/app-wildcards", wanted))["zones"]
     assert not again["changed"]
-    # A record for a certificate, below the names to which proven domains lead.
+    # A certificate record below the names that verified domains point to.
     path = f"{ZONES}/smart-app.test/rrsets/token.acme.verify.smart-app.test/TXT"
     await api.done("PUT", path, {"ttl": 30, "rdata": ["x"]})
     assert "192.0.2.10" in api.ask("token.verify.smart-app.test. A")
@@ -737,7 +738,7 @@ async def test_the_app_wildcard_leads_to_the_gateways(api: Api) -> None:
 async def test_all_that_is_wrong_is_told(
     example: Api, method: str, path: str, body: object, pointers: list[str]
 ) -> None:
-    """10.3: whoever wrote several things wrong hears of all of them, each with its place."""
+    """10.3: the response lists every error with a pointer to its field."""
     status, error = await example.refused(method, path, body)
     assert (status, error["reason"]) == (400, "bad_body")
     assert [fault["pointer"] for fault in error["errors"]] == pointers
@@ -748,7 +749,7 @@ async def test_all_that_is_wrong_is_told(
 async def test_what_is_done_of_several_zones_is_told(
     api: Api, gateway: FakeGateway, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """10.3: a refusal of one zone does not hide that another is changed."""
+    """10.3: a failure in one zone does not hide that another zone was changed."""
     bases = {"base_domains": ("a.test", "b.test")}
     gateway.settings = gateway.settings.model_copy(update=bases)
 
@@ -768,7 +769,7 @@ async def test_what_is_done_of_several_zones_is_told(
 
 
 async def test_the_app_wildcard_goes_into_the_zone_that_has_the_base_domain(api: Api) -> None:
-    """8.4: where the zone above is ours, it goes there, and its name servers stay."""
+    """8.4: a local parent zone gets the record and keeps its name servers."""
     await api.done("PUT", f"{ZONES}/test", {"nameservers": ["ns1.elsewhere."]})
     wanted = {"addresses": ["192.0.2.10"], "nameservers": ["ns.other."]}
     (told,) = (await api.done("PUT", "/api/v3/dns/app-wildcards", wanted))["zones"]

@@ -1,4 +1,4 @@
-"""14.10 to 14.17: what calls reserve, and what answers say that they cost."""
+"""14.10 to 14.17: tests for what LLM calls reserve and for the usage that responses report."""
 
 from __future__ import annotations
 
@@ -43,14 +43,14 @@ VALUES = st.recursive(
     ids=lambda p: p.__name__,
 )
 def test_cases(part: Part) -> None:
-    """14.10 to 14.17: every case of tests/data/admission comes out as it says."""
+    """14.10 to 14.17: every case in tests/data/admission has its expected outcome."""
     outcomes = list(part(REPO / "tests/data/admission"))
     assert outcomes
     assert [(name, got) for name, want, got in outcomes if got != want] == []
 
 
 def measured(value: Any) -> tuple[int, int, int]:
-    """Return bytes of text, numbers in lists and files of a value whose format has no file data."""
+    """Return the text bytes, list numbers and files in a value that has no inline file data."""
     text = numbers = files = 0
     if isinstance(value, str):
         return len(value.encode()), 0, 0
@@ -74,7 +74,7 @@ def measured(value: Any) -> tuple[int, int, int]:
 def test_a_prompt_is_measured_in_parts(
     body: dict[str, Any], step: int, ascii_only: bool, pretty: bool
 ) -> None:
-    """14.13: the prompt is the same however the body is written, and cut into parts."""
+    """14.13: the prompt size does not depend on how the body is formatted or chunked."""
     data = json.dumps(body, ensure_ascii=ascii_only, indent=1 if pretty else None).encode()
     reader = BodyReader()
     for start in range(0, len(data), step):
@@ -89,7 +89,7 @@ def test_a_prompt_is_measured_in_parts(
 
 @given(st.dictionaries(TEXT, VALUES, max_size=3), st.data())
 def test_only_strict_json_is_a_call(body: dict[str, Any], data: st.DataObject) -> None:
-    """14.15: what a strict parser refuses is no call, and nothing else."""
+    """14.15: a body is rejected exactly when a strict parser rejects it."""
     text = bytearray(json.dumps(body).encode())
     for _ in range(data.draw(st.integers(1, 2))):
         place = data.draw(st.integers(0, len(text) - 1))
@@ -100,7 +100,7 @@ def test_only_strict_json_is_a_call(body: dict[str, Any], data: st.DataObject) -
         parse_object(bytes(text))
         good = True
     except ValueError as error:
-        good = "out of range" in str(error)  # a number as 1e999, which is JSON
+        good = "out of range" in str(error)  # a number such as 1e999, which is valid JSON
     reader = BodyReader()
     try:
         reader.feed(bytes(text))
@@ -112,7 +112,7 @@ def test_only_strict_json_is_a_call(body: dict[str, Any], data: st.DataObject) -
 
 
 def test_a_changed_body_keeps_all_else() -> None:
-    """14.14: members change where they stand, new ones come last, all else stays byte for byte."""
+    """14.14: fields are changed in place, new ones are appended, and other bytes are unchanged."""
     body = HeldBody()
     for part in (b' {"model":"a" , "n"', b':1.50, "max_tokens" : nu', b'll,"x":{}}\n'):
         body.feed(part)
@@ -123,7 +123,7 @@ def test_a_changed_body_keeps_all_else() -> None:
 
 
 def test_a_body_in_many_pieces_is_held_in_few_parts() -> None:
-    """14.12: what a client sends byte by byte takes no more memory and time than other bodies."""
+    """14.12: a body sent byte by byte needs no more memory or time than any other."""
     body, data = HeldBody(), json.dumps({"a": "x" * 20_000}).encode()
     for octet in data:
         body.feed(bytes((octet,)))
@@ -134,7 +134,7 @@ def test_a_body_in_many_pieces_is_held_in_few_parts() -> None:
 @pytest.mark.parametrize("place", ["first", "middle", "last"])
 @pytest.mark.parametrize("kind", ["numbers", "one string"])
 def test_usage_is_read_in_little_memory(place: str, kind: str) -> None:
-    """14.17: 64 KiB are held at most, however large the answer, and wherever its usage stands."""
+    """14.17: at most 64 KiB is buffered, whatever the response size and the position of usage."""
     usage, part = b'"usage": {"prompt_tokens": 8, "total_tokens": 8}', b"0.12345678, " * 5_000
     if kind == "one string":
         part = b"Zm9vYmFy" * 8_000
@@ -163,7 +163,7 @@ def test_usage_is_read_in_little_memory(place: str, kind: str) -> None:
 
 
 def test_events_pass_as_they_come() -> None:
-    """14.14: a client gets each event at once, whatever ends its lines, but for one of usage."""
+    """14.14: all events except the usage event are forwarded at once, with any line ending."""
     for end in (b"\n", b"\r\n", b"\r"):
         reader = UsageReader(CHAT, streamed=True, hides=True)
         event = b'data: {"choices": [{"delta": {}}]}' + 2 * end
@@ -177,7 +177,7 @@ def test_events_pass_as_they_come() -> None:
 
 
 def test_a_long_event_is_not_held() -> None:
-    """14.17: an event that is longer than what may be held passes, usage and all."""
+    """14.17: an event that exceeds the buffer limit is forwarded, including its usage."""
     reader = UsageReader(FORMATS[b"/v1/responses"], streamed=True, hides=True)
     usage = b'"usage": {"input_tokens": 3, "output_tokens": 4}'
     parts = [b'data: {"type": "response.completed", "response": {"output": "', *[b"x" * 9_999] * 9]
@@ -188,7 +188,7 @@ def test_a_long_event_is_not_held() -> None:
 
 @given(st.data())
 def test_a_stream_is_read_alike_however_it_is_cut(data: st.DataObject) -> None:
-    """14.17: with any ends of lines and a byte order mark, only the events of usage are missing."""
+    """14.17: only usage events are removed, with any line endings or a byte order mark."""
     usage = b'data: {"choices": [], "usage": {"prompt_tokens": %d, "completion_tokens": 1}}'
     plain = (b'data: {"choices": [{}], "usage": null}', b": ping", b'data: {"choices": []}')
     ends = st.sampled_from((b"\n\n", b"\r\n\r\n", b"\r\r", b"\n\r\n", b"\r\n\n"))
@@ -207,7 +207,7 @@ def test_a_stream_is_read_alike_however_it_is_cut(data: st.DataObject) -> None:
 
 
 def test_many_names_count_as_the_memory_that_they_take() -> None:
-    """14.12: that is many times the size of the body."""
+    """14.12: many field names take far more memory than the body itself."""
     body, data = HeldBody(), json.dumps(dict.fromkeys(range(2_000), 0)).encode()
     tracemalloc.start()
     try:
