@@ -1,4 +1,4 @@
-"""Gateways that several files of these tests share."""
+"""Gateway fixtures shared by the proxy tests."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from tests.support.gateway import Cluster, Gateway
 def cramped(
     cluster: Cluster, gateway: Gateway, tmp_path_factory: pytest.TempPathFactory
 ) -> Iterator[Gateway]:
-    """A gateway with 8 connections to a host, a second of patience and an access log."""
+    """A gateway with 8 connections per host, one-second timeouts and an access log."""
     log = tmp_path_factory.mktemp("cramped") / "access.log"
     made = cluster.gateway(
         {
@@ -29,6 +29,6 @@ def cramped(
 
 @pytest.fixture(scope="module")
 def access_log(cramped: Gateway) -> Path:
-    """The access log of `cramped`."""
+    """The path of the access log that `constrained_gateway` writes."""
     text = cramped.config.read_text()
     return Path(text.partition('access = "')[2].partition('"')[0])

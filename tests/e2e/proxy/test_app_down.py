@@ -1,4 +1,4 @@
-"""Hosts whose app takes no connections, or only fails: who gets the requests (contract 3.7)."""
+"""Load balancing when a host's app refuses connections or always fails (contract 3.7)."""
 
 from __future__ import annotations
 
@@ -21,27 +21,27 @@ TOLD = ("Connection: close", "X-Smartgw-Answer: failed=upstream_refused; sent=no
 
 
 def told_by_the_sidecar(connection: Connection, request: Request) -> None:
-    """What a sidecar answers that cannot reach its app."""
+    """Respond like a sidecar that cannot reach its app."""
     connection.reply(b"", "502 Bad Gateway", *TOLD)
     raise EOFError
 
 
 def statuses(gateway: Gateway, hostname: str, count: int, method: str = "GET") -> Counter[int]:
-    """What so many requests are answered, eight at a time."""
+    """Send `count` requests, eight at a time, and count the response statuses."""
     with ThreadPoolExecutor(8) as pool:
         ask = partial(gateway.ask, hostname, "/", method, body=b"x" * 99 * (method == "POST"))
         return Counter(answer.status for answer in pool.map(lambda _: ask(), range(count)))
 
 
 def is_connected_to(port: int) -> bool:
-    """Return whether somebody has a connection to a port in the state ESTABLISHED or CLOSE_WAIT."""
+    """Return whether any connection to the port is in state ESTABLISHED or CLOSE_WAIT."""
     rows = map(str.split, Path("/proc/net/tcp").read_text().splitlines())
     return any(row[2].endswith(f":{port:04X}") and row[3] in ("01", "08") for row in rows)
 
 
 @pytest.fixture(params=[False, True], ids=["http", "raw"])
 def half(request: pytest.FixtureRequest, cluster: Cluster, gateway: Gateway) -> Iterator[Sidecar]:
-    """A sidecar whose app is not there yet, beside one whose app is."""
+    """A sidecar whose app is not running yet, next to a sidecar with a working app."""
     app, there = cluster.new_app(), Upstream(serve)
     ids = cluster.new_host_id(), cluster.new_host_id()
     with Sidecar(cluster, ids[0], [app], there.port, raw=request.param):
@@ -56,8 +56,8 @@ def half(request: pytest.FixtureRequest, cluster: Cluster, gateway: Gateway) -> 
 
 
 def test_a_host_without_its_app_gets_no_traffic(gateway: Gateway, half: Sidecar) -> None:
-    """3.7, P01: 100 of 100 requests are served; status says why one host gets none; and it serves
-    as soon as its app does.
+    """3.7, P01: all 100 requests succeed, the status explains why one host gets no traffic, and
+    that host is used as soon as its app starts.
     """
     hostname = f"{half.apps[0]}.{BASE_DOMAIN}"
     assert gateway.reason(half.host_id) == "app_unreachable"
@@ -66,7 +66,7 @@ def test_a_host_without_its_app_gets_no_traffic(gateway: Gateway, half: Sidecar)
     wait_until(lambda: gateway.state(half.host_id) == "healthy", what="the app's return")
     wait_until(lambda: gateway.ask(hostname).status == 200 and app.requests, what="its traffic")
     app.close()
-    # A write on a connection whose end is still on its way cannot be sent again (3.7).
+    # A write sent on a connection that is already closing cannot be retried (3.7).
     wait_until(lambda: not is_connected_to(half.to_port), what="the end of its connections")
     assert statuses(gateway, hostname, 100, "POST") == {200: 100}
     wait_until(lambda: gateway.reason(half.host_id) == "app_unreachable", what="the app's end")
@@ -76,7 +76,7 @@ def test_a_host_without_its_app_gets_no_traffic(gateway: Gateway, half: Sidecar)
 def test_what_met_no_app_is_tried_at_the_next_host(
     gateway: Gateway, make_host: MakeHost, method: str
 ) -> None:
-    """3.7: a sidecar's word that nothing was sent: the next host has the request, writes too."""
+    """3.7: when a sidecar reports that nothing was sent, even writes go to the next host."""
     without = make_host(each(told_by_the_sidecar))
     there = make_host(app=without.app)
     assert statuses(gateway, without.hostname, 60, method) == {200: 60}
@@ -87,7 +87,7 @@ def test_what_met_no_app_is_tried_at_the_next_host(
 def test_a_body_that_is_still_coming_goes_whole_to_the_next_host(
     gateway: Gateway, make_host: MakeHost
 ) -> None:
-    """3.7, 5.6: as long as all that came of it is in memory."""
+    """3.7, 5.6: the retry is possible as long as the body received so far is still buffered."""
     without = make_host(each(told_by_the_sidecar))
     there = make_host(app=without.app)
     head = f"POST / HTTP/1.1\r\nHost: {without.hostname}\r\nContent-Length: 3000\r\n\r\n"
@@ -103,7 +103,9 @@ def test_a_body_that_is_still_coming_goes_whole_to_the_next_host(
 
 
 def test_a_write_that_nobody_was_given_says_so(gateway: Gateway, make_host: MakeHost) -> None:
-    """5.5: no host is left, or the body is not in memory any more: 502, and none of it had left."""
+    """5.5: with no host left, or a body that is no longer buffered, the client gets a 502 that
+    reports that nothing was sent.
+    """
     without = make_host(each(told_by_the_sidecar))
     for size in (10, 200_000):
         answer = gateway.ask(without.hostname, "/", "POST", body=bytes(size))
@@ -113,7 +115,7 @@ def test_a_write_that_nobody_was_given_says_so(gateway: Gateway, make_host: Make
 
 
 def test_an_unproven_host_is_not_believed(cluster: Cluster, make_host: MakeHost) -> None:
-    """3.7: who has not shown the host's key on this connection may have done the request."""
+    """3.7: a host that was not verified on this connection may have processed the request."""
     trusting = cluster.gateway({"upstream": {"verify": "periodic"}})
     try:
         without = make_host(each(told_by_the_sidecar))
@@ -129,7 +131,9 @@ def test_an_unproven_host_is_not_believed(cluster: Cluster, make_host: MakeHost)
 
 @pytest.mark.parametrize("status", ["200 OK", "503 Busy", "500 Oops"])
 def test_an_apps_answer_is_an_answer(gateway: Gateway, make_host: MakeHost, status: str) -> None:
-    """3.7: only a 502 is a sidecar's word; nobody makes us repeat what he has done."""
+    """3.7: only a 502 counts as a sidecar report, so an app cannot trigger a retry of a request
+    that it has processed.
+    """
     host = make_host(each(lambda connection, _: connection.reply(b"mine", status, TOLD[1])))
     answer = gateway.ask(host.hostname, "/", "POST", body=b"x")
     assert (answer.body, answer.one("x-smartgw-answer")) == (b"mine", "")
@@ -141,7 +145,7 @@ def test_an_apps_answer_is_an_answer(gateway: Gateway, make_host: MakeHost, stat
 def test_who_fails_fast_does_not_draw_the_traffic(
     gateway: Gateway, make_host: MakeHost, how: str
 ) -> None:
-    """3.7, P01b: a host that only fails, and at once, gets little beside one that takes time."""
+    """3.7, P01b: a host that fails instantly gets little traffic next to a slow, healthy host."""
 
     def slow(connection: Connection, request: Request) -> None:
         time.sleep(0.05)
@@ -161,7 +165,7 @@ def test_who_fails_fast_does_not_draw_the_traffic(
 
 
 def test_one_failing_app_moves_no_other_off_its_host(gateway: Gateway, make_host: MakeHost) -> None:
-    """3.7: two apps share a host, where one of them only fails; the other keeps its share."""
+    """3.7: when one of two apps on a host always fails, the other app keeps its share."""
 
     def behave(connection: Connection, request: Request) -> None:
         failing = request.one("host").startswith(f"{apps[0]}.")
@@ -177,7 +181,7 @@ def test_one_failing_app_moves_no_other_off_its_host(gateway: Gateway, make_host
 
 
 def test_an_app_that_is_started_again_and_again(cluster: Cluster, gateway: Gateway) -> None:
-    """3.7: of an app that ends under load only what it was working on is lost."""
+    """3.7: when an app exits under load, only its in-flight requests are lost."""
     app = cluster.new_app()
     steady, restarted = Upstream(serve), Upstream(serve)
     ids = cluster.new_host_id(), cluster.new_host_id()
@@ -200,7 +204,8 @@ def test_an_app_that_is_started_again_and_again(cluster: Cluster, gateway: Gatew
             thread.start()
         try:
             for _ in range(2):
-                # Who is connected is served to the end. Who waits to be accepted is not.
+                # Accepted connections are served to completion, but those in the accept queue are
+                # not.
                 restarted.refuse()
                 wait_until(lambda: state() == "unhealthy", what="the app's end told")
                 restarted.listen()

@@ -15,7 +15,7 @@ APP, ALIAS, CUSTOM = "named-app", f"alias.{BASE_DOMAIN}", "shop.example"
 
 @pytest.fixture(scope="module")
 def shared(cluster: Cluster) -> Iterator[PolicyGateway]:
-    """A gateway where the app has two hostnames beside its own."""
+    """A gateway where the app has two extra hostnames besides its default hostname."""
     own = f"{APP}.{BASE_DOMAIN}"
     with PolicyGateway(cluster, {}, hostnames={ALIAS: own, CUSTOM: own}) as gateway:
         cluster.gateways.append(gateway)
@@ -24,7 +24,7 @@ def shared(cluster: Cluster) -> Iterator[PolicyGateway]:
 
 @pytest.mark.parametrize("hostname", [ALIAS, CUSTOM])
 def test_named_by_the_gateway(shared: PolicyGateway, make_host: MakeHost, hostname: str) -> None:
-    """4.8: where the hostname's label is not the app id, X-Smartgw-App tells the host the app."""
+    """4.8: when the hostname label differs from the app id, X-Smartgw-App identifies the app."""
     host = make_host(app=[APP, "other-app"])
     assert shared.ask(hostname, "/", "POST", "X-Smartgw-App: other-app").status == 200
     (request,) = host.upstream.requests
@@ -33,7 +33,7 @@ def test_named_by_the_gateway(shared: PolicyGateway, make_host: MakeHost, hostna
 
 
 def test_named_by_its_hostname(shared: PolicyGateway, make_host: MakeHost) -> None:
-    """3.5, 4.8: where the label is the app id nothing is added, and a client's field is gone."""
+    """3.5, 4.8: when the label is the app id, no header is added and the client's is removed."""
     host = make_host(app=[APP, "other-app"])
     assert shared.ask(host.hostname.upper(), "/", "POST", "X-Smartgw-App: other-app").status == 200
     (request,) = host.upstream.requests

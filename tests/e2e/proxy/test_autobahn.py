@@ -1,5 +1,6 @@
-"""Autobahn's WebSocket cases through the gateway; all of them run as `python -m
-tests.e2e.drills.autobahn`.
+"""Runs a subset of the Autobahn WebSocket test suite through the gateway.
+
+To run the full suite, use `python -m tests.e2e.drills.autobahn`.
 """
 
 from __future__ import annotations
@@ -8,9 +9,10 @@ from tests.support.gateway import BASE_DOMAIN, Cluster, Gateway, Sidecar
 
 
 async def test_autobahn_cases(gateway: Gateway, cluster: Cluster) -> None:
-    """3.6: no case fails through the gateway that the echo alone passes.
+    """3.6: every case that passes against the echo server also passes through the gateway.
 
-    Framing, pings, fragments, closing; the long UTF-8, size and compression series are left out.
+    This covers framing, pings, fragmentation and closing. The slow UTF-8, size and compression
+    cases are skipped.
     """
     from tests.e2e.drills import autobahn
 

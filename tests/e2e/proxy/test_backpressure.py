@@ -1,5 +1,5 @@
-"""Hosts that do not read and clients that read slowly: what the gateway holds is bounded, and
-progress counts as progress.
+"""Backpressure: buffering stays bounded when hosts or clients read slowly or not at all, and slow
+transfers do not time out.
 """
 
 from __future__ import annotations
@@ -17,13 +17,13 @@ from tests.support.servers import PATIENCE
 from tests.support.upstreams import HANDSHAKE, Connection, Request, Script, accept, each
 
 MIB = 1 << 20
-# What the kernel takes on both of the gateway's sides is far below it, what we offer far above.
+# Well above the kernel's socket buffers on both sides, and well below the amount we try to send.
 BOUND = 24 * MIB
 OFFERED = 96 * MIB
 
 
 def pour(client: Downstream) -> int:
-    """Send until nothing more is taken for a while; return how many bytes were."""
+    """Send until the socket stays blocked, and return the number of bytes sent."""
     piece, sent = bytes(1 << 16), 0
     with contextlib.suppress(TimeoutError, OSError):
         client.socket.settimeout(0.5)
@@ -33,12 +33,12 @@ def pour(client: Downstream) -> int:
 
 
 def post(hostname: str, length: int) -> bytes:
-    """The head of an upload."""
+    """Build the request head for an upload."""
     return f"POST / HTTP/1.1\r\nHost: {hostname}\r\nContent-Length: {length}\r\n\r\n".encode()
 
 
 def never_reads(done: threading.Event) -> Script:
-    """A host that takes the head of a request, and nothing more until `done`."""
+    """A host that reads the request head and then stops reading until `done` is set."""
 
     def script(connection: Connection, request: Request) -> None:
         done.wait(PATIENCE)
@@ -48,7 +48,7 @@ def never_reads(done: threading.Event) -> Script:
 
 
 def answers_early(done: threading.Event) -> Script:
-    """A host whose first request is answered with its body unread; then it reads nothing."""
+    """A host that answers its first request without reading the body, then stops reading."""
 
     def script(connection: Connection) -> None:
         connection.head()
@@ -61,7 +61,7 @@ def answers_early(done: threading.Event) -> Script:
 
 
 def switches_late(done: threading.Event) -> Script:
-    """A host that thinks before it takes an upgrade, and reads nothing after."""
+    """A host that accepts an upgrade after a delay and then never reads."""
 
     def script(connection: Connection, request: Request) -> None:
         time.sleep(0.3)
@@ -73,24 +73,24 @@ def switches_late(done: threading.Event) -> Script:
 
 
 def upload(client: Downstream, hostname: str) -> None:
-    """The head and 300 KB in one write."""
+    """Send the head and 300 KB of body in a single write."""
     client.send(post(hostname, OFFERED), bytes(300_000))
 
 
 def after_an_early_answer(client: Downstream, hostname: str) -> None:
-    """An upload that finds, or must not find, a connection full of what nobody reads."""
+    """Start an upload after an early response has left unread data on a host connection."""
     client.send(post(hostname, 150_000), bytes(150_000))
     answer = client.answer("POST")
     assert answer.body == b"early"
     if answer.all("connection") == [b"close"]:
-        # It came before the upload was whole: what is still sent is read and thrown away.
+        # The response arrived before the upload finished, so the rest is read and discarded.
         client.close()
     else:
         client.send(post(hostname, OFFERED))
 
 
 def upgrade(client: Downstream, hostname: str) -> None:
-    """400 KB before the host has agreed to an upgrade."""
+    """Send 400 KB before the host has accepted the upgrade."""
     client.send(HANDSHAKE.format(hostname=hostname).encode())
     client.send(bytes(400_000))
     assert client.final_head().status == 101
@@ -113,8 +113,8 @@ def test_a_host_that_does_not_read(
     make_script: Callable[[threading.Event], Script],
     begin: Begin,
 ) -> None:
-    """3.6: back-pressure reaches the client whenever the host's side is full: after the first
-    write already, on a kept connection, and in a tunnel for which the client did not wait.
+    """3.6: backpressure reaches the client whenever the host stops reading: after the first write,
+    on a reused connection, and when the client sends data before an upgrade completes.
     """
     done = threading.Event()
     host = make_host(make_script(done), narrow=True)
@@ -131,7 +131,7 @@ def test_a_host_that_does_not_read(
 def test_a_connection_full_of_an_unread_request_is_not_kept(
     gateway: Gateway, make_host: MakeHost
 ) -> None:
-    """3.6: a host that answers before it has read the request gets the next one on another
+    """3.6: after a host responds without reading the request, the next request uses a new
     connection.
     """
     ended = threading.Event()
@@ -155,8 +155,8 @@ def test_a_connection_full_of_an_unread_request_is_not_kept(
 
 
 def test_a_slow_but_steady_reader_gets_it_all(cramped: Gateway, make_host: MakeHost) -> None:
-    """3.11: it is progress that counts: an answer that has long left the host reaches a client
-    that takes longer for it than any deadline, as long as it reads on.
+    """3.11: timeouts measure progress, so a client that keeps reading gets the full response even
+    if the download takes longer than every timeout.
     """
     size = 3_200_000
 
@@ -173,7 +173,7 @@ def test_a_slow_but_steady_reader_gets_it_all(cramped: Gateway, make_host: MakeH
             if time.monotonic() - begun > 2.5:
                 break
             time.sleep(0.05)
-        # Longer than twice what it may take without progress; now the rest at once.
+        # More than twice the idle timeout has passed, so read the rest at full speed.
         while taken <= size and (data := client.socket.recv(1 << 16)):
             taken += len(data)
     assert taken > size

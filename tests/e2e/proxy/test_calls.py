@@ -1,4 +1,4 @@
-"""14.10 to 14.19 over real sockets: calls are held, reserved, changed and settled."""
+"""14.10 to 14.19 over real sockets: buffering, reserving, rewriting and settling model calls."""
 
 from __future__ import annotations
 
@@ -32,17 +32,17 @@ def metered(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Metered]:
 
 
 def costs(metered: Metered, *answers: Answer) -> list[tuple[int | None, int | None]]:
-    """Return what was reserved for each answer, and what it cost."""
+    """Return the reserved units and the final cost of each response."""
     return [(line["reserved_units"], line["units"]) for line in metered.logged(*answers)]
 
 
 def seen(host: Host) -> list[Request]:
-    """Return the requests that a host has got."""
+    """Return the requests that the host has received."""
     return host.upstream.requests
 
 
 def test_a_call_is_reserved_changed_and_settled(metered: Metered) -> None:
-    """14.12 to 14.19: the host is asked for a cap, and the client pays what was used."""
+    """14.12 to 14.19: the host receives an output cap, and the client pays for actual usage."""
     host = metered.app(budget=BUDGET)
     told = metered.call(host, HI, CHAT, "Accept-Encoding: gzip, br")
     assert told.status == 200
@@ -69,7 +69,7 @@ def test_a_call_is_reserved_changed_and_settled(metered: Metered) -> None:
 
 
 def test_a_stream_tells_its_usage_to_the_gateway_only(metered: Metered) -> None:
-    """14.14, 14.17: a client that did not ask for usage does not get the event of it."""
+    """14.14, 14.17: the usage event is removed unless the client requested it."""
     host = metered.app()
     call = {**HI, "stream": True, "max_tokens": 2}
     quiet = metered.call(host, call)
@@ -97,7 +97,7 @@ def test_a_stream_tells_its_usage_to_the_gateway_only(metered: Metered) -> None:
 def test_calls_that_no_host_hears_of(
     metered: Metered, path: str, body: object, want: tuple[int, str, str | None]
 ) -> None:
-    """14.10, 14.11, 14.15, 14.19: errors have the members that clients of OpenAI's API read."""
+    """14.10, 14.11, 14.15, 14.19: errors contain the fields that OpenAI clients expect."""
     host = metered.app(budget=BUDGET, max_body=65_536)
     told = metered.call(host, body, path)
     error = json.loads(told.body)["error"]
@@ -108,7 +108,9 @@ def test_calls_that_no_host_hears_of(
 
 @pytest.mark.parametrize("chunked", [False, True])
 def test_the_added_cap_fits_the_models_context(metered: Metered, chunked: bool) -> None:
-    """14.14: a refused cap is corrected. Other errors reach the client as they are, at once."""
+    """14.14: a cap that the host rejects is corrected. Other errors are passed
+    through immediately.
+    """
     large = b"x" * 10_000
 
     def vllm(connection: Connection, request: Request) -> None:
@@ -165,13 +167,13 @@ def test_the_upstream_model_is_put_into_every_operation(metered: Metered) -> Non
 
 
 def test_a_compressed_call(metered: Metered) -> None:
-    """14.15: what the gateway would have to unpack is refused."""
+    """14.15: a compressed body is rejected because the gateway would have to decompress it."""
     host = metered.app()
     assert metered.call(host, HI, CHAT, "Content-Encoding: gzip").status == 415
 
 
 def test_a_caller_waits_for_its_budget(metered: Metered) -> None:
-    """14.11: what does not fit now is told when it will, and charges nothing."""
+    """14.11: a call that exceeds the budget costs nothing and learns when to retry."""
     gate = threading.Event()
 
     def slow(connection: Connection, request: Request) -> None:
@@ -198,7 +200,7 @@ def test_a_caller_waits_for_its_budget(metered: Metered) -> None:
 
 
 def test_a_host_that_dies_first_costs_nothing(metered: Metered) -> None:
-    """14.16, 3.7: the next host serves by the same reservation; without one it is free."""
+    """14.16, 3.7: the retry reuses the reservation. If there is no other host, the call is free."""
     host = metered.app(budget=BUDGET)
     other = metered.cluster.host(each(model), host.app)
     host.upstream.kill()
@@ -216,7 +218,7 @@ def test_a_host_that_dies_first_costs_nothing(metered: Metered) -> None:
 
 
 def test_what_broke_off_costs_what_was_reserved(metered: Metered) -> None:
-    """14.16: an answer that breaks off, and a client that leaves, cost the reservation."""
+    """14.16: a truncated response or a client disconnect costs the reserved amount."""
     events = [b'data: {"choices": [{"delta": {}}]}\n\n'] * 2
     held = threading.Event()
 
@@ -243,7 +245,7 @@ def test_what_broke_off_costs_what_was_reserved(metered: Metered) -> None:
 
 
 def test_a_stall_ends_but_not_a_slow_stream(metered: Metered) -> None:
-    """14.18: `gap` is the time between two parts, however long the whole takes."""
+    """14.18: the idle timeout applies between chunks, regardless of the total duration."""
     event = b'data: {"choices": [{"delta": {}}]}\n\n'
     over = threading.Event()
 
@@ -271,7 +273,7 @@ def test_a_stall_ends_but_not_a_slow_stream(metered: Metered) -> None:
 
 
 def test_requests_as_units(metered: Metered) -> None:
-    """14.10, 14.12: a request of another protocol costs a unit, and passes byte for byte."""
+    """14.10, 14.12: for other protocols, each request costs one unit and is forwarded unchanged."""
     host = metered.app(serve, protocol="http", budget={"caller": 3})
     answers = [metered.call(host, b"{not json", "/x") for _ in range(4)]
     assert [told.status for told in answers] == [200] * 3 + [429]
@@ -279,7 +281,7 @@ def test_requests_as_units(metered: Metered) -> None:
 
 
 def test_a_key_for_some_models_opens_no_others(metered: Metered) -> None:
-    """14.9: the model that the host is asked for counts, wherever a call can name one."""
+    """14.9: the restriction applies to the requested model, wherever the call specifies it."""
     speech = "/v1/audio/speech"
     llm = metered.app(serve, callers=["keys"], llm={"paths": {f"POST {speech}": 5}})
     v2 = metered.app(serve, protocol="v2", callers=["keys"])
@@ -299,7 +301,7 @@ def test_a_key_for_some_models_opens_no_others(metered: Metered) -> None:
 
 
 def test_a_key_has_its_own_budgets_and_the_others_of_the_app(metered: Metered) -> None:
-    """14.11: a day of its own does not free it of the app's bucket for each caller."""
+    """14.11: a key with its own daily budget is still subject to the app's per-caller bucket."""
     host = metered.app(serve, protocol="http", callers=["keys"], budget={"caller": 1, "day": 5})
     key_id, key = make_key(metered.gateway, host.app, budget={"day": 100})
     first, second = (metered.call(host, {}, "/", f"X-Api-Key: {key}") for _ in range(2))
@@ -309,7 +311,7 @@ def test_a_key_has_its_own_budgets_and_the_others_of_the_app(metered: Metered) -
 
 
 def test_the_log_names_a_key_that_may_not(metered: Metered) -> None:
-    """14.22: so its refusals are counted as its own. Another tenant's key is nobody's."""
+    """14.22: rejections are attributed to the key, unless it belongs to another tenant."""
     host = metered.app(callers=["keys"])
     kinds: list[dict[str, Any]] = [{"scopes": ["GET /*"]}, {"expires": "2020-01-01T00:00:00Z"}]
     keys = [make_key(metered.gateway, "*", **kind) for kind in (*kinds, {"tenant": "other"})]
@@ -319,7 +321,7 @@ def test_the_log_names_a_key_that_may_not(metered: Metered) -> None:
 
 
 def test_numbers_out_of_range_are_the_clients_fault(metered: Metered) -> None:
-    """14.15: also behind a long prompt, which is read in steps."""
+    """14.15: this also holds after a long prompt, which is parsed incrementally."""
     host, prompt = metered.app(), b'"prompt": "%b"' % (b"x" * 400_000)
     for members in (b'"n": ' + b"9" * 5_000, b'"stream": true, "stream_options": {"a": 1e999}'):
         for body in (b"{%b}" % members, b"{%b, %b}" % (prompt, members)):
@@ -329,7 +331,7 @@ def test_numbers_out_of_range_are_the_clients_fault(metered: Metered) -> None:
 
 
 def test_a_plugin_limits_a_held_body_of_unknown_length(metered: Metered) -> None:
-    """14.12, 15.13: below its limit, a large body in chunks passes byte for byte."""
+    """14.12, 15.13: a large chunked body below the limit is forwarded unchanged."""
     host = metered.app()
     rules = {"plugins": [{"body_limit": {"max_bytes": 200_000}}]}
     assert metered.gateway.internal(f"/api/v3/apps/{host.app}/rules", "PUT", rules)[0] < 300
@@ -343,7 +345,7 @@ def test_a_plugin_limits_a_held_body_of_unknown_length(metered: Metered) -> None
 
 
 def test_the_host_hears_that_the_client_of_a_large_call_has_left(metered: Metered) -> None:
-    """3.6: so a model stops its work."""
+    """3.6: closing the host connection lets the model stop generating."""
     came, ended = threading.Event(), threading.Event()
 
     def thinks(connection: Connection, request: Request) -> None:
@@ -359,7 +361,7 @@ def test_the_host_hears_that_the_client_of_a_large_call_has_left(metered: Metere
 
 
 def test_an_open_app_is_as_it_was(metered: Metered) -> None:
-    """14.1: an app of which nothing is said has no budget, and no such member in the log."""
+    """14.1: an app without a policy has no budget and no budget fields in the access log."""
     host = metered.cluster.host()
     told = metered.gateway.ask(host.hostname)
     assert told.one("ratelimit").count(";r=") == 1
@@ -367,7 +369,7 @@ def test_an_open_app_is_as_it_was(metered: Metered) -> None:
 
 
 def test_what_was_used_is_told(metered: Metered) -> None:
-    """14.22: the API and the metrics have what callers used of an app."""
+    """14.22: the API and the metrics report each app's usage by caller."""
     host = metered.app(budget=BUDGET)
     metered.gateway.internal("/metrics/apps")
     metered.call(host, HI)
@@ -385,7 +387,7 @@ def test_what_was_used_is_told(metered: Metered) -> None:
 
 
 def test_a_restart_forgets_no_usage(metered: Metered) -> None:
-    """14.22: what a gateway has counted until it ended in order is told by the others."""
+    """14.22: after a graceful shutdown, the other gateways report that gateway's usage."""
     host = metered.app(budget=BUDGET)
     ending = metered.cluster.gateway(QUICK)
     metered.cluster.wait_healthy(host)
@@ -399,7 +401,9 @@ def test_a_restart_forgets_no_usage(metered: Metered) -> None:
 
 
 def test_calls_and_streams_outlast_other_requests_at_the_end(metered: Metered) -> None:
-    """11.1: also beside them on one connection of HTTP/2. The gateway exits after the last."""
+    """11.1: this holds even on a shared HTTP/2 connection. The gateway exits after the
+    last call.
+    """
     go = threading.Event()
 
     def late(connection: Connection, request: Request) -> None:

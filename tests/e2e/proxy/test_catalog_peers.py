@@ -1,4 +1,4 @@
-"""Calls of models whose hosts are in another cluster."""
+"""Calls to models whose hosts are in another cluster."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ MAX_OUTPUT = 5_000
 
 
 def serve(connection: Connection) -> None:
-    """Answer with the deployment, the salt and the call."""
+    """Echo the deployment, the salt and the request body."""
     while True:
         request = connection.request()
         if json.loads(request.body).get("max_tokens", 0) > MAX_OUTPUT:
@@ -48,7 +48,7 @@ def clusters(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Federation]:
 
 
 def catalog(clusters: Federation, app: str, *deployments: object, **members: Any) -> str:
-    """Return the hostname of a new catalog with the default model `m`."""
+    """Create a catalog with the default model `m` and return its hostname."""
     models = {"models": {"m": deployments}, "default": "m"}
     register(clusters.gateways["c1"], app, catalog=models, **members)
     hostname = f"{app}.{BASE_DOMAIN}"
@@ -62,7 +62,9 @@ def catalog(clusters: Federation, app: str, *deployments: object, **members: Any
 
 
 def test_a_peer_serves_a_call_that_no_host_here_takes(clusters: Federation) -> None:
-    """13.17: a POST too, whoever owns the app, with the deployment and the salts."""
+    """13.17: even a POST is forwarded, with the deployment and salts, regardless of the app's
+    owner.
+    """
     hostname = catalog(clusters, "acme", FAR)
     call = {"max_tokens": 5, "prompt": "x" * 300_000, "model": "m"}
     body = json.dumps({"Cache_Salt": "mine", **call}).encode()
@@ -77,7 +79,9 @@ def test_a_peer_serves_a_call_that_no_host_here_takes(clusters: Federation) -> N
 
 
 def test_the_peer_charges_the_budgets_of_the_catalog(clusters: Federation) -> None:
-    """14.2, 14.14: wherever a call comes in, it is charged once, and gets its cap and its model."""
+    """14.2, 14.14: a call is charged once and gets its cap and model, whichever cluster receives
+    it.
+    """
     hostname = catalog(clusters, "poor", FAR, budget={"day": 300}, llm={"output": 100})
     near, far = clusters.gateways.values()
     for number, gateway in enumerate((near, far, near)):
@@ -93,14 +97,14 @@ def test_the_peer_charges_the_budgets_of_the_catalog(clusters: Federation) -> No
 
 
 def test_the_peer_corrects_a_cap_that_its_host_refuses(clusters: Federation) -> None:
-    """14.14: the gateway that has added the cap also corrects it."""
+    """14.14: the gateway that added the cap also corrects it."""
     hostname = catalog(clusters, "verbose", FAR, llm={"output": 2 * MAX_OUTPUT})
     answer = clusters.gateways["c1"].ask(hostname, CHAT, "POST", body=b"{}")
     assert json.loads(answer.body)["call"]["max_tokens"] == MAX_OUTPUT
 
 
 def test_a_deployment_drops_out_that_no_cluster_serves(clusters: Federation) -> None:
-    """13.17: its share goes to the others. Only without any the model has no capacity."""
+    """13.17: the other deployments get its share. A model has no capacity only if none is left."""
     gone, near = {"id": "gone", "app": "nobody", "weight": 1_000}, clusters.gateways["c1"]
     hostname = catalog(clusters, "halved", gone, FAR)
     for _ in range(30):

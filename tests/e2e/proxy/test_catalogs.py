@@ -1,4 +1,4 @@
-"""Calls of models by name, through a real gateway to real hosts."""
+"""Routing by model name, through a real gateway to real hosts."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ VARYING = (b"Date", b"X-Request-Id", b"Content-Length")
 
 
 def serve(connection: Connection) -> None:
-    """Answer calls as a model does."""
+    """Respond like a model server."""
     while True:
         request = connection.request()
         usage = {"prompt_tokens": 3, "completion_tokens": 2}
@@ -33,7 +33,7 @@ def serve(connection: Connection) -> None:
 
 @pytest.fixture(scope="module")
 def hosts() -> dict[str, Host]:
-    """The hosts by app."""
+    """The hosts, keyed by app."""
     return {}
 
 
@@ -73,7 +73,7 @@ def call(gateway: Gateway, body: object, *fields: str, path: str = CHAT) -> Answ
 
 
 def test_models_are_listed_whether_hosts_are_up_or_not(gateway: Gateway) -> None:
-    """13.16: in the form of OpenAI's API, with each name in its path too."""
+    """13.16: the list uses the OpenAI format, and each model is also available at its own path."""
     found = json.loads(gateway.ask(ACME, "/v1/models").body)
     assert [model["id"] for model in found["data"]] == ["acme/own", "gone", "llama-3"]
     for path in ("/v1/models/acme/own", "/v1/models/acme%2Fown"):
@@ -82,7 +82,7 @@ def test_models_are_listed_whether_hosts_are_up_or_not(gateway: Gateway) -> None
 
 
 def test_a_call_reaches_a_host_of_its_model(gateway: Gateway, hosts: dict[str, Host]) -> None:
-    """13.17 to 13.19: the host gets the deployment and the salts, and none that a client sends."""
+    """13.17 to 13.19: the host gets the gateway's deployment and salts, never the client's."""
     sent = ("X-Smartgw-Deployment: canary", "x_smartgw_cache_salt: mine")
     answer = call(gateway, {"messages": [], "model": "llama-3"}, *sent)
     assert json.loads(answer.body)["deployment"] == "stable"
@@ -106,7 +106,7 @@ def test_a_call_reaches_a_host_of_its_model(gateway: Gateway, hosts: dict[str, H
 def test_errors_are_those_of_openai(
     gateway: Gateway, hosts: dict[str, Host], body: object, status: int, code: str, param: str
 ) -> None:
-    """13.15, 13.16: no such model, and nobody who serves it. No host hears of either."""
+    """13.15, 13.16: calls to an unknown model or a model without hosts never reach a host."""
     before = sum(len(host.upstream.requests) for host in hosts.values())
     answer = call(gateway, body)
     error = json.loads(answer.body)["error"]
@@ -118,21 +118,21 @@ def test_errors_are_those_of_openai(
 
 
 def test_another_tenants_model_reads_like_none(gateway: Gateway) -> None:
-    """13.16: the same bytes but for the request id."""
+    """13.16: the responses are identical except for the request id."""
     told = []
     for name in ("secret", "nobody-has-this"):
         answer = call(gateway, {"model": name})
         body = json.loads(answer.body)
         request_id = body["error"].pop("request_id")
         assert answer.one("x-request-id") == request_id
-        # What is left of a limit is less for the second, whatever it asks for.
+        # The remaining rate limit is always lower for the second request, so ignore those headers.
         fields = [(name, value) for name, value in answer.fields if b"imit" not in name]
         told.append((answer.status, body, [one for one in fields if one[0] not in VARYING]))
     assert told[0] == told[1]
 
 
 def test_a_large_prompt_passes_byte_for_byte(gateway: Gateway, hosts: dict[str, Host]) -> None:
-    """13.15: wherever in the body the model stands."""
+    """13.15: the position of the model field in the body does not matter."""
     body = b'{"max_tokens": 5,"prompt":"%b" , "model":"llama-3"}' % (b"no words " * 2_300_000)
     assert call(gateway, body, path="/v1/completions").status == 200
     request = hosts["llama"].upstream.requests[-1]
@@ -141,7 +141,7 @@ def test_a_large_prompt_passes_byte_for_byte(gateway: Gateway, hosts: dict[str, 
 
 
 def test_inside_the_platform_no_key_is_asked_for(gateway: Gateway) -> None:
-    """13.14: at `listen.private` the hostname still names the tenant."""
+    """13.14: on `listen.private`, the hostname still determines the tenant."""
     body = b'{"model":"secret"}'
     head = f"POST {CHAT} HTTP/1.1\r\nHost: {GLOBEX}\r\nContent-Length: {len(body)}\r\n\r\n"
     assert gateway.ask(GLOBEX, CHAT, "POST", body=body).status == 401
@@ -151,7 +151,7 @@ def test_inside_the_platform_no_key_is_asked_for(gateway: Gateway) -> None:
 
 
 def test_explain_tells_the_deployment(gateway: Gateway) -> None:
-    """10.4: the call of a default model, or why nobody serves it."""
+    """10.4: explain shows where a call to the default model goes, or why it cannot be served."""
     query = f"?host={ACME}&method=POST&path=/v1/completions"
     found = json.loads(gateway.internal(f"/api/v3/explain{query}")[1])
     assert found["outcome"] == "served"

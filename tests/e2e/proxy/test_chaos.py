@@ -1,4 +1,4 @@
-"""Clients and hosts that end at any moment, many at once: nothing of it stays in the gateway."""
+"""The gateway leaks no resources when many clients and hosts disconnect at random moments."""
 
 from __future__ import annotations
 
@@ -26,12 +26,12 @@ def traffic(gateway: Gateway) -> dict[str, Any]:
 
 
 def files(gateway: Gateway) -> int:
-    """How many files the gateway has open."""
+    """Return the number of file descriptors that the gateway has open."""
     return len(os.listdir(f"/proc/{gateway.pid}/fd"))
 
 
 def misbehave(connection: Connection, request: Request) -> None:
-    """Answer in one of many ways, as the target's number says."""
+    """Respond or fail in a pseudo-random way, seeded by the request target."""
     dice = random.Random(request.raw_target)
     if request.all("upgrade"):
         accept(connection, request, b"hello")
@@ -53,7 +53,7 @@ def misbehave(connection: Connection, request: Request) -> None:
 
 
 def one_client(gateway: Gateway, host: Host, seed: int) -> None:
-    """Requests, uploads and upgrades that end at any moment."""
+    """Send requests, uploads and upgrades, and abort them at random moments."""
     dice = random.Random(seed)
     for number in range(ROUNDS):
         with (
@@ -79,8 +79,8 @@ def one_client(gateway: Gateway, host: Host, seed: int) -> None:
 
 
 def test_nothing_stays(gateway: Gateway, make_host: MakeHost) -> None:
-    """3.6: clients that go away and hosts that die leave no request, connection or file behind,
-    and the next request is served.
+    """3.6: disconnecting clients and crashing hosts leak no request, connection or file descriptor,
+    and the next request succeeds.
     """
     host = make_host(each(misbehave))
     others = [make_host(each(misbehave), app=host.app) for _ in range(2)]
@@ -92,7 +92,7 @@ def test_nothing_stays(gateway: Gateway, make_host: MakeHost) -> None:
     wait_until(lambda: traffic(gateway)["connections"] == 0, what=lambda: traffic(gateway))
     for ended in (host, *others):
         ended.stop()
-    # kept upstream connections go with their hosts
+    # Pooled upstream connections are closed when their hosts stop.
     wait_until(
         lambda: files(gateway) <= before + 2, what=lambda: f"{before} files, now {files(gateway)}"
     )

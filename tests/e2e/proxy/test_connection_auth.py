@@ -1,4 +1,4 @@
-"""A login that applies to a connection never passes to another client (contract 3.5)."""
+"""Connection-based authentication never leaks to another client (contract 3.5)."""
 
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -14,7 +14,7 @@ from tests.support.upstreams import Connection, Upstream
 
 
 def logs_connection_in(connection: Connection) -> None:
-    """Answer as an NTLM server does: after a credential, the whole connection is trusted."""
+    """Act like an NTLM server, which trusts the whole connection after one valid credential."""
     logged_in = False
     while True:
         logged_in = bool(connection.request().all("authorization")) or logged_in

@@ -1,4 +1,4 @@
-"""The whole corpora of raw requests and raw answers, as `./run cases http` runs them."""
+"""Runs the full corpora of raw requests and responses, as `./run cases http` does."""
 
 from __future__ import annotations
 
@@ -17,12 +17,12 @@ def failures(folder: Path, count: int) -> dict[str, list[str]]:
 
 
 def test_raw_requests() -> None:
-    """12.5: what is not surely framed is refused, the rest passes once and unharmed (197 raw
-    requests).
+    """12.5: ambiguously framed requests are rejected, and all others are forwarded once and intact
+    (197 raw requests).
     """
     assert failures(DATA / "http1", 197) == {}
 
 
 def test_raw_answers() -> None:
-    """12.5: a hostile upstream harms neither its own client nor the next one (26 raw answers)."""
+    """12.5: a malicious upstream affects neither its own client nor the next (26 raw responses)."""
     assert failures(DATA / "responses", 26) == {}

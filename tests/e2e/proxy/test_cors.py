@@ -1,4 +1,4 @@
-"""CORS over real sockets: preflights of ours, and what reaches a page of another origin (3.9)."""
+"""CORS over real sockets: preflight handling and cross-origin response headers (3.9)."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ ASK = ("Access-Control-Request-Method: PUT", "Access-Control-Request-Headers: au
 
 @pytest.fixture(scope="module")
 def shared(cluster: Cluster, tmp_path_factory: pytest.TempPathFactory) -> Iterator[PolicyGateway]:
-    """A gateway that knows the policies of these apps."""
+    """A gateway configured with the CORS policies of these apps."""
     log = tmp_path_factory.mktemp("cors") / "access.log"
     with PolicyGateway(cluster, POLICIES, {"log": {"access": str(log)}}) as gateway:
         cluster.gateways.append(gateway)
@@ -38,13 +38,13 @@ def shared(cluster: Cluster, tmp_path_factory: pytest.TempPathFactory) -> Iterat
 
 
 def fields(answer: Answer) -> dict[str, str]:
-    """Every Access-Control-* and Vary field, lower-case name -> value; each stands once."""
+    """Return the Access-Control-* and Vary headers by lowercase name. Each must occur only once."""
     names = {name.decode().lower() for name, _ in answer.fields}
     return {n: answer.one(n) for n in names if n.startswith("access-control-") or n == "vary"}
 
 
 def answered(gateway: Gateway, host: Host, *lines: str, method: str = "GET") -> Answer:
-    """The answer to one request with these field lines."""
+    """Send one request with the given header lines and return the response."""
     return gateway.ask(host.hostname, "/", method, *lines)
 
 
@@ -71,7 +71,7 @@ def test_preflight(shared: PolicyGateway, make_host: MakeHost) -> None:
 
 @pytest.mark.parametrize("origin", [OTHER, "null", "https://page.example:8443", f"{PAGE}, {PAGE}"])
 def test_refused_preflight(shared: PolicyGateway, make_host: MakeHost, origin: str) -> None:
-    """3.9: an origin that is not on the list gets 204 without allow headers."""
+    """3.9: an origin that is not allowed gets a 204 without Access-Control-Allow-* headers."""
     host = make_host(app=LISTED)
     answer = answered(shared, host, f"Origin: {origin}", *ASK, method="OPTIONS")
     assert answer.status == 204
@@ -80,7 +80,7 @@ def test_refused_preflight(shared: PolicyGateway, make_host: MakeHost, origin: s
 
 
 def test_two_origins_are_none(shared: PolicyGateway, make_host: MakeHost) -> None:
-    """3.9: several Origin fields name no origin, even when each is listed."""
+    """3.9: multiple Origin headers count as no origin, even if each of them is allowed."""
     host = make_host(app=LISTED)
     lines = (f"Origin: {PAGE}", f"Origin: {PAGE}")
     assert "access-control-allow-origin" not in fields(answered(shared, host, *lines))
@@ -89,7 +89,7 @@ def test_two_origins_are_none(shared: PolicyGateway, make_host: MakeHost) -> Non
 
 
 def test_an_app_without_a_list_does_its_own(gateway: Gateway, make_host: MakeHost) -> None:
-    """3.9: an app of which nothing is said gets its preflights, and its fields pass."""
+    """3.9: an app without a CORS policy receives preflights, and its headers are passed through."""
     host = make_host(answering(says("Access-Control-Allow-Origin: *", "Vary: Accept")))
     answer = answered(gateway, host, f"Origin: {PAGE}", *ASK, method="OPTIONS")
     assert fields(answer) == {"access-control-allow-origin": "*", "vary": "Accept"}
@@ -107,7 +107,7 @@ def test_an_app_without_a_list_does_its_own(gateway: Gateway, make_host: MakeHos
     ],
 )
 def test_other_options(shared: PolicyGateway, make_host: MakeHost, lines: tuple[str, ...]) -> None:
-    """3.9: OPTIONS that are no preflights go to the app, with their fields."""
+    """3.9: OPTIONS requests that are not preflights reach the app with their headers."""
     host = make_host(
         answering(b"HTTP/1.1 200 OK\r\nAllow: GET\r\nContent-Length: 0\r\n\r\n"), LISTED
     )
@@ -122,8 +122,8 @@ def test_other_options(shared: PolicyGateway, make_host: MakeHost, lines: tuple[
 def test_preflight_with_no_host_up(
     shared: PolicyGateway, cluster: Cluster, make_host: MakeHost
 ) -> None:
-    """3.9: a preflight is answered with every upstream down, and so that the page can read why
-    its request fails.
+    """3.9: a preflight succeeds even with every upstream down, so that the web page can read why
+    the actual request fails.
     """
     host = make_host(app=LISTED)
     host.upstream.kill()
@@ -137,8 +137,8 @@ def test_preflight_with_no_host_up(
 
 
 def test_preflight_and_the_connection(shared: PolicyGateway, make_host: MakeHost) -> None:
-    """3.9, RFC 9112 9.3: the connection goes on behind a preflight, a body is not read as a
-    request.
+    """3.9, RFC 9112 9.3: the connection stays usable after a preflight, and a preflight's body is
+    not parsed as a request.
     """
     host = make_host(app=LISTED)
     head = f"OPTIONS * HTTP/1.1\r\nHost: {host.hostname}\r\nOrigin: {PAGE}\r\n{ASK[0]}\r\n"
@@ -154,8 +154,8 @@ def test_preflight_and_the_connection(shared: PolicyGateway, make_host: MakeHost
 
 
 def test_preflights_are_free(shared: PolicyGateway, make_host: MakeHost) -> None:
-    """3.9, 6.2: preflights carry the limit's fields and cost nothing of it, also when it is used
-    up; the 429 can be read by the page.
+    """3.9, 6.2: preflights carry rate limit headers but are not counted, even when the limit is
+    exhausted. The web page can read the 429.
     """
     host = make_host(app=LIMITED)
     origin = f"Origin: {PAGE}"
@@ -173,7 +173,7 @@ def test_preflights_are_free(shared: PolicyGateway, make_host: MakeHost) -> None
 
 
 def test_preflights_are_logged(shared: PolicyGateway, make_host: MakeHost) -> None:
-    """3.9, 11.3: a preflight is a line of the access log, with its app and without a host."""
+    """3.9, 11.3: a preflight appears in the access log with an app but no host."""
     host = make_host(app=LISTED)
     log = Path(shared.config.read_text().partition('access = "')[2].partition('"')[0])
     lines = ("X-Request-Id: logged-preflight", "User-Agent: tests", f"Origin: {PAGE}", *ASK)
@@ -185,7 +185,7 @@ def test_preflights_are_logged(shared: PolicyGateway, make_host: MakeHost) -> No
     assert (entry["user_agent"], entry["host_id"], entry["reason"]) == ("tests", None, None)
 
 
-# ---- answers ----
+# ---- responses ----
 
 
 APP_SAYS = (
@@ -199,13 +199,14 @@ APP_SAYS = (
 
 
 def says(*lines: str) -> bytes:
-    """A 200 with these lines."""
+    """Build a 200 response with the given header lines."""
     return "\r\n".join(["HTTP/1.1 200 OK", *lines, "Content-Length: 2", "", "ok"]).encode()
 
 
 def test_r45_one_allow_origin(shared: PolicyGateway, make_host: MakeHost) -> None:
-    """R45, P07, 3.9: the app also sets CORS: exactly one Access-Control-Allow-Origin, ours, and
-    `Vary: Origin` once; a page may read the fields that the app exposes, and ours.
+    """R45, P07, 3.9: when the app also sets CORS headers, the response has only the gateway's
+    Access-Control-Allow-Origin and one `Vary: Origin`. Both the app's and the gateway's headers are
+    exposed.
     """
     host = make_host(answering(says(*APP_SAYS)), LISTED)
     found = fields(answered(shared, host, f"Origin: {PAGE}"))
@@ -223,7 +224,9 @@ def test_r45_one_allow_origin(shared: PolicyGateway, make_host: MakeHost) -> Non
 def test_no_allow_origin_for_others(
     shared: PolicyGateway, make_host: MakeHost, lines: tuple[str, ...]
 ) -> None:
-    """3.9: otherwise none, whatever the app says; always `Vary: Origin`."""
+    """3.9: other origins get no allow header, whatever the app sets. `Vary: Origin` is
+    always set.
+    """
     host = make_host(answering(says(*APP_SAYS)), LISTED)
     assert fields(answered(shared, host, *lines)) == {"vary": "Accept-Encoding, Origin"}
     bare = make_host(answering(says()), OTHERS_LISTED)
@@ -231,7 +234,7 @@ def test_no_allow_origin_for_others(
 
 
 def test_origin_reaches_the_app(shared: PolicyGateway, make_host: MakeHost) -> None:
-    """3.5: Origin passes byte for byte, in its place."""
+    """3.5: the Origin header is forwarded unchanged and in its original position."""
     host = make_host(app=LISTED)
     answered(shared, host, "X-A: 1", f"oRIGIN:  {PAGE}", "X-B: 2")
     (request,) = host.upstream.requests
@@ -239,7 +242,7 @@ def test_origin_reaches_the_app(shared: PolicyGateway, make_host: MakeHost) -> N
 
 
 def test_interim_and_upgrade(shared: PolicyGateway, make_host: MakeHost) -> None:
-    """3.9: a 102 loses the app's own fields, a 101 has ours."""
+    """3.9: the app's CORS headers are removed from a 102, and a 101 gets the gateway's."""
 
     def script(connection: Connection, request: Request) -> None:
         own = b"Access-Control-Allow-Origin: *\r\nVary: Accept\r\n"
@@ -264,7 +267,7 @@ def test_interim_and_upgrade(shared: PolicyGateway, make_host: MakeHost) -> None
 
 
 def test_r45_our_own_errors(shared: PolicyGateway, make_host: MakeHost) -> None:
-    """R45, 3.9: our own errors carry them too, else browsers hide the reason."""
+    """R45, 3.9: gateway errors need CORS headers too, or browsers would hide the reason."""
     host = make_host(answering(b"nonsense\r\n\r\n"), LISTED)
     answer = answered(shared, host, f"Origin: {PAGE}")
     assert answer.status == 502
@@ -283,7 +286,7 @@ def test_r45_our_own_errors(shared: PolicyGateway, make_host: MakeHost) -> None:
 
 
 def test_cors_passthrough(shared: PolicyGateway, make_host: MakeHost) -> None:
-    """3.9: an app that does its own CORS gets its preflights, and its answers pass as they are."""
+    """3.9: an app that handles CORS itself receives preflights, and its responses are unchanged."""
     own = ("Access-Control-Allow-Origin: *", "Vary: Accept", "Access-Control-Max-Age: 5")
     host = make_host(answering(says(*own)), OWN)
     for method, lines in (("OPTIONS", ASK), ("GET", ())):
@@ -300,7 +303,7 @@ def test_cors_passthrough(shared: PolicyGateway, make_host: MakeHost) -> None:
 
 
 def test_our_errors_for_cors_passthrough(shared: PolicyGateway, make_host: MakeHost) -> None:
-    """3.9: where the app cannot speak for itself, its list does if it has one."""
+    """3.9: gateway errors use the app's list of allowed origins, if it has one."""
     broken = answering(b"nonsense\r\n\r\n")
     for app, allowed in ((OWN, ""), (OWN_LISTED, PAGE)):
         answer = answered(shared, make_host(broken, app), f"Origin: {PAGE}")

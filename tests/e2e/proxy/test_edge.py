@@ -1,4 +1,4 @@
-"""An edge of the operator's own, which names the app of each request."""
+"""Routing behind an operator's edge proxy that specifies the app for each request."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ PORT = free_port()
 
 
 def named(app: str) -> Script:
-    """Return a script that answers with the app, the target, and the fields of the edge."""
+    """Return a script that echoes the app, the request target and the edge headers."""
 
     def answer(connection: Connection) -> None:
         while True:
@@ -44,7 +44,7 @@ def gateway() -> Iterator[Gateway]:
 
 
 def ask(target: str, hostname: str, *fields: str) -> Answer:
-    """Send a request as the edge does."""
+    """Send a request from the edge proxy's address."""
     with Downstream(("127.0.0.1", PORT), source=EDGE) as client:
         lines = [f"GET {target} HTTP/1.1", f"Host: {hostname}", *fields]
         client.send("\r\n".join(lines).encode(), b"\r\n\r\n")
@@ -70,7 +70,7 @@ def ask(target: str, hostname: str, *fields: str) -> Answer:
 def test_the_edge_names_the_app(
     gateway: Gateway, hostname: str, tenant: str | None, app: str | None, served: str | None
 ) -> None:
-    """15.16: both fields beat the hostname, which fills in for a missing one."""
+    """15.16: both headers take precedence over the hostname, which is the fallback for either."""
     fields = [f"X-Tenant-ID: {tenant}"] * (tenant is not None)
     fields += [f"x_gateway_id: {app}"] * (app is not None)
     answer = ask("/proxy/a%2Fb?c", hostname, *fields)
@@ -81,7 +81,7 @@ def test_the_edge_names_the_app(
 
 
 def test_only_the_edge_may_connect(gateway: Gateway) -> None:
-    """15.16: other addresses get no answer, and other listeners do not read the fields."""
+    """15.16: other addresses get no response, and other listeners ignore the edge headers."""
     with Downstream(("127.0.0.1", PORT)) as client:
         client.send(f"GET /proxy/ HTTP/1.1\r\nHost: blog.{BASE_DOMAIN}\r\n\r\n".encode())
         assert client.rest() == b""

@@ -1,4 +1,6 @@
-"""The table of contract 5, each row over three real gateways with real hosts behind wires."""
+"""Tests each row of the failover table in contract 5, using three real gateways and real hosts
+connected through fault-injecting wires.
+"""
 
 from __future__ import annotations
 
@@ -19,16 +21,17 @@ from tests.support.upstreams import Connection, Script, Upstream, each
 
 READS = ("GET", "HEAD", "OPTIONS")
 WRITES = ("POST", "PUT", "PATCH", "DELETE", "PROPFIND")
-# How much later a request is asked that must be given up later: more than one deadline is seen.
+# Tolerance for a late timeout. It is small enough to detect a request that waits for two deadlines.
 LATER = 0.5 * DEADLINE
-# What each mode of a wire is to a request whose link has to be opened.
+# The expected status for each wire mode when the request needs a new peer connection.
 AWAY = {"refuse": 502, "reset": 502, "die": 502, "drop": 504, "hang": 504, "mute": 504}
 
 
 def each_once(many: Sequence[object], few: Sequence[object]) -> list[tuple[object, object]]:
-    """Rows in which each of these occurs. Not all pairs: to the table of failover a method is a
-    read or a write, and it is tried with every fault in
-    tests/unit/routing/clusters/test_failover.py.
+    """Return pairs in which every value appears at least once.
+
+    The full product is unnecessary because failover only distinguishes reads from writes, and
+    tests/unit/routing/clusters/test_failover.py combines both with every failure.
     """
     return list(zip(many, itertools.cycle(few), strict=False))
 
@@ -51,19 +54,19 @@ def three(made: Wired) -> Iterator[Wired]:
 
 
 def order(three: Wired, app: str) -> list[str]:
-    """The peers of c1 in the order in which it asks them for an app."""
+    """Return the peers of c1 in the order in which c1 tries them for the app."""
     clusters = parse(list_text(*(three.entry(one) for one in three.urls)))
     return list(Failover().order(ClusterView(Mode.FRESH, "c1", clusters), app))
 
 
 def hang(connection: Connection) -> None:
-    """Take a request and never answer."""
+    """Read a request and never respond."""
     connection.request()
     connection.ended()
 
 
 def reset(connection: Connection) -> None:
-    """Take one request and break off."""
+    """Read one request and reset the connection."""
     connection.request()
     connection.reset()
 
@@ -75,7 +78,7 @@ def reset(connection: Connection) -> None:
 def test_a_write_whose_owner_is_away_goes_nowhere_else(
     three: Wired, mode: str, method: str
 ) -> None:
-    """5, row 1; 5.5: never sent to another cluster: 502 or 504, and nothing of it had left."""
+    """5, row 1; 5.5: the write fails with 502 or 504 and is reported as not sent."""
     app = three.app("c2")
     hosts = three.hosts_of(app)
     three.wires["c2"].set(mode)
@@ -90,7 +93,9 @@ def test_a_write_whose_owner_is_away_goes_nowhere_else(
 def test_a_write_that_left_and_was_not_answered_goes_nowhere_else(
     three: Wired, mode: str, status: int
 ) -> None:
-    """5, row 1; 5.5: the owner had all of it, and may have done it: once, and the caller knows."""
+    """5, row 1; 5.5: the owner may have processed the write, so it is sent only once and the caller
+    is informed.
+    """
     app = three.app("c2")
     hosts = three.hosts_of(app)
     assert three.ask("c1", app, "/warm", "POST").status == 200
@@ -115,7 +120,7 @@ def test_a_write_that_left_and_was_not_answered_goes_nowhere_else(
 def test_a_write_that_failed_here_goes_nowhere_else(
     three: Wired, method: str, script: Script | None, status: int, sent: str
 ) -> None:
-    """5, row 1: failed here, beyond 3.7: the 502 or 504 is returned."""
+    """5, row 1: if the local retries of 3.7 do not help, the 502 or 504 is returned."""
     app = three.app("c1")
     host = three.host("c1", app, script or answering_as("c1"))
     others = three.hosts_of(app, "c2", "c3")
@@ -140,7 +145,7 @@ def test_a_write_that_failed_here_goes_nowhere_else(
 def test_a_write_that_failed_at_the_owners_host_goes_nowhere_else(
     three: Wired, script: Script | None, status: int, sent: str, method: str
 ) -> None:
-    """4.7, 5, row 1; 5.5: the owner's gateway says how much had left for the host."""
+    """4.7, 5, row 1; 5.5: the owner's gateway reports how much was sent to the host."""
     app = three.app("c2")
     host = three.host("c2", app, script or answering_as("c2"))
     others = three.hosts_of(app, "c1", "c3")
@@ -153,14 +158,14 @@ def test_a_write_that_failed_at_the_owners_host_goes_nowhere_else(
     assert [arrived(other, "/w") for other in others.values()] == [0, 0]
 
 
-# ---- row 2: reads that nobody serves here ----
+# ---- row 2: reads that cannot be served locally ----
 
 
 @pytest.mark.parametrize(
     ("how", "method"), each_once(("left", "refused", "reset", "frozen"), READS)
 )
 def test_a_read_that_nobody_serves_here_goes_to_a_peer(three: Wired, how: str, method: str) -> None:
-    """5, row 2; 5.4: nothing local, or local hosts unreachable: peers are tried."""
+    """5, row 2; 5.4: peers are tried when local hosts are missing or unreachable."""
     app = three.app("c1")
     script = {"reset": reset, "frozen": hang}.get(how, answering_as("c1"))
     host = three.host("c1", app, script)
@@ -170,7 +175,7 @@ def test_a_read_that_nobody_serves_here_goes_to_a_peer(three: Wired, how: str, m
     elif how == "left":
         three.leaves(host)
     elif how == "frozen":
-        # Challenges come to the script, too.
+        # Let the script handle challenges too.
         host.upstream.responder = None
     first = order(three, app)[0]
     with three.sooner(0) if how == "frozen" else contextlib.nullcontext():
@@ -180,7 +185,7 @@ def test_a_read_that_nobody_serves_here_goes_to_a_peer(three: Wired, how: str, m
 
 
 def test_an_owner_whose_app_has_ended(three: Wired) -> None:
-    """5, row 2; 3.7, P01c: a sidecar without its app is a host that cannot be reached."""
+    """5, row 2; 3.7, P01c: a sidecar whose app is down counts as an unreachable host."""
     app, owner = three.app("c2"), three.clusters["c2"]
     upstream = Upstream(answering_as("c2"))
     others = three.hosts_of(app, "c1")
@@ -197,7 +202,8 @@ def test_an_owner_whose_app_has_ended(three: Wired) -> None:
                 answer = three.ask(at, app, "/r")
                 assert (answer.status, answer.one("x-failover-cluster")) == (200, "c1")
                 answer = three.ask(at, app, "/w", "POST", body=b"x")
-                # Until it is told, the request meets a host without an app, or none already.
+                # Until the gateway is notified, the request may find either a host without an app
+                # or no host.
                 assert answer.status in ((503,) if told else (502, 503))
                 assert answer.one("x-smartgw-request-sent") == "none"
         upstream.listen()
@@ -211,7 +217,7 @@ def test_an_owner_whose_app_has_ended(three: Wired) -> None:
 
 @pytest.mark.parametrize(("mode", "method"), each_once([*AWAY], READS))
 def test_a_read_whose_owner_is_away_is_served_here(three: Wired, mode: str, method: str) -> None:
-    """5, row 3; 5.4: the local instance first."""
+    """5, row 3; 5.4: the local instance is tried first."""
     app = three.app("c2")
     hosts = three.hosts_of(app)
     three.wires["c2"].set(mode)
@@ -223,7 +229,7 @@ def test_a_read_whose_owner_is_away_is_served_here(three: Wired, mode: str, meth
 
 @pytest.mark.parametrize("mode", ["die", "mute"])
 def test_a_read_that_broke_off_at_the_owner_is_served_here(three: Wired, mode: str) -> None:
-    """5, row 3: a link that breaks, or falls silent, under a request."""
+    """5, row 3: the peer connection breaks or stalls during the request."""
     app = three.app("c2")
     three.hosts_of(app)
     assert three.ask("c1", app, "/warm").one("x-host-of") == "c2"
@@ -233,7 +239,7 @@ def test_a_read_that_broke_off_at_the_owner_is_served_here(three: Wired, mode: s
 
 
 def test_without_an_instance_here_the_other_peers_serve(three: Wired) -> None:
-    """5, row 3: then the other peers."""
+    """5, row 3: the other peers are tried next."""
     app = three.app("c2")
     gone = three.host("c1", app)
     three.hosts_of(app, "c3")
@@ -246,7 +252,7 @@ def test_without_an_instance_here_the_other_peers_serve(three: Wired) -> None:
 
 @pytest.mark.parametrize("how", ["refused", "reset", "unknown"])
 def test_an_owner_without_a_working_host_counts_as_unreachable(three: Wired, how: str) -> None:
-    """4.7: failures that a gateway makes itself on a forward are no answers."""
+    """4.7: gateway errors for a forwarded request do not count as responses from the app."""
     app = three.app("c2")
     three.hosts_of(app, "c1", "c3")
     if how != "unknown":
@@ -261,7 +267,7 @@ def test_an_owner_without_a_working_host_counts_as_unreachable(three: Wired, how
 @pytest.mark.parametrize("at", ["c1", "c2"])
 @pytest.mark.parametrize(("method", "accept"), [("GET", "application/json"), ("POST", "text/html")])
 def test_an_owner_without_a_host_is_named(three: Wired, at: str, method: str, accept: str) -> None:
-    """3.4: an app that its owner has no host for: the 503 names the owner, whoever is asked."""
+    """3.4: when the owner has no host for the app, every cluster's 503 names the owner."""
     app = three.app("c2")
     if method == "POST":
         three.hosts_of(app, "c1", "c3")
@@ -273,7 +279,9 @@ def test_an_owner_without_a_host_is_named(three: Wired, at: str, method: str, ac
 
 
 def test_an_owner_that_is_set_aside_is_not_said_to_have_no_host(three: Wired) -> None:
-    """3.4: only what the owner has told is said of it: nobody answers for one that is away."""
+    """3.4: the error repeats only what the owner reported, and an unreachable owner reports
+    nothing.
+    """
     app = three.app("c2")
     three.wires["c2"].set("refuse")
     for _ in range(8):
@@ -281,7 +289,7 @@ def test_an_owner_that_is_set_aside_is_not_said_to_have_no_host(three: Wired) ->
         assert b"owns this app" not in answer.body
 
 
-# ---- row 4: answers of peers ----
+# ---- row 4: peer responses ----
 
 
 @pytest.mark.parametrize(
@@ -291,7 +299,7 @@ def test_an_owner_that_is_set_aside_is_not_said_to_have_no_host(three: Wired) ->
 def test_what_the_owner_answers_is_returned_as_it_is(
     three: Wired, status: str, method: str
 ) -> None:
-    """5, row 4: 2xx, 3xx, 4xx; redirects are not followed."""
+    """5, row 4: this covers 2xx, 3xx and 4xx. Redirects are not followed."""
     app = three.app("c2")
     field = "Location: http://elsewhere.example/"
     three.host(
@@ -314,7 +322,7 @@ def test_what_the_owner_answers_is_returned_as_it_is(
 
 @pytest.mark.parametrize("status", ["302 Found", "404 Not Found"])
 def test_what_a_failover_peer_answers_is_returned_as_it_is(three: Wired, status: str) -> None:
-    """5, row 4: from whichever peer."""
+    """5, row 4: the same applies to responses from any other peer."""
     app = three.app("c1")
     three.host("c1", app).upstream.kill()
     first, second = order(three, app)
@@ -331,7 +339,7 @@ def test_what_a_failover_peer_answers_is_returned_as_it_is(three: Wired, status:
 
 @pytest.mark.parametrize("status", ["500 Oops", "503 Busy", "599 Odd"])
 def test_a_failover_peer_that_answers_500_is_skipped(three: Wired, status: str) -> None:
-    """5, row 5: the next one is asked."""
+    """5, row 5: the next peer is tried."""
     app = three.app("c1")
     three.host("c1", app).upstream.kill()
     first, second = order(three, app)
@@ -348,7 +356,7 @@ def test_a_failover_peer_that_answers_500_is_skipped(three: Wired, status: str) 
     each_once(("500 Oops", "502 Bad", "503 Busy", "504 Late"), ("GET", "POST")),
 )
 def test_500_of_the_owners_app_is_its_answer(three: Wired, status: str, method: str) -> None:
-    """5, row 6: an answer of the app: returned."""
+    """5, row 6: the response comes from the app, so it is returned to the client."""
     app = three.app("c2")
     three.host("c2", app, answering_as("c2", status))
     others = three.hosts_of(app, "c1", "c3")
@@ -360,7 +368,7 @@ def test_500_of_the_owners_app_is_its_answer(three: Wired, status: str, method: 
 
 @pytest.mark.parametrize("method", ["GET", "POST"])
 def test_500_of_the_local_app_is_its_answer(three: Wired, method: str) -> None:
-    """5, row 6: here as well, as owner and in the owner's place."""
+    """5, row 6: this holds both when the local cluster is the owner and when it is the fallback."""
     app = three.app("c1")
     three.host("c1", app, answering_as("c1", "500 Oops"))
     other = three.hosts_of(app, "c2")["c2"]
@@ -375,7 +383,7 @@ def test_500_of_the_local_app_is_its_answer(three: Wired, method: str) -> None:
     assert arrived(other, "/r") == 0
 
 
-# ---- rows 8 and 9: the end ----
+# ---- rows 8 and 9: all attempts fail ----
 
 
 @pytest.mark.parametrize(
@@ -386,7 +394,7 @@ def test_500_of_the_local_app_is_its_answer(three: Wired, method: str) -> None:
 def test_when_nobody_is_left_the_first_failure_is_the_answer(
     three: Wired, script: Script | str | None, status: int
 ) -> None:
-    """5, row 8: nothing to try 503, refused or reset 502, timed out 504."""
+    """5, row 8: 503 if there is nothing to try, 502 if refused or reset, 504 on timeout."""
     app = three.app("c1")
     host = three.host("c1", app, script if callable(script) else answering_as("c1"))
     if script is None:
@@ -403,7 +411,7 @@ def test_when_nobody_is_left_the_first_failure_is_the_answer(
 def test_when_every_failover_peer_answers_500_the_first_failure_is_the_answer(
     three: Wired,
 ) -> None:
-    """5, row 8: what was skipped is no answer either."""
+    """5, row 8: a skipped response is not returned to the client."""
     app = three.app("c1")
     three.host("c1", app).upstream.kill()
     for peer in ("c2", "c3"):
@@ -413,8 +421,8 @@ def test_when_every_failover_peer_answers_500_the_first_failure_is_the_answer(
 
 
 def test_past_the_deadline_nobody_is_asked(three: Wired) -> None:
-    """5, row 9; 5.1: one deadline. That an app never answers is no sign that its cluster cannot be
-    reached, and nobody else has the same work.
+    """5, row 9; 5.1: there is one overall deadline. An app that never responds does not make its
+    cluster unreachable, so the request is not duplicated elsewhere.
     """
     app = three.app("c2")
     hosts = {one: three.host(one, app, hang) for one in ("c1", "c2", "c3")}

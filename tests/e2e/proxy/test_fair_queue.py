@@ -1,4 +1,4 @@
-"""Apps that share the connections of a host or a peer: turns, and some left for each (3.7)."""
+"""Fair sharing of a host's or peer's connections between apps (3.7)."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ FEW = {"upstream": {"max_connections_per_host": PLACES}}
 
 
 class Waiting:
-    """A request, which is the connection that it gets as well."""
+    """A queued request, which also stands in for the connection that it acquires."""
 
     def __init__(self, app_id: str) -> None:
         self.tenant = app_id.rpartition("/")[0]
@@ -32,7 +32,7 @@ class Waiting:
 
 
 class Pool:
-    """Connections and who waits for one, with no socket."""
+    """A connection pool with a wait queue, simulated without sockets."""
 
     def __init__(self, places: int) -> None:
         self.places = places
@@ -45,12 +45,12 @@ class Pool:
         return Counter(one.app_id for one in self.lent)
 
     def ask(self, app: str) -> None:
-        """One more request of an app."""
+        """Add a request for the app."""
         self.queue.add(Waiting(app))
         self.serve()
 
     def answer(self, app: str) -> None:
-        """The oldest of them is over."""
+        """Complete the app's oldest request."""
         one = next(one for one in self.lent if one.app_id == app)
         self.lent.remove(one)
         self.shares.take_back(one)
@@ -60,7 +60,7 @@ class Pool:
         return self.places - len(self.lent)
 
     def serve(self) -> None:
-        """Give out one connection, if somebody may have it."""
+        """Assign one connection if an eligible request is waiting."""
         one = self.queue.first(self.shares, self.free())
         if one is not None:
             self.queue.take(one)
@@ -70,7 +70,7 @@ class Pool:
 
 
 def test_one_app_leaves_some() -> None:
-    """3.7: alone an app may have nearly all; who comes then is served at once."""
+    """3.7: a single app can use nearly all connections, yet another app is served immediately."""
     pool = Pool(512)
     for _ in range(2_000):
         pool.ask("greedy")
@@ -85,7 +85,7 @@ def test_one_app_leaves_some() -> None:
 
 
 def test_apps_take_turns() -> None:
-    """3.7: of those who wait each app is served in turn, however many requests it has."""
+    """3.7: waiting apps are served round-robin, regardless of how many requests each has queued."""
     pool = Pool(1)
     for app in "aaaaaabbbc":
         pool.ask(app)
@@ -98,7 +98,7 @@ def test_apps_take_turns() -> None:
 
 
 def test_tenants_take_turns() -> None:
-    """3.7: more apps give a tenant no more turns."""
+    """3.7: a tenant does not get a larger share by having more apps."""
     pool = Pool(1)
     for app in [*(f"a/{number}" for number in range(6)), "b/0", "b/0"]:
         pool.ask(app)
@@ -110,7 +110,7 @@ def test_tenants_take_turns() -> None:
 
 
 def test_a_tenant_with_many_apps_leaves_connections() -> None:
-    """3.7: another tenant is served at once."""
+    """3.7: another tenant is served immediately."""
     pool = Pool(512)
     for number in range(2_000):
         pool.ask(f"noisy/{number}")
@@ -121,7 +121,7 @@ def test_a_tenant_with_many_apps_leaves_connections() -> None:
 
 @given(st.integers(1, 60), st.lists(st.sampled_from("abcABC"), max_size=300))
 def test_nothing_is_lost(places: int, steps: list[str]) -> None:
-    """3.7: no more connections are lent than there are, and hardly one is free while some wait."""
+    """3.7: the pool never exceeds its size, and few connections stay idle while requests wait."""
     pool = Pool(places)
     for step in steps:
         if step.islower():
@@ -139,7 +139,7 @@ def test_nothing_is_lost(places: int, steps: list[str]) -> None:
 
 @contextmanager
 def asked(gateway: Gateway, app: str, free: threading.Event) -> Iterator[None]:
-    """More requests for a slow app than there are connections, all answered in the end."""
+    """Send a slow app more requests than there are connections, and check that all succeed."""
 
     def in_flight() -> object:
         return json.loads(gateway.internal("/api/v3/status")[1])["traffic"]["in_flight"]
@@ -156,7 +156,7 @@ def asked(gateway: Gateway, app: str, free: threading.Event) -> Iterator[None]:
 
 
 def behave(slow: str, free: threading.Event) -> Script:
-    """Two apps in one: one answers at once, the other not before `free` is set."""
+    """Serve two apps: one responds immediately, and the other waits until `release` is set."""
 
     def answer(connection: Connection, request: Request) -> None:
         if request.one("host").startswith(f"{slow}."):
@@ -167,7 +167,7 @@ def behave(slow: str, free: threading.Event) -> Script:
 
 
 def test_a_slow_app_leaves_connections_to_its_host(cluster: Cluster) -> None:
-    """3.7: of two apps on one host one has twice as many requests as the host may have."""
+    """3.7: one of two apps on a host has twice as many requests as the connection limit."""
     free, apps = threading.Event(), [cluster.new_app(), cluster.new_app()]
     gateway = cluster.gateway(FEW)
     host = cluster.host(behave(apps[0], free), apps)
@@ -180,7 +180,7 @@ def test_a_slow_app_leaves_connections_to_its_host(cluster: Cluster) -> None:
 
 
 def test_a_slow_app_leaves_connections_to_its_cluster(tmp_path: Path) -> None:
-    """3.7, 4.2: the same for two apps that another cluster owns, writes among their requests."""
+    """3.7, 4.2: the same applies to two apps owned by another cluster, including their writes."""
     free = threading.Event()
     with Federation(tmp_path, ("c1", "c2"), settings=FEW) as clusters:
         slow, other = clusters.app("c2"), clusters.app("c2")

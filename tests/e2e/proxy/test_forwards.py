@@ -1,4 +1,6 @@
-"""What a request meets on its way between clusters, beyond the table: contract 4.2 to 4.8 and 5."""
+"""Forwarding between clusters: cases that the failover table does not cover (contract 4.2 to 4.8
+and 5).
+"""
 
 from __future__ import annotations
 
@@ -23,7 +25,7 @@ from tests.support.raw_peer import Forwarder, list_text, write_list
 from tests.support.servers import PATIENCE
 from tests.support.upstreams import HANDSHAKE, Connection, Request, accept, each
 
-# How much later a request is asked that must be given up later: more than one deadline is seen.
+# Tolerance for a late timeout. It is small enough to detect a request that waits for two deadlines.
 LATER = 0.5 * DEADLINE
 OWN = "gateway.example"
 SETTINGS: dict[str, Any] = {
@@ -51,25 +53,25 @@ def three(made: Wired) -> Iterator[Wired]:
 
 
 def peers_of(three: Wired, app: str) -> list[str]:
-    """The peers of c1 in the order in which it asks them for an app."""
+    """Return the peers of c1 in the order in which c1 tries them for the app."""
     clusters = parse(list_text(*(three.entry(one) for one in three.urls)))
     return list(Failover().order(ClusterView(Mode.FRESH, "c1", clusters), app))
 
 
 def logged(three: Wired, cluster: str, target: str) -> dict[str, Any]:
-    """The line of a cluster's access log about a target."""
+    """Return the cluster's access log entry for a request target."""
     file = three.folder / f"{cluster}.log"
     wait_until(lambda: f'"uri":"{target}"' in file.read_text(), what=f"{target} logged")
     lines = [json.loads(line) for line in file.read_text().splitlines()]
     return next(line for line in reversed(lines) if line["uri"] == target)
 
 
-# ---- 3.4: apps that are switched off ----
+# ---- 3.4: disabled apps ----
 
 
 @pytest.fixture(scope="module")
 def policed(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Wired]:
-    """Clusters whose c2 alone has switched two apps off."""
+    """Three clusters, of which only c2 has two apps disabled."""
 
     def gateway(cluster: Any, changes: Any) -> PolicyGateway:
         return PolicyGateway(cluster, OFF if cluster.cluster_id == "c2" else {}, changes)
@@ -86,7 +88,9 @@ def policed(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Wired]:
 def test_an_app_that_is_switched_off_is_asked_of_nobody(
     policed: Wired, state: str, method: str
 ) -> None:
-    """3.4, 4.7, 5: 503 with its reason, here and through a forward, and nobody else is asked."""
+    """3.4, 4.7, 5: both direct and forwarded requests get a 503 with the reason,
+    without failover.
+    """
     app = f"app-{state}"
     here = policed.hosts_of(app, "c1")["c1"]
     there = policed.hosts_of(app, "c2")["c2"]
@@ -101,7 +105,7 @@ def test_an_app_that_is_switched_off_is_asked_of_nobody(
 
 @pytest.mark.parametrize("state", ["suspended", "retired"])
 def test_switched_off_is_told_apart_from_failed(policed: Wired, state: str) -> None:
-    """4.7: suspended and retired are tagged apart."""
+    """4.7: suspended and retired apps each have their own tag."""
     app = f"app-{state}"
     policed.hosts_of(app, "c2")
     with Forwarder(policed.gateways["c2"].public, "c1", "c2").open() as peer:
@@ -111,11 +115,13 @@ def test_switched_off_is_told_apart_from_failed(policed: Wired, state: str) -> N
     assert told.startswith(f"failed=app_{state}; sent=none")
 
 
-# ---- 4.2, 4.4: when nobody else is the owner ----
+# ---- 4.2, 4.4: no remote owner ----
 
 
 def test_affinity_is_the_directorys_to_switch(three: Wired) -> None:
-    """4.2: without affinity each cluster serves what it is asked for, and others in need."""
+    """4.2: without affinity, each cluster serves its own requests and uses peers only
+    for failover.
+    """
     app = three.app("c2")
     three.hosts_of(app)
     write_list(three.file, *(three.entry(one) for one in three.urls), affinity=False)
@@ -125,7 +131,7 @@ def test_affinity_is_the_directorys_to_switch(three: Wired) -> None:
 
 
 def test_failover_is_the_directorys_to_switch(three: Wired) -> None:
-    """4.2: without failover the first failure is the answer."""
+    """4.2: without failover, the first failure is returned."""
     app = three.app("c2")
     three.hosts_of(app)
     write_list(three.file, *(three.entry(one) for one in three.urls), failover=False)
@@ -135,13 +141,16 @@ def test_failover_is_the_directorys_to_switch(three: Wired) -> None:
 
 
 def test_without_clusters_every_app_is_served_here(three: Wired) -> None:
-    """4.4: a valid list that is empty: the owner is unknown and the local instance serves."""
+    """4.4: with a valid but empty directory, the owner is unknown and the local instance
+    is used.
+    """
     app = three.app("c2")
     three.hosts_of(app)
     write_list(three.file)
 
     def is_served_here() -> bool:
-        # Another gateway may read the list first: then c1 asks it in vain, and serves in its place.
+        # Another gateway may load the directory first. In that case c1's forward fails and c1 falls
+        # back to its local instance.
         answer = three.ask("c1", app)
         return (answer.one("x-host-of"), answer.one("x-failover-cluster")) == ("c1", "")
 
@@ -151,10 +160,12 @@ def test_without_clusters_every_app_is_served_here(three: Wired) -> None:
 
 
 def test_a_cluster_that_is_not_listed_writes_nothing(three: Wired) -> None:
-    """4.1, 4.5: it owns nothing and nobody takes its forwards; what it has hosts for is read."""
+    """4.1, 4.5: it owns no apps and peers reject its forwards, but it serves reads from
+    its hosts.
+    """
     app = three.app("c1")
     hosts = three.hosts_of(app)
-    assert three.ask("c3", app).status == 200  # so that a link is open
+    assert three.ask("c3", app).status == 200  # opens a peer connection
     three.follow("c3")
     answer = three.ask("c3", app, "/r")
     assert (answer.status, answer.one("x-failover-cluster")) == (200, "c3")
@@ -164,18 +175,18 @@ def test_a_cluster_that_is_not_listed_writes_nothing(three: Wired) -> None:
 
 
 def test_the_gateways_own_hostnames_are_forwarded_nowhere(three: Wired) -> None:
-    """3.1: what belongs to the gateway is answered by it, whichever cluster that is."""
+    """3.1: each gateway answers requests for its own hostnames, in every cluster."""
     answer = three.gateways["c1"].ask("127.0.0.1", "/api/v3/discovery/clusters")
     assert answer.one("x-failover-cluster") == ""
     assert three.gateways["c1"].ask("nobody.example").status == 404
 
 
-# ---- 4.6, 5.3: views that differ ----
+# ---- 4.6, 5.3: clusters with different directories ----
 
 
 @pytest.fixture(scope="module")
 def disagreeing(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Wired]:
-    """c2 goes by a list of its own, on which c2 is not."""
+    """Clusters in which c2 uses a separate directory that does not list c2."""
     folder = tmp_path_factory.mktemp("views")
     other = folder / "other.json"
     write_list(other)
@@ -201,7 +212,9 @@ def disagreeing(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Wired]:
 def test_a_forward_goes_one_hop_whatever_its_receiver_thinks(
     disagreeing: Wired, method: str
 ) -> None:
-    """4.6, 5.3: epochs differ: the receiver serves all the same, and both sides count it."""
+    """4.6, 5.3: the receiver serves the request despite an epoch mismatch, and both sides
+    count it.
+    """
     app = disagreeing.app("c2")
     hosts = disagreeing.hosts_of(app)
     name = "smartgw_directory_epoch_mismatches_total"
@@ -216,7 +229,7 @@ def test_a_forward_goes_one_hop_whatever_its_receiver_thinks(
 
 
 def test_a_forward_that_cannot_be_served_is_refused_and_not_sent_on(disagreeing: Wired) -> None:
-    """5.3: a marked request is served from the local instance or refused, never sent on."""
+    """5.3: a request with a forward token is served locally or rejected, never forwarded again."""
     app = disagreeing.app("c2")
     hosts = disagreeing.hosts_of(app, "c1", "c3")
     disagreeing.host("c2", app).upstream.kill()
@@ -229,7 +242,9 @@ def test_a_forward_that_cannot_be_served_is_refused_and_not_sent_on(disagreeing:
 
 
 def test_a_gateway_that_finds_itself_in_via_answers_508(three: Wired) -> None:
-    """4.5: Via carries the cluster id; other ids, and words that only look like it, pass."""
+    """4.5: Via contains the cluster id. Other ids and similar strings do not trigger loop
+    detection.
+    """
     app = three.app("c1")
     host = three.hosts_of(app, "c1")["c1"]
     for via in ("1.1 c1", "1.0 other, 1.1 c1", "HTTP/1.1 c1 (comment)", "1.1 a,1.1 c1,1.1 b"):
@@ -242,7 +257,7 @@ def test_a_gateway_that_finds_itself_in_via_answers_508(three: Wired) -> None:
 
 
 def test_a_host_that_sends_requests_back_makes_no_loop(three: Wired) -> None:
-    """4.5: a loop through a host behind us ends at the first gateway that knows itself."""
+    """4.5: a loop through a host ends at the first gateway that finds itself in Via."""
     app = three.app("c1")
 
     def back(connection: Connection, request: Request) -> None:
@@ -255,11 +270,13 @@ def test_a_host_that_sends_requests_back_makes_no_loop(three: Wired) -> None:
     assert arrived(host, "/again") == 0
 
 
-# ---- 4.7: hostnames that are unknown there ----
+# ---- 4.7: hostnames that the receiving cluster does not know ----
 
 
 def test_a_forwards_hostname_is_resolved_by_its_app(three: Wired) -> None:
-    """4.7: a hostname that is unknown there is resolved by the forward's app id."""
+    """4.7: if the receiver does not know the hostname, it routes by the app id in the forward
+    token.
+    """
     app = three.app("c2")
     host = three.hosts_of(app, "c2")["c2"]
     with Forwarder(three.gateways["c2"].public, "c1", "c2").open() as peer:
@@ -269,13 +286,15 @@ def test_a_forwards_hostname_is_resolved_by_its_app(three: Wired) -> None:
         assert host.upstream.requests[-2].one("host") == "shop.example"
         peer.send(peer.sealed(peer.mark("nobody's"), "shop.example"), "shop.example")
         answer = peer.client.answer()
-    # Never a 404 that could be taken for the app's.
+    # It must not be a 404, which could be mistaken for the app's response.
     assert answer.status == 503
     assert answer.one("x-smartgw-answer").startswith("failed=no_upstream; sent=none")
 
 
 def test_a_forward_is_never_for_the_gateway_itself(three: Wired) -> None:
-    """4.7: an app's hostname elsewhere that is a gateway's own here: the app is served."""
+    """4.7: the app is served even if its hostname is one of the receiving gateway's
+    own hostnames.
+    """
     app = three.app("c2")
     host = three.hosts_of(app, "c2")["c2"]
     assert three.gateways["c2"].ask(OWN, "/healthz").status == 200
@@ -286,7 +305,7 @@ def test_a_forward_is_never_for_the_gateway_itself(three: Wired) -> None:
 
 
 def test_an_app_that_its_owner_does_not_know_is_served_here(three: Wired) -> None:
-    """4.7: the sender counts such a failure as unreachable."""
+    """4.7: the sender treats this failure like an unreachable owner."""
     app = next(f"late-{n}" for n in range(99) if owner_of(three, f"late-{n}") == "c2")
     three.hosts_of(app, "c1")
     answer = three.ask("c1", app, "/r")
@@ -295,8 +314,8 @@ def test_an_app_that_its_owner_does_not_know_is_served_here(three: Wired) -> Non
 
 
 def test_reads_that_no_host_of_the_owner_had_are_no_retries(three: Wired) -> None:
-    """5.2: the budget keeps a dead cluster from doubling work, and where nobody worked all reads
-    are served elsewhere, however many there are.
+    """5.2: the retry budget only limits duplicated work, so any number of reads that never reached
+    a host can fail over.
     """
     app = three.app("c2")
     three.hosts_of(app, "c1")
@@ -310,11 +329,13 @@ def owner_of(three: Wired, app: str) -> str | None:
     return parse(list_text(*(three.entry(one) for one in three.urls))).owner(app)
 
 
-# ---- 4.8: the 421 of a host's guard ----
+# ---- 4.8: 421 responses from a host's ownership guard ----
 
 
 def guarding(name: str, owner: str, ids: tuple[str, ...]) -> Any:
-    """A host's guard that goes by a list of its own: a 421 for every write."""
+    """Simulate an ownership guard with a different directory, which answers every write
+    with 421.
+    """
 
     def behavior(connection: Connection, request: Request) -> None:
         connection.read_body(request)
@@ -328,8 +349,8 @@ def guarding(name: str, owner: str, ids: tuple[str, ...]) -> Any:
 
 
 def test_a_421_of_a_guard_is_followed_to_the_owner(three: Wired) -> None:
-    """4.8: the gateway refreshes its list and sends the request to the owner, once, whole."""
-    # c1 owns it on the list without c3, another on the list of all.
+    """4.8: the gateway refreshes its directory and resends the full request to the owner, once."""
+    # c1 owns the app when c3 is not listed, and another cluster owns it when all three are.
     app = three.app("c2")
     while parse(list_text(three.entry("c1"), three.entry("c2"))).owner(app) != "c1":
         app = three.app("c2")
@@ -346,7 +367,7 @@ def test_a_421_of_a_guard_is_followed_to_the_owner(three: Wired) -> None:
 
 
 def test_a_421_is_followed_by_a_cluster_that_was_alone(three: Wired) -> None:
-    """4.8: a second cluster has just joined, which the host has heard of before its gateway."""
+    """4.8: the host learns about a newly joined second cluster before its gateway does."""
     app = three.app("c2")
     refusing = three.host("c1", app, guarding("c1", "c2", ("c1", "c2", "c3")))
     owner = three.hosts_of(app, "c2")["c2"]
@@ -358,7 +379,7 @@ def test_a_421_is_followed_by_a_cluster_that_was_alone(three: Wired) -> None:
 
 
 def test_nobody_else_is_asked_while_a_newer_list_is_awaited(three: Wired) -> None:
-    """4.8, 5.1: a share of the deadline that ends meanwhile gives the request to nobody."""
+    """4.8, 5.1: an attempt timeout that expires during the refresh does not trigger failover."""
     app = three.app("c1")
 
     def late(connection: Connection, request: Request) -> None:
@@ -372,7 +393,7 @@ def test_nobody_else_is_asked_while_a_newer_list_is_awaited(three: Wired) -> Non
 
 
 def test_a_421_is_followed_within_the_same_deadline(three: Wired) -> None:
-    """4.8, 5.1: the owner has what is left of the deadline, and no other."""
+    """4.8, 5.1: the owner gets only the time that remains of the original deadline."""
     app = three.app("c2")
     while parse(list_text(three.entry("c1"), three.entry("c2"))).owner(app) != "c1":
         app = three.app("c2")
@@ -399,7 +420,9 @@ def test_a_421_is_followed_within_the_same_deadline(three: Wired) -> None:
 
 
 def test_a_421_that_nothing_follows_from_is_503(three: Wired) -> None:
-    """4.8: our list still says that we own it: 503, and nobody else is asked."""
+    """4.8: if the directory still lists this cluster as owner, the result is 503
+    without failover.
+    """
     app = three.app("c1")
     refusing = three.host("c1", app, guarding("c1", "c2", ("c2",)))
     other = three.hosts_of(app, "c2")["c2"]
@@ -411,7 +434,7 @@ def test_a_421_that_nothing_follows_from_is_503(three: Wired) -> None:
 
 
 def test_a_421_for_a_body_that_is_gone_is_503(three: Wired) -> None:
-    """4.8: only with the body still wholly in memory: else a newer list is not waited for."""
+    """4.8: the gateway waits for a newer directory only if the entire body is still buffered."""
     app = three.app("c1")
     host = three.host("c1", app, guarding("c1", "c2", ("c2",)))
     with ThreadPoolExecutor(1) as thread:
@@ -423,7 +446,7 @@ def test_a_421_for_a_body_that_is_gone_is_503(three: Wired) -> None:
 
 
 def test_a_forward_that_meets_421_is_503(three: Wired) -> None:
-    """4.8: it is not followed a second hop."""
+    """4.8: the 421 does not cause a second hop."""
     app = three.app("c2")
     refusing = three.host("c2", app, guarding("c2", "c3", ("c3",)))
     others = three.hosts_of(app, "c1", "c3")
@@ -435,18 +458,18 @@ def test_a_forward_that_meets_421_is_503(three: Wired) -> None:
 
 @pytest.mark.parametrize("field", ["X-Other: 1", "X-Smartgw-Owner: unknown"])
 def test_an_apps_own_421_is_its_answer(three: Wired, field: str) -> None:
-    """4.8: only a marked one is the guard's."""
+    """4.8: only a 421 with a valid owner header is attributed to the guard."""
     app = three.app("c1")
     three.host("c1", app, answering_as("c1", "421 Misdirected Request", field))
     answer = three.ask("c1", app, "/w", "POST")
     assert (answer.status, answer.body) == (421, b"c1")
 
 
-# ---- 5.4: whose word it is ----
+# ---- 5.4: spoofed gateway headers ----
 
 
 def test_nobody_else_names_the_cluster(three: Wired) -> None:
-    """5.4, 3.5: an app's and a client's own copies of our fields go no further."""
+    """5.4, 3.5: gateway headers set by an app or a client are removed."""
     app = three.app("c2")
     ours = ("X-Failover-Cluster: evil", "X-Smartgw-Answer: failed=no_upstream; sent=none")
     host = three.host("c2", app, answering_as("c2", "200 OK", *ours))
@@ -457,12 +480,12 @@ def test_nobody_else_names_the_cluster(three: Wired) -> None:
     assert request.one("x-failover-cluster") == request.one("x-smartgw-answer") == ""
 
 
-# ---- 5.6: what can be sent again ----
+# ---- 5.6: which requests can be retried ----
 
 
 @pytest.mark.parametrize("framing", ["length", "chunked"])
 def test_a_read_with_a_body_in_memory_fails_over_whole(three: Wired, framing: str) -> None:
-    """5.6: the body is still wholly in memory (64 KiB)."""
+    """5.6: a body of up to 64 KiB is still fully buffered."""
     app = three.app("c1")
     body = bytes(range(256)) * 250
 
@@ -495,7 +518,7 @@ def test_a_read_with_a_body_in_memory_fails_over_whole(three: Wired, framing: st
 
 
 def test_a_read_whose_body_was_let_go_is_not_sent_again(three: Wired) -> None:
-    """5.6: more than 64 KiB: the first failure is the answer."""
+    """5.6: with a body over 64 KiB, the first failure is returned."""
     app = three.app("c1")
 
     def broken(connection: Connection, request: Request) -> None:
@@ -511,8 +534,8 @@ def test_a_read_whose_body_was_let_go_is_not_sent_again(three: Wired) -> None:
 
 @pytest.mark.parametrize("then", ["hang", "reset"])
 def test_a_read_in_the_middle_of_its_body_is_not_sent_again(three: Wired, then: str) -> None:
-    """R22 through peers: the deadline, or the host, ends in the middle of a chunked GET's body:
-    504 or 502, and no second attempt.
+    """R22 through peers: a timeout or host failure in the middle of a chunked GET body results in
+    504 or 502, without a second attempt.
     """
     app = three.app("c1")
 
@@ -533,7 +556,7 @@ def test_a_read_in_the_middle_of_its_body_is_not_sent_again(three: Wired, then: 
         answer = client.answer()
     assert answer.status == (504 if then == "hang" else 502)
     if then == "hang":
-        # Nobody else would be asked, so it was not cut short either.
+        # No failover was possible, so the attempt was given the full deadline.
         assert time.monotonic() - begun > DEADLINE - 0.1
     assert [arrived(other, "/b") for other in others.values()] == [0, 0]
 
@@ -557,7 +580,7 @@ def test_nothing_is_sent_again_after_an_interim_answer(three: Wired) -> None:
 
 
 def test_an_answer_that_has_begun_is_not_asked_for_again(three: Wired) -> None:
-    """5.6: it breaks off, and the client sees that."""
+    """5.6: the client sees the truncated response."""
     app = three.app("c2")
     begun = threading.Event()
 
@@ -575,7 +598,7 @@ def test_an_answer_that_has_begun_is_not_asked_for_again(three: Wired) -> None:
 
 
 def test_a_websocket_fails_over_until_it_is_one(three: Wired) -> None:
-    """5.6: an upgrade is a GET like any other before the 101, and never sent again after it."""
+    """5.6: an upgrade is retried like any other GET before the 101, but never after it."""
     app = three.app("c2")
 
     def upgraded(connection: Connection) -> None:
@@ -594,12 +617,12 @@ def test_a_websocket_fails_over_until_it_is_one(three: Wired) -> None:
     assert [arrived(here, "/ws"), arrived(there, "/ws")] == [1, 0]
 
 
-# ---- R23, R60 and what a client sees of time ----
+# ---- R23, R60: timing as seen by the client ----
 
 
 @pytest.mark.parametrize("mode", ["mute", "hang"])
 def test_a_write_ends_at_its_deadline_whenever_its_body_came(three: Wired, mode: str) -> None:
-    """5.1: it runs from the last that came of the body, and no failure makes it begin anew."""
+    """5.1: the deadline runs from the last body bytes received, and failures do not restart it."""
     app = three.app("c2")
     three.hosts_of(app)
     three.ask("c1", app, "/warm", "POST")
@@ -614,8 +637,8 @@ def test_a_write_ends_at_its_deadline_whenever_its_body_came(three: Wired, mode:
 
 
 def test_a_host_that_is_out_of_choice_gets_nothing_from_before(three: Wired) -> None:
-    """1.4, 11.1: a read that waits for its owner's cluster and then comes to the local instance
-    goes by the table of then, not by that of its beginning.
+    """1.4, 11.1: a read that falls back to the local instance after waiting for the owner uses the
+    current routing table, not the table from when the request arrived.
     """
     app = three.app("c2")
     host = three.host("c1", app)
@@ -631,7 +654,7 @@ def test_a_host_that_is_out_of_choice_gets_nothing_from_before(three: Wired) -> 
 
 
 def test_hosts_whose_syn_is_dropped_leave_time_for_peers(three: Wired) -> None:
-    """R23 through peers: three hosts that nobody hears of: the whole stays within the deadline."""
+    """R23 through peers: with three unresponsive hosts, the request still meets the deadline."""
     from tests.support.upstreams import blackhole
 
     app = three.app("c1")
@@ -646,7 +669,7 @@ def test_hosts_whose_syn_is_dropped_leave_time_for_peers(three: Wired) -> None:
 
 
 def test_past_the_deadline_it_is_504_whatever_failed_before(three: Wired) -> None:
-    """5: the deadline passed: 504, though the first failure was another."""
+    """5: an expired deadline results in 504, even if the first failure had another status."""
 
     def silent(connection: Connection, request: Request) -> None:
         connection.ended()
@@ -668,7 +691,7 @@ def test_past_the_deadline_it_is_504_whatever_failed_before(three: Wired) -> Non
         time.sleep(0.0137)
     for thread in threads:
         thread.join()
-    # One that came only after others had been waited for in vain is told so at once.
+    # A request that starts after others have already timed out fails immediately.
     known = min(ended for _, ended, _ in answers) - DEADLINE / 2
     statuses = [status for begun, _, status in answers if begun < known]
     assert statuses
@@ -676,13 +699,13 @@ def test_past_the_deadline_it_is_504_whatever_failed_before(three: Wired) -> Non
 
 
 def test_a_peer_that_accepts_and_says_nothing_is_set_aside(three: Wired) -> None:
-    """R60: attempts are bounded, the breaker opens, nothing piles up."""
+    """R60: attempts are bounded, the circuit breaker opens, and requests do not pile up."""
     app = three.app("c2")
     three.hosts_of(app)
     three.wires["c2"].set("hang")
 
     def ask(target: str, method: str, count: int) -> Counter[tuple[int, int]]:
-        """Status and number of attempts of so many requests at once."""
+        """Send `count` concurrent requests and count them by status and number of attempts."""
         with ThreadPoolExecutor(count) as threads:
             asked = [threads.submit(three.ask, "c1", app, target, method) for _ in range(count)]
         assert all(one.result().status for one in asked)
@@ -693,9 +716,9 @@ def test_a_peer_that_accepts_and_says_nothing_is_set_aside(three: Wired) -> None
 
     assert ask("/first", "GET", 20).keys() <= {(200, 2), (200, 1)}
     assert three.metric("c1", "smartgw_peer_circuit_opens_total") >= 1
-    # While it is aside one at a time tries it, and the others wait for nothing.
+    # While the circuit is open, one request at a time probes the peer and the others do not wait.
     assert ask("/second", "GET", 20)[200, 1] >= 15
-    # So do writes, but for a few, which can go nowhere else.
+    # Writes also fail fast, except for a few that try the peer because they cannot fail over.
     assert ask("/write", "POST", 40)[502, 0] >= 25
     wait_until(
         lambda: three.metric("c1", "smartgw_requests_in_flight") == 0, what="nothing pending"
@@ -703,7 +726,7 @@ def test_a_peer_that_accepts_and_says_nothing_is_set_aside(three: Wired) -> None
 
 
 def test_a_client_that_leaves_takes_its_request_from_wherever_it_is(three: Wired) -> None:
-    """3.6: it is cancelled at the peer, too, and no peer is set aside for it."""
+    """3.6: the request is also canceled at the peer, and this does not open the peer's circuit."""
     app = three.app("c2")
     ended = threading.Event()
 
@@ -721,7 +744,9 @@ def test_a_client_that_leaves_takes_its_request_from_wherever_it_is(three: Wired
 
 
 def test_the_log_says_who_answered(three: Wired) -> None:
-    """11.3: the cluster that answered, why it was asked, how many were, and who forwarded it."""
+    """11.3: the log shows which cluster responded, why it was chosen, the number of attempts and
+    the forwarding cluster.
+    """
     app = three.app("c2")
     three.hosts_of(app)
     three.ask("c1", app, "/log/owner")
@@ -742,7 +767,9 @@ def test_the_log_says_who_answered(three: Wired) -> None:
 
 
 def test_forwarded_answers_carry_the_serving_clusters_numbers(three: Wired) -> None:
-    """6.2, 6.5: both clusters count a forward, to the original caller; its own numbers once."""
+    """6.2, 6.5: both clusters charge a forwarded request to the original caller, and the response
+    has only the serving cluster's rate limit headers.
+    """
     app = three.app("c2")
     three.hosts_of(app)
     left = [int(three.ask(at, app).one("x-ratelimit-remaining")) for at in ("c2", "c1", "c2")]

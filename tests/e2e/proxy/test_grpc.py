@@ -32,7 +32,7 @@ class App(grpc.GenericRpcHandler):  # type: ignore[misc]
     cancelled: threading.Event = field(default_factory=threading.Event)
 
     def service(self, call: Any) -> Any:
-        """The method that a path names."""
+        """Return the handler for the requested method."""
         kinds = {
             "Echo": grpc.unary_unary_rpc_method_handler(self.echo),
             "Split": grpc.unary_stream_rpc_method_handler(self.split),
@@ -44,7 +44,7 @@ class App(grpc.GenericRpcHandler):  # type: ignore[misc]
         return kinds.get(call.method.rpartition("/")[2])
 
     def echo(self, request: bytes, context: Any) -> bytes:
-        """Return the message, and the metadata of the request behind it."""
+        """Echo the message, and return request metadata in the trailers."""
         sent = dict(context.invocation_metadata())
         context.set_trailing_metadata((("x-told", sent.get("x-asked", "")),))
         return request
@@ -55,21 +55,21 @@ class App(grpc.GenericRpcHandler):  # type: ignore[misc]
             yield bytes([byte])
 
     def join(self, requests: Iterator[bytes], context: Any) -> bytes:
-        """Return all messages as one."""
+        """Concatenate all messages into one."""
         return b"".join(requests)
 
     def talk(self, requests: Iterator[bytes], context: Any) -> Iterator[bytes]:
-        """Answer each message at once."""
+        """Reply to each message immediately."""
         for request in requests:
             yield request.upper()
 
     def fail(self, request: bytes, context: Any) -> bytes:
-        """Fail as the app decides."""
+        """Abort the call with an application error."""
         context.abort(grpc.StatusCode.NOT_FOUND, "no such thing: \u00e4")
         raise AssertionError
 
     def wait(self, request: bytes, context: Any) -> bytes:
-        """Answer nothing until the client has gone."""
+        """Block until the client disconnects."""
         context.add_callback(self.cancelled.set)
         self.waiting.set()
         self.cancelled.wait(PATIENCE)
@@ -77,7 +77,7 @@ class App(grpc.GenericRpcHandler):  # type: ignore[misc]
 
 
 class DialingSidecar(Sidecar):
-    """A host that dials one gateway."""
+    """A sidecar that opens a tunnel to one gateway."""
 
     def __init__(self, gateway: Gateway, host_id: str, app: str, to_port: int) -> None:
         super().__init__(gateway.cluster, host_id, [app], to_port, http2=True)
@@ -99,7 +99,7 @@ class DialingSidecar(Sidecar):
 
 @dataclass
 class Site:
-    """The app, and channels to it: by prior knowledge, over TLS, and to a host that dials out."""
+    """The app and three channels to it: cleartext HTTP/2, TLS, and through a tunnel."""
 
     app: App
     gateway: Gateway
@@ -146,7 +146,7 @@ def site(cluster: Cluster, tmp_path_factory: pytest.TempPathFactory) -> Iterator
 
 @pytest.mark.parametrize("way", [0, 1, 2], ids=["plain", "tls", "tunnel"])
 def test_the_four_kinds_of_call(site: Site, way: int) -> None:
-    """3.13: messages pass one by one in both directions, and metadata before and behind them."""
+    """3.13: messages are streamed in both directions, with initial and trailing metadata."""
     channel = site.channels[way]
     answer, call = channel.unary_unary("/t.App/Echo").with_call(
         b"x" * 1_000_000, metadata=(("x-asked", "yes"),), timeout=PATIENCE
@@ -168,7 +168,7 @@ def test_the_four_kinds_of_call(site: Site, way: int) -> None:
 
     def words() -> Iterator[bytes]:
         for number, word in enumerate((b"one", b"two", b"three")):
-            # Each only once the app has answered the one before.
+            # Send each message only after the app has answered the previous one.
             wait_until(partial(heard_so_many, number))
             yield word
 
@@ -179,7 +179,7 @@ def test_the_four_kinds_of_call(site: Site, way: int) -> None:
 
 @pytest.mark.parametrize("way", [0, 2], ids=["plain", "tunnel"])
 def test_an_error_comes_as_trailers(site: Site, way: int) -> None:
-    """3.13: the app's status and text reach the client."""
+    """3.13: the app's status code and message reach the client."""
     with pytest.raises(grpc.RpcError) as failed:
         site.channels[way].unary_unary("/t.App/Fail")(b"", timeout=PATIENCE)
     assert failed.value.code() is grpc.StatusCode.NOT_FOUND
@@ -188,13 +188,13 @@ def test_an_error_comes_as_trailers(site: Site, way: int) -> None:
 
 @pytest.mark.parametrize(("ends", "way"), [("deadline", 0), ("cancelled", 0), ("cancelled", 2)])
 def test_who_leaves_cancels_the_call(site: Site, ends: str, way: int) -> None:
-    """3.13: the app hears at once that nobody waits any more; other calls go on."""
+    """3.13: the app is notified of the cancellation immediately, and other calls are unaffected."""
     app, channel = site.app, site.channels[way]
     app.waiting.clear()
     app.cancelled.clear()
     timeout = 0.2 if ends == "deadline" else PATIENCE
     while not app.waiting.is_set():
-        # On a busy machine the deadline may pass before the app has the call.
+        # On a busy machine, the deadline may expire before the call reaches the app.
         timeout *= 2
         call = channel.unary_unary("/t.App/Wait").future(b"", timeout=timeout)
         app.waiting.wait(timeout)
@@ -207,7 +207,7 @@ def test_who_leaves_cancels_the_call(site: Site, ends: str, way: int) -> None:
 
 
 def test_a_thousand_calls_at_once(site: Site) -> None:
-    """3.13: on one connection, each with its own answer."""
+    """3.13: all calls share one connection, and each gets its own response."""
     echo = site.channels[0].unary_unary("/t.App/Echo")
     calls = [echo.future(b"%d" % n, timeout=PATIENCE) for n in range(1_000)]
     assert [call.result() for call in calls] == [b"%d" % n for n in range(1_000)]
@@ -215,7 +215,9 @@ def test_a_thousand_calls_at_once(site: Site) -> None:
 
 @pytest.mark.parametrize("text", [False, True], ids=["binary", "text"])
 def test_grpc_web_over_http1(site: Site, text: bool) -> None:
-    """3.13: a browser's call reaches a server that knows only gRPC; trailers end its body."""
+    """3.13: a gRPC-Web call reaches a plain gRPC server, and the trailers are appended to
+    the body.
+    """
     kind = "application/grpc-web" + ("-text" if text else "")
 
     def call(method: str, message: bytes) -> bytes:
@@ -240,7 +242,7 @@ def test_grpc_web_over_http1(site: Site, text: bool) -> None:
 
 
 def test_the_gateways_error_has_a_status_and_its_reason(site: Site) -> None:
-    """3.13: a real client shows why the gateway refused the call."""
+    """3.13: a real client shows why the gateway rejected the call."""
     host, port = site.gateway.public
     options = (("grpc.default_authority", f"nobody.{BASE_DOMAIN}"),)
     with (
@@ -254,7 +256,7 @@ def test_the_gateways_error_has_a_status_and_its_reason(site: Site) -> None:
 
 @pytest.mark.parametrize("kind", ["application/grpc-web", "application/grpc-web-text"])
 def test_the_gateways_error_in_grpc_web(site: Site, kind: str) -> None:
-    """3.13: the status is in the body too, where pages of other origins can read it."""
+    """3.13: the status is also in the body, where cross-origin web pages can read it."""
     content_type = f"Content-Type: {kind}+proto"
     answer = site.gateway.ask(f"nobody.{BASE_DOMAIN}", "/t.App/Echo", "POST", content_type)
     assert (answer.status, answer.one("content-type")) == (200, kind)
@@ -279,7 +281,7 @@ def test_the_gateways_error_in_grpc_web(site: Site, kind: str) -> None:
 def test_a_failed_call_says_why(
     site: Site, make_host: MakeHost, response: bytes, expected: str
 ) -> None:
-    """3.13: a host without `--http2` is named as the cause, and so is a stream that breaks."""
+    """3.13: the error identifies the cause: a host without `--http2`, or a broken stream."""
 
     def respond(connection: Connection, request: Request) -> None:
         connection.send(response)
@@ -300,7 +302,7 @@ def test_a_failed_call_says_why(
 
 
 def test_a_tunnel_passes_on_that_the_app_refused_a_stream(site: Site, cluster: Cluster) -> None:
-    """3.13: the only host of the app gets the write again."""
+    """3.13: the write is retried on the app's only host."""
     streams: list[int] = []
 
     def refuse_the_first(host: HostSide, event: Any) -> None:

@@ -1,4 +1,4 @@
-"""What fields arrive on either side: removed, replaced, appended, kept (contract 3.5, 3.10)."""
+"""Which headers the gateway removes, replaces, appends to or preserves (contract 3.5, 3.10)."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ REMOVED = (
 
 
 def forwarded(gateway: Gateway, make_host: MakeHost, *fields: str) -> Request:
-    """One GET with these fields, as the host saw it."""
+    """Send a GET with the given headers and return the request that the host received."""
     host = make_host()
     assert gateway.ask(host.hostname, "/", "GET", *fields).status == 200
     (request,) = host.upstream.requests
@@ -34,15 +34,15 @@ def forwarded(gateway: Gateway, make_host: MakeHost, *fields: str) -> Request:
 
 
 def answered(gateway: Gateway, make_host: MakeHost, *lines: str) -> Answer:
-    """An answer whose head has these lines, as the client saw it."""
+    """Have a host respond with the given headers and return the response that the
+    client received.
+    """
     raw = "\r\n".join(["HTTP/1.1 200 OK", *lines, "Content-Length: 2", "", "ok"]).encode("latin1")
     return gateway.ask(make_host(answering(raw)).hostname)
 
 
 def test_request_fields_that_are_removed(gateway: Gateway, make_host: MakeHost) -> None:
-    """3.5: names that would be believed and names of ours never arrive, with `_` for `-`
-    neither.
-    """
+    """3.5: spoofable and gateway-reserved headers are removed, even if spelled with `_` for `-`."""
     names = [name.replace("-", symbol) for symbol in "-_.!" for name in REMOVED]
     names.append("X_smartgw-Mixed")
     request = forwarded(gateway, make_host, *(f"{name}: secret" for name in names), "X-Own: kept")
@@ -51,11 +51,13 @@ def test_request_fields_that_are_removed(gateway: Gateway, make_host: MakeHost) 
 
 
 def test_forwarding_fields_are_ours(gateway: Gateway, make_host: MakeHost) -> None:
-    """3.5: a client's own X-Forwarded-* and Forwarded are replaced, in every spelling."""
+    """3.5: a client's X-Forwarded-* and Forwarded headers are replaced, however they
+    are spelled.
+    """
     forged = [
         *("X-Forwarded-For: 6.6.6.6", "x_forwarded_for: 6.6.6.6", "X-Forwarded_Proto: 6.6.6.6"),
         *("X-Forwarded-Host: 6.6.6.6", "Forwarded: for=6.6.6.6", "X-Forwarded-Proto: 6.6.6.6"),
-        # As PHP and lighttpd name their variables.
+        # PHP and lighttpd map these spellings to the same variable.
         *("X.Forwarded.For: 6.6.6.6", "X-Forwarded.Port: 6.6.6.6", "X~Forwarded!Ssl: 6.6.6.6"),
     ]
     request = forwarded(gateway, make_host, *forged)
@@ -79,7 +81,9 @@ def test_via_is_appended(gateway: Gateway, make_host: MakeHost) -> None:
     [("abc.DEF_1:2-3", True), ("x" * 64, True), ("x" * 65, False), ("a b", False), ("", False)],
 )
 def test_request_id(gateway: Gateway, make_host: MakeHost, given: str, kept: bool) -> None:
-    """3.5: X-Request-Id is kept if it is well-formed, else made; it goes upstream and back."""
+    """3.5: a valid X-Request-Id is preserved, otherwise one is generated. Both host and client see
+    it.
+    """
     host = make_host(
         answering(b"HTTP/1.1 200 OK\r\nX-Request-Id: app\r\nContent-Length: 0\r\n\r\n")
     )
@@ -90,13 +94,15 @@ def test_request_id(gateway: Gateway, make_host: MakeHost, given: str, kept: boo
 
 
 def test_two_request_ids_are_none(gateway: Gateway, make_host: MakeHost) -> None:
-    """3.5: with two of them neither is taken."""
+    """3.5: if there are two request ids, neither is used."""
     request = forwarded(gateway, make_host, "X-Request-Id: one", "X-Request-Id: two")
     assert request.one("x-request-id") not in ("one", "two", "")
 
 
 def test_answer_fields_that_are_removed(gateway: Gateway, make_host: MakeHost) -> None:
-    """3.5: the app's copies of our own names are gone, with `_` for `-` too; the rest arrives."""
+    """3.5: gateway-reserved headers set by the app are removed, even if spelled with `_` for `-`.
+    Other headers are preserved.
+    """
     names = (
         *("X-Smartgw-Request-Sent", "x_smartgw_any", "X-Failover-Cluster", "X_Failover_Cluster"),
         *("X-RateLimit-Limit", "X-RateLimit-Anything", "RateLimit", "RateLimit-Policy"),
@@ -109,7 +115,7 @@ def test_answer_fields_that_are_removed(gateway: Gateway, make_host: MakeHost) -
 
 @pytest.mark.parametrize("domain", [BASE_DOMAIN, f".{BASE_DOMAIN}", BASE_DOMAIN.upper(), "test"])
 def test_cookie_for_all_apps(gateway: Gateway, make_host: MakeHost, domain: str) -> None:
-    """3.5: a Domain that names a base domain or one above it is taken out of Set-Cookie."""
+    """3.5: a Set-Cookie Domain attribute is removed if it is a base domain or a parent of one."""
     answer = answered(
         gateway, make_host, f"Set-Cookie: a=1; Domain={domain}; Path=/; HttpOnly",
         f"set-cookie: b=2;domain = {domain}", f"Set-Cookie: c=3; Path=/; Domain=x.{BASE_DOMAIN}",
@@ -124,7 +130,7 @@ def test_cookie_for_all_apps(gateway: Gateway, make_host: MakeHost, domain: str)
 
 
 def test_bytes_of_values_pass(gateway: Gateway, make_host: MakeHost) -> None:
-    """3.5: values that are no ASCII pass byte for byte, and so does an odd reason phrase."""
+    """3.5: non-ASCII header values and unusual reason phrases are forwarded unchanged."""
     raw = b"HTTP/1.1 299 Sonder \xe4\r\nX-A: \xe4\xff\r\nContent-Length: 0\r\n\r\n"
     host = make_host(answering(raw))
     answer = gateway.ask(host.hostname, "/", "GET", "X-B: \xe4\xff")
@@ -143,8 +149,8 @@ def test_bytes_of_values_pass(gateway: Gateway, make_host: MakeHost) -> None:
     ],
 )
 def test_errors_of_ours(gateway: Gateway, accept: str, kind: str) -> None:
-    """3.10: JSON for API clients, a page for browsers; reason, request id, Proxy-Status,
-    no-store.
+    """3.10: API clients get JSON and browsers get HTML, both with the reason, request id,
+    Proxy-Status and no-store.
     """
     answer = gateway.ask(f"nobody.{BASE_DOMAIN}", "/<x>", "GET", f"Accept: {accept}")
     assert answer.status == 404
@@ -160,7 +166,7 @@ def test_errors_of_ours(gateway: Gateway, accept: str, kind: str) -> None:
 
 
 def test_error_to_head_has_no_body(gateway: Gateway) -> None:
-    """RFC 9110 9.3.2: our own answer to HEAD has no body and leaves the connection usable."""
+    """RFC 9110 9.3.2: a gateway error for HEAD has no body and leaves the connection usable."""
     with gateway.downstream() as client:
         for _ in range(2):
             client.send(f"HEAD / HTTP/1.1\r\nHost: nobody.{BASE_DOMAIN}\r\n\r\n".encode())
@@ -180,7 +186,7 @@ def test_error_to_head_has_no_body(gateway: Gateway) -> None:
 def test_answers_without_a_body(
     gateway: Gateway, make_host: MakeHost, method: str, head: bytes
 ) -> None:
-    """RFC 9112 6.3: such an answer ends with its head, and both connections go on."""
+    """RFC 9112 6.3: the response ends after its headers, and both connections stay open."""
     host = make_host(answering(head))
     with gateway.downstream() as client:
         for _ in range(3):
@@ -195,7 +201,7 @@ def test_answers_without_a_body(
 
 @pytest.mark.parametrize("keep", [True, False])
 def test_http_1_0_client(gateway: Gateway, make_host: MakeHost, keep: bool) -> None:
-    """RFC 9112 9.3: a 1.0 client gets no chunks, and its connection is kept only when it asks."""
+    """RFC 9112 9.3: an HTTP/1.0 client gets no chunked encoding, and keep-alive only on request."""
     raw = b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n2\r\nok\r\n0\r\n\r\n"
     host = make_host(answering(raw))
     field = "Connection: keep-alive\r\n" if keep else ""
@@ -210,8 +216,8 @@ def test_http_1_0_client(gateway: Gateway, make_host: MakeHost, keep: bool) -> N
 
 
 def test_http_1_0_host(gateway: Gateway, make_host: MakeHost) -> None:
-    """RFC 9112 9.3: an answer of a 1.0 host is re-framed for a 1.1 client, whose connection
-    stays.
+    """RFC 9112 9.3: a response from an HTTP/1.0 host is reframed so that the HTTP/1.1 client's
+    connection stays open.
     """
 
     def script(connection: Connection, request: Request) -> None:
@@ -228,7 +234,7 @@ def test_http_1_0_host(gateway: Gateway, make_host: MakeHost) -> None:
 
 @pytest.mark.parametrize("te", ["trailers", "trailers, deflate;q=0.5", "gzip"])
 def test_te_is_not_passed_on(gateway: Gateway, make_host: MakeHost, te: str) -> None:
-    """RFC 9110 10.1.4: TE is hop-by-hop; of it only `trailers` may go on, as our own."""
+    """RFC 9110 10.1.4: TE is hop-by-hop, so the gateway sends at most `TE: trailers`."""
     request = forwarded(gateway, make_host, f"TE: {te}", "Connection: TE")
     assert request.one("te") in ("", "trailers")
 
@@ -236,7 +242,7 @@ def test_te_is_not_passed_on(gateway: Gateway, make_host: MakeHost, te: str) -> 
 def test_wide_cookies_of_interim_answers_and_upgrades(
     gateway: Gateway, make_host: MakeHost
 ) -> None:
-    """3.5: Domain goes from a Set-Cookie that names a base domain, on a 102 and a 101 too."""
+    """3.5: a base-domain Domain attribute is also removed from Set-Cookie on a 102 and a 101."""
 
     def script(connection: Connection, request: Request) -> None:
         cookie = f"Set-Cookie: a=b; Domain=.{BASE_DOMAIN}; Path=/\r\n".encode()

@@ -1,4 +1,4 @@
-"""A host announces another address while clients ask for its app without a pause."""
+"""A host changes its address while clients continuously send requests to its app."""
 
 import threading
 from collections import Counter
@@ -16,19 +16,19 @@ MOVES = 3
 
 
 def closing(connection: Connection) -> None:
-    """Serve, and end the connection with every 20th answer, so that new ones must be proven."""
+    """Close the connection after every 20 responses, so that new connections must be verified."""
     for number in range(20):
         connection.request()
         connection.reply(b"ok", "200 OK", *(["Connection: close"] if number == 19 else []))
 
 
 def strict(host: Host) -> ChallengeResponder:
-    """Signs for the address of this moment only, as contract 2.1 has it."""
+    """Sign challenges only for the host's current address, as contract 2.1 specifies."""
     return Host.honest(host)
 
 
 def patient(host: Host) -> ChallengeResponder:
-    """Signs for its former addresses too, as the SDK's does for a while."""
+    """Also sign challenges for previous addresses, as the SDK does during its grace period."""
     signed: set[str] = set()
 
     def addresses() -> set[str]:
@@ -46,7 +46,7 @@ def test_no_request_fails_while_a_host_moves(
     responder: Callable[[Host], ChallengeResponder],
     kind: MessageKind,
 ) -> None:
-    """2.2: what serves goes on serving until the new address is verified."""
+    """2.2: the old address keeps serving until the new address is verified."""
     host = make_host(closing, responder=responder)
     answers = Counter[int]()
     over = threading.Event()
@@ -61,7 +61,7 @@ def test_no_request_fails_while_a_host_moves(
         for client in clients:
             client.start()
         for _ in range(MOVES):
-            # Under full load, before and after.
+            # Make sure that there is full load before and after the move.
             answers.clear()
             wait_until(lambda: answers.total() > 40)
             assert set(answers) == {200}

@@ -1,4 +1,4 @@
-"""HTTP/2 from clients: streams, windows, resets, and what one client may cost (contract 3.12)."""
+"""HTTP/2 clients: streams, flow control, resets and per-client resource limits (contract 3.12)."""
 
 from __future__ import annotations
 
@@ -27,12 +27,12 @@ def gateway(cluster: Cluster) -> Iterator[Gateway]:
 
 
 def frame(kind: int, flags: int, stream: int, payload: bytes = b"") -> bytes:
-    """A frame of any kind (RFC 9113 4.1)."""
+    """Build a raw HTTP/2 frame (RFC 9113 4.1)."""
     return struct.pack(">I", len(payload))[1:] + struct.pack(">BBI", kind, flags, stream) + payload
 
 
 def counted(gateway: Gateway, name: str) -> int:
-    """A counter of the metrics."""
+    """Return the value of a counter metric."""
     for line in gateway.internal("/metrics")[1].decode().splitlines():
         if line.startswith(f"{name} "):
             return int(line.partition(" ")[2])
@@ -40,7 +40,7 @@ def counted(gateway: Gateway, name: str) -> int:
 
 
 def test_many_requests_at_once(gateway: Gateway, make_host: MakeHost) -> None:
-    """3.12: a hundred streams of one connection, each with its own answer."""
+    """3.12: each of 100 streams on one connection gets its own response."""
     host = make_host()
     with Http2Client(gateway, host.hostname) as client:
         client.until(lambda: client.h2.remote_settings.max_concurrent_streams < 1 << 20)
@@ -54,8 +54,8 @@ def test_many_requests_at_once(gateway: Gateway, make_host: MakeHost) -> None:
 
 
 def test_uploads_and_trailers(gateway: Gateway, make_host: MakeHost) -> None:
-    """3.6: a body of unknown length with trailers reaches the host as chunks with trailers, and the
-    host's trailers the client.
+    """3.6: a body of unknown length reaches the host chunked and with its trailers, and the host's
+    trailers reach the client.
     """
 
     def behavior(connection: Connection, request: Request) -> None:
@@ -78,7 +78,7 @@ def test_uploads_and_trailers(gateway: Gateway, make_host: MakeHost) -> None:
 
 
 def test_early_hints_and_continue(gateway: Gateway, make_host: MakeHost) -> None:
-    """3.5: 103 passes over HTTP/2, and 100 to whoever asked for it."""
+    """3.5: 103 is forwarded over HTTP/2, and 100 is sent to clients that expect it."""
 
     def behavior(connection: Connection, request: Request) -> None:
         connection.send(b"HTTP/1.1 100 Continue\r\n\r\n")
@@ -97,11 +97,11 @@ def test_early_hints_and_continue(gateway: Gateway, make_host: MakeHost) -> None
 
 
 def test_an_early_answer_arrives_whole(gateway: Gateway, make_host: MakeHost) -> None:
-    """3.6: an answer during an upload comes whole, and only then the word to stop sending."""
+    """3.6: an early response is delivered in full before the client is asked to stop uploading."""
 
     def behavior(connection: Connection, request: Request) -> None:
         connection.reply(b"x" * 100_000, "413 Content Too Large", "Connection: close")
-        connection.ended()  # whoever closes with bytes unread takes back what it has sent
+        connection.ended()  # closing with unread data would discard the response
 
     host = make_host(each(behavior))
     with Http2Client(gateway, host.hostname) as client:
@@ -114,7 +114,7 @@ def test_an_early_answer_arrives_whole(gateway: Gateway, make_host: MakeHost) ->
 
 
 def test_a_head_too_large_costs_one_stream(gateway: Gateway, make_host: MakeHost) -> None:
-    """3.11: 431 on its stream; the others and the connection go on."""
+    """3.11: the stream gets a 431, while the connection and its other streams are unaffected."""
     host = make_host()
     with Http2Client(gateway, host.hostname) as client:
         large = client.request("/", "GET", *((f"x-{n}", "y" * 4_000) for n in range(6)))
@@ -124,7 +124,7 @@ def test_a_head_too_large_costs_one_stream(gateway: Gateway, make_host: MakeHost
 
 
 def test_a_length_of_0_is_believed_at_the_end(gateway: Gateway, make_host: MakeHost) -> None:
-    """3.6: a host never gets a malformed request as a shorter, complete one."""
+    """3.6: a malformed request never reaches the host as a shorter but complete request."""
     host = make_host()
     with Http2Client(gateway, host.hostname) as client:
         wrong = client.request("/", "POST", ("content-length", "0"), end=False)
@@ -137,7 +137,7 @@ def test_a_length_of_0_is_believed_at_the_end(gateway: Gateway, make_host: MakeH
 
 
 def test_the_host_is_said_once(gateway: Gateway, make_host: MakeHost) -> None:
-    """3.2: another Host beside `:authority` is refused, for nobody can say which counts."""
+    """3.2: a Host header that differs from `:authority` is ambiguous and is rejected."""
     host = make_host()
     with Http2Client(gateway, host.hostname) as client:
         odd = client.request("/", "GET", ("host", f"other.{BASE_DOMAIN}"))
@@ -146,7 +146,7 @@ def test_the_host_is_said_once(gateway: Gateway, make_host: MakeHost) -> None:
 
 
 def test_a_reset_cancels_the_hosts_work(gateway: Gateway, make_host: MakeHost) -> None:
-    """3.6: giving up a stream cancels its request; who resets at once costs nothing."""
+    """3.6: resetting a stream cancels its request, and an immediate reset causes no work."""
     ended = threading.Event()
 
     def behavior(connection: Connection, request: Request) -> None:
@@ -175,7 +175,7 @@ def test_a_reset_cancels_the_hosts_work(gateway: Gateway, make_host: MakeHost) -
 
 
 def test_windows_open_again_after_resets(gateway: Gateway, make_host: MakeHost) -> None:
-    """3.12: what came for streams that are gone counts as taken: else the connection starves."""
+    """3.12: data for closed streams is credited back, or the connection window would run out."""
 
     def behavior(connection: Connection, request: Request) -> None:
         connection.read_body(request)
@@ -192,7 +192,9 @@ def test_windows_open_again_after_resets(gateway: Gateway, make_host: MakeHost) 
 
 
 def test_the_window_of_an_upload_grows(gateway: Gateway, make_host: MakeHost) -> None:
-    """3.12: a long round trip does not limit uploads, and ended ones return their share."""
+    """3.12: a long round-trip time does not limit uploads, and finished uploads release their
+    window.
+    """
 
     def discard(connection: Connection, request: Request) -> None:
         while True:
@@ -201,7 +203,7 @@ def test_the_window_of_an_upload_grows(gateway: Gateway, make_host: MakeHost) ->
 
     host = make_host(each(discard))
     with Http2Client(gateway, host.hostname) as client:
-        # Together these grow by more than the share of one address.
+        # Together, these windows grow by more than the per-address limit.
         for _ in range(12):
             number = client.request("/", "POST", end=False)
             sent = 0
@@ -216,7 +218,7 @@ def test_the_window_of_an_upload_grows(gateway: Gateway, make_host: MakeHost) ->
 
 
 def test_a_paused_upload_is_not_held(gateway: Gateway, make_host: MakeHost) -> None:
-    """3.6: while a host takes nothing, its client's window closes; other streams go on."""
+    """3.6: while the host is not reading, the stream's window closes and other streams continue."""
     release = threading.Event()
 
     def behavior(connection: Connection, request: Request) -> None:
@@ -235,7 +237,7 @@ def test_a_paused_upload_is_not_held(gateway: Gateway, make_host: MakeHost) -> N
             client.flush()
             sent += size
             if client.h2.local_flow_control_window(number) == 0:
-                # What the kernel and the host's socket take opens it a few times more.
+                # The window reopens a few more times until the kernel's socket buffers are full.
                 client.connection.readable(0.5) and client.receive()
         assert sent < 50_000_000
         assert client.answer(client.request("/")).status == 200
@@ -246,7 +248,7 @@ def test_a_paused_upload_is_not_held(gateway: Gateway, make_host: MakeHost) -> N
 
 
 def test_an_unread_answer_holds_the_host_back(gateway: Gateway, make_host: MakeHost) -> None:
-    """3.6: of an answer that a client does not read only a little waits here."""
+    """3.6: the gateway buffers only a small part of a response that the client is not reading."""
     sent = []
 
     def behavior(connection: Connection, request: Request) -> None:
@@ -281,7 +283,9 @@ def test_an_unread_answer_holds_the_host_back(gateway: Gateway, make_host: MakeH
     ids=["ping", "settings", "window"],
 )
 def test_control_frames_have_a_bound(gateway: Gateway, make_host: MakeHost, flood: bytes) -> None:
-    """3.12: who asks for answers to thousands of them loses the connection; nobody else does."""
+    """3.12: a client that floods control frames is disconnected, and other clients
+    are unaffected.
+    """
     host = make_host()
     floods = counted(gateway, "smartgw_http2_floods_total")
     with (
@@ -303,8 +307,8 @@ def test_control_frames_have_a_bound(gateway: Gateway, make_host: MakeHost, floo
 
 @pytest.mark.parametrize("flood", [0, 2_000], ids=["silent", "flood"])
 def test_who_reads_nothing_is_let_go(cluster: Cluster, make_host: MakeHost, flood: int) -> None:
-    """3.11, 3.12: who takes no answers holds a connection no longer than its deadlines, also
-    where we have ended it.
+    """3.11, 3.12: a client that never reads cannot hold a connection past the timeouts, even one
+    that the gateway is already closing.
     """
     gateway = cluster.gateway(
         {"timeouts": {"keepalive": 1.0, "linger": 0.5, "response_body_idle": 1.0}}
@@ -332,7 +336,7 @@ def test_who_reads_nothing_is_let_go(cluster: Cluster, make_host: MakeHost, floo
 
 
 def test_answers_for_who_was_let_go(gateway: Gateway, make_host: MakeHost) -> None:
-    """3.12: an answer that comes while the end of its connection is on its way is no error."""
+    """3.12: a response that arrives while its connection is closing causes no error."""
     release = threading.Event()
 
     def behavior(connection: Connection, request: Request) -> None:
@@ -354,7 +358,8 @@ def test_answers_for_who_was_let_go(gateway: Gateway, make_host: MakeHost) -> No
         client.h2.increment_flow_control_window(1 << 30, number)
         client.flush()
         wait_until(lambda: _unsent(gateway))
-        # What was sent to it allows nearly 1,000 PINGs, and 1,000 more are no flood yet.
+        # The data sent so far allows nearly 1,000 PINGs, and another 1,000 stay below the flood
+        # limit.
         client.connection.send(frame(6, 0, 0, bytes(8)) * 4_000)
         wait_until(lambda: counted(gateway, "smartgw_http2_floods_total") > floods)
         release.set()
@@ -363,14 +368,16 @@ def test_answers_for_who_was_let_go(gateway: Gateway, make_host: MakeHost) -> No
 
 
 def _unsent(gateway: Gateway) -> int:
-    """Bytes that wait in the kernel for clients that do not read."""
+    """Return the number of bytes in the kernel's send queues for the gateway's clients."""
     lines = Path("/proc/net/tcp").read_text().splitlines()[1:]
     rows = [line.split() for line in lines]
     return sum(int(row[4][:8], 16) for row in rows if row[1].endswith(f":{gateway.port:04X}"))
 
 
 def test_a_drain_ends_connections_in_order(cluster: Cluster, make_host: MakeHost) -> None:
-    """11.1: GOAWAY is announced, streams that are under way get their answers, then all ends."""
+    """11.1: the gateway sends GOAWAY, completes in-flight streams and then closes
+    the connection.
+    """
     gateway = cluster.gateway({"processes": {"shutdown_delay": 0.1, "drain_timeout": 10.0}})
     release = threading.Event()
 
@@ -394,8 +401,8 @@ def test_a_drain_ends_connections_in_order(cluster: Cluster, make_host: MakeHost
 
 
 def test_who_opens_windows_eagerly_is_no_flood(gateway: Gateway, make_host: MakeHost) -> None:
-    """3.12: some clients send a WINDOW_UPDATE or two for every event, however small, and gRPC a
-    PING.
+    """3.12: some clients send one or two WINDOW_UPDATE frames for every small event, and gRPC
+    clients send a PING.
     """
     events = 3_000
 
@@ -418,7 +425,9 @@ def test_who_opens_windows_eagerly_is_no_flood(gateway: Gateway, make_host: Make
 
 
 def test_websocket_on_a_stream(gateway: Gateway, make_host: MakeHost) -> None:
-    """3.6: RFC 8441; the host sees an ordinary handshake, whose proof the gateway checks."""
+    """3.6: RFC 8441; the host sees a regular handshake, and the gateway validates its
+    accept key.
+    """
 
     def echo(connection: Connection, request: Request) -> None:
         accept(connection, request)
@@ -450,8 +459,8 @@ def test_websocket_on_a_stream(gateway: Gateway, make_host: MakeHost) -> None:
 
 
 def test_a_host_without_websockets(gateway: Gateway, make_host: MakeHost) -> None:
-    """3.6: a host's 200 instead of 101 is an error: the client would take it for an open WebSocket
-    (RFC 8441 5).
+    """3.6: a 200 instead of a 101 is an error, because the client would interpret it as an open
+    WebSocket (RFC 8441 5).
     """
     host = make_host()
     with Http2Client(gateway, host.hostname) as client:
@@ -462,8 +471,8 @@ def test_a_host_without_websockets(gateway: Gateway, make_host: MakeHost) -> Non
 
 
 def test_half_a_head_has_a_deadline(cluster: Cluster, make_host: MakeHost) -> None:
-    """3.11: of a head that is not whole in time the client loses the connection, however much else
-    it has asked there.
+    """3.11: the connection is closed if a header block is not completed in time, regardless of
+    other requests on it.
     """
     gateway = cluster.gateway({"timeouts": {"request_headers": 0.5}})
     host = make_host()
@@ -478,7 +487,7 @@ def test_half_a_head_has_a_deadline(cluster: Cluster, make_host: MakeHost) -> No
 
 
 def test_the_preface_may_come_in_parts(gateway: Gateway, make_host: MakeHost) -> None:
-    """3.12: HTTP/2 without TLS is known by its preface, however that is cut."""
+    """3.12: cleartext HTTP/2 is detected by its preface, even if the preface is fragmented."""
     host = make_host()
     with gateway.downstream() as client:
         for part in (b"PRI * HTTP/2.0\r\n\r\n", b"SM\r\n\r\n", frame(4, 0, 0)):
@@ -493,8 +502,8 @@ def test_the_preface_may_come_in_parts(gateway: Gateway, make_host: MakeHost) ->
 
 
 def test_nothing_is_smuggled_behind_an_upgrade(gateway: Gateway, make_host: MakeHost) -> None:
-    """3.6, 3.12: what a client sends before a WebSocket is open begins no request at the host,
-    whose answer would be another client's.
+    """3.6, 3.12: data sent before a WebSocket is open must not start a request at the host, because
+    another client would receive the response.
     """
 
     def behavior(connection: Connection, request: Request) -> None:
@@ -513,14 +522,17 @@ def test_nothing_is_smuggled_behind_an_upgrade(gateway: Gateway, make_host: Make
 
 @pytest.fixture(scope="module")
 def small(cluster: Cluster) -> Iterator[Gateway]:
-    """A gateway with little room for one address."""
+    """A gateway with low per-address limits."""
     made = cluster.gateway({"limits": {"memory_mib": 200, "connections_per_address": 8}})
     yield made
     made.stop()
 
 
 def hoard(client: Http2Client, taken: int) -> bool:
-    """Ask for 120 responses, and read `taken` bytes of each. Return whether that has survived."""
+    """Request 120 responses and read only `bytes_to_read` bytes of each.
+
+    Returns whether the connection survived.
+    """
     client.h2.update_settings({h2.settings.SettingCodes.INITIAL_WINDOW_SIZE: taken})
     client.h2.increment_flow_control_window(1 << 30)
     with contextlib.suppress(OSError):
@@ -533,8 +545,8 @@ def hoard(client: Http2Client, taken: int) -> bool:
 
 @pytest.mark.parametrize("taken", [0, 249_999])
 def test_unread_responses_have_a_bound(small: Gateway, make_host: MakeHost, taken: int) -> None:
-    """3.12: else a few KiB of requests would take 30 MiB on each connection, also of a client that
-    leaves only the last byte of each.
+    """3.12: without a limit, a few KiB of requests could pin 30 MiB per connection, even if the
+    client leaves only the last byte of each response unread.
     """
     host = make_host(each(lambda connection, _: connection.reply(bytes(250_000))))
     floods = counted(small, "smartgw_http2_floods_total")
@@ -550,8 +562,8 @@ def test_unread_responses_have_a_bound(small: Gateway, make_host: MakeHost, take
 
 
 def test_unread_responses_end_with_their_connection(gateway: Gateway, make_host: MakeHost) -> None:
-    """3.12: 19 MiB of each waited for the garbage collector, in cycles of blocked streams, of
-    relays and of requests that have not ended.
+    """3.12: reference cycles among blocked streams, relays and unfinished requests used to keep 19
+    MiB per connection alive until garbage collection.
     """
 
     def behavior(connection: Connection, request: Request) -> None:
@@ -577,7 +589,7 @@ def test_unread_responses_end_with_their_connection(gateway: Gateway, make_host:
 
 
 def test_websockets_count_as_connections(small: Gateway, make_host: MakeHost) -> None:
-    """3.11, 3.12: each holds a connection to a host, and is no request in flight."""
+    """3.11, 3.12: each WebSocket occupies a host connection but is not an in-flight request."""
 
     def behavior(connection: Connection, request: Request) -> None:
         if request.raw_target == b"/no":
