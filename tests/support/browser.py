@@ -140,7 +140,7 @@ class Page:
                     return value
             if time.monotonic() > end:
                 text = await self.evaluate("document.documentElement.innerText")
-                raise TimeoutError(f"never true: {expression}\n{text}")
+                raise TimeoutError(f"timed out waiting for: {expression}\n{text}")
             await asyncio.sleep(0.05)
 
 

@@ -76,7 +76,7 @@ class Metered:
         def follows() -> bool:
             return bool(json.loads(self.gateway.internal(path)[1])["app_id"] == app)
 
-        wait_until(follows, what="the record in force")
+        wait_until(follows, what="the record to be applied")
 
     def call(
         self, host: Host, body: object, path: str = CHAT, *fields: str, method: str = "POST"

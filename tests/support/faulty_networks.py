@@ -228,7 +228,7 @@ class Wired(Federation):
         later.daemon = True
         later.start()
         yield
-        assert not given_up.is_set(), "it took longer than one deadline"
+        assert not given_up.is_set(), "the block took longer than one timeout"
         later.cancel()
 
     def hosts_of(self, app: str, *ids: str) -> dict[str, Host]:

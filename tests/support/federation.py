@@ -102,7 +102,7 @@ class Federation:
         for gateway in self.gateways.values():
             wait_until(
                 lambda gateway=gateway: self.followed(gateway) == wanted,  # type: ignore[misc]
-                what="the directory in force",
+                what="the directory to be applied",
             )
 
     @staticmethod

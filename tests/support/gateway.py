@@ -118,7 +118,7 @@ class Publisher:
     def flush(self) -> None:
         """Wait until the server has processed all messages published so far."""
         self._send(b"PING\r\n")
-        assert self._taken.acquire(timeout=PATIENCE), "no answer from the bus"
+        assert self._taken.acquire(timeout=PATIENCE), "no response from NATS"
 
     def close(self) -> None:
         """Disconnect from NATS."""
@@ -160,7 +160,7 @@ class Host:
         region: str = "",
         responder: Callable[[Host], ChallengeResponder] | None = None,
         responds: bool = True,
-        narrow: bool = False,
+        small_buffers: bool = False,
     ) -> None:
         self.cluster = cluster
         self.host_id = host_id
@@ -172,7 +172,7 @@ class Host:
         self.region = region
         self.boot = int(time.time() * 1000)
         self.sequence = 0
-        self.upstream = Upstream(script, narrow=narrow)
+        self.upstream = Upstream(script, small_buffers=small_buffers)
         self.address = self.upstream.address
         self.responder = (responder or Host.honest)(self)
         if responds:
@@ -347,7 +347,7 @@ class Gateway(Server):
         *fields: str,
         body: bytes = b"",
         timeout: float = PATIENCE,
-        begun: threading.Event | None = None,
+        response_started: threading.Event | None = None,
     ) -> Answer:
         """Send a request on a new connection, adding Content-Length if there is a body.
 
@@ -359,9 +359,9 @@ class Gateway(Server):
             lines.append(f"Content-Length: {len(body)}")
         with self.downstream(timeout=timeout) as client:
             client.send("\r\n".join(lines).encode("latin1"), b"\r\n\r\n", body)
-            if begun is not None:
+            if response_started is not None:
                 client.receive()
-                begun.set()
+                response_started.set()
             return client.answer(method)
 
     def _config(self, changes: Config) -> str:
@@ -513,7 +513,7 @@ class Cluster:
         self.write_enrollment()
         marker = f"list-{self._lists}.{BASE_DOMAIN}"
         for gateway in (one for one in self.gateways if not one.needs_proxy_header):
-            wait_until(partial(_has_app, gateway, marker), what="the enrollments in force")
+            wait_until(partial(_has_app, gateway, marker), what="the enrollments to be applied")
 
     def gateway(self, changes: Config | None = None) -> Gateway:
         """Start another gateway in this cluster and wait until it is ready."""

@@ -259,7 +259,7 @@ def renewed(page: str, text: str) -> str:
     for name, make in PARTS[page].items():
         place = re.compile(rf"(<!-- made: {name} -->\n).*?(<!-- end -->)", re.DOTALL)
         if not place.search(text):
-            raise ValueError(f"{page}: no place for {name}")
+            raise ValueError(f"{page}: no marker for section {name}")
         made = f"{make()}\n"
         text = place.sub(lambda found, made=made: found[1] + made + found[2], text)  # type: ignore[misc]
     return text

@@ -106,7 +106,7 @@ def restore(gateways: Sequence[Gateway], app: str) -> None:
     with restored_from_backup(gateways[0].cluster.nats, BUCKET):
         gateways[0].internal(app, "PUT", {"limit": max(before) + 1})
         wait_until(lambda: limits() == {max(before) + 1})
-    wait_until(lambda: limits() == before, what="the state of the backup")
+    wait_until(lambda: limits() == before, what="the backup to be restored")
 
 
 class Activated(Gateway):

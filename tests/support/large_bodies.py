@@ -96,7 +96,7 @@ def download(gateway: Gateway, host: Host, size: int, stall: float) -> None:
         left = size - len(client.buffer)
         while left:
             data = client.socket.recv(min(left, 1 << 20))
-            assert data, f"ended with {left} bytes to come"
+            assert data, f"connection closed with {left} bytes remaining"
             left -= len(data)
 
 

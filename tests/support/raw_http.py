@@ -49,7 +49,7 @@ class Answer:
     def one(self, name: str) -> str:
         """Return the value of a header that appears at most once, or "" if it is absent."""
         values = self.all(name)
-        assert len(values) < 2, f"{name} stands {len(values)} times"
+        assert len(values) < 2, f"{name} appears {len(values)} times"
         return values[0].decode("latin1") if values else ""
 
 

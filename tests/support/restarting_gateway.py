@@ -49,7 +49,7 @@ class KeepingGateway(Gateway):
     def spawn_and_wait(self) -> None:
         """Start the gateway and wait until it is live, even if it is not ready."""
         self.spawn()
-        wait_until(self._lives, what="the gateway to live")
+        wait_until(self._lives, what="the gateway to become live")
 
     def _lives(self) -> bool:
         try:
@@ -78,7 +78,7 @@ def kill_while_it_writes(cluster: Cluster, folder: Path, times: int) -> None:
     hosts = [cluster.host() for _ in range(3)]
     wait_until(lambda: gateway.snapshot()["generation"] > 10)
     # The empty app registry is persisted too, and a restart is incomplete without it.
-    wait_until((folder / "desired").exists, what="the registered apps are kept")
+    wait_until((folder / "desired").exists, what="the registered apps to be persisted")
     generation = 0
     for number in range(times):
         time.sleep(0.003 * number % 0.1)

@@ -66,7 +66,7 @@ def free_port() -> int:
             with socket.socket() as probe:
                 probe.bind(("127.0.0.1", port))
                 return port
-    raise AssertionError("the ports never end")
+    raise AssertionError("unreachable: the port sequence is infinite")
 
 
 def pause(began: float) -> float:

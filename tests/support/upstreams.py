@@ -57,7 +57,7 @@ class Request:
     def one(self, name: str) -> str:
         """Return the value of a header that appears at most once, or "" if it is absent."""
         values = self.all(name)
-        assert len(values) < 2, f"{name} stands {len(values)} times"
+        assert len(values) < 2, f"{name} appears {len(values)} times"
         return values[0].decode("latin1") if values else ""
 
 
@@ -231,10 +231,10 @@ class Upstream:
         *,
         responder: challenge.ChallengeResponder | None = None,
         port: int = 0,
-        narrow: bool = False,
+        small_buffers: bool = False,
     ) -> None:
         """With `small_buffers`, the kernel buffers only a few KiB of unread data."""
-        self.narrow = narrow
+        self.small_buffers = small_buffers
         self.script = script
         self.responder = responder
         self.lock = threading.Lock()
@@ -257,7 +257,7 @@ class Upstream:
         """Open the listening socket, reusing the previous port after a restart."""
         listening = socket.socket()
         listening.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        if self.narrow:
+        if self.small_buffers:
             # Accepted sockets inherit this. A full-size loopback segment would not fit in the
             # buffer.
             listening.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4096)

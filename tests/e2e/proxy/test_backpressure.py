@@ -117,7 +117,7 @@ def test_a_host_that_does_not_read(
     on a reused connection, and when the client sends data before an upgrade completes.
     """
     done = threading.Event()
-    host = make_host(make_script(done), narrow=True)
+    host = make_host(make_script(done), small_buffers=True)
     before = gateway.rss()
     try:
         with gateway.downstream() as client:
@@ -145,7 +145,7 @@ def test_a_connection_full_of_an_unread_request_is_not_kept(
         else:
             connection.reply(b"next")
 
-    host = make_host(script, narrow=True)
+    host = make_host(script, small_buffers=True)
     with gateway.downstream() as client:
         size = 4_000_000
         client.send(post(host.hostname, size).replace(b"/", b"/early", 1))

@@ -574,7 +574,7 @@ def test_nothing_is_sent_again_after_an_interim_answer(three: Wired) -> None:
 
     three.host("c1", app, each(hints))
     others = three.hosts_of(app, "c2", "c3")
-    answer = three.ask("c1", app, "/r", begun=begun)
+    answer = three.ask("c1", app, "/r", response_started=begun)
     assert (answer.status, [one.status for one in answer.interim]) == (502, [102])
     assert [arrived(other, "/r") for other in others.values()] == [0, 0]
 
@@ -592,7 +592,7 @@ def test_an_answer_that_has_begun_is_not_asked_for_again(three: Wired) -> None:
 
     three.host("c2", app, each(cut))
     others = three.hosts_of(app, "c1", "c3")
-    answer = three.ask("c1", app, "/r", begun=begun)
+    answer = three.ask("c1", app, "/r", response_started=begun)
     assert (answer.status, answer.complete) == (200, False)
     assert [arrived(other, "/r") for other in others.values()] == [0, 0]
 

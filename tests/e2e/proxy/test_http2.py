@@ -227,7 +227,7 @@ def test_a_paused_upload_is_not_held(gateway: Gateway, make_host: MakeHost) -> N
             connection.read_body(request)
         connection.reply()
 
-    host = make_host(each(behavior), narrow=True)
+    host = make_host(each(behavior), small_buffers=True)
     with Http2Client(gateway, host.hostname) as client:
         number = client.request("/", "POST", end=False)
         sent = 0

@@ -88,7 +88,7 @@ def test_a_turn_resumes_no_upload_that_its_host_holds_back(
 ) -> None:
     """3.6: with tiny chunks in each read, all of it would pile up in the gateway."""
     over = threading.Event()
-    host = make_host(each(lambda *_: over.wait(PATIENCE)), narrow=True)
+    host = make_host(each(lambda *_: over.wait(PATIENCE)), small_buffers=True)
     part = TINY * 3_000 + b"8000\r\n" + bytes(0x8000) + b"\r\n"
     with gateway.downstream() as client:
         head = f"POST / HTTP/1.1\r\nHost: {host.hostname}\r\nTransfer-Encoding: chunked\r\n\r\n"

@@ -183,7 +183,7 @@ def test_cut_answer_is_seen_as_cut(
             connection.reset()
         raise EOFError
 
-    answer = gateway.ask(make_host(each(script)).hostname, begun=begun)
+    answer = gateway.ask(make_host(each(script)).hostname, response_started=begun)
     assert answer.status == 200
     assert not answer.complete
 

@@ -18,7 +18,7 @@ def test_we_answer_as_knot_does(capsys: pytest.CaptureFixture[str]) -> None:
     for tool in ("dig", "kdig"):
         find_binary(tool, f"SMARTGW_TEST_{tool.upper()}")
     assert main(["+ednsopt", "+header-only", "+opcode", "kdig", "hmac-"]) == 0
-    assert capsys.readouterr().out.endswith("0 differences that are not meant\n")
+    assert capsys.readouterr().out.endswith("0 unexpected differences\n")
 
 
 def test_all_options_are_among_the_commands() -> None:

@@ -14,7 +14,7 @@ def test_we_answer_as_the_four_do_where_they_agree(capsys: pytest.CaptureFixture
     assert main(["--zones", "8"]) == 0
     shown = capsys.readouterr().out.splitlines()
     assert shown[0].startswith(f"8 zones, 320 questions; {len(FOUR)} servers agree on")
-    assert shown[1] == "0 differences from what all four say"
+    assert shown[1] == "0 differences from the consensus of all four servers"
 
 
 def test_generated_zones_are_as_varied_as_the_lookup() -> None:

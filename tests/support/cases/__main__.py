@@ -24,7 +24,7 @@ def main() -> None:
     examples = "\n".join(f"  ./run cases {kind} {path}" for kind, (_, path) in RUNNERS.items())
     parser = argparse.ArgumentParser(
         "./run cases",
-        description="Run cases with known answers. The last line is `N passed, N failed`.",
+        description="Run cases with expected results. The last line is `N passed, N failed`.",
         epilog=f"examples, which also show each input format:\n{examples}\n"
         "  ./run cases dns tests/data/dns/queries.tsv --zone tests/data/dns/smart-app.test.zone\n"
         "  ./run cases http1 tests/data/http1 --only chunk\n\n"

@@ -46,13 +46,13 @@ def judge_request(case: Case, seen: Exchange) -> list[str]:
     fail = []
     count, finals = len(seen.requests), seen.finals
     if count > len(finals) and count > 1:
-        fail.append(f"DESYNC: upstream saw {count} requests, client got {len(finals)} answers")
+        fail.append(f"DESYNC: upstream saw {count} requests, client got {len(finals)} responses")
     elif any(b"/smuggled" in r.raw_target for r in seen.requests):
         fail.append("follow-on request served after ambiguous framing")
     fail += [f"upstream got a malformed request: {error}" for error in seen.errors[:1]]
     fail += _judge_outcome(case, seen)
     if 500 in finals:
-        fail.append("a 500 of ours")
+        fail.append("the gateway responded with 500")
     heads = seen.heads
     fail += [f"upstream saw {x!r}" for x in case["not_seen"] if x.lower().encode() in heads]
     if count or case["expect"] == "accept":
@@ -72,7 +72,7 @@ def _judge_outcome(case: Case, seen: Exchange) -> list[str]:
         elif finals and finals[0] < 400:
             fail.append(f"status {finals[0]}")
         elif hangs:
-            fail.append("no answer and not closed")
+            fail.append("no response, and the connection is still open")
         if finals and allowed and finals[0] not in allowed:
             fail.append(f"status {finals[0]}, allowed {allowed}")
     elif case["expect"] == "accept":
@@ -82,7 +82,7 @@ def _judge_outcome(case: Case, seen: Exchange) -> list[str]:
             fail.append(f"status {finals[0]}, allowed {allowed}")
     else:
         if count == 0 and hangs:
-            fail.append("no answer and not closed")
+            fail.append("no response, and the connection is still open")
         if count > 1:
             fail.append(f"{count} requests forwarded")
         if count == 0 and finals and allowed and finals[0] not in allowed:
@@ -106,17 +106,17 @@ def judge_answer(case: Case, client: Downstream, raw: bytes) -> tuple[list[int],
     if answer.status not in case["status"]:
         fail.append(f"status {answer.status}, allowed {case['status']}")
     if answer.status == 500:
-        fail.append("a 500 of ours")
+        fail.append("the gateway responded with 500")
     fail += [f"client got {x!r}" for x in case["absent"] if x.lower().encode() in got]
     for name in case.get("at_most_one", []):
         if len(answer.all(name)) > 1:
-            fail.append(f"{name} stands {len(answer.all(name))} times")
+            fail.append(f"{name} appears {len(answer.all(name))} times")
     if case.get("one_framing") and answer.all("content-length") and answer.all("transfer-encoding"):
         fail.append("two framings")
     if case.get("crlf_only") and re.search(rb"(?<!\r)\n|\r(?!\n)", answer.head):
         fail.append("a bare CR or LF in the head")
     if client.buffer:
-        fail.append(f"bytes after the answer: {bytes(client.buffer[:40])!r}")
+        fail.append(f"extra bytes after the response: {bytes(client.buffer[:40])!r}")
     return [answer.status], fail
 
 
@@ -128,9 +128,9 @@ def _judge_body(case: Case, answer: Answer, raw: bytes) -> list[str]:
     if not ours and (wanted := case.get("raw_body")):
         exact = raw.partition(b"\r\n\r\n")[2] if wanted is True else str(wanted).encode("latin1")
         if answer.body != exact:
-            fail.append(f"body is not passed as it was: {answer.body[:60]!r}")
+            fail.append(f"the body was modified: {answer.body[:60]!r}")
     if case["end"] == "complete" and not answer.complete:
-        fail.append("answer is not complete")
+        fail.append("the response is incomplete")
     if case["end"] == "truncated" and answer.complete and not ours:
-        fail.append("the client cannot tell that the answer was cut")
+        fail.append("the client cannot detect the truncation")
     return fail

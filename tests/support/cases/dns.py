@@ -265,7 +265,7 @@ def main(argv: Sequence[str]) -> int:
     )
     parser.add_argument("file", type=Path, help="cases as JSON lines, or tab-separated queries")
     parser.add_argument("--zone", type=Path, help="the zone file that tab-separated queries go to")
-    parser.add_argument("--udp", action="store_true", help="ask a server of ours, too")
+    parser.add_argument("--udp", action="store_true", help="also query our server over UDP")
     args = parser.parse_args(argv)
     if not args.file.is_file():
         parser.error(f"{args.file} is not a file")

@@ -65,9 +65,9 @@ def txt(case: Mapping[str, Any]) -> ProofFinding:
     servers = {name: dns_answer(found) for name, found in case["servers"].items()}
     finding = judge_servers(case["token"], servers)
     if finding is None:
-        assert case["resolver"], "the resolver must not be asked"
+        assert case["resolver"], "the resolver must not be queried"
         return judge_resolver(case["token"], dns_answer(case["resolver"]))
-    assert not case["resolver"], "the resolver must be asked"
+    assert not case["resolver"], "the resolver must be queried"
     elsewhere = {
         name: dns_answer({"TXT": t}).texts for name, t in case.get("elsewhere", {}).items()
     }

@@ -399,7 +399,9 @@ USUAL = {"NS of the apex beside an answer", "a cookie that is asked for first"}
 def main(argv: Sequence[str]) -> int:
     """Run the comparison. Return 0 if there are no unexpected differences."""
     parser = argparse.ArgumentParser("dns_beside", description=(__doc__ or "").partition("\n")[0])
-    parser.add_argument("patterns", nargs="*", metavar="PATTERN", help="of the commands to run")
+    parser.add_argument(
+        "patterns", nargs="*", metavar="PATTERN", help="run only the matching commands"
+    )
     args = parser.parse_args(argv)
     text = ZONE.read_text()
     wire = Wire(Core())
@@ -422,10 +424,10 @@ def main(argv: Sequence[str]) -> int:
             same += odd <= USUAL
     idle = [meant.what for meant in MEANT if not used[meant.what] and not args.patterns]
     for what in idle:
-        print(f"nothing differs any more by: {what}")
+        print(f"expected difference no longer occurs: {what}")
     print(f"meant: {dict(used)}")
-    print(f"{asked} commands, {same} answered alike but for {' and '.join(sorted(USUAL))}")
-    print(f"{found} differences that are not meant")
+    print(f"{asked} commands, {same} identical except for {' and '.join(sorted(USUAL))}")
+    print(f"{found} unexpected differences")
     return 1 if found or idle else 0
 
 

@@ -186,7 +186,7 @@ def main(argv: Sequence[str]) -> int:
                     found += 1
                     print(f"{qname} {rdtype} {part}: theirs [{theirs}], ours [{mine}]\n{zone.text}")
     print(f"{args.zones} zones, {asked} questions; {len(FOUR)} servers agree on {dict(agreed)}")
-    print(f"{found} differences from what all four say")
+    print(f"{found} differences from the consensus of all four servers")
     return 1 if found else 0
 
 

@@ -66,7 +66,7 @@ class ZoneGateway(OneGateway):
                 await asyncio.sleep(0.01)
             else:
                 return refused
-        raise AssertionError("refused a thousand times")
+        raise AssertionError("the change conflicted 1,000 times")
 
     def ask(self, question: str) -> str:
         """Answer a `NAME TYPE` query from the active zones."""

@@ -178,11 +178,11 @@ class Packets:
 def fault(packet: bytes, answer: bytes | None, *, udp: bool) -> str:
     """Describe what is wrong with a response, or return "" if it is valid."""
     if len(packet) < HEADER or packet[2] & 0x80:
-        return "" if answer is None else "an answer to what is no query"
+        return "" if answer is None else "a response to a packet that is not a query"
     if answer is None:
         return "no answer to a query"
     query = read(packet)
-    assert query is not None, "a query was read before"
+    assert query is not None, "the query was parsed earlier"
     most = 65_535
     if udp:
         most = PAYLOAD if query.edns is not None else 512
@@ -196,7 +196,7 @@ def fault(packet: bytes, answer: bytes | None, *, udp: bool) -> str:
         # UPDATE messages have different rules for their sections.
         message = dns.message.from_wire(answer[:2] + bytes((answer[2] & 0x87,)) + answer[3:])
     except dns.message.UnknownTSIGKey:
-        return "" if query.tsig else "a signature that nobody asked for"
+        return "" if query.tsig else "a signed response to an unsigned query"
     except (dns.exception.DNSException, ValueError, IndexError) as error:
         return f"it cannot be read: {error!r}"
     if message.flags & (dns.flags.RA | dns.flags.AD):

@@ -54,7 +54,7 @@ def outcome(output: str) -> tuple[int, int]:
     """Return the case and failure counts. Raises ValueError if the run did not finish."""
     found = re.search(r"(\d+) generated(?:, (\d+) found)?", output)
     if found is None:
-        raise ValueError(f"schemathesis did not end: {output[-2000:]}")
+        raise ValueError(f"schemathesis did not finish: {output[-2000:]}")
     return int(found[1]), int(found[2] or 0)
 
 
@@ -94,7 +94,10 @@ def main(argv: Sequence[str]) -> int:
     finally:
         cluster.stop()
         nats.stop()
-    print(f"{total} cases, {faults} faults" + ("" if alive else ", and traffic is gone"))
+    print(
+        f"{total} cases, {faults} faults"
+        + ("" if alive else ", and the gateway stopped serving traffic")
+    )
     return 0 if alive and not faults and total >= args.cases else 1
 
 

@@ -231,7 +231,7 @@ def main(argv: Sequence[str]) -> int:
                 faults += cost > MOST
                 shown = repr(worst.data)[:SHOWN]
                 print(f"{way.name}: {way.tried} tried; {cost:.1f} plain requests for")
-                print(f"  {len(worst.data)} bytes, made of {worst.name}: {shown}")
+                print(f"  {len(worst.data)} bytes, derived from {worst.name}: {shown}")
             for way in found:
                 way.meter.close()
         print(f"a plain request costs {plain * 1e6:.0f} us; {faults} inputs cost too much")

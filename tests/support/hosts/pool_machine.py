@@ -141,11 +141,13 @@ class PoolMachine(RuleBasedStateMachine):
             elif isinstance(action, Verify):
                 # An expired enrollment takes effect on the next tick, well within 2 s.
                 record, entry = after[action.host_id], self.in_force(action.host_id, self.ticked)
-                assert entry is not None, "1.4: not enrolled: never dialed"
+                assert entry is not None, "1.4: an unenrolled host is never dialed"
                 assert action.key == entry.key == record.key
                 assert action.address in (record.address, record.pending_address)
                 if record.pending_address is not None and not record.pending_reason:
-                    assert action.address == record.pending_address, "N04: asked where it went"
+                    assert action.address == record.pending_address, (
+                        "N04: the new address is challenged"
+                    )
         without = partial(replace, verified_at=None)
         assert {k: without(v) for k, v in view.items()} == {k: without(v) for k, v in after.items()}
 

@@ -42,7 +42,7 @@ class Accepted(Downstream):
     def request_head(self) -> bytes:
         """Read the next request head, without the terminating blank line."""
         while (end := self.buffer.find(b"\r\n\r\n")) < 0:
-            assert self.receive(), "the host has ended the connection"
+            assert self.receive(), "the host closed the connection"
         head = bytes(self.buffer[:end])
         del self.buffer[: end + 4]
         return head
