@@ -1,9 +1,9 @@
-"""Testers of TLS and HTTP/2 that others wrote, against a gateway: what do they find?
+"""Runs third-party TLS and HTTP/2 scanners against a gateway.
 
-`python -m tests.e2e.drills.external_scanners sslyze|testssl|h2spec`. sslyze compares it with
-Mozilla's intermediate profile, testssl.sh looks for weaknesses, and h2spec breaks the rules of
-HTTP/2 at it and at nginx. A finding without a reason, in docs/tls.md or below, is a failure.
-Without the tester the drill says so and ends with 0.
+In `python -m tests.e2e.drills.external_scanners sslyze|testssl|h2spec`, sslyze compares the gateway
+with Mozilla's intermediate profile, testssl.sh searches for vulnerabilities, and h2spec sends
+invalid HTTP/2 to both the gateway and nginx. Any finding that is not explained in docs/tls.md or
+below is a failure. If the scanner is not installed, the drill says so and exits with 0.
 """
 
 from __future__ import annotations
@@ -34,18 +34,20 @@ HOSTNAME = f"shop.{BASE_DOMAIN}"
 DOCS = REPO / "docs" / "tls.md"
 HSTS_SECONDS = 63_072_000
 ANSWER_SECONDS = 0.05
-"""h2spec breaks rules on streams whose request has ended and whose answer has not."""
+"""Response delay. Some h2spec cases need a stream with a finished request and a
+pending response.
+"""
 RFC_9113 = {
     "http2/5.3.1: Sends PRIORITY frame that depend on itself",
     "http2/6.9.1: Sends multiple WINDOW_UPDATE frames increasing the flow control window to above "
     "2^31-1 on a stream",
 }
-"""What h2spec, which follows RFC 7540, takes for a fault. docs/tls.md says why it is none."""
+"""Cases that h2spec fails under RFC 7540 but that RFC 9113 allows. See docs/tls.md."""
 
 
 @dataclass(frozen=True, slots=True)
 class Site:
-    """A gateway's port for HTTPS, the host behind it, and a folder with `ca.pem`."""
+    """A gateway's HTTPS port, its host, and a directory containing `ca.pem`."""
 
     port: int
     host: Host
@@ -53,14 +55,14 @@ class Site:
 
 
 def slow(connection: Connection, request: Request) -> None:
-    """Answer after a moment."""
+    """Respond after a short delay."""
     time.sleep(ANSWER_SECONDS)
     connection.reply(b"hello")
 
 
 @contextmanager
 def site() -> Iterator[Site]:
-    """A gateway that serves an app by HTTPS."""
+    """Run a gateway that serves an app over HTTPS."""
     cluster = Cluster(enrolled=1)
     try:
         with tempfile.TemporaryDirectory(prefix="smartgw-testers-") as name:
@@ -74,7 +76,7 @@ def site() -> Iterator[Site]:
 
 
 def sslyze(program: str, made: Site) -> set[str]:
-    """What differs from Mozilla's intermediate profile."""
+    """Return the deviations from Mozilla's intermediate profile."""
     target = f"127.0.0.1:{made.port}"
     trusting = f"--certinfo_ca_file={made.folder}/ca.pem"
     options = ("--mozilla_config=intermediate", f"--sni={HOSTNAME}", trusting)
@@ -83,13 +85,13 @@ def sslyze(program: str, made: Site) -> set[str]:
     assert f"{target}: " in verdict, found[-2000:]
     differences = re.findall(r"(?m)^\s+\* (\w+): (.*)$", verdict)
     assert differences or "OK" in verdict, verdict
-    # Several of a kind stand in one line, such as {'secp521r1', 'X448'}.
+    # One line can list several values, such as {'secp521r1', 'X448'}.
     named = [re.findall(r"'([^']+)'", text) or [name] for name, text in differences]
     return {one for names in named for one in names}
 
 
 def testssl(program: str, made: Site) -> set[str]:
-    """Findings above LOW, of protocols, ciphers, keys, the certificate, fields and known holes."""
+    """Return testssl.sh findings with a severity above LOW."""
     report = made.folder / "testssl.json"
     quiet = ("--quiet", "--color", "0", "--warnings", "off", "--nodns", "none")
     where = ("--ip", "127.0.0.1", "--add-ca", f"{made.folder}/ca.pem", "--jsonfile", str(report))
@@ -98,12 +100,12 @@ def testssl(program: str, made: Site) -> set[str]:
     findings = json.loads(report.read_text())
     assert len(findings) > len(looks), findings
     passed = ("OK", "INFO", "LOW")
-    # That one is about the OpenSSL of the tester itself.
+    # Ignore the finding about the scanner's own OpenSSL build.
     return {one["id"] for one in findings if one["severity"] not in passed} - {"engine_problem"}
 
 
 def h2spec(program: str, made: Site) -> set[str]:
-    """The cases that fail here and not at nginx."""
+    """Return the cases that fail against the gateway but pass against nginx."""
     port = free_port()
     http = f"""\
 access_log off;
@@ -132,10 +134,10 @@ def listens(port: int) -> bool:
 
 
 def failed(program: str, made: Site, port: int) -> dict[str, bool]:
-    """Each case of h2spec by its section and sentence, and whether it failed."""
+    """Return whether each h2spec case failed, keyed by section and title."""
     hosts, report = made.folder / "hosts", made.folder / f"{port}.xml"
     hosts.write_text(f"127.0.0.1 localhost {HOSTNAME}\n")
-    # It resolves the hostname that it asks for, and knows no other way to reach a server.
+    # h2spec can only reach a server by resolving the hostname that it requests.
     script = 'mount --bind "$0" /etc/hosts && exec "$@"'
     resolving = ("unshare", "--map-root-user", "--mount", "sh", "-c", script, str(hosts))
     options = ("--strict", "--tls", "--insecure", "--host", HOSTNAME, "--port", str(port))
@@ -155,7 +157,7 @@ TESTERS: dict[str, tuple[Tester, str]] = {
 
 
 def main(argv: Sequence[str]) -> int:
-    """Run one tester; 0 if docs/tls.md has a reason for all that it found."""
+    """Run one scanner and return 0 if docs/tls.md explains all of its findings."""
     if len(argv) != 1 or argv[0] not in TESTERS:
         print(__doc__, file=sys.stderr)
         return 2

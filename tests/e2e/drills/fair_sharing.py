@@ -1,8 +1,9 @@
-"""One app that does not answer, and one caller that takes all it can get: who else notices?
+"""Checks that an unresponsive app or a greedy caller does not slow down other apps.
 
-`python -m tests.e2e.drills.fair_sharing [--waiting 1000] [--seconds 15] [--short]`. First 1,000
-requests from many addresses wait for one slow app, then as many from one address, which also tries
-again and again for more. Prints the latency of other apps; exit code 1 when it rose.
+`python -m tests.e2e.drills.fair_sharing [--waiting 1000] [--seconds 15] [--short]` first has 1,000
+requests from many addresses wait on one slow app. It then repeats this from a single address that
+also keeps opening more connections. The drill prints the latency of the other apps and exits with 1
+if it increased.
 """
 
 from __future__ import annotations
@@ -21,11 +22,11 @@ from tests.support.upstreams import Connection
 
 MOST_RATIO = 1.2
 _GREED = 200
-"""Connections a second that the greedy address tries for on top."""
+"""Additional connection attempts per second from the greedy address."""
 
 
 class Slow:
-    """An app that answers nobody until it is told to."""
+    """An app that does not respond until it is released."""
 
     def __init__(self) -> None:
         self.answer = threading.Event()
@@ -40,7 +41,7 @@ class Slow:
 def crowd(
     gateway: Gateway, host: Host, sources: Sequence[str], args: argparse.Namespace
 ) -> tuple[Many, Many]:
-    """The requests that wait, and those that are tried for on top for as long as we look."""
+    """Open the waiting requests, then keep attempting more during the measurement."""
     request = f"GET / HTTP/1.1\r\nHost: {host.hostname}\r\n\r\n".encode()
     waiting, more = Many(gateway.port), Many(gateway.port)
     waiting.add(args.waiting, sources, request, rate=1_000)
@@ -55,7 +56,7 @@ def crowd(
 
 
 def drill(args: argparse.Namespace) -> tuple[str, bool]:
-    """Return the figure and whether it is good enough."""
+    """Return a summary and whether the result is within the limits."""
     cluster = Cluster(enrolled=8)
     paced = None
     try:
@@ -104,7 +105,7 @@ def drill(args: argparse.Namespace) -> tuple[str, bool]:
 
 
 def main(argv: Sequence[str]) -> int:
-    """Run the drill and print its figure."""
+    """Run the drill and print the result."""
     parser = argparse.ArgumentParser("fair", description=(__doc__ or "").partition("\n")[0])
     parser.add_argument("--waiting", type=int, default=1_000)
     parser.add_argument("--seconds", type=float, default=15.0, help="of each part")

@@ -1,10 +1,10 @@
-"""Does an ordinary day wake anybody? Deploys, restarts and a scanner, while nothing is wrong.
+"""Checks that routine deploys, restarts and scanner traffic raise no critical problems.
 
-`python -m tests.e2e.drills.false_alarms [--minutes 15] [--short]`. Two clusters of two gateways
-each share the state. In 15 minutes, 100 apps are deployed: both hosts of each restart one after the
-other, every fourth without a word, and its record changes. 20 times a gateway restarts in order.
-Clients use the gateways that a load balancer would, and one client looks for hostnames. Prints the
-figure last; exit code 1 if a gateway listed a critical problem.
+`python -m tests.e2e.drills.false_alarms [--minutes 15] [--short]` runs two clusters of two gateways
+on a shared state. In 15 minutes it performs 100 deploys, each of which changes an app's record and
+restarts its two hosts one at a time, every fourth without deregistering. Gateways restart
+gracefully 20 times. Clients pick gateways as a load balancer would, and one client scans for
+hostnames. The drill prints its result last and exits with 1 if a gateway listed a critical problem.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ from tests.support.state_stores import BUCKET
 
 CLUSTERS = ("c1", "c2")
 APPS = 6
-"""Of each cluster."""
+"""The number of apps per cluster."""
 DEPLOY_SECONDS = 9.0
 RESTART_SECONDS = 44.0
 SETTINGS = {
@@ -42,7 +42,7 @@ SETTINGS = {
 
 
 class Day:
-    """What goes on, in threads, until `over`."""
+    """Simulates routine activity in threads until it is stopped."""
 
     def __init__(self, clusters: Federation) -> None:
         self._clusters = clusters
@@ -56,10 +56,10 @@ class Day:
         self.over = threading.Event()
         self.counts: Counter[str] = Counter()
         self.problems: dict[tuple[str, str], str] = {}
-        """The messages of all that was ever listed, by severity and id."""
+        """The message of every problem that was listed, keyed by severity and ID."""
 
     def run(self, seconds: float) -> None:
-        """Let it go on for so long."""
+        """Run the simulation for the given number of seconds."""
         tasks = [
             (self._deploy, DEPLOY_SECONDS),
             (self._restart, RESTART_SECONDS),
@@ -82,14 +82,14 @@ class Day:
             due += every
             task()
 
-    # ---- what operators do ----
+    # ---- operator actions ----
 
     def _deploy(self) -> None:
-        """Restart both hosts of an app, and change what is decided about it."""
+        """Restart both hosts of an app and update the app's record."""
         app = next(self._deploys)
         number = self.counts["deploys"]
         record = {"labels": {"release": f"{number}"}}
-        with suppress(OSError):  # it has just begun to restart
+        with suppress(OSError):  # the gateway has just started to restart
             self._up[0].internal(f"/api/v3/apps/{app}", "PUT", record)
         for place, host in enumerate(self._hosts[app]):
             self.counts["hosts restarted"] += 1
@@ -104,21 +104,21 @@ class Day:
             cluster.beating.discard(host)
             host.upstream.close()
         cluster.hosts.remove(host)
-        # As long as a small program takes to start.
+        # Roughly the startup time of a small program.
         time.sleep(0.5)
         again = cluster.host(app=host.apps, host_id=host.host_id, wait=False)
         self.over.wait(2.0)
         return again
 
     def _restart(self) -> None:
-        """Restart a gateway in order. The load balancer has left it before."""
+        """Remove a gateway from the simulated load balancer and restart it gracefully."""
         gateway = self._up.pop(0)
         end(gateway)
         gateway.start()
         self._up.append(gateway)
         self.counts["gateways restarted"] += 1
 
-    # ---- what clients do ----
+    # ---- client actions ----
 
     def _visit(self) -> None:
         app = random.choice([*self._hosts])
@@ -137,7 +137,7 @@ class Day:
             return random.choice(self._up[:3]).ask(hostname, target).status
         return 0
 
-    # ---- what is told ----
+    # ---- reported problems ----
 
     def _look(self) -> None:
         for gateway in self._up[:3]:
@@ -149,7 +149,7 @@ class Day:
 
 
 def second_gateways(clusters: Federation) -> Sequence[Gateway]:
-    """Start one more gateway in each cluster, which the directory lists."""
+    """Start a second gateway in each cluster and list it in the directory."""
     ports = {one: free_port() for one in CLUSTERS}
     for one, port in ports.items():
         clusters.urls[one].append(clusters._url(one, port))
@@ -158,7 +158,7 @@ def second_gateways(clusters: Federation) -> Sequence[Gateway]:
 
 
 def main(argv: Sequence[str]) -> int:
-    """Run the day and print what was told."""
+    """Run the simulation and print the reported problems."""
     parser = argparse.ArgumentParser("noise", description=(__doc__ or "").partition("\n")[0])
     parser.add_argument("--minutes", type=float, default=15.0)
     parser.add_argument("--short", action="store_true", help="for 2 minutes, at the same pace")

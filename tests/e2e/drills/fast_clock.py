@@ -1,7 +1,7 @@
-"""An event loop whose clock stands still while anything runs, and passes over all waiting.
+"""An event loop with a virtual clock that skips all waiting.
 
-A day takes as long as what happens in it. Only for what waits by the loop: nothing may come from
-another process, for which no time would pass.
+The clock stands still while code runs, so a simulated day takes only as long as the work in it. Do
+not use it with other processes, because they get no real time to respond.
 """
 
 import asyncio
@@ -11,7 +11,7 @@ from typing import Any
 
 
 class FastClock(asyncio.SelectorEventLoop):
-    """A loop that begins at 0 s."""
+    """An event loop whose clock starts at zero."""
 
     def __init__(self) -> None:
         self.now = 0.0
@@ -23,14 +23,16 @@ class FastClock(asyncio.SelectorEventLoop):
 
 
 class _Jump(selectors.BaseSelector):
-    """A selector that moves the clock on in place of waiting."""
+    """A selector that advances the clock instead of waiting."""
 
     def __init__(self, clock: FastClock) -> None:
         self._clock = clock
         self._real = selectors.DefaultSelector()
 
     def select(self, timeout: float | None = None) -> list[tuple[selectors.SelectorKey, int]]:
-        """See `selectors.BaseSelector`; without a timer a thread is awaited, as it is anywhere."""
+        """Advance the clock by `timeout`. Without a timeout, block until a thread wakes
+        the loop.
+        """
         ready = self._real.select(None if timeout is None else 0)
         if not ready and timeout:
             self._clock.now += timeout

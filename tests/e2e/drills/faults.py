@@ -1,10 +1,10 @@
-"""Requests to three clusters whose gateways, hosts and wires fail in every way (contract 5).
+"""Injects gateway, host and network faults into three clusters under load (contract 5).
 
-`python -m tests.e2e.drills.faults [--requests 10000] [--seed 1]`. Says how long requests took
-against their deadline, and fails when a write was done twice or by a cluster that does not own its
-app, a request went two hops, somebody was asked who is not in the directory, a caller was told
-wrongly how much had left, or a request took longer than its deadline and 250 ms. Prints the figure
-last.
+`python -m tests.e2e.drills.faults [--requests 10000] [--seed 1]` reports request durations relative
+to the deadline and prints its result last. It fails if a write ran twice or outside the app's owner
+cluster, a request took two hops, an address outside the directory was contacted, a caller was
+misinformed about how much of its request had been sent, or a request exceeded its deadline by more
+than 250 ms.
 """
 
 from __future__ import annotations
@@ -34,9 +34,9 @@ BEYOND = 0.25
 CLIENTS = 40
 METHODS = ("GET", "GET", "GET", "HEAD", "OPTIONS", "POST", "PUT", "PATCH", "DELETE", "PURGE")
 READS = ("GET", "HEAD", "OPTIONS")
-# What a wire does, and how often beside the others.
+# Network failure modes, chosen at random.
 MODES = ("refuse", "reset", "hang", "drop", "mute", "die")
-# What a host does with a request, in thousandths; else it answers.
+# Host faults per 1,000 requests. All other requests get a normal response.
 FAULTS = {"early": 30, "late": 30, "half": 20, "hang": 8, "slow": 60, "500": 30, "then close": 60}
 _TOLD = {"none": 0, "partial": 1, "full": 1}
 
@@ -55,13 +55,13 @@ class Outcome:
 
 @dataclass
 class Drill:
-    """The clusters under test, and what was seen of each request."""
+    """The clusters under test and the observations for each request."""
 
     clusters: Wired
     rng: random.Random
     apps: dict[str, str] = field(default_factory=dict)
     outcomes: list[Outcome] = field(default_factory=list)
-    # (number of a request) -> (cluster, was it whole, how many gateways it came through)
+    # request number -> (cluster, whether it was complete, number of gateways passed)
     arrivals: dict[int, list[tuple[str, bool, int]]] = field(default_factory=dict)
     over: threading.Event = field(default_factory=threading.Event)
     lock: threading.Lock = field(default_factory=threading.Lock)
@@ -69,7 +69,7 @@ class Drill:
     # ---- hosts ----
 
     def host(self, cluster: str) -> Script:
-        """The script of a cluster's hosts."""
+        """Return the script that a cluster's hosts run."""
 
         def script(connection: Connection) -> None:
             while True:
@@ -121,10 +121,10 @@ class Drill:
         with self.lock:
             self.arrivals.setdefault(number, []).append((cluster, whole, hops))
 
-    # ---- wires ----
+    # ---- network faults ----
 
     def break_wires(self) -> None:
-        """Break one wire after the other, each in some way for a moment."""
+        """Briefly break one network path at a time, in a random way."""
         while not self.over.wait(0.05 + self.rng.random() * 0.4):
             wire = self.clusters.wires[self.rng.choice(list(self.clusters.wires))]
             wire.set(self.rng.choice(MODES))
@@ -134,7 +134,7 @@ class Drill:
     # ---- clients ----
 
     async def client(self, numbers: list[int], canary: int) -> None:
-        """Ask one request after the other until there are none left."""
+        """Send requests sequentially until none are left."""
         while numbers:
             number = numbers.pop()
             app = self.rng.choice(list(self.apps))
@@ -169,10 +169,10 @@ class Drill:
         finally:
             writer.close()
 
-    # ---- what must hold ----
+    # ---- invariants ----
 
     def faults(self) -> list[str]:
-        """What went against the contract, in lines."""
+        """Return one line for each contract violation."""
         found = []
         for outcome in self.outcomes:
             came = self.arrivals.get(outcome.number, [])
@@ -192,7 +192,7 @@ class Drill:
         return found
 
     def logged(self) -> list[dict[str, Any]]:
-        """Each request in the log of the gateway that its client asked, the slowest last."""
+        """Return each request's log entry from its entry gateway, slowest last."""
         found = []
         for one in self.clusters.gateways:
             for line in (self.clusters.folder / f"{one}.log").read_text().splitlines():
@@ -239,7 +239,7 @@ async def _load(drill: Drill, numbers: list[int], canary: int) -> None:
 
 @contextlib.contextmanager
 def _canary() -> Any:
-    """A listener that nobody may connect to: its port, and who did."""
+    """Run a listener that must never be contacted, and yield its port and connections."""
     called: list[object] = []
     with socket.create_server(("127.0.0.1", 0)) as listening:
 

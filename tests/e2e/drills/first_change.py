@@ -17,7 +17,7 @@ MOST_SECONDS = 15 * 60
 
 
 def main() -> int:
-    """Make the change; 0 if each step ends as the page says, in time."""
+    """Make the change and return 0 if every step behaves as documented and finishes in time."""
     environment = os.environ | {"RUN_WITHOUT_UV": "1", "PIP_NO_CACHE_DIR": "1"}
     environment.pop("PYTHONPYCACHEPREFIX", None)
     began = time.monotonic()

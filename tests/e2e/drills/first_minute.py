@@ -1,7 +1,7 @@
-"""How soon `./run demo` is READY in a new clone of the last commit, with a new HOME (17.29).
+"""Measures the time until `./run demo` is READY in a fresh clone with an empty HOME (17.29).
 
-`python -m tests.e2e.drills.first_minute`. Needs uv on the PATH, and the package index. Tries pip
-and uv, each with and without a C compiler, and each of these also with the usual ports taken.
+`python -m tests.e2e.drills.first_minute` requires uv on the PATH and access to the package index.
+It tries pip and uv, with and without a C compiler, and with the default ports free or in use.
 """
 
 import json
@@ -28,7 +28,7 @@ _COMPILER = re.compile(r"(^|-)(cc|gcc|clang|tcc|c89|c99|[cg]\+\+)($|-)")
 
 
 def _programs(folder: Path, *, uv: bool, compiler: bool) -> str:
-    """Return a PATH with the programs of this machine, but for those to be left out."""
+    """Return a PATH with this machine's programs, optionally without uv or a compiler."""
     found = {path.name: path for path in Path("/usr/bin").iterdir()}
     found |= {"python3": Path(sys.executable).resolve(), "uv": Path(str(shutil.which("uv")))}
     folder.mkdir()
@@ -39,14 +39,14 @@ def _programs(folder: Path, *, uv: bool, compiler: bool) -> str:
 
 
 def _until_ready(clone: Path, environment: dict[str, str]) -> float:
-    """Start the demo, write to an app, and end the demo. Return the seconds until READY."""
+    """Start the demo, write to an app, and stop the demo. Return the seconds until READY."""
     begun = time.monotonic()
     with subprocess.Popen(
         ["./run", "demo"], cwd=clone, env=environment, stdout=subprocess.PIPE, text=True
     ) as demo:
         try:
             assert demo.stdout is not None
-            assert "READY\n" in demo.stdout  # which reads as far as that
+            assert "READY\n" in demo.stdout  # reads the output up to that line
             seconds = time.monotonic() - begun
             facts = json.loads((clone / ".demo/demo.json").read_text())
             assert ask(facts, "/counter", "POST")[0] == 200
@@ -56,10 +56,10 @@ def _until_ready(clone: Path, environment: dict[str, str]) -> float:
 
 
 def _twice(*, uv: bool, compiler: bool, taken: bool) -> tuple[float, float]:
-    """Return the seconds of the first and of the second start."""
+    """Return the duration of the first and second start in seconds."""
     with tempfile.TemporaryDirectory() as home, ExitStack() as stack:
         for port in USUAL_PORTS if taken else ():
-            with suppress(OSError):  # it is taken already
+            with suppress(OSError):  # the port is already in use
                 stack.enter_context(socket.create_server(("127.0.0.1", port)))
         clone = Path(home, "clone")
         subprocess.run(["git", "clone", "--quiet", REPO, clone], check=True)
@@ -70,7 +70,7 @@ def _twice(*, uv: bool, compiler: bool, taken: bool) -> tuple[float, float]:
 
 
 def main() -> int:
-    """Run the drill; 0 if each start is in time."""
+    """Run the drill and return 0 if every start is fast enough."""
     if shutil.which("uv") is None:
         print("skipped: uv is not installed")
         return 0

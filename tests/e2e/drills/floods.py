@@ -1,9 +1,10 @@
-"""A flood on the bus, and a gateway that is too slow for it: who else notices, what is left of it?
+"""Floods NATS faster than a gateway can consume, and measures the impact and the recovery.
 
-`python -m tests.e2e.drills.floods [--rate 500000] [--seconds 60] [--workers 1] [--short]`. Messages
-that look valid (unsigned, badly signed, of unknown hosts, replays, strangers) come at a rate a
-minute; then so many large ones at once that the bus gives the gateway up. Prints memory, what was
-counted, the latency of traffic and when the pool was right again; exit code 1 when it was not.
+`python -m tests.e2e.drills.floods [--rate 500000] [--seconds 60] [--workers 1] [--short]` sends
+plausible messages (unsigned, badly signed, replayed, or from unknown hosts) at the given rate per
+minute. It then sends a burst of large messages so that NATS disconnects the gateway as a slow
+consumer. The drill prints memory use, counters, request latency and the host pool's recovery time,
+and exits with 1 if a limit is exceeded.
 """
 
 from __future__ import annotations
@@ -23,10 +24,11 @@ from tests.support.gateway import Cluster, Gateway, Host, identity_of, wait_unti
 from tests.support.servers import Nats
 
 MOST_MIB = 64.0
-"""Twice what may wait to be handled."""
+"""Twice the size of the pending message queue."""
 MOST_MS = 3.0
-"""That the 99th percentile may rise by: a request passes the loop several times, and each time
-messages may be handled for a millisecond before it."""
+"""Allowed p99 increase. A request takes several loop iterations, and each may first spend a
+millisecond on messages.
+"""
 HEARTBEAT = 5.0
 _LOG_BYTES = 8_000
 _SLICE = 0.02
@@ -35,7 +37,7 @@ _KINDS = 2_000
 
 
 def messages(cluster: Cluster, hosts: Sequence[Host], count: int = _KINDS) -> list[bytes]:
-    """What a flood is made of: `count` of each kind, as the bus takes them."""
+    """Return `count` flood messages of each kind, encoded for NATS."""
     out = []
     replays = [host.message(MessageKind.HEARTBEAT) for host in hosts]
     for number in range(count):
@@ -80,14 +82,14 @@ def _publish(subject: str, payload: bytes) -> bytes:
 
 
 class Flooder:
-    """A connection to the bus of its own, which sends what it is given at a rate."""
+    """A dedicated NATS connection that sends messages at a fixed rate."""
 
     def __init__(self, port: int) -> None:
         self._socket = socket.create_connection(("127.0.0.1", port), 5)
         self._socket.sendall(b'CONNECT {"verbose":false,"pedantic":false,"name":"flood"}\r\n')
 
     def send(self, batch: Sequence[bytes], rate: float, seconds: float, peak: Peak) -> int:
-        """Send so many a second, in turn; returns how many that were."""
+        """Send the batch repeatedly at `rate` messages per second and return the number sent."""
         start, sent, looked = time.monotonic(), 0, 0.0
         while (passed := time.monotonic() - start) < seconds:
             due = int(passed * rate) - sent
@@ -103,7 +105,7 @@ class Flooder:
         return sent
 
     def burst(self, data: bytes, times: int) -> None:
-        """Send as fast as the bus takes it."""
+        """Send as fast as NATS accepts the data."""
         self._socket.settimeout(10)
         for _ in range(times):
             self._socket.sendall(data)
@@ -119,7 +121,7 @@ class Flooder:
 
 
 def counted(gateway: Gateway) -> dict[str, float]:
-    """What the gateway has counted of the bus."""
+    """Return the gateway's NATS counters."""
     return {
         name: value
         for name, value in metrics(gateway).items()
@@ -130,7 +132,7 @@ def counted(gateway: Gateway) -> dict[str, float]:
 
 
 def right_again(cluster: Cluster, gateway: Gateway, hosts: Sequence[Host]) -> float:
-    """Seconds until all hosts are healthy and a new one is routed."""
+    """Return the seconds until all hosts are healthy and a new host receives traffic."""
     start = time.monotonic()
     new = cluster.host(wait=False)
     names = [host.host_id for host in (*hosts, new)]
@@ -147,7 +149,7 @@ def right_again(cluster: Cluster, gateway: Gateway, hosts: Sequence[Host]) -> fl
 
 
 def drill(args: argparse.Namespace) -> tuple[str, bool]:
-    """Return the figure and whether it is good enough."""
+    """Return a summary and whether the result is within the limits."""
     nats = Nats("max_pending: 4194304\nwrite_deadline: 500ms").start()
     cluster = Cluster(nats=nats, enrolled=_HOSTS + 8)
     paced = flooder = None
@@ -183,7 +185,7 @@ def drill(args: argparse.Namespace) -> tuple[str, bool]:
                 f"refused or dropped {known:g}, pool right after {again:.1f} s",
                 flush=True,
             )
-            # A gateway that stands still for a moment is a slow consumer; so is one in a burst.
+            # A gateway becomes a slow consumer when it stalls briefly or receives a burst.
             gateway.freeze()
             subject = f"smartgw.{cluster.cluster_id}.host.big.announce"
             large = _publish(subject, b"z" * 60_000) * 50
@@ -231,13 +233,13 @@ def judge(
     right: float,
     said: int,
 ) -> list[str]:
-    """What was not as it must be."""
+    """Return the limits that were violated."""
     faults = []
     if flooded.lost or after.lost or flooded.p99 > quiet.p99 + MOST_MS:
         faults.append("traffic was harmed")
     if peak.grown > MOST_MIB:
         faults.append(f"memory grew by {peak.grown:.0f} MiB")
-    # A stranger's first message is neither refused nor dropped, it is provisional.
+    # The first message from an unknown host is held provisionally, not rejected or dropped.
     if known < sent * 0.7:
         faults.append("not all was counted")
     if right > 2 * HEARTBEAT:
@@ -248,7 +250,7 @@ def judge(
 
 
 def main(argv: Sequence[str]) -> int:
-    """Run the drill and print its figure."""
+    """Run the drill and print the result."""
     parser = argparse.ArgumentParser("floods", description=(__doc__ or "").partition("\n")[0])
     parser.add_argument("--rate", type=float, default=500_000.0, help="messages a minute")
     parser.add_argument("--seconds", type=float, default=60.0, help="of flood")

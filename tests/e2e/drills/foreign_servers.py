@@ -1,8 +1,8 @@
-"""Addresses in rules at real nginx and Caddy (contract 15.9): `python -m
-tests.e2e.drills.foreign_servers`.
+"""Tests URL upstreams against real nginx and Caddy servers (contract 15.9).
 
-Each serves over TLS with a good certificate and with bad ones. Ends with how many answers were as
-they must be, and how many requests reached a server that has proven nothing.
+In `python -m tests.e2e.drills.foreign_servers`, each server uses TLS with one valid and several
+invalid certificates. The drill reports how many responses were correct and how many requests
+reached an unverified server.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ REQUESTS = 50
 
 
 class Site(NamedTuple):
-    """A port with a certificate, whose requests are logged in `folder`. `host`: how it is asked."""
+    """A TLS server on `port` that logs requests in `folder` and is addressed as `host`."""
 
     name: str
     folder: Path
@@ -40,7 +40,7 @@ class Site(NamedTuple):
 
 
 def sites_of(folder: Path, clusters: Ruled) -> list[Site]:
-    """Write the certificates: good, for another name, expired, and of a stranger's authority."""
+    """Write four certificates: valid, wrong name, expired, and signed by an unknown CA."""
     now = time.time()
     stranger = new_authority("a stranger", FAR, now)
     certificates = {
@@ -56,13 +56,13 @@ def sites_of(folder: Path, clusters: Ruled) -> list[Site]:
         place.mkdir(parents=True)
         (place / "chain.pem").write_bytes(chain)
         (place / "key.pem").write_bytes(key)
-        # Hosts may be in 127.0.0.0/8 only.
+        # Only addresses in 127.0.0.0/8 are allowed for hosts.
         found.append(Site(name, place, free_port(), "[::1]" if name == "network" else FAR))
     return found
 
 
 def nginx(folder: Path, sites: list[Site]) -> list[str]:
-    """Write its configuration. Return its command."""
+    """Write the nginx configuration and return the command line."""
     kinds = ("client_body", "proxy", "fastcgi", "uwsgi", "scgi")
     lines = [f"{kind}_temp_path {folder}/{kind};" for kind in kinds]
     for site in sites:
@@ -78,7 +78,7 @@ def nginx(folder: Path, sites: list[Site]) -> list[str]:
 
 
 def caddy(folder: Path, sites: list[Site]) -> list[str]:
-    """Write its configuration. Return its command."""
+    """Write the Caddy configuration and return the command line."""
     lines = ["{", "admin off", "auto_https off", "}"]
     for site in sites:
         lines += [
@@ -95,7 +95,7 @@ def caddy(folder: Path, sites: list[Site]) -> list[str]:
 
 
 def main() -> int:
-    """Return 1 if an answer was wrong, or a request reached a server that proves nothing."""
+    """Return 1 if a response was wrong or a request reached an unverified server."""
     right = wrong = leaked = 0
     with tempfile.TemporaryDirectory() as name, Ruled(Path(name), connect_timeout=10.0) as clusters:
         gateway = clusters.gateways["c1"]

@@ -1,10 +1,10 @@
-"""Real apps behind the demo: do they know who asked them, and at which URL?
+"""Checks that real web frameworks behind the demo see the correct client address and URL.
 
-`python -m tests.e2e.drills.frameworks [NAME ...] [--env DIR]`. Each app is asked in the hardest
-setting: two hosts behind sidecars, at a cluster that does not own it, behind nginx that ends TLS at
-a port of its own. FastAPI is asked in every other as well. Prints a line for each, exit code 1 for
-a fault. The apps and their settings are those of docs/apps.md. Needs nginx, node, npm and git, and
-the registries of Python's and Node's packages.
+`python -m tests.e2e.drills.frameworks [NAME ...] [--env DIR]` tests each app in the most complex
+setup: two hosts behind sidecars, reached through a non-owner cluster, behind an nginx that
+terminates TLS on its own port. FastAPI is also tested in all other setups. The drill prints one
+line per setup and exits with 1 on failure. The apps are configured as in docs/apps.md. Requires
+nginx, node, npm, git, and access to the Python and Node package registries.
 """
 
 from __future__ import annotations
@@ -39,12 +39,12 @@ from tests.support.servers import free_port
 
 FOLDER = DATA_DIR / "apps"
 BALANCER = "127.0.0.2"
-"""From where nginx asks the gateways, so that it can be told from their other clients."""
+"""The source address of nginx, which distinguishes it from other clients."""
 
 
 @dataclass(frozen=True, slots=True)
 class App:
-    """How an app of tests/data/apps is started at port 3000, and used."""
+    """How to start an app from tests/data/apps on port 3000, and how to exercise it."""
 
     command: str
     visit: visits.Visit
@@ -63,12 +63,12 @@ APPS: Mapping[str, App] = {
 }
 SDK = "uvicorn --port 3000 --timeout-keep-alive 90 fastapi_sdk:app"
 EVERYWHERE = "fastapi"
-"""The app that is asked in every setting."""
+"""The app that is tested in every setup."""
 NEEDED = ("nginx", "node", "npm", "git")
 
 
 class Stage:
-    """A demo, nginx before each of its gateways, and the packages that the apps need."""
+    """A demo with nginx in front of each gateway, plus the packages that the apps need."""
 
     def __init__(self, beside: Beside, environment: Path) -> None:
         self.beside = beside
@@ -115,7 +115,7 @@ class Stage:
         self.beside.trust(f"{BALANCER}/32")
 
     def place(self, app: str, cluster_id: str, *, balanced: bool) -> Place:
-        """Return where the clients of an app ask for it."""
+        """Return the endpoint at which clients reach an app."""
         port = self.ports[cluster_id, balanced]
         origin = f"{'https' if balanced else 'http'}://{app}.{self.beside.facts['base_domain']}"
         folder = self.beside.folder / app
@@ -124,7 +124,7 @@ class Stage:
     def start(
         self, command: str, folder: Path, variables: Mapping[str, str] | None = None
     ) -> tuple[Program, int]:
-        """Start an app as docs/apps.md does, but at a free port; returns that too."""
+        """Start an app as in docs/apps.md but on a free port, and return the program and port."""
         port = free_port()
         argv = shlex.split(command.replace("3000", str(port)))
         if (program := self.environment / "python/bin" / argv[0]).exists():
@@ -142,7 +142,7 @@ class Stage:
 
 
 def certify(path: Path) -> None:
-    """Write a certificate that vouches for itself, with its key."""
+    """Write a self-signed certificate and its key."""
     key = ec.generate_private_key(ec.SECP256R1())
     name = x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, "balancer")])
     names = [x509.DNSName("*.smart-app.localhost"), x509.IPAddress(ip_address("127.0.0.1"))]
@@ -161,7 +161,7 @@ def certify(path: Path) -> None:
 
 
 def prepare(environment: Path) -> None:
-    """Install what the apps need into a folder, beside copies of them."""
+    """Copy the apps to a directory and install their dependencies there."""
     shutil.copytree(FOLDER, environment, dirs_exist_ok=True)
     python = environment / "python"
     packages = ["-r", str(FOLDER / "requirements.txt"), str(REPO)]
@@ -182,7 +182,7 @@ def prepare(environment: Path) -> None:
 
 @contextlib.contextmanager
 def served(stage: Stage, name: str, app: str, hosts: int, *, sdk: bool) -> Iterator[None]:
-    """Serve an app by so many hosts, each an app's process of its own."""
+    """Serve an app from the given number of hosts, each with its own process."""
     beside = stage.beside
     folder = beside.folder / app
     folder.mkdir()
@@ -205,7 +205,7 @@ def served(stage: Stage, name: str, app: str, hosts: int, *, sdk: bool) -> Itera
 
 
 def with_sdk(stage: Stage, app: str, host_id: str) -> Program:
-    """Start an app that is a host of its own, and wait until a gateway has it in its table."""
+    """Start an app that uses the SDK and wait until a gateway lists it as a host."""
     beside = stage.beside
     cluster = beside.clusters[owner(app, list(beside.clusters))]
     key = beside.folder / f"{host_id}.seed"
@@ -241,7 +241,7 @@ def with_sdk(stage: Stage, app: str, host_id: str) -> Program:
 
 
 def visit(stage: Stage, name: str, app: str, cluster_id: str, told: str, *, balanced: bool) -> bool:
-    """Use an app as its clients do, print what was right or wrong, and return which."""
+    """Exercise an app like a real client, print the outcome, and return whether it passed."""
     place = stage.place(app, cluster_id, balanced=balanced)
     with Relay(place.port, CLIENT):
         try:
@@ -258,7 +258,7 @@ def visit(stage: Stage, name: str, app: str, cluster_id: str, told: str, *, bala
 
 
 def drill(names: Sequence[str], environment: Path, folder: Path) -> tuple[str, bool]:
-    """Return the figure and whether every app was right."""
+    """Return a summary and whether every app passed."""
     prepare(environment)
     results: list[bool] = []
     with Beside(folder) as beside:
@@ -287,7 +287,7 @@ def drill(names: Sequence[str], environment: Path, folder: Path) -> tuple[str, b
 
 
 def main(argv: Sequence[str]) -> int:
-    """Run the drill and print its figure."""
+    """Run the drill and print the result."""
     parser = argparse.ArgumentParser("frameworks", description=(__doc__ or "").partition("\n")[0])
     parser.add_argument("names", nargs="*", metavar="NAME", help=f"of {', '.join(APPS)}")
     parser.add_argument("--env", type=Path, help="folder that keeps the packages for the next time")

@@ -1,8 +1,9 @@
-"""Load on a gateway while its generations follow one another: how many requests are lost?
+"""Counts the requests lost while a gateway under load hands over to new generations.
 
-`python -m tests.e2e.drills.handover [--connections 100000] [--handovers 4] [--handler-ms 0]
-[--workers 1] [--restart]`. With `--restart` the sockets are a service manager's and the gateway
-is ended and started instead of handing over. Prints the figure last; exit code 1 when one is lost.
+Run it with `python -m tests.e2e.drills.handover [--connections 100000] [--handovers 4]
+[--handler-ms 0] [--workers 1] [--restart]`. With `--restart`, a service manager owns the sockets
+and the gateway restarts instead of handing over. The drill prints its result last and exits with 1
+if a request was lost.
 """
 
 from __future__ import annotations
@@ -27,13 +28,13 @@ GRACE_SECONDS = 30.0
 
 @dataclass
 class Load:
-    """The load process: `now` is its last report."""
+    """The load generator process and its latest report."""
 
     process: subprocess.Popen[str]
     now: dict[str, Any] = field(default_factory=dict)
 
     def follow(self) -> None:
-        """Read reports until it is over."""
+        """Read reports until the process exits."""
         assert self.process.stdout is not None
         for line in self.process.stdout:
             self.now = json.loads(line)
@@ -41,7 +42,7 @@ class Load:
                 return
 
     def tell(self) -> None:
-        """Have it go on."""
+        """Signal the process to move on to its next phase."""
         assert self.process.stdin is not None
         self.process.stdin.write("\n")
         self.process.stdin.flush()
@@ -50,7 +51,7 @@ class Load:
 def start_load(
     gateway: Gateway, host: Host, args: argparse.Namespace, hostname: str | None = None
 ) -> Load:
-    """Start the load program, which is also the host from now on; it asks for `hostname`."""
+    """Start the load generator, which requests `hostname` and also acts as the host."""
     port = free_port()
     parent = os.getpid()
     process = subprocess.Popen(
@@ -73,7 +74,7 @@ def start_load(
 
 
 def drill(args: argparse.Namespace) -> dict[str, Any]:
-    """Run the load, and let the generations follow one another at even distances."""
+    """Run the load and perform handovers at regular intervals."""
     cluster = Cluster(enrolled=4)
     changes = {
         "processes": {"shutdown_delay": 0, "drain_timeout": args.drain, "workers": args.workers},
@@ -125,7 +126,7 @@ def drill(args: argparse.Namespace) -> dict[str, Any]:
 
 
 def parse(argv: Sequence[str]) -> argparse.Namespace:
-    """Read the options of a drill."""
+    """Parse the command-line options."""
     parser = argparse.ArgumentParser("handover", description=(__doc__ or "").partition("\n")[0])
     parser.add_argument("--connections", type=int, default=100_000, help="new ones, at least")
     parser.add_argument("--handovers", type=int, default=4)
@@ -139,7 +140,7 @@ def parse(argv: Sequence[str]) -> argparse.Namespace:
 
 
 def main(argv: Sequence[str]) -> int:
-    """Run one drill and print its figure."""
+    """Run one drill and print the result."""
     result = drill(parse(argv))
     if result["why"]:
         print(result["why"])

@@ -1,8 +1,8 @@
-"""Ten thousand hosts announce at once and then send heartbeats: who notices?
+"""Measures the impact of 10,000 hosts that announce at once and then send heartbeats.
 
-`python -m tests.e2e.drills.hosts [--hosts 10000] [--seconds 30] [--workers 1] [--short]`. Prints
-when all were verified, what memory and CPU that took, and the latency of traffic meanwhile; exit
-code 1 when it was too much.
+`python -m tests.e2e.drills.hosts [--hosts 10000] [--seconds 30] [--workers 1] [--short]` prints the
+time to verify all hosts, the memory and CPU used, and the request latency during that time. It
+exits with 1 if a limit is exceeded.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ def _load(load: Load) -> str:
 
 
 def drill(args: argparse.Namespace) -> tuple[str, bool]:
-    """Return the figure and whether it is good enough."""
+    """Return a summary and whether the result is within the limits."""
     cluster = Cluster(enrolled=args.hosts + 2)
     paced = crowd = None
     try:
@@ -94,7 +94,7 @@ def drill(args: argparse.Namespace) -> tuple[str, bool]:
 
 
 def main(argv: Sequence[str]) -> int:
-    """Run the drill and print its figure."""
+    """Run the drill and print the result."""
     parser = argparse.ArgumentParser("hosts", description=(__doc__ or "").partition("\n")[0])
     parser.add_argument("--hosts", type=int, default=10_000)
     parser.add_argument("--seconds", type=float, default=30.0, help="from the announcement on")

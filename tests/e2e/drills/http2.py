@@ -1,7 +1,7 @@
-"""Frames that no honest client sends, against a real gateway: `python -m tests.e2e.drills.http2`.
+"""Sends hostile HTTP/2 frames to a real gateway: `python -m tests.e2e.drills.http2`.
 
-Each case goes over a connection of its own, by prior knowledge and over TLS. Its request is served,
-or refused without a host seeing it; then a plain request must be answered.
+Each case uses its own connection, both with prior knowledge and over TLS. The request must either
+be served or be rejected before it reaches a host, and a normal request must succeed afterward.
 """
 
 from __future__ import annotations
@@ -28,12 +28,12 @@ DATA, HEADERS, PRIORITY, RST_STREAM, SETTINGS, PING, GOAWAY, WINDOW, CONTINUATIO
 )
 END_STREAM, END_HEADERS = 1, 4
 SECONDS = 1.0
-"""Until what may have no answer is left alone."""
+"""How long to wait in cases that may never get a response."""
 Pair = tuple[bytes, bytes]
 
 
 class Want(StrEnum):
-    """What must become of a case; in each the gateway lives on, and hosts see nothing malformed."""
+    """The expected outcome. The gateway must always survive and forward nothing malformed."""
 
     SERVED = "served"
     REFUSED = "refused"
@@ -54,7 +54,7 @@ def frame(kind: int, flags: int, stream: int, payload: bytes = b"") -> bytes:
 
 
 def literal(name: bytes, value: bytes) -> bytes:
-    """A field without indexing, its octets as they are (RFC 7541 6.2.2)."""
+    """Encode a header as a raw literal without indexing (RFC 7541 6.2.2)."""
     return b"\0" + _string(name) + _string(value)
 
 
@@ -69,31 +69,31 @@ def _string(octets: bytes) -> bytes:
 
 
 def head(*more: Pair, without: bytes | None = None, **changed: bytes) -> bytes:
-    """The field section of a GET; `changed`: pseudo fields by their names."""
+    """Encode the header block of a GET. Keyword arguments override pseudo-headers."""
     pseudo = {"method": b"GET", "scheme": b"http", "path": b"/p", "authority": HOSTNAME} | changed
     pairs = [(b":" + name.encode(), value) for name, value in pseudo.items()]
     return b"".join(literal(*pair) for pair in [*pairs, *more] if pair[0] != without)
 
 
 def request(section: bytes, stream: int = 1, body: bytes | None = None) -> bytes:
-    """A whole request."""
+    """Encode a complete request."""
     if body is None:
         return frame(HEADERS, END_STREAM | END_HEADERS, stream, section)
     return frame(HEADERS, END_HEADERS, stream, section) + frame(DATA, END_STREAM, stream, body)
 
 
 def field(name: bytes, value: bytes) -> bytes:
-    """A GET with one more field."""
+    """Encode a GET with one extra header."""
     return request(head((name, value)))
 
 
 def post(body: bytes, *more: Pair) -> bytes:
-    """A POST with more fields."""
+    """Encode a POST with extra headers."""
     return request(head(*more, method=b"POST"), 1, body)
 
 
 def served() -> Iterator[tuple[str, bytes]]:
-    """Odd, and right."""
+    """Yield unusual but valid requests."""
     yield "plain", request(head())
     yield "te: trailers", field(b"te", b"trailers")
     yield "host without authority", request(head((b"host", HOSTNAME), without=b":authority"))
@@ -102,7 +102,7 @@ def served() -> Iterator[tuple[str, bytes]]:
 
 
 def refused() -> Iterator[tuple[str, bytes]]:
-    """What could mean something else to a host of HTTP/1."""
+    """Yield requests that an HTTP/1 host could misinterpret."""
     smuggled = b"GET /smuggled HTTP/1.1\r\nHost: a\r\n\r\n"
     chunked = (b"transfer-encoding", b"chunked")
     yield "transfer-encoding", post(b"0\r\n\r\n" + smuggled, chunked)
@@ -150,7 +150,7 @@ def refused() -> Iterator[tuple[str, bytes]]:
 
 
 def ended() -> Iterator[tuple[str, bytes]]:
-    """What costs the gateway more than the client."""
+    """Yield attacks that cost the gateway more than the client."""
     cancel = struct.pack(">I", 8)
     resets = (request(head(), n) + frame(RST_STREAM, 0, n, cancel) for n in range(1, 6001, 2))
     yield "3,000 resets", b"".join(resets)
@@ -158,13 +158,13 @@ def ended() -> Iterator[tuple[str, bytes]]:
     yield "1,000 resets that we have to make", b"".join(made)
     more = frame(CONTINUATION, 0, 1, literal(b"a", b"b" * 1000))
     yield "3,000 CONTINUATION", frame(HEADERS, END_STREAM, 1, head()) + more * 3000
-    # A field of 4,000 bytes, then 12,000 references to it of a byte each.
+    # A 4,000-byte header, followed by 12,000 one-byte references to it.
     bomb = head() + b"\x40\x03bom" + b"\x7f\x81\x1e" + b"a" * 4000 + b"\xbe" * 12_000
     yield "48 MB of fields in 16 KB", request(bomb)
 
 
 def alive() -> Iterator[tuple[str, bytes]]:
-    """What may have any answer."""
+    """Yield cases for which any response is acceptable."""
     yield "extended CONNECT", request(head((b":protocol", b"websocket"), method=b"CONNECT"))
     yield "20,000 SETTINGS", frame(SETTINGS, 0, 0) * 20_000
     yield "20,000 PING", frame(PING, 0, 0, b"12345678") * 20_000
@@ -190,7 +190,7 @@ CASES = [
 
 
 def exchange(client: Downstream, frames: bytes, want: Want) -> tuple[bool, bool]:
-    """Send frames; tell whether an answer was 200, and whether the connection was ended."""
+    """Send frames and return whether a response was 200 and whether the connection closed."""
     try:
         client.send(PREFACE, frame(SETTINGS, 0, 0), frames)
     except OSError:
@@ -198,7 +198,7 @@ def exchange(client: Downstream, frames: bytes, want: Want) -> tuple[bool, bool]
     until = time.monotonic() + (SECONDS if want is Want.ALIVE else PATIENCE)
     good = gone = refused = False
     while not gone and (left := until - time.monotonic()) > 0:
-        client.buffer.clear()  # `got` keeps it all
+        client.buffer.clear()  # the client also records all received data
         if client.readable(left):
             client.receive()
         came = [*cut(client.got)]
@@ -211,7 +211,7 @@ def exchange(client: Downstream, frames: bytes, want: Want) -> tuple[bool, bool]
 
 
 def cut(data: bytes | bytearray) -> Iterator[tuple[int, bytes]]:
-    """Kind and payload of each whole frame."""
+    """Yield the type and payload of each complete frame."""
     place = 0
     while len(data) >= place + 9:
         size = int.from_bytes(data[place : place + 3])
@@ -220,7 +220,7 @@ def cut(data: bytes | bytearray) -> Iterator[tuple[int, bytes]]:
 
 
 def fault(case: Case, host: Host, client: Downstream, after: Downstream) -> str:
-    """Say what is wrong with a case, if anything."""
+    """Run a case and describe its failure, if any."""
     seen = len(host.upstream.requests)
     with client, after:
         good, gone = exchange(client, case.frames, case.want)
@@ -243,7 +243,7 @@ def fault(case: Case, host: Host, client: Downstream, after: Downstream) -> str:
 
 
 def main() -> int:
-    """Run all cases twice; returns an exit code."""
+    """Run all cases with and without TLS, and return an exit code."""
     cluster = Cluster(enrolled=1)
     failed = 0
     try:

@@ -1,11 +1,13 @@
-"""What certificates and idle clients cost a gateway.
+"""Measures what certificates and idle TLS clients cost a gateway.
 
-`python -m tests.e2e.drills.https swaps|renewals|strangers|names|idle`. `swaps`: 2,000 handshakes
-while a file brings another certificate each second. `renewals`: while the gateway renews its own
-each second. `strangers`: 100,000 handshakes, each for another name that nobody has. `names`: how
-soon a gateway with 10,000 certificates is ready, beside one with a single one. `idle`: memory of a
-connection after a response of 1 KiB, and after one of 64 KiB. Exit code 1 when a handshake or
-request failed, or when a figure is too high.
+Run it with `python -m tests.e2e.drills.https swaps|renewals|strangers|names|idle`. It exits with 1
+if a handshake or request fails, or if a limit is exceeded.
+
+`swaps`: 2,000 handshakes while a certificate file is replaced every second.
+`renewals`: the same while the gateway renews its certificate every second.
+`strangers`: 100,000 handshakes, each for a different unknown name.
+`names`: startup time with 10,000 certificates compared to one.
+`idle`: memory per connection after a 1 KiB and a 64 KiB response.
 """
 
 from __future__ import annotations
@@ -34,20 +36,21 @@ from tests.support.upstreams import Connection, Request, each
 
 HANDSHAKES, RATE = 2_000, 33.0
 ROTATED = 4
-"""Certificates for the same names, of which each second one changes. A gateway does not read a file
-before it has been the same for a second."""
+"""Certificates for the same names, one of which is replaced each second. A gateway reads a file
+only after it has been unchanged for a second.
+"""
 STRANGERS, USED_TO = 100_000, 10_000
-"""Handshakes, and those after which memory is looked at first."""
+"""Total handshakes, and the warm-up handshakes before the first memory sample."""
 MOST_MIB = 1.0
 NAMES = 10_000
 MOST_SECONDS = 3.0
-"""Of CPU that so many certificates may take at the start, two thirds of it for the settings."""
+"""CPU time allowed for these certificates at startup. Two thirds goes to parsing settings."""
 IDLE, SETTLED = 1_000, 200
 MOST_KIB = {1_024: 24.0, 65_536: 48.0}
 
 
 def swaps(cluster: Cluster, folder: Path) -> bool:
-    """Clients come while certificate files change."""
+    """Connect clients while the certificate files change."""
     files = [write_certificate(folder, f"site-{number}") for number in range(ROTATED)]
     port, https = serving_https(folder, files=files)
     cluster.gateway(https)
@@ -59,7 +62,7 @@ def swaps(cluster: Cluster, folder: Path) -> bool:
 
 
 def renewals(cluster: Cluster, folder: Path) -> bool:
-    """Clients come while the gateway renews its certificate, from an authority of its own."""
+    """Connect clients while the gateway renews its certificate from its internal CA."""
     port, https = serving_https(folder, files=[], authorities=["local"])
     vault = {"key_file": str(seed_file(folder / "vault.seed", "vault"))}
     gateway = cluster.gateway({**https, "encryption": vault, "processes": {"workers": 2}})
@@ -132,7 +135,7 @@ def _visited(cluster: Cluster, port: int, root: str, change: Callable[[int], Non
 
 
 def strangers(cluster: Cluster, folder: Path) -> bool:
-    """Clients ask for names of others, below an app and of no app, and each for another one."""
+    """Request a different unknown name in every handshake, under an app's domain or not."""
     port, https = serving_https(folder, files=[], authorities=["local"])
     resolver = Resolver(missing)
     gateway = cluster.gateway(
@@ -143,7 +146,7 @@ def strangers(cluster: Cluster, folder: Path) -> bool:
         }
     )
     wait_until(lambda: gateway.log().count(" is in force") >= 2)
-    unknown, known = b"\x15", b"\x16"  # an alert, and the server's part of the handshake
+    unknown, known = b"\x15", b"\x16"  # TLS record types: alert and handshake
     asked = (
         (_hello("n0000000.example.com"), unknown),
         (_hello(f"www.n0000000.{BASE_DOMAIN}"), unknown),
@@ -152,7 +155,7 @@ def strangers(cluster: Cluster, folder: Path) -> bool:
     sources = addresses(20)
 
     def wrong(numbers: range) -> int:
-        """Connect so many times, and return how often the answer was not the right one."""
+        """Connect once per number and return the count of unexpected responses."""
         count = 0
         for number in numbers:
             hello, answer = asked[number % len(asked)]
@@ -179,7 +182,7 @@ def strangers(cluster: Cluster, folder: Path) -> bool:
 
 
 def _hello(name: str) -> bytes:
-    """What a client says first that asks for this name."""
+    """Return a ClientHello for `name`."""
     said = ssl.MemoryBIO()
     client = trusting("http/1.1").wrap_bio(ssl.MemoryBIO(), said, server_hostname=name)
     with contextlib.suppress(ssl.SSLWantReadError):
@@ -188,7 +191,7 @@ def _hello(name: str) -> bytes:
 
 
 def names(cluster: Cluster, folder: Path) -> bool:
-    """Gateways with one name and with many start in turn."""
+    """Alternately start gateways with one certificate and with many."""
     many = [
         write_certificate(folder, str(number), [f"n{number}.{BASE_DOMAIN}"])
         for number in range(NAMES)
@@ -212,7 +215,7 @@ def names(cluster: Cluster, folder: Path) -> bool:
 
 
 def idle(cluster: Cluster, folder: Path) -> bool:
-    """Connections ask once, and then say nothing."""
+    """Open connections that send one request and then stay idle."""
 
     def sized(connection: Connection, request: Request) -> None:
         connection.reply(bytes(int(request.raw_target[1:])))
@@ -224,7 +227,7 @@ def idle(cluster: Cluster, folder: Path) -> bool:
     kept: list[TlsDownstream] = []
 
     def add(count: int, size: int) -> int:
-        """Open so many, and return what the gateway holds then."""
+        """Open `count` connections and return the gateway's resident memory."""
         for number in range(count):
             client = TlsDownstream(
                 ("127.0.0.1", port), hostname, context=context, source=sources[number % 10]

@@ -1,4 +1,4 @@
-"""Firefox and Go's client over HTTPS, which take too long for the suite (contract 3.12, 9.4)."""
+"""HTTPS tests with Firefox and Go's client, too slow for the main suite (contract 3.12, 9.4)."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from tests.support.tls import authority, serving_https, write_certificate
 
 CLIENT = DATA_DIR / "https_client.go"
 BUILD_SECONDS = 600.0
-"""Go compiles its whole library first."""
+"""Go has to compile its standard library first."""
 
 
 @pytest.fixture(scope="module")
@@ -27,7 +27,8 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[DemoHost, i
     cluster = Cluster(enrolled=1)
     try:
         folder = tmp_path_factory.mktemp("site")
-        # The tests' authority may not sign for the browser's names, which Firefox lets pass.
+        # The test CA is not permitted to sign the browser's names, but Firefox accepts the
+        # certificate anyway.
         names = write_certificate(folder, "browser", [f"*.{BROWSER_DOMAIN}"])
         port, https = serving_https(folder, files=[write_certificate(folder), names])
         gateway = cluster.gateway(https)
@@ -41,7 +42,7 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[DemoHost, i
 
 
 async def test_firefox(site: tuple[DemoHost, int]) -> None:
-    """3.12: page, counter, server-sent events, a download and a WebSocket, by HTTP/2."""
+    """3.12: a page, a counter, server-sent events, a download and a WebSocket over HTTP/2."""
     host, port = site
     try:
         browser = Firefox()

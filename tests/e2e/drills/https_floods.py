@@ -1,9 +1,10 @@
-"""Floods over TLS and HTTP/2: does anybody else notice, and does a metric tell of them?
+"""Checks that TLS and HTTP/2 floods do not affect other clients and show up in metrics.
 
-`python -m tests.e2e.drills.https_floods [NAME ...]`. Clients from 20 addresses connect again and
-again and send what costs a gateway more than them. Prints for each flood what others were served
-meanwhile, how much memory the gateway took, and which counters rose; exit code 1 when a request of
-others failed, their p99 more than doubled, memory grew by over 32 MiB, or no counter names it.
+In `python -m tests.e2e.drills.https_floods [NAME ...]`, clients on 20 addresses keep reconnecting
+and send frames that cost the gateway more than the sender. For each flood, the drill prints the
+results of normal traffic, the gateway's memory growth and the counters that increased. It exits
+with 1 if a normal request failed, the p99 more than doubled, memory grew by over 32 MiB, or no
+counter recorded the flood.
 """
 
 from __future__ import annotations
@@ -37,7 +38,7 @@ _BATCH = 400
 
 @dataclass(frozen=True, slots=True)
 class Flood:
-    """`begin` is sent once on each connection, then `again` until it ends; `counter` rises."""
+    """An attack's initial and repeated bytes, and the counter that it must increase."""
 
     begin: bytes
     again: bytes
@@ -51,14 +52,14 @@ def _resets() -> bytes:
 
 
 def _large_head() -> bytes:
-    """A head of 1 MiB in as few frames as may be."""
+    """Return a 1 MiB header block in as few frames as possible."""
     field = literal(b"x", b"y" * 16_000)
     first = frame(http2.HEADERS, http2.END_STREAM, 1, head())
     return first + frame(http2.CONTINUATION, 0, 1, field) * 65 + frame(9, 4, 1)
 
 
 def floods() -> dict[str, Flood]:
-    """Each flood by its name."""
+    """Return all floods by name."""
     settings = frame(http2.SETTINGS, 0, 0)
     begin = PREFACE + settings
     flooded = "smartgw_http2_floods_total"
@@ -81,7 +82,7 @@ def floods() -> dict[str, Flood]:
 
 
 class Attackers:
-    """Connects from many addresses, and sends a flood on one connection after the other."""
+    """Sends a flood over successive connections from many addresses."""
 
     def __init__(self, port: int) -> None:
         self._port = port
@@ -89,7 +90,7 @@ class Attackers:
         self.connections = self.sent = 0
 
     def attack(self, flood: Flood, source: str, until: float) -> None:
-        """One connection, until the gateway ends it or it is time."""
+        """Flood one connection until the gateway closes it or time runs out."""
         with contextlib.suppress(OSError), self._connect(source) as client:
             self.connections += 1
             client.socket.settimeout(1.0)
@@ -97,7 +98,7 @@ class Attackers:
             while time.monotonic() < until:
                 client.send(flood.again)
                 self.sent += len(flood.again)
-                # Who does not read is soon held back; then nothing is a flood.
+                # A client that does not read soon hits backpressure, which would stop the flood.
                 while client.readable(0) and client.receive():
                     client.buffer.clear()
                     client.got.clear()
@@ -111,7 +112,7 @@ class Attackers:
 
 
 def half_handshakes(gateway: Gateway, port: int, peak: Peak) -> int:
-    """Begin 10,000 handshakes with a ClientHello, and say no more."""
+    """Start 10,000 handshakes with a ClientHello and never continue them."""
     outgoing = ssl.MemoryBIO()
     tls = trusting("h2").wrap_bio(ssl.MemoryBIO(), outgoing, server_hostname="x.smart-app.test")
     with contextlib.suppress(ssl.SSLWantReadError):
@@ -129,7 +130,7 @@ def half_handshakes(gateway: Gateway, port: int, peak: Peak) -> int:
 
 
 def drill(names: Sequence[str]) -> int:
-    """Run the floods; returns how many did harm."""
+    """Run the floods and return how many exceeded a limit."""
     cluster = Cluster(enrolled=8)
     paced = None
     harmful = 0
@@ -137,8 +138,8 @@ def drill(names: Sequence[str]) -> int:
         with tempfile.TemporaryDirectory() as folder:
             port, https = serving_https(Path(folder))
             with alone(cluster, https) as gateway:
-                # A flood takes the whole core, and the kernel stops a real-time process that does
-                # so for 50 ms each second.
+                # A flood saturates the core, and the kernel then throttles a real-time process for
+                # 50 ms per second.
                 os.sched_setscheduler(gateway.pid, os.SCHED_OTHER, os.sched_param(0))
                 cluster.host(app="shop")
                 paced = Paced(cluster, gateway, source="127.0.1.1")

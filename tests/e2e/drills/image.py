@@ -1,10 +1,10 @@
-"""The image of infra/docker: built, then run as its user with a read-only root file system.
+"""Builds the infra/docker image and runs it as its own user with a read-only root.
 
-`python -m tests.e2e.drills.image [--before ARCHIVE]`. Two gateways are upgraded from the image of
-that release, one after the other, and back; without one, the same image takes its place. buildah
-builds it without a container engine, on a minimal Debian that stands in for the one that the
-Dockerfile names. Needs root, and the Debian packages buildah and mmdebstrap; without them it says
-so and ends with 0.
+`python -m tests.e2e.drills.image [--before ARCHIVE]` upgrades two gateways one at a time from the
+given release's image and rolls them back. Without ARCHIVE, it uses the same image for both. buildah
+builds the image without a container engine, on a minimal Debian that substitutes for the
+Dockerfile's base image. The drill is skipped, with exit code 0, unless it runs as root with the
+Debian packages buildah and mmdebstrap installed.
 """
 
 import argparse
@@ -33,7 +33,7 @@ from tests.support.tls import TlsDownstream, serving_https
 BASE = "localhost/debian:bookworm-slim"
 PROGRAMS = ("buildah", "mmdebstrap")
 MOST_MIB = 150
-"""What the image may hold in all."""
+"""The maximum total size of the image."""
 PACKAGES = "ca-certificates"
 INSIDE = """\
 set -e
@@ -53,8 +53,8 @@ done
 mount --bind "$data" "$root$data"
 exec env --ignore-environment $variables "$chroot" --userspec="$user:$user" --groups= "$root" "$@"
 """
-"""Becomes a program in the image: the root file system read-only, /tmp and the state writable."""
-# How this machine gets packages. Nothing of it goes into the image.
+"""Runs a program in the image with a read-only root and writable /tmp and state."""
+# This machine's package sources. They are mounted for the build and do not end up in the image.
 _SOURCES = ("/etc/apt", "/etc/pip.conf", "/etc/ssl/certs", "/usr/share/ca-certificates")
 _VARIABLES = re.compile(r"(PIP|SSL)_|(https?|no)_proxy$", re.IGNORECASE)
 
@@ -66,14 +66,14 @@ def _package_sources() -> list[str]:
 
 
 class Images:
-    """buildah with a store of its own, in `folder`."""
+    """Runs buildah with private storage in `folder`."""
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
         self._where = ("--root", str(folder / "store"), "--runroot", str(folder / "run"))
 
     def __call__(self, *words: str) -> str:
-        """Run a command of buildah and return what it prints."""
+        """Run a buildah command and return its output."""
         environment = os.environ | {"STORAGE_DRIVER": "vfs", "BUILDAH_ISOLATION": "chroot"}
         more = _package_sources() if words[0] == "build" else []
         argv = ["buildah", *self._where, words[0], *more, *words[1:]]
@@ -83,7 +83,7 @@ class Images:
         return done.stdout.strip()
 
     def make_base(self, name: str) -> None:
-        """Make what FROM names, in place of the official image."""
+        """Build a substitute for the official base image."""
         system = self.folder / "base.tar"
         mirror = ["mmdebstrap", "--quiet", "--variant=minbase", f"--include={PACKAGES}", "bookworm"]
         subprocess.run([*mirror, str(system)], check=True)
@@ -93,24 +93,24 @@ class Images:
         system.unlink()
 
     def build(self) -> Path:
-        """Build the image as a release does. Return its archive."""
+        """Build the image the way a release does, and return its archive."""
         sdist = artifacts.Builder(sys.executable, REPO, self.folder).sdist(REPO, self.folder)
         name = artifacts.image(self, artifacts.unpack(sdist, self.folder), BASE, "new", self.folder)
         self("rmi", name)
         return self.folder / "smartgw-new.image.tar"
 
     def load(self, archive: Path) -> tuple[Path, dict[str, Any]]:
-        """Return the folder with the files of an image, and what it says of how it is run."""
+        """Return an image's root directory and its runtime configuration."""
         container = self("from", "--quiet", f"docker-archive:{archive}")
         config = json.loads(self("inspect", container))["Docker"]["config"]
         return Path(self("mount", container)), config
 
 
 class Contained(Gateway):
-    """A gateway in the image, as its user, that can write nowhere but in /tmp and its state."""
+    """A gateway that runs in the image and can write only to /tmp and its state directory."""
 
     def __init__(self, cluster: Cluster, root: Path, image: dict[str, Any]) -> None:
-        # At the same place inside and outside, for commands find the operator's token there.
+        # Use the same path inside and outside, because commands read the operator token from it.
         self._data = Path(tempfile.mkdtemp(dir=cluster.nats.folder))
         state = {"dir": str(self._data / "state"), "bucket": BUCKET}
         self.https_port, https = serving_https(self._data)
@@ -120,7 +120,7 @@ class Contained(Gateway):
         self.use(root, image)
 
     def use(self, root: Path, image: dict[str, Any]) -> None:
-        """Start from this image from now on, with the same state."""
+        """Use this image for future starts, keeping the state."""
         self._image = image
         user = int(image["User"])
         for path in (self._data, *self._data.iterdir()):
@@ -133,7 +133,7 @@ class Contained(Gateway):
         return [*self._inside, *self._image["Entrypoint"], "serve", "--config", str(self.config)]
 
     def is_healthy(self) -> bool:
-        """Whether the image's own HEALTHCHECK says so."""
+        """Return whether the image's HEALTHCHECK passes."""
         _, *check = self._image["Healthcheck"]["Test"]
         check = [word.replace(":9080/", f":{self.internal_port}/") for word in check]
         *inside, variables = self._inside
@@ -143,7 +143,7 @@ class Contained(Gateway):
 
 
 def main(argv: Sequence[str]) -> int:
-    """Build the image and try it; 0 if it is all that docs/operations.md says."""
+    """Build and test the image, and return 0 if it behaves as docs/operations.md describes."""
     parser = argparse.ArgumentParser("image", description=(__doc__ or "").partition("\n")[0])
     parser.add_argument("--before", metavar="ARCHIVE", help="upgrade from this *.image.tar")
     args = parser.parse_args(argv)
@@ -164,7 +164,7 @@ def main(argv: Sequence[str]) -> int:
 
 
 def recorded(root: Path, image: dict[str, Any]) -> int:
-    """Print what the image tells of its source and components; 0 if that is complete and true."""
+    """Print the image's source and component metadata. Return 0 if complete and correct."""
     verify = ("/opt/smartgw/bin/smartgw", "version", "--verify", "--json")
     same = (
         json.loads(artifacts.call("chroot", root, *verify))["source"] == record.of_source().digest
@@ -178,13 +178,13 @@ def recorded(root: Path, image: dict[str, Any]) -> int:
 
 
 def judged(root: Path, image: dict[str, Any]) -> int:
-    """Print how large the image is, and what is in it that should not be."""
+    """Print the image's size and any files that it should not contain."""
     mib = size(root) / 2**20
     tool = re.compile(r"(ba|da)?sh|busybox|perl|(.*-)?g?cc(-\d+)?|pip[\d.]*|apt.*|dpkg.*")
     tools = [path.name for path in root.rglob("*bin/*") if tool.fullmatch(path.name)]
     count = "import ssl; print(len(ssl.create_default_context().get_ca_certs()))"
     python = ("env", "-u", "SSL_CERT_FILE", "chroot", root, "/opt/smartgw/bin/python")
-    # A new volume takes the owner of its folder.
+    # A new volume inherits the owner of its mount point.
     assert (root / "var/lib/smartgw").stat().st_uid == int(image["User"])
     authorities = int(artifacts.call(*python, "-c", count))
     print(
@@ -195,7 +195,7 @@ def judged(root: Path, image: dict[str, Any]) -> int:
 
 
 class Visits:
-    """A client of the gateway that became ready last, as through a load balancer."""
+    """Sends requests to the gateway that became ready last, like a load balancer."""
 
     def __init__(self, hostname: str, ready: Sequence[Gateway]) -> None:
         self.statuses: Counter[int] = Counter()
@@ -208,7 +208,7 @@ class Visits:
             self.statuses[ready[-1].ask(hostname).status] += 1
 
     def stop(self) -> None:
-        """Return when the last one is answered."""
+        """Stop after the last request has completed."""
         self._over.set()
         self._thread.join()
 
@@ -243,7 +243,7 @@ def upgraded(before: tuple[Path, dict[str, Any]], after: tuple[Path, dict[str, A
 
 
 def serves(root: Path, image: dict[str, Any]) -> int:
-    """Run the image as a gateway; 0 if it serves, is healthy and ends in order."""
+    """Run the image and return 0 if it serves, reports healthy and shuts down gracefully."""
     cluster = Cluster(nats=Nats(jetstream=True).start(), enrolled=1)
     try:
         gateway = Contained(cluster, root, image)
@@ -263,7 +263,7 @@ def serves(root: Path, image: dict[str, Any]) -> int:
 
 
 def size(root: Path) -> int:
-    """The bytes of all files in a folder, links not followed."""
+    """Return the total size of the files in a directory, without following symlinks."""
     return sum(
         os.lstat(os.path.join(folder, name)).st_size
         for folder, _, names in os.walk(root)

@@ -1,7 +1,7 @@
-"""kill -9 of a gateway while it writes its snapshot, again and again (contract 11.2).
+"""Repeatedly kills a gateway with SIGKILL while it writes its snapshot (contract 11.2).
 
-`python -m tests.e2e.drills.kills [--times 50]`. Prints the figure last; fails with the first start
-that was not a good one.
+`python -m tests.e2e.drills.kills [--times 50]` prints its result last and fails at the first
+unsuccessful restart.
 """
 
 import argparse

@@ -36,7 +36,7 @@ _LINE = b'She said \\"hello\\", and went on with what she had to say about the w
 
 
 def embeddings(folder: Path) -> tuple[str, bool]:
-    """Have answers of 64 MiB pass, with their usage first, in the middle and last."""
+    """Proxy 64 MiB responses with the usage at the start, in the middle and at the end."""
     vector = json.dumps({"object": "embedding", "embedding": [-0.0123456789] * 1_536}).encode()
     half = b"[%b]" % b",".join([vector] * (32 * MIB // len(vector) + 1))
     sent = b""
@@ -88,7 +88,7 @@ def prompts(folder: Path) -> tuple[str, bool]:
 
 
 def neighbor(folder: Path) -> tuple[str, bool]:
-    """Measure an open app in turn alone, and beside a prompt of 16 MiB each second."""
+    """Measure a public app alternately alone and next to one 16 MiB prompt per second."""
     body, cores, stop = _prompt(16 * MIB), Cores.of_this_process(), threading.Event()
     alone, beside, calls = [], [], []
     with (
@@ -127,7 +127,7 @@ def _prompt(size: int) -> bytes:
 
 
 def _post(port: int, hostname: str, body: bytes, *fields: str, source: str = "") -> Answer:
-    """Send a call without a copy of its body. A refusal may come before all of it has left."""
+    """Send a call without copying its body. It may be rejected before it is fully sent."""
     lines = [f"POST {CHAT} HTTP/1.1", f"Host: {hostname}", f"Content-Length: {len(body)}", *fields]
     with Downstream(("127.0.0.1", port), timeout=120, source=source) as client:
         client.send("\r\n".join(lines).encode(), b"\r\n\r\n")
@@ -137,7 +137,7 @@ def _post(port: int, hostname: str, body: bytes, *fields: str, source: str = "")
 
 
 def _growth(gateway: Gateway) -> Callable[[], float]:
-    """Return what tells by how many MiB the peak of a gateway's memory is above its size now."""
+    """Return a function that reports the gateway's peak memory growth since now, in MiB."""
     process = Path(f"/proc/{gateway.pid}")
 
     def peak() -> float:

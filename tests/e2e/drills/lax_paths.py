@@ -1,7 +1,7 @@
-"""Guarded paths in spellings that a lax host takes for the same (contract 15.7).
+"""Tests alternative spellings of protected paths that a lenient host accepts (contract 15.7).
 
-`python -m tests.e2e.drills.lax_paths` sends 10,000 of them and as many plain paths through a real
-gateway, and ends with how many got past the guard, and how many plain ones were refused.
+`python -m tests.e2e.drills.lax_paths` sends 10,000 such paths and 10,000 ordinary paths through a
+real gateway. It reports how many bypassed the protection and how many ordinary paths were rejected.
 """
 
 from __future__ import annotations
@@ -40,14 +40,14 @@ _STEPS: tuple[Callable[[bytes], bytes], ...] = (
     lambda path: path[:-1] if len(path) > 1 and path.endswith(b"/") else path,
     bytes.lower,
 )
-"""What a host may do to a path before it looks for it. Each decodes it once first."""
+"""Normalizations that a host may apply to a path after decoding it once."""
 
 
 def resources(path: bytes) -> Iterator[bytes]:
-    """Yield what a path leads to at hosts that take one step each, and at one that takes all until
-    nothing changes.
-    """
-    yield re.sub(rb"^//+[^/]*", b"", unquote_to_bytes(path))  # as a URL, which may name a host
+    """Yield the path after each single normalization, then after all of them until stable."""
+    yield re.sub(
+        rb"^//+[^/]*", b"", unquote_to_bytes(path)
+    )  # parsed as a URL, which may include a host
     for step in _STEPS:
         yield step(unquote_to_bytes(path))
     before = b""
@@ -59,7 +59,7 @@ def resources(path: bytes) -> Iterator[bytes]:
 
 
 def is_guarded(path: bytes) -> bool:
-    """Return whether a host may take a path for one of the guarded ones."""
+    """Return whether a host could interpret a path as a protected one."""
     exact = {guarded.encode() for guarded in GUARDED}
     *alone, lax = resources(path)
     cased = {path.lower() for path in exact}
@@ -67,7 +67,7 @@ def is_guarded(path: bytes) -> bool:
 
 
 def spelt(path: str, chance: random.Random) -> str:
-    """Write a path in another way."""
+    """Return a random alternative spelling of a path."""
     for _ in range(chance.randrange(1, 5)):
         place = chance.randrange(len(path))
         letter = path[place]
@@ -83,12 +83,12 @@ def spelt(path: str, chance: random.Random) -> str:
 
 
 def plain(chance: random.Random) -> str:
-    """Return a path that no host could take for a guarded one."""
+    """Return a path that no host could interpret as a protected one."""
     return "/" + "/".join(chance.choices(WORDS, k=chance.randrange(1, 5)))
 
 
 def main(count: int = 10_000) -> int:
-    """Return 1 if a guard was got around, or a plain path refused."""
+    """Return 1 if the protection was bypassed or an ordinary path was rejected."""
     chance = random.Random()
     past, refused, tried = [], [], 0
     with Nats(jetstream=True) as nats:

@@ -1,9 +1,9 @@
-"""A gateway with 100,000 certificates in the shared state, of which nobody asks for most.
+"""Runs a gateway with 100,000 mostly unused certificates in the shared state.
 
-`python -m tests.e2e.drills.lazy_certificates [--certificates 100000] [--apps 1000]`. A gateway
-starts before they are there, and after; the first names are those of apps. Exit code 1 when it
-works 1.1x as long until it is ready, when a certificate takes more than 3 KiB of memory, or when
-the first handshake with one takes 5 ms more of work.
+`python -m tests.e2e.drills.lazy_certificates [--certificates 100000] [--apps 1000]` starts a
+gateway before and after the certificates are written. The first names belong to apps. The drill
+exits with 1 if startup takes over 1.1x the CPU time, a certificate uses more than 3 KiB of memory,
+or the first handshake for a name takes over 5 ms of extra CPU time.
 """
 
 from __future__ import annotations
@@ -45,13 +45,13 @@ def name_of(number: int) -> str:
 
 
 def records(count: int, vault: Vault) -> Iterator[tuple[str, bytes]]:
-    """Certificates as gateways keep them. Those that nobody asks for share one chain and key."""
+    """Yield stored certificate records. The unused ones share a single chain and key."""
     now = int(time.time())
     for number in range(count):
         name = name_of(number)
         if number <= ASKED:
             chain, key = authority().sign([name], now)
-            # As long as with the certificate of whoever signed it.
+            # Match the length of a chain that includes the issuer's certificate.
             chain += 2 * authority().root
         record = CertificateRecord(
             (name,),
@@ -66,7 +66,7 @@ def records(count: int, vault: Vault) -> Iterator[tuple[str, bytes]]:
 
 
 def fill_certificates(cluster: Cluster, count: int, vault: Vault) -> int:
-    """Write them to their bucket; returns the size of one."""
+    """Write the certificates to their bucket and return the size of one record."""
     size = 0
     ask(cluster.nats, *jetstream.create_question(CERTIFICATES, 1, BucketKind.CERTS))
 
@@ -83,7 +83,7 @@ def fill_certificates(cluster: Cluster, count: int, vault: Vault) -> int:
 
 
 def looked_at(gateway: Gateway, apps: int) -> None:
-    """Wait until the gateway has nothing to do with certificates any more."""
+    """Wait until the gateway has finished processing certificates."""
 
     def valid() -> int:
         found = json.loads(gateway.internal("/api/v3/status")[1])["certificates"]
@@ -98,7 +98,7 @@ def looked_at(gateway: Gateway, apps: int) -> None:
 
 
 def longer(gateway: Gateway, port: int) -> float:
-    """Milliseconds of work by which the first handshake for a name exceeds the second."""
+    """Return the extra CPU milliseconds of a name's first handshake over its second."""
     context = trusting("http/1.1")
 
     def work(numbers: range) -> float:
@@ -114,12 +114,12 @@ def longer(gateway: Gateway, port: int) -> float:
 
 
 def drill(count: int, apps: int, folder: Path) -> tuple[str, bool]:
-    """Return the figure and whether it is good enough."""
+    """Return a summary and whether the result is within the limits."""
     cluster = Cluster(nats=Nats(jetstream=True).start())
     seed, port = seed_file(folder / "vault.seed", "vault"), free_port()
 
     def start(kind: str, certs: Config, number: int) -> tuple[Gateway, float]:
-        """Start one and return the CPU seconds that it took."""
+        """Start a gateway and return it with the CPU seconds that startup took."""
         settings = {
             "listen": {"https": [f"127.0.0.1:{port}"]},
             "certs": {"files": [write_certificate(folder)]},
@@ -154,7 +154,7 @@ def drill(count: int, apps: int, folder: Path) -> tuple[str, bool]:
                 gateway.stop()
         kib = (gateway.rss() - before) / 1_024 / count
         more = longer(gateway, port)
-        # The first start reads all of it from the bus.
+        # Skip the first start, which reads everything from NATS.
         late, early = (statistics.median(ready[kind][1:]) for kind in ("with", "without"))
         figure = (
             f"{count} certificates: ready after {late / early:.2f}x the work without them, "
@@ -168,7 +168,7 @@ def drill(count: int, apps: int, folder: Path) -> tuple[str, bool]:
 
 
 def main(argv: Sequence[str]) -> int:
-    """Run the drill; 0 when it is good enough."""
+    """Run the drill and return 0 if it passes."""
     parser = argparse.ArgumentParser("sleeping", description=(__doc__ or "").partition("\n")[0])
     parser.add_argument("--certificates", type=int, default=100_000)
     parser.add_argument("--apps", type=int, default=1_000)

@@ -1,8 +1,9 @@
-"""The limits at full scale: histories, callers of one key, millions of callers (6.1, 6.7).
+"""Tests rate limits at full scale: random histories, shared keys, many callers (6.1, 6.7).
 
-`python -m tests.e2e.drills.limits [histories|callers|flood]...`. Prints the figure last; exit code
-1 when memory core and script differ, more than the limit passed, or a busy caller began anew. The
-same, short, are tests/*/admission and tests/e2e/proxy/test_limits_shared.py.
+`python -m tests.e2e.drills.limits [histories|callers|flood]...` prints its result last. It exits
+with 1 if the in-memory limiter and the Lua script disagree, a limit is exceeded, or a busy caller's
+window is reset. Shorter versions are in tests/*/admission and
+tests/e2e/proxy/test_limits_shared.py.
 """
 
 from __future__ import annotations
@@ -27,7 +28,7 @@ CAPACITY, LIMIT = 200_000, 600
 
 
 def histories(scale: float) -> tuple[str, bool]:
-    """Memory core and script over random histories."""
+    """Compare the in-memory limiter and the Lua script on random histories."""
     count = round(HISTORIES * scale)
     with Valkey() as server:
         script = Script(server)
@@ -42,7 +43,7 @@ def histories(scale: float) -> tuple[str, bool]:
 
 
 def callers(scale: float) -> tuple[str, bool]:
-    """50 clients of one caller over 3 gateway processes with 600 left, again and again."""
+    """Repeatedly race 50 clients of one caller over 3 gateways for a limit of 600."""
     times = max(1, round(TIMES * scale))
     cluster = Cluster("callers", enrolled=8)
     try:
@@ -78,7 +79,7 @@ def addresses() -> Iterator[str]:
 
 
 def flood(scale: float) -> tuple[str, bool]:
-    """Millions of distinct callers in one window, beside one who had used up his."""
+    """Add millions of callers in one window, next to a caller that has reached its limit."""
     count = round(CALLERS * scale)
     table = Table(Span.of(60), CAPACITY)
     for _ in range(LIMIT):
@@ -87,7 +88,7 @@ def flood(scale: float) -> tuple[str, bool]:
     start, refused = time.perf_counter(), 0
     source = addresses()
     for number in range(count):
-        # All within 50 s, so that none of them is over.
+        # Stay within 50 s so that no window expires.
         now = number * 50 * SECOND // count
         key = ("app", "shop", caller_of(next(source)))
         refused += table.find(key, now).charge(now, 1, LIMIT, table.span) > 0
@@ -96,7 +97,7 @@ def flood(scale: float) -> tuple[str, bool]:
     each = (time.perf_counter() - start) / count * 1e6
     grown = (resource.getrusage(resource.RUSAGE_SELF).ru_maxrss - before) / 1024
     busy = table.find("busy", 50 * SECOND).charge(50 * SECOND, 1, LIMIT, table.span) > 0
-    # One /48 is one caller, and is refused after 600 like any other.
+    # A /48 counts as one caller and is rejected after 600 requests like any other.
     own = count // 5 - LIMIT
     figure = (
         f"{count} callers: {len(table)} windows, +{grown:.0f} MiB, {each:.1f} us each, busy caller "
@@ -113,7 +114,7 @@ DRILLS: dict[str, Callable[[float], tuple[str, bool]]] = {
 
 
 def main(argv: Sequence[str]) -> int:
-    """Run drills and print their figures."""
+    """Run the drills and print the results."""
     parser = argparse.ArgumentParser("limits", description=(__doc__ or "").partition("\n")[0])
     parser.add_argument("names", nargs="*", choices=[*DRILLS, []], help="all by default")
     parser.add_argument("--scale", type=float, default=1.0, help="a share of the full size")

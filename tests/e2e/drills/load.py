@@ -1,9 +1,9 @@
-"""A host and the clients of it in one event loop, for drills that count lost requests.
+"""Runs a host and its clients in one event loop, for drills that count lost requests.
 
-`python -m tests.e2e.drills.load --help`. Prints `host ready`, waits for a line, then prints a line
-of JSON now and again until the next: connections opened, and how many requests were lost. One is
-lost when its answer is not a whole 200, whatever the reason: also when a kept connection was closed
-just as the next request came. Owns the counting; what happens to the gateway is the drill's.
+See `python -m tests.e2e.drills.load --help`. The program prints `host ready` and waits for a line
+on stdin. Until the next line, it periodically prints JSON with the number of opened connections and
+lost requests. A request is lost if it does not get a complete 200 response for any reason,
+including a keep-alive connection closing just as the request is sent.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ _THINK_SECONDS = 0.02
 
 
 class Host(asyncio.Protocol):
-    """Answers challenges, and every other request with `ok` after a while."""
+    """Answers challenges, and responds to all other requests with `ok` after a delay."""
 
     def __init__(self, responder: ChallengeResponder, seconds: float) -> None:
         self._responder = responder
@@ -69,7 +69,7 @@ class Host(asyncio.Protocol):
 
 
 class Clients:
-    """`opened` counts connections of new-connection clients, `kept` requests on kept ones."""
+    """Load-generating clients. Counts new connections and keep-alive requests separately."""
 
     def __init__(self, port: int, hostname: str) -> None:
         self._port = port
@@ -81,7 +81,7 @@ class Clients:
         self.lost: Counter[str] = Counter()
 
     async def fresh(self) -> None:
-        """A connection for each request."""
+        """Open a new connection for each request."""
         while not self.done:
             self.opened += 1
             try:
@@ -93,7 +93,7 @@ class Clients:
             writer.close()
 
     async def keeping(self) -> None:
-        """One connection for as many requests as it may have."""
+        """Reuse each connection for as long as the gateway allows."""
         while not self.done:
             try:
                 reader, writer = await asyncio.open_connection("127.0.0.1", self._port)
@@ -110,7 +110,7 @@ class Clients:
     async def _ask(
         self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, kind: str
     ) -> bool:
-        """Send one request; True when the connection may be used again."""
+        """Send one request and return whether the connection can be reused."""
         try:
             async with asyncio.timeout(15):
                 writer.write(self._request)
@@ -151,7 +151,7 @@ def _value(head: bytes, name: bytes) -> bytes:
 
 
 async def drive(args: argparse.Namespace) -> None:
-    """Be the host, and on a word from standard input also its clients."""
+    """Run the host, and start the clients when a line arrives on stdin."""
     loop = asyncio.get_running_loop()
     address = f"http://127.0.0.1:{args.host_port}"
     identity = identity_of(args.host_id)
@@ -170,7 +170,7 @@ async def drive(args: argparse.Namespace) -> None:
     clients.done = True
     await asyncio.gather(*tasks)
     print(clients.line(over=True), flush=True)
-    # Still the host, until nobody needs it any more.
+    # Keep serving as the host until the drill no longer needs it.
     with contextlib.suppress(OSError):
         await asyncio.to_thread(sys.stdin.readline)
 

@@ -1,7 +1,7 @@
-"""Which core whom, and what the kernel knows of a gateway while a drill runs.
+"""CPU pinning and resource measurements for drills.
 
-Owns the pinning (the gateway alone on one core, whatever harms it on the other) and the reading of
-memory, descriptors and CPU time. Decides nothing.
+The gateway runs alone on one core and the load runs on another. Memory, file descriptors and CPU
+time are read from the kernel.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ _FILES = 1 << 17
 
 
 def spread() -> tuple[int, int]:
-    """The core of the gateway and that of all else; the same one where there is only one."""
+    """Return the gateway's core and the core for everything else, which may be the same."""
     cores = sorted(os.sched_getaffinity(0))
     return cores[-1], cores[0]
 
@@ -34,9 +34,9 @@ def spread() -> tuple[int, int]:
 def alone(
     cluster: Cluster, changes: Config | None = None, kind: type[Gateway] = Gateway
 ) -> Iterator[Gateway]:
-    """A gateway on a core of its own, before everything else there; we are on the other.
+    """Run a gateway with top priority on a dedicated core, and move this process to another.
 
-    One of several processes may run on all cores, as it would.
+    A multi-process gateway may use all cores, as it would in production.
     """
     theirs, ours = spread()
     several = "workers" in str((changes or {}).get("processes"))
@@ -47,7 +47,8 @@ def alone(
     os.sched_setaffinity(0, {ours})
     if not several:
         with contextlib.suppress(OSError):
-            # Not the threads that it starts: else they and its loop would not share the core.
+            # Exclude the threads that it starts, which would otherwise not share the core fairly
+            # with its event loop.
             policy = os.SCHED_RR | os.SCHED_RESET_ON_FORK
             os.sched_setscheduler(gateway.pid, policy, os.sched_param(1))
     first(gateway.pid)
@@ -55,9 +56,9 @@ def alone(
 
 
 def first(pid: int) -> None:
-    """Put a session before all others, so that who else uses the machine is not measured.
+    """Give a session top priority so that other load on the machine is not measured.
 
-    Where each session has a share of its own (autogroup), a process's own priority is within it.
+    With autogroup scheduling, a process's priority only applies within its session.
     """
     with contextlib.suppress(OSError):
         Path(f"/proc/{pid}/autogroup").write_text("-20")
@@ -67,9 +68,12 @@ def first(pid: int) -> None:
 
 
 def many_files() -> int:
-    """Let this process, and what it starts, open as many descriptors as may be; returns that."""
+    """Raise the file descriptor limit as far as possible and return the new limit."""
     _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    for files in (max(hard, _FILES), hard):  # the first only where we may raise the system's limit
+    for files in (
+        max(hard, _FILES),
+        hard,
+    ):  # the first value needs permission to raise the hard limit
         with contextlib.suppress(OSError, ValueError):
             resource.setrlimit(resource.RLIMIT_NOFILE, (files, files))
             return files
@@ -77,22 +81,22 @@ def many_files() -> int:
 
 
 def resident(gateway: Gateway) -> int:
-    """Bytes that the processes of the gateway hold; what several share is counted with each."""
+    """Return the total RSS of the gateway's processes. Shared pages count once per process."""
     total = 0
     for pid in tree(gateway.pid):
         with contextlib.suppress(OSError):
-            # Not smaps: to read that holds up whoever it is about.
+            # Avoid smaps, because reading it stalls the target process.
             total += int(Path(f"/proc/{pid}/statm").read_text().split()[1])
     return total * resource.getpagesize()
 
 
 def cpu(gateway: Gateway) -> float:
-    """CPU seconds of all the processes of the gateway so far."""
+    """Return the CPU seconds used so far by all of the gateway's processes."""
     return cpu_seconds(tree(gateway.pid))
 
 
 def descriptors(gateway: Gateway) -> int:
-    """How many the processes of the gateway have open."""
+    """Return the number of file descriptors that the gateway's processes have open."""
     total = 0
     for pid in tree(gateway.pid):
         with contextlib.suppress(OSError):
@@ -101,7 +105,7 @@ def descriptors(gateway: Gateway) -> int:
 
 
 def metrics(gateway: Gateway) -> dict[str, float]:
-    """Every sample of /metrics by its whole name."""
+    """Return every sample from /metrics, keyed by its name and labels."""
     status, body = gateway.internal("/metrics")
     assert status == 200, body
     lines = (line for line in body.decode().splitlines() if line and not line.startswith("#"))
@@ -110,7 +114,7 @@ def metrics(gateway: Gateway) -> dict[str, float]:
 
 @dataclass(frozen=True, slots=True)
 class Load:
-    """Cores in use since a moment: of the control process, of its workers, of all others."""
+    """Average cores used by the control process, its workers, and all other processes."""
 
     control: float
     workers: float
@@ -118,14 +122,14 @@ class Load:
 
 
 class Meter:
-    """CPU time from its making to `read`."""
+    """Measures CPU usage from its creation until `read` is called."""
 
     def __init__(self, gateway: Gateway) -> None:
         self._pid = gateway.pid
         self._start = self._now()
 
     def read(self) -> Load:
-        """The load since it was made."""
+        """Return the load since the meter was created."""
         control, workers, busy, wall = (
             after - before for after, before in zip(self._now(), self._start, strict=True)
         )
@@ -139,32 +143,32 @@ class Meter:
 
 
 SLACK_MS = 0.25
-"""By so much two looks at the 99th percentile of a quiet gateway differ, whatever they are."""
+"""The normal variation between two p99 measurements of an idle gateway."""
 
 
 def unharmed(before: Phase, during: Phase, ratio: float) -> bool:
-    """Whether nothing was lost and the 99th percentile is at most `ratio` times what it was."""
+    """Return whether no request was lost and the p99 rose by a factor of at most `ratio`."""
     return not during.lost and during.p99 <= before.p99 * ratio + SLACK_MS
 
 
 def change(before: Phase, during: Phase) -> str:
-    """The two in one figure."""
+    """Format a comparison of two phases."""
     times = during.p99 / before.p99 if before.p99 else 0.0
     return f"p99 {before.p99:.2f} -> {during.p99:.2f} ms ({times:.2f}x), lost {during.lost}"
 
 
 class Peak:
-    """The most memory that a gateway held while it was looked at."""
+    """Tracks a gateway's peak memory across samples."""
 
     def __init__(self, gateway: Gateway) -> None:
         self._gateway = gateway
         self.start = self.most = resident(gateway)
 
     def look(self) -> None:
-        """Look once more."""
+        """Take another sample."""
         self.most = max(self.most, resident(self._gateway))
 
     @property
     def grown(self) -> float:
-        """MiB above the start."""
+        """The peak growth since the start, in MiB."""
         return (self.most - self.start) / MIB

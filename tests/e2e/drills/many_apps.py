@@ -1,9 +1,9 @@
-"""A gateway with 100,000 registered apps: its start, its memory, and what a change costs.
+"""Measures startup time, memory and the cost of changes with 100,000 registered apps.
 
-`python -m tests.e2e.drills.many_apps [--apps 100000] [--hostnames 10] [--workers 1] [--short]`.
-Fills a real bucket, starts a gateway on a core of its own, then changes one app after the other,
-reads the whole again, takes in a burst of changes and a bucket restored from a backup, all under
-traffic at a fixed rate. Exit code 1 when it took too much, or a request failed.
+`python -m tests.e2e.drills.many_apps [--apps 100000] [--hostnames 10] [--workers 1] [--short]`
+fills a real bucket and starts a gateway on a dedicated core. Under fixed-rate traffic, it then
+changes apps one at a time, waits for a full resync, applies a burst of changes, and restores the
+bucket from a backup. It exits with 1 if a limit is exceeded or a request fails.
 """
 
 from __future__ import annotations
@@ -28,20 +28,20 @@ READY_SECONDS = 60.0
 MOST_BYTES = 1024.0
 MOST_WORK_MS = 50.0
 MOST_RATIO = {"changes": 1.5, "reading the whole": 3.0}
-"""Of the 99th percentile of traffic to that of before; bursts take as long as they take."""
+"""Maximum p99 latency relative to the baseline, by phase. Bursts have no limit."""
 _CHUNK = 2_000
 _BETWEEN = 0.2
 
 
 def apps(count: int, hostnames: int) -> Iterator[App]:
-    """Apps as a platform has them: a label of its own each, and exact hostnames."""
+    """Yield realistic apps, each with its own label and exact hostnames."""
     for number in range(count):
         names = [f"www{n}.customer-{number}.example" for n in range(hostnames)]
         yield register(app_id=f"app-{number}", hostnames=names)
 
 
 def fill(cluster: Cluster, records: Iterator[App]) -> None:
-    """Write them to the bucket, no quicker than it keeps them."""
+    """Write records to the bucket, no faster than NATS can store them."""
     written = messages(cluster.nats)
     for record in records:
         cluster.bus.publish(jetstream.subject(BUCKET, key_of(record)), encode(record))
@@ -52,24 +52,24 @@ def fill(cluster: Cluster, records: Iterator[App]) -> None:
 
 
 class Asked:
-    """A client that asks about one app after the other, on one connection."""
+    """A client that checks the state of apps over a single connection."""
 
     def __init__(self, gateway: Gateway) -> None:
         self._gateway = gateway
         self._client = gateway.downstream()
 
     def suspended(self, hostname: str) -> bool:
-        """Whether a request for it is refused for that."""
+        """Return whether a request is rejected because the app is suspended."""
         lines = ("GET / HTTP/1.1", f"Host: {hostname}", "Accept: application/json", "", "")
         try:
             self._client.send("\r\n".join(lines).encode())
             return b"app_suspended" in self._client.answer("GET").body
-        except (BadAnswer, OSError):  # it was not used for longer than it is kept
+        except (BadAnswer, OSError):  # the idle connection was closed
             self._client = self._gateway.downstream()
             return self.suspended(hostname)
 
     def wait(self, hostname: str, *, suspended: bool = True, within: float = 20.0) -> None:
-        """Wait until it is so."""
+        """Wait until the app has the expected suspension state."""
         wait_until(
             lambda: self.suspended(hostname) is suspended, within, f"{hostname}: {suspended}"
         )
@@ -78,7 +78,7 @@ class Asked:
 def single_changes(
     cluster: Cluster, gateway: Gateway, asked: Asked, count: int
 ) -> tuple[float, float]:
-    """Suspend one app after the other; returns the slowest in force, and CPU ms for each."""
+    """Suspend apps one at a time. Return the slowest apply time and CPU ms per change."""
     idle = time.monotonic(), cpu(gateway)
     time.sleep(3.0)
     rest = (cpu(gateway) - idle[1]) / (time.monotonic() - idle[0])
@@ -101,12 +101,13 @@ def single_changes(
 
 
 def drill(args: argparse.Namespace) -> tuple[str, bool]:
-    """Return the figure and whether it is good enough."""
+    """Return a summary and whether the result is within the limits."""
     cluster = Cluster(nats=Nats(jetstream=True).start())
     paced: Paced | None = None
     faults: list[str] = []
     try:
-        # Not `alone`: it would go on to follow the bucket, on the core of the one that we measure.
+        # Do not pin this gateway, or it would keep watching the bucket on the core of the gateway
+        # being measured.
         with Gateway(cluster, _changes(args, bucket=None)) as small:
             before_rss = small.rss()
         ask(cluster.nats, *jetstream.create_question(BUCKET, 1))
@@ -165,7 +166,7 @@ def drill(args: argparse.Namespace) -> tuple[str, bool]:
 
 
 def reading(gateway: Gateway, paced: Paced, within: float) -> Phase:
-    """A phase in which the whole is read anew, from the end of the reading before."""
+    """Measure one full resync, starting when the previous resync ends."""
     for _ in range(2):
         paced.phase()
         sweeps = metrics(gateway)["smartgw_state_resyncs_total"]
@@ -178,7 +179,7 @@ def reading(gateway: Gateway, paced: Paced, within: float) -> Phase:
 
 
 def burst(cluster: Cluster, gateway: Gateway, paced: Paced, asked: Asked, count: int) -> Phase:
-    """Change many apps at once; the phase ends when all of it is in force."""
+    """Change many apps at once and measure until all changes are applied."""
     paced.phase()
     changed = metrics(gateway)["smartgw_state_changes_total"]
     last = ""
@@ -201,7 +202,7 @@ def burst(cluster: Cluster, gateway: Gateway, paced: Paced, asked: Asked, count:
 
 
 def restored(cluster: Cluster, gateway: Gateway, paced: Paced, asked: Asked) -> Phase:
-    """Put a backup back from before the burst; the phase ends when it is in force."""
+    """Restore a backup from before the burst and measure until it is applied."""
     hostname = f"app-0.{BASE_DOMAIN}"
     app = register(app_id="app-0")
     with restored_from_backup(cluster.nats, BUCKET):
@@ -225,7 +226,7 @@ def _changes(args: argparse.Namespace, bucket: str | None) -> dict[str, dict[str
 
 
 def main(argv: Sequence[str]) -> int:
-    """Run the drill and print its figure."""
+    """Run the drill and print the result."""
     parser = argparse.ArgumentParser("registered", description=(__doc__ or "").partition("\n")[0])
     parser.add_argument("--apps", type=int, default=100_000)
     parser.add_argument("--hostnames", type=int, default=10, help="exact ones of each app")

@@ -1,8 +1,8 @@
-"""Thousands of hosts with real keys in one process: announced at once, then heard of regularly.
+"""Simulates thousands of hosts with real keys that announce at once and send heartbeats.
 
-`python -m tests.e2e.drills.many_hosts PLAN.json`. Every message is signed ahead of time, for the
-second at which it will be sent, so that the crowd costs the machine little while it is measured;
-challenges are answered as they come. Owns the crowd; what it does to a gateway is hosts.py's.
+Run it with `python -m tests.e2e.drills.many_hosts PLAN.json`. All messages are signed in advance
+for their send time, so the simulation uses little CPU during measurement. Challenges are answered
+as they arrive. hosts.py measures the effect on the gateway.
 """
 
 from __future__ import annotations
@@ -32,10 +32,10 @@ _SLICES = 50
 
 
 class Crowd:
-    """The crowd's process. It announces at `starts` (Unix seconds), which `ahead` puts off."""
+    """The simulator process. Hosts announce at the Unix time `starts`, delayed by `ahead`."""
 
     def __init__(self, cluster: Cluster, ids: Sequence[str], rounds: int, ahead: float) -> None:
-        """`rounds`: how many heartbeats each host sends before the crowd falls silent."""
+        """Start the process. Each host sends `rounds` heartbeats and then goes silent."""
         self._plan = cluster.nats.folder / "crowd.json"
         self._plan.write_text(
             json.dumps(
@@ -63,11 +63,11 @@ class Crowd:
         return self._process.pid
 
     def all_challenged(self) -> float:
-        """Wait until each host has proven itself; returns seconds from the announcement."""
+        """Wait until all hosts are verified and return the seconds since the announcement."""
         return float(self._line().removeprefix("challenged "))
 
     def stop(self) -> None:
-        """End the crowd."""
+        """Stop the simulator process."""
         self._process.kill()
         self._process.communicate()
 
@@ -77,7 +77,7 @@ class Crowd:
 
 
 class _Counted(Signer):
-    """Notes who has answered."""
+    """A signer that records which hosts have answered their challenge."""
 
     unproven: ClassVar[set[str]] = set()
     done: ClassVar[asyncio.Event] = asyncio.Event()
@@ -96,7 +96,7 @@ class _Counted(Signer):
 def _signed(
     plan: dict[str, Any], identities: Sequence[Identity], starts: float, number: int
 ) -> list[bytes]:
-    """The messages of one round; round 0 announces."""
+    """Return the signed messages of one round. Round 0 contains the announcements."""
     out = []
     for place, (host_id, identity) in enumerate(zip(plan["ids"], identities, strict=True)):
         at = starts if not number else starts + (number + place / len(identities)) * HEARTBEAT
@@ -121,7 +121,7 @@ def _signed(
 
 
 async def _send(writer: asyncio.StreamWriter, rounds: Sequence[list[bytes]], starts: float) -> None:
-    """Announce all in one go; send the heartbeats of each round evenly over its time."""
+    """Announce all hosts at once, then spread each round of heartbeats over its interval."""
     await asyncio.sleep(max(0.0, starts - time.time()))
     writer.write(b"".join(rounds[0]))
     for number, messages in enumerate(rounds[1:], 1):
@@ -156,7 +156,7 @@ async def _drive(plan: dict[str, Any]) -> None:
     began = time.time()
     _signed(plan, identities, began, 0)
     took = time.time() - began
-    # The machine may become busier.
+    # Leave a margin in case the machine gets busier.
     starts = time.time() + 2 * took * (plan["rounds"] + 1) + 1.0 + plan["ahead"]
     rounds = [_signed(plan, identities, starts, number) for number in range(plan["rounds"] + 1)]
     if time.time() > starts - plan["ahead"]:
