@@ -1,4 +1,4 @@
-"""choice.py: least outstanding of two random choices, weighted, suspects last; by seeded chance."""
+"""Tests weighted power-of-two-choices load balancing with a seeded random generator."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ APP = "shop"
 
 @dataclass(slots=True)
 class Link:
-    """What is known of a host."""
+    """The host attributes that the load balancer reads."""
 
     name: int
     weight: int = 100
@@ -29,20 +29,17 @@ class Link:
 
 
 def failing(name: int, app: str = APP, times: int = FAILURES) -> Link:
-    """A host that has failed so often for an app."""
+    """Return a host with the given number of failures for an app."""
     return Link(name, failures={app: times})
 
 
 def links(*weights: int) -> list[Link]:
-    """Hosts of these weights."""
+    """Return hosts with the given weights."""
     return [Link(name, weight) for name, weight in enumerate(weights)]
 
 
 def shares_under_load(hosts: Sequence[Link], concurrency: int, rounds: int = 20_000) -> list[float]:
-    """Give out requests, `concurrency` of them under way, each ending in a random order.
-
-    Return each host's share of all.
-    """
+    """Distribute requests at a fixed concurrency and return each host's share."""
     random = Random(7)
     running: deque[Link] = deque()
     served: Counter[int] = Counter()
@@ -73,7 +70,7 @@ def shares_under_load(hosts: Sequence[Link], concurrency: int, rounds: int = 20_
     ],
 )
 def test_shares_follow_weights(weights: tuple[int, ...], concurrency: int) -> None:
-    """3.7: requests are shared out by weight, from one at a time to very many at once."""
+    """3.7: requests are distributed by weight at any concurrency."""
     found = shares_under_load(links(*weights), concurrency)
     for weight, share in zip(weights, found, strict=True):
         wanted = weight / sum(weights)
@@ -81,14 +78,14 @@ def test_shares_follow_weights(weights: tuple[int, ...], concurrency: int) -> No
 
 
 def test_light_host_is_not_starved_nor_drowned() -> None:
-    """3.7: beside one of weight 1000, a host of weight 1 gets about a thousandth."""
+    """3.7: a host of weight 1 next to one of weight 1000 gets about 0.1%."""
     for concurrency in (1, 10, 200):
         light, _ = shares_under_load(links(1, 1000), concurrency, 60_000)
         assert 0.0003 < light < 0.004
 
 
 def picked(hosts: Sequence[Link], times: int = 200) -> set[int]:
-    """The names of those that are ever chosen."""
+    """Return the names of the hosts that are chosen at least once."""
     random = Random(3)
     sums = tuple(accumulate(host.weight for host in hosts))
     found = (pick(hosts, lambda host: host, random.random, APP, sums) for _ in range(times))
@@ -113,19 +110,19 @@ def picked(hosts: Sequence[Link], times: int = 200) -> set[int]:
     ],
 )
 def test_of_two(first: Link, second: Link, expected: set[int]) -> None:
-    """3.7: of two it is the one with fewer outstanding requests for its weight; suspects last."""
+    """3.7: the lower load per weight wins, and suspect hosts come last."""
     assert picked([first, second]) == expected
 
 
 def test_few() -> None:
-    """3.7: no host, no choice; a single one is it, suspect or not."""
+    """3.7: an empty list yields no host, and a single host is chosen even if suspect."""
     assert pick([], lambda host: host, Random(1).random, APP) is None
     assert picked([Link(7)]) == {7}
     assert picked([Link(7, suspect=True)]) == {7}
 
 
 def test_suspects_get_nothing_while_others_live() -> None:
-    """3.7: a host that refuses connections is chosen last, however few are left beside it."""
+    """3.7: a host that refuses connections is chosen only as a last resort."""
     hosts = [Link(name, suspect=name != 13) for name in range(50)]
     assert picked(hosts) == {13}
     hosts = [Link(name, suspect=name % 2 == 0, outstanding=name % 2) for name in range(10)]
@@ -134,7 +131,7 @@ def test_suspects_get_nothing_while_others_live() -> None:
 
 
 def draw_traffic(idle: Link, rounds: int = 4_000, concurrency: int = 20) -> float:
-    """The share of a host that answers at once, beside one that takes its time."""
+    """Return the traffic share of a host that responds instantly next to a slow host."""
     random = Random(11)
     sound, served = Link(1), 0
     for _ in range(rounds):
@@ -148,7 +145,7 @@ def draw_traffic(idle: Link, rounds: int = 4_000, concurrency: int = 20) -> floa
 
 
 def test_who_fails_fast_does_not_draw_the_traffic() -> None:
-    """3.7: a host that only fails is always the idlest; that is no reason to choose it."""
+    """3.7: a host that always fails looks idle but is not preferred."""
     assert draw_traffic(failing(0, times=4)) > 0.9
     assert 0.03 < draw_traffic(failing(0)) < 0.07
     hosts = [Link(0), Link(1), failing(2)]
@@ -156,12 +153,12 @@ def test_who_fails_fast_does_not_draw_the_traffic() -> None:
 
 
 def test_one_app_that_fails_moves_no_other() -> None:
-    """3.7: what a host fails at for one app says nothing of the others that it serves."""
+    """3.7: failures are tracked per app."""
     assert draw_traffic(failing(0, "blog", 99)) > 0.9
 
 
 def test_where_all_fail_all_are_alike() -> None:
-    """3.7: an app that fails everywhere is shared out as any other."""
+    """3.7: an app that fails on every host is balanced normally."""
     one, other = failing(0, times=9), failing(1)
     assert picked([one, other]) == {0, 1}
     one.outstanding = 3
@@ -169,7 +166,7 @@ def test_where_all_fail_all_are_alike() -> None:
 
 
 def test_only_two_are_looked_at() -> None:
-    """1.8: a choice among 10,000 hosts looks at two of them."""
+    """1.8: a choice among 10,000 hosts inspects only two."""
     hosts = links(*[100] * 10_000)
     looked: list[int] = []
 
@@ -188,7 +185,7 @@ DRAWS = st.floats(0, 1, exclude_max=True) | st.sampled_from([0.0, 1 - 2**-53])
 
 @given(st.lists(LINKS, min_size=1, max_size=8), st.lists(DRAWS, min_size=8, max_size=8))
 def test_never_worse_than_need_be(hosts: list[Link], draws: list[float]) -> None:
-    """3.7: whatever is drawn, someone is chosen, and a suspect only where all are suspect."""
+    """3.7: suspect is chosen only as a last resort."""
     link = pick(hosts, lambda host: host, iter(draws).__next__, APP)
     assert link is not None
     assert any(link is host for host in hosts)
@@ -199,7 +196,7 @@ def test_never_worse_than_need_be(hosts: list[Link], draws: list[float]) -> None
 def test_two_different_ones_are_compared(
     weights: list[int], first: float, second: float, by_weight: bool
 ) -> None:
-    """3.7: the two choices are never the same host, so a busy one always meets another."""
+    """3.7: a busy host is never compared with itself."""
     hosts = links(*weights)
     looked: list[int] = []
 

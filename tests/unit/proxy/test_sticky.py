@@ -1,4 +1,4 @@
-"""3.7: an app keeps its callers at one host: what tells them apart, and what the cookie says."""
+"""3.7: sticky sessions, including caller identification and the affinity cookie."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ CALLERS = [b"caller-%d" % number for number in range(4_000)]
 
 
 def entry(name: str, weight: int = 100, *, drained: bool = False) -> HostEntry:
-    """A host of this name."""
+    """Build a host entry with the given name."""
     key = identity_of(name).public_key
     return HostEntry(name, f"http://{name}:80", key, weight, drained)
 
@@ -30,24 +30,24 @@ TOKENS = [token_of("shop", host.host_id, host.key).decode() for host in HOSTS]
 
 
 def request(*lines: str, target: str = "/") -> RequestHead:
-    """A request with these fields, as the gateway reads it."""
+    """Parse a request with the given header lines."""
     head = "\r\n".join([f"GET {target} HTTP/1.1", "Host: shop.test", *lines]).encode("latin1")
     return parse_request(head, headers.request_names(()), Bounds())
 
 
 def route(sticky: object, hosts: tuple[HostEntry, ...] = HOSTS, *drained: HostEntry) -> VirtualHost:
-    """The app's route, with this member in its record."""
+    """Build the app's virtual host with the given `sticky` setting."""
     return VirtualHost("shop", hosts, (), AppPolicy(sticky=read_sticky(sticky)), drained)
 
 
-# ---- the choice ----
+# ---- host selection ----
 
 
 @given(st.lists(st.integers(1, 1000), min_size=2, max_size=12), st.binary(max_size=20), st.data())
 def test_only_callers_of_a_host_that_goes_move(
     weights: list[int], caller: bytes, data: st.DataObject
 ) -> None:
-    """3.7: they stay while that host is healthy; whoever else goes or comes is nothing to them."""
+    """3.7: callers stay on a healthy host when other hosts change."""
     hosts = [entry(f"h{number}", weight) for number, weight in enumerate(weights)]
     kept = keep(hosts, caller)
     assert kept is not None
@@ -59,7 +59,7 @@ def test_only_callers_of_a_host_that_goes_move(
 
 
 def test_a_host_that_comes_gets_its_share_and_nobody_else_moves() -> None:
-    """3.7: of the callers of others, only those move that are the new one's."""
+    """3.7: the only callers that move are those assigned to the new host."""
     before = [keep(HOSTS, caller) for caller in CALLERS]
     new = entry("new")
     after = [keep([*HOSTS, new], caller) for caller in CALLERS]
@@ -69,7 +69,7 @@ def test_a_host_that_comes_gets_its_share_and_nobody_else_moves() -> None:
 
 
 def test_callers_are_shared_out_by_weight() -> None:
-    """3.7: a host of twice the weight keeps twice as many."""
+    """3.7: a host with twice the weight gets twice as many callers."""
     hosts = [entry("a", 100), entry("b", 200), entry("c", 700)]
     found = Counter(keep(hosts, caller).host_id for caller in CALLERS)  # type: ignore[union-attr]
     for host in hosts:
@@ -77,12 +77,12 @@ def test_callers_are_shared_out_by_weight() -> None:
 
 
 def test_nobody_is_kept_without_hosts() -> None:
-    """3.7: no host, no choice."""
+    """3.7: no hosts means no selection."""
     assert keep([], b"caller") is None
     assert Callers().host(route("address", ()), request(), "192.0.2.1") is None
 
 
-# ---- who has which host ----
+# ---- mapping callers to hosts ----
 
 OURS = [f"Cookie: smartgw_host={token}" for token in TOKENS]
 BOTH = f"Cookie: a=1; sid=x; smartgw_host={TOKENS[2]}; b=2"
@@ -107,13 +107,15 @@ OTHER = token_of("another", HOSTS[2].host_id, HOSTS[2].key).decode()
     ],
 )
 def test_the_host_of_a_caller(sticky: object, lines: list[str], host: int | None) -> None:
-    """3.7: ours names the host; beside the app's own cookie, only while that is there."""
+    """3.7: the affinity cookie selects the host, provided that any tracked app cookie
+    is present.
+    """
     found = Callers().host(route(sticky), request(*lines), "192.0.2.1")
     assert found is (None if host is None else HOSTS[host])
 
 
 def test_a_value_or_an_address_has_one_host() -> None:
-    """3.7: whatever else the request says, at every gateway, and for each value its own."""
+    """3.7: the mapping is the same at every gateway, whatever else is sent."""
     by_header, by_address = route({"header": "x-tenant"}), route("address")
     found = set()
     for number in range(50):
@@ -128,7 +130,9 @@ def test_a_value_or_an_address_has_one_host() -> None:
 
 
 def test_a_drained_host_keeps_its_callers_and_gets_no_new_ones() -> None:
-    """3.7, 11.1: who has a cookie for it stays; an address cannot tell old from new."""
+    """3.7, 11.1: only callers with a cookie stay, because an address cannot identify
+    old callers.
+    """
     leaving = entry("shop-2", drained=True)
     left = tuple(host for host in HOSTS if host.host_id != "shop-2")
     assert Callers().host(route("cookie", left, leaving), request(OURS[2]), "") is leaving
@@ -138,7 +142,7 @@ def test_a_drained_host_keeps_its_callers_and_gets_no_new_ones() -> None:
 
 
 def test_what_is_remembered_follows_the_hosts() -> None:
-    """3.7: a host that has gone is nobody's any more, at once."""
+    """3.7: a removed host immediately loses its callers."""
     callers = Callers()
     for sticky, line in (("cookie", OURS[1]), ("address", "X: y")):
         whole = route(sticky)
@@ -169,7 +173,7 @@ def test_what_is_remembered_follows_the_hosts() -> None:
     ],
 )
 def test_an_app_sees_its_own_cookies_as_they_were_sent(sent: str, seen: str | None) -> None:
-    """3.7, 3.5: ours is taken out, all else passes byte for byte."""
+    """3.7, 3.5: the affinity cookie is removed, and everything else is unchanged."""
     whole = request("X-Before: 1", sent, "X-After: 2")
     found = without_ours(whole)
     wanted = ["X-Before: 1", *([] if seen is None else [seen]), "X-After: 2"]
@@ -182,7 +186,7 @@ _PAIR = st.from_regex(r"[a-z]{1,4}=[!#-+\--:<-\[\]-~]{0,6}", fullmatch=True)
 
 @given(st.lists(_PAIR, max_size=5), st.integers(0, 5))
 def test_ours_leaves_no_trace(pairs: list[str], place: int) -> None:
-    """3.7: an app gets the header that it would get without our cookie."""
+    """3.7: the app gets the same header as without the affinity cookie."""
     ours = [*pairs[:place], "smartgw_host=AbC-_123", *pairs[place:]]
     found = without_ours(request(f"Cookie: {'; '.join(ours)}"))
     assert found.lines[1:] == ([f"Cookie: {'; '.join(pairs)}".encode()] if pairs else [])
@@ -197,7 +201,7 @@ def test_ours_leaves_no_trace(pairs: list[str], place: int) -> None:
 def answer(
     sticky: object, *sent: str, status: int = 200, got: str = "", scheme: str = "http"
 ) -> list[str]:
-    """The lines that an answer of the third host gets."""
+    """Return the header lines added to a response from the third host."""
     answered = HOSTS[2].host_id, HOSTS[2].key
     lines = [line.encode() for line in sent]
     asked = request(got) if got else request()
@@ -241,26 +245,26 @@ NEW = "Set-Cookie: smartgw_host=THIRD; Path=/; HttpOnly; SameSite=Lax"
     ],
 )
 def test_the_cookie_that_an_answer_gets(found: list[str], wanted: list[str]) -> None:
-    """3.7: one of ours, or beside the app's own whenever an answer sets that."""
+    """3.7: the cookie is set on its own, or whenever the app sets its tracked cookie."""
     assert found == wanted
 
 
 def test_the_cookie_says_nothing_of_the_inside() -> None:
-    """3.7: neither app nor host stands in it, and each app has other names for the same host."""
+    """3.7: the value hides the app and host, and differs between apps."""
     names = {token_of(app, "shop-1", HOSTS[1].key) for app in ("shop", "another")}
     assert len(names) == 2
     assert all(len(name) == 16 and b"shop" not in name for name in names)
     assert token_of("shop", "shop-1", HOSTS[2].key) not in names
 
 
-# ---- the member of a record ----
+# ---- the record field ----
 
 
 @pytest.mark.parametrize(
     "value", [None, "cookie", "address", {"cookie": "JSESSIONID"}, {"header": "x-tenant"}]
 )
 def test_each_form_is_written_as_it_was_read(value: object) -> None:
-    """3.7: the forms of `sticky`."""
+    """3.7: every format of `sticky` is written as it was read."""
     assert write_sticky(read_sticky(value)) == value
 
 
@@ -282,6 +286,6 @@ def test_each_form_is_written_as_it_was_read(value: object) -> None:
     ],
 )
 def test_what_is_no_form_is_refused(value: object, said: str) -> None:
-    """3.7: with what would be right."""
+    """3.7: the error lists the valid formats."""
     with pytest.raises(ValueError, match=said):
         read_sticky(value)

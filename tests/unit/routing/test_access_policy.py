@@ -1,4 +1,4 @@
-"""What an app's record says about its callers and their budgets (14.1)."""
+"""Tests the caller and budget settings in an app record (14.1)."""
 
 from typing import Any
 
@@ -21,7 +21,7 @@ from smartgw.state.kinds import Unreadable, decode, encode, key_of
     ],
 )
 def test_terms_are_read_as_they_are_written(members: dict[str, Any]) -> None:
-    """14.1: a record says all members, and every gateway reads the same terms in it."""
+    """14.1: a record stores every field, so all gateways read the same policy."""
     terms = read_terms(members)
     assert read_terms(write_terms(terms)) == terms
     app = register(app_id="chat", terms=terms)
@@ -29,7 +29,7 @@ def test_terms_are_read_as_they_are_written(members: dict[str, Any]) -> None:
 
 
 def test_an_app_of_which_nothing_is_said_has_no_terms() -> None:
-    """14.1: nobody needs any of this, and it costs nothing."""
+    """14.1: access policies are optional and cost nothing when unused."""
     assert read_terms({"callers": ["anyone"], "protocol": "http"}) is None
     assert register(app_id="shop").policy is DEFAULT_POLICY
 
@@ -59,7 +59,7 @@ def test_models_have_budgets_and_longer_deadlines() -> None:
     ],
 )
 def test_terms_are_read_strictly(member: str, value: object) -> None:
-    """14.3: what is not understood is refused, and never read as open."""
+    """14.3: unknown values are rejected and never treated as open access."""
     with pytest.raises(ValueError, match=f"^{member}: "):
         read_terms({member: value})
     with pytest.raises(Unreadable):
@@ -67,7 +67,7 @@ def test_terms_are_read_strictly(member: str, value: object) -> None:
 
 
 def test_one_rule_that_fits_is_enough() -> None:
-    """14.1: an app is closed unless anyone may call it."""
+    """14.1: an app is restricted unless it allows anyone."""
     rule = IssuerRule("https://id.example", role="admin")
     assert AppTerms(issuers=(rule,)).asks
     assert not AppTerms(issuers=(rule,)).closed

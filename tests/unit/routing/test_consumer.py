@@ -1,4 +1,4 @@
-"""Whom a good token lets call an app, and what the next gateway makes of it (14.1, 14.2)."""
+"""Tests which apps a valid token can call, and how peers evaluate the caller (14.1, 14.2)."""
 
 import re
 from types import SimpleNamespace
@@ -35,7 +35,7 @@ SESSION = Caller(Role.SESSION, ISSUER, "alice", "s-1", frozenset(("invoker",)))
     ],
 )
 def test_one_rule_that_fits_is_enough(callers: list[Any], token: bool, session: bool) -> None:
-    """14.1, 14.2: the gateway that serves comes to the same result by what it is told."""
+    """14.1, 14.2: the serving gateway reaches the same result from the forwarded identity."""
     terms = read_terms({"callers": callers}) or OPEN
     for caller, may in ((TOKEN, token), (SESSION, session)):
         found = consumer_of(caller, terms, optional=terms.anyone)
@@ -48,7 +48,7 @@ def test_one_rule_that_fits_is_enough(callers: list[Any], token: bool, session: 
 
 
 def test_a_session_is_known_by_its_id() -> None:
-    """8.5, 14.20: the host learns the session, as limits count it."""
+    """8.5, 14.20: the host receives the same session ID that rate limits use."""
     found = consumer_of(SESSION, OPEN, optional=True)
     assert isinstance(found, Consumer)
     assert (found.kind, found.name) == (ConsumerKind.SESSION, "s-1")
@@ -56,9 +56,7 @@ def test_a_session_is_known_by_its_id() -> None:
 
 
 def test_the_store_learns_no_identity() -> None:
-    """8.5, 14.20: the keys of budgets and of the plugin `rate_limit` have a word for
-    each caller.
-    """
+    """8.5, 14.20: budget and `rate_limit` keys use an opaque value for each caller."""
     client = SimpleNamespace(client_address=SimpleNamespace(peer="192.0.2.1"))
     exchange = Exchange(cast("Downstream", client), no_request(), 0.0, 30.0)
     assert exchange.caller_word == "192.0.2.1"
@@ -67,7 +65,7 @@ def test_the_store_learns_no_identity() -> None:
 
 
 def test_no_certificate_names_an_internal_app() -> None:
-    """14.3: neither is one ordered, nor is one kept up after the app became internal."""
+    """14.3: no certificate is ordered or renewed for an internal app."""
     sites, desired = TenantSites(), Desired()
     for revision, exposure in enumerate(("public", "internal"), 1):
         terms = read_terms({"exposure": exposure})

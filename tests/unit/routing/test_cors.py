@@ -1,4 +1,4 @@
-"""cors.py: who may read an app's answers from another origin, and which fields say so."""
+"""Tests which origins may read an app's responses, and the CORS headers that allow it."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ REFUSED = [
 
 
 def fields(lines: list[bytes]) -> dict[bytes, bytes]:
-    """Lines, and lines joined by CRLF, as lower-case name -> value; a name twice is an error."""
+    """Parse header lines into a dict with lowercase names, failing on duplicates."""
     found: dict[bytes, bytes] = {}
     for line in b"\r\n".join(lines).split(b"\r\n"):
         name, _, value = line.partition(b":")
@@ -34,12 +34,12 @@ def fields(lines: list[bytes]) -> dict[bytes, bytes]:
 
 
 def names(value: bytes) -> list[bytes]:
-    """The members of a list of field names, in lower case."""
+    """Split a list of header names and lowercase them."""
     return [name.strip().lower() for name in value.split(b",")]
 
 
 def completed(policy: AppPolicy, origin: bytes | None, *lines: bytes) -> list[bytes]:
-    """An app's answer with these lines, after us."""
+    """Return the app's response headers after the gateway has applied CORS."""
     made = list(lines)
     starts = (b"set-cookie:", b"vary:", b"access-control-")
     marked = [place for place, line in enumerate(made) if line.lower().startswith(starts)]
@@ -47,7 +47,7 @@ def completed(policy: AppPolicy, origin: bytes | None, *lines: bytes) -> list[by
     return made
 
 
-# ---- who is allowed ----
+# ---- allowed origins ----
 
 
 @pytest.mark.parametrize("origin", sorted(LISTED.origins))
@@ -58,17 +58,17 @@ def test_listed_origins(origin: bytes) -> None:
 
 @pytest.mark.parametrize("origin", REFUSED)
 def test_other_origins(origin: bytes) -> None:
-    """3.9: origins are compared exactly, with their scheme, case and port; several are none."""
+    """3.9: origins must match exactly, including scheme, case and port."""
     assert not cors.allows(LISTED, origin)
 
 
 def test_null_is_nobody() -> None:
-    """3.9: `null`, which every sandboxed frame sends, is not allowed even where it is listed."""
+    """3.9: every sandboxed frame sends `null`, so listing it has no effect."""
     assert not cors.allows(AppPolicy(origins=frozenset((b"null",))), b"null")
 
 
 def test_nobody_by_default() -> None:
-    """3.9: an app allows no origin unless told so."""
+    """3.9: no origin is allowed by default."""
     assert not cors.allows(UNLISTED, SHOP)
     assert not cors.allows(LISTED, None)
 
@@ -77,7 +77,7 @@ def test_nobody_by_default() -> None:
 
 
 def test_preflight() -> None:
-    """3.9: a listed origin may use the method and the fields that it asked for, for 600 s."""
+    """3.9: a listed origin may use the requested method and headers for 600 s."""
     lines = cors.preflight(LISTED, SHOP, b"PATCH", b"authorization,x-request-id")
     assert fields(lines) == {
         b"vary": b"Origin",
@@ -98,23 +98,23 @@ def test_refused_preflight(origin: bytes) -> None:
 
 @pytest.mark.parametrize("method", [b"", b"GET, POST", b"G T", b"GET\t"])
 def test_preflight_for_no_method(method: bytes) -> None:
-    """3.9: what is no method is not allowed."""
+    """3.9: an invalid method is not allowed."""
     assert b"access-control-allow-methods" not in fields(cors.preflight(LISTED, SHOP, method, b""))
 
 
 @pytest.mark.parametrize("asked", [b"", b"a b", b"a,,b", b",", b"a;b", b"x-\xe9", b"a\x0bb"])
 def test_preflight_for_no_names(asked: bytes) -> None:
-    """3.9: what is no list of names is not sent back."""
+    """3.9: an invalid header list is not echoed."""
     made = fields(cors.preflight(LISTED, SHOP, b"PUT", asked))
     assert made[b"access-control-allow-methods"] == b"PUT"
     assert b"access-control-allow-headers" not in made
 
 
-# ---- answers ----
+# ---- responses ----
 
 
 def test_answer_to_a_listed_origin() -> None:
-    """3.9, R45: exactly one Access-Control-Allow-Origin, ours; the app's own fields are gone."""
+    """3.9, R45: the gateway's Access-Control-Allow-Origin replaces the app's CORS headers."""
     lines = completed(
         LISTED,
         SHOP,
@@ -138,7 +138,7 @@ def test_answer_to_a_listed_origin() -> None:
 @pytest.mark.parametrize("origin", [None, *REFUSED])
 @pytest.mark.parametrize("policy", [LISTED, UNLISTED])
 def test_answer_to_others(policy: AppPolicy, origin: bytes | None) -> None:
-    """3.9: for others none of these fields remains, and Vary says that it depends on Origin."""
+    """3.9: CORS headers are removed, and Vary includes Origin."""
     own = b"Access-Control-Allow-Origin: " + (origin or b"*")
     assert completed(policy, origin, own, b"X-A: 1") == [b"X-A: 1", b"Vary: Origin"]
 
@@ -160,7 +160,7 @@ def test_answer_to_others(policy: AppPolicy, origin: bytes | None) -> None:
     ],
 )
 def test_vary(given: list[bytes], sent: list[bytes]) -> None:
-    """3.9: always `Vary: Origin`, once, joined to what the app's answer varies by."""
+    """3.9: `Origin` is added to the app's Vary header exactly once."""
     own = [b"Access-Control-Max-Age: 5", b"X-A: 1"]
     expected = [*sent, b"X-A: 1"] if given else [b"X-A: 1", *sent]
     if given == [b"Vary: *"]:
@@ -169,21 +169,21 @@ def test_vary(given: list[bytes], sent: list[bytes]) -> None:
 
 
 def test_an_app_without_a_list_does_its_own() -> None:
-    """3.9: an app of which nothing is said does its own CORS, as behind any proxy."""
+    """3.9: app without a list handles CORS itself."""
     lines = [b"Access-Control-Allow-Origin: *", b"X-A: 1"]
     assert completed(DEFAULT_POLICY, SHOP, *lines) == lines
     assert cors.of_ours(DEFAULT_POLICY, SHOP) == [b"Vary: Origin"]
 
 
 def test_cors_passthrough() -> None:
-    """3.9: an app that does its own CORS has all of its fields passed, and none of ours."""
+    """3.9: the app's CORS headers pass through, and the gateway adds none."""
     lines = [b"Access-Control-Allow-Origin: *", b"Vary: Accept", b"Access-Control-Max-Age: 5"]
     assert completed(OPTED_OUT, SHOP, *lines) == lines
     assert completed(OPTED_OUT, None, b"X-A: 1") == [b"X-A: 1"]
 
 
 def test_interim_answers() -> None:
-    """3.9: in an interim answer the app's CORS fields go as well, and nothing is added."""
+    """3.9: the app's CORS headers are removed, and none are added."""
     lines = [b"Link: </a>", b"Access-Control-Allow-Origin: *", b"Vary: Accept"]
     kept = list(lines)
     cors.remove(UNLISTED, kept, [1, 2])
@@ -194,7 +194,7 @@ def test_interim_answers() -> None:
 
 
 def test_answers_of_ours() -> None:
-    """3.9: our own errors carry them too, also for an app that does its own CORS."""
+    """3.9: gateway errors have CORS headers, even if the app handles CORS itself."""
     for policy in (LISTED, OPTED_OUT):
         made = fields(cors.of_ours(policy, SHOP))
         assert made[b"access-control-allow-origin"] == SHOP
@@ -215,8 +215,8 @@ VALUES = ("*", "Origin", "accept", "Origin, accept", "", "https://shop.example")
 def test_any_answer(
     given_lines: list[tuple[str, str]], origin: bytes | None, policy: AppPolicy
 ) -> None:
-    """3.9, R45: whatever the app says, one allow-origin for the listed, `Origin` varied by once
-    more at most than the app said itself, other lines untouched and in order.
+    """3.9, R45: listed origins get one allow-origin header, Vary gains at most one `Origin`, and
+    other headers are unchanged.
     """
     lines = [f"{name}: {value}".encode() for name, value in given_lines]
     made = b"\r\n".join(completed(policy, origin, *lines)).split(b"\r\n")

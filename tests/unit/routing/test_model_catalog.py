@@ -1,4 +1,4 @@
-"""Catalogs: models by name, and which deployment serves a call."""
+"""Tests model catalogs and deployment selection."""
 
 from typing import Any
 
@@ -26,7 +26,7 @@ MODELS: dict[str, Any] = {
 
 
 def test_a_record_has_the_catalog() -> None:
-    """13.14, 14.1: a catalog is an app with models, and speaks `llm`."""
+    """13.14, 14.1: a catalog is an app with models that uses the `llm` protocol."""
     terms = read_terms({"catalog": {"models": MODELS, "default": "llama-3"}})
     assert terms is not None
     assert terms.protocol is AppProtocol.LLM
@@ -53,7 +53,7 @@ def test_a_record_has_the_catalog() -> None:
     ],
 )
 def test_a_catalog_is_read_strictly(value: object, fault: str) -> None:
-    """13.14: what cannot be understood is refused, with its place."""
+    """13.14: an invalid catalog is rejected with the location of the error."""
     with pytest.raises(ValueError, match=fault):
         read_terms({"catalog": value})
 
@@ -121,7 +121,7 @@ FORM = b'--X\r\nContent-Disposition: form-data; name="model"\r\n\r\na\r\n--X--\r
     ],
 )
 def test_a_form_that_could_be_read_in_two_ways_is_refused(before: bytes, after: bytes) -> None:
-    """13.15: no host reads another model than the gateway."""
+    """13.15: a host must never read a different model than the gateway did."""
     kind = b"Multipart/Form-Data; boundary=X"
     for form in (FORM, FORM.replace(before, after, 1)):
         body = HeldBody(is_json=False)
@@ -134,7 +134,7 @@ def test_a_form_that_could_be_read_in_two_ways_is_refused(before: bytes, after: 
 
 
 def test_each_request_is_counted_once() -> None:
-    """13.21: every reason has an outcome, and so has every request without one."""
+    """13.21: every request maps to an outcome, with or without an error reason."""
     assert OF_REASON.keys() == set(Reason)
     counters = Counters()
     counters.requests[:] = [1, 1, 20, 0, 5, 4]

@@ -1,4 +1,4 @@
-"""table.py: what hosts announce becomes hostnames; a Snapshot answers as a dict would."""
+"""Tests how announcements become hostnames, comparing snapshots with a simple dict model."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ OTHER_KEY = Identity.from_seed(bytes([1] * 32)).public_key
 
 
 def routes(snapshot: Snapshot) -> dict[bytes, VirtualHost]:
-    """All virtual hosts by hostname."""
+    """Return all virtual hosts by hostname."""
     found: dict[bytes, VirtualHost] = {}
     for label, app_id in snapshot.labels.items():
         if (route := snapshot.apps.get(app_id)) is not None:
@@ -36,22 +36,21 @@ def routes(snapshot: Snapshot) -> dict[bytes, VirtualHost]:
 def update(
     host_id: str, *apps: str, routed: bool = True, address: str = "10.0.0.1:80", weight: int = 100
 ) -> HostUpdate:
-    """A host that may serve these apps."""
+    """Build an update for a host that serves the given apps."""
     return HostUpdate(host_id, address, KEY, apps, weight, routed)
 
 
 def make(*own: str) -> RoutingTable:
-    """An empty table."""
     return RoutingTable(BASES, own)
 
 
 def hosts(route: VirtualHost | None) -> list[str] | None:
-    """The ids of a route's hosts, None for no route."""
+    """Return the IDs of a route's hosts, or None if there is no route."""
     return None if route is None else [entry.host_id for entry in route.hosts]
 
 
 def caught_up(made: RoutingTable) -> Snapshot:
-    """Take all steps that are left."""
+    """Run all remaining build steps."""
     while made.behind:
         made.step()
     return made.snapshot
@@ -73,14 +72,14 @@ def test_exactly_one_label() -> None:
     "app", ["Shop", "SHOP", "a.b", "a_b", "-a", "a-", "", "x" * 64, "münchen", "a b", "*", "a/b"]
 )
 def test_no_label(app: str) -> None:
-    """Ids: a label is the app id where that is a DNS label; others have none of their own."""
+    """An app ID is its label only if it is a valid DNS label."""
     snapshot = make().apply([update("h1", app, "shop")], [])
     assert [name for name in routes(snapshot) if not name.startswith(b"shop.")] == []
     assert len(routes(snapshot)) == len(BASES)
 
 
 def test_labels_that_no_app_can_take() -> None:
-    """3.3: the gateway's own hostnames beat apps; their labels and `verify` cannot be taken."""
+    """3.3: the gateway's own hostnames and `verify` cannot be claimed by apps."""
     made = make("api.apps.test", "gw.example", "a.b.apps.test", "gw")
     apps = ("api", "verify", "gw", "b", "verify2")
     for snapshot in (made.apply([update("h1", *apps)], []), made.declare(apps, True)):
@@ -96,7 +95,7 @@ def test_labels_that_no_app_can_take() -> None:
 
 
 def test_known_app_without_hosts() -> None:
-    """3.4: a known app with nothing to serve it has a route without hosts, never no route."""
+    """3.4: a known app without hosts still has a route."""
     made = make()
     name = b"shop.apps.test"
     assert hosts(made.apply([update("h1", "shop", routed=False)], []).lookup(name)) == []
@@ -111,7 +110,7 @@ def test_known_app_without_hosts() -> None:
 
 
 def test_removed_and_back_in_one_go() -> None:
-    """1.5: a host that is removed and comes again in the same batch is routed; no trace is left."""
+    """1.5: the host stays routed, and no stale entry remains."""
     made = make()
     made.apply([update("h1", "shop")], [])
     snapshot = made.apply([update("h1", "mail")], ["h1", "unknown"])
@@ -120,7 +119,7 @@ def test_removed_and_back_in_one_go() -> None:
 
 
 def test_entries_are_the_same_until_they_change() -> None:
-    """3.8: a heartbeat that changes nothing changes no entry, so no connection ends for it."""
+    """3.8: an unchanged heartbeat keeps the same entry, so no connection is closed."""
     made = make()
     made.apply([update("h1", "shop")], [])
     first = made.entry("h1")
@@ -151,7 +150,7 @@ def test_entries_are_the_same_until_they_change() -> None:
 
 
 def test_shares() -> None:
-    """3.7: a route carries what a draw by weight needs, if weights differ, in its hosts' order."""
+    """3.7: a route has cumulative weights, in host order, only if the weights differ."""
     weights = {"h3": 5, "h1": 100, "h2": 1}
     snapshot = make().apply([update(h, "shop", weight=w) for h, w in weights.items()], [])
     route = snapshot.lookup(b"shop.apps.test")
@@ -169,7 +168,7 @@ def test_shares() -> None:
 def app(
     app_id: str, label: str | None = "", *hostnames: str, state: AppState = AppState.ACTIVE
 ) -> AppUpdate:
-    """A registered app; its label is by default its id."""
+    """Build a registered app whose label defaults to its ID."""
     name = app_id if label == "" else label
     policy = DEFAULT_POLICY if state is AppState.ACTIVE else AppPolicy(state)
     exact = tuple(hostname.encode() for hostname in hostnames)
@@ -177,13 +176,13 @@ def app(
 
 
 def registered(made: RoutingTable, *apps: AppUpdate, gone: tuple[str, ...] = ()) -> Snapshot:
-    """Take them in as one change."""
+    """Apply the updates as a single change."""
     made.register(apps, gone)
     return made.publish()
 
 
 def test_a_registered_app_has_its_names() -> None:
-    """3.3: its label under each base domain and its exact hostnames, whether or not it is up."""
+    """3.3: an app has its label under each base domain and its exact hostnames, even when down."""
     made = make()
     snapshot = registered(made, app("A", "shop", "www.shop.example", "other.example"))
     names = {b"shop.apps.test", b"shop.smart-app.example", b"www.shop.example", b"other.example"}
@@ -198,7 +197,7 @@ def test_a_registered_app_has_its_names() -> None:
     assert set(routes(snapshot)) == {
         *(b"other.example", b"third.example", b"x.apps.test", b"x.smart-app.example")
     }
-    # It has a host still, so it is an app that was never registered; it has no label of itself.
+    # It still has a host, so it becomes an unregistered app without a label.
     assert set(routes(registered(made, gone=("A", "unknown")))) == {
         *(b"x.apps.test", b"x.smart-app.example")
     }
@@ -224,7 +223,7 @@ def test_a_policy_is_on_every_route_of_its_app() -> None:
 
 
 def test_an_internal_app_has_names_for_the_platform_only() -> None:
-    """14.3: from outside they are as unknown as any other, and come with the record alone."""
+    """14.3: internal hostnames come only from the record and are unknown from outside."""
     table, names = make(), (b"shop.smart-app.example", b"in.example")
 
     def register(terms: AppTerms) -> Snapshot:
@@ -243,7 +242,7 @@ def test_an_internal_app_has_names_for_the_platform_only() -> None:
 
 
 def test_a_registered_label_beats_one_that_is_only_announced() -> None:
-    """3.3, 5: one label, one app: the registered one."""
+    """3.3, 5: a label belongs to one app, and the registered app wins."""
     made = make()
     name = b"shop.apps.test"
     made.apply([update("h1", "shop"), update("h2", "other")], [])
@@ -254,21 +253,21 @@ def test_a_registered_label_beats_one_that_is_only_announced() -> None:
     assert hosts(made.apply([], ["h2"]).lookup(name)) == []
     snapshot = registered(made, app("other", None))
     assert hosts(snapshot.lookup(name)) == ["h1", "h3"]
-    # A registered app has the names that it registered, not its id besides.
+    # A registered app has only its registered names, not its ID as well.
     snapshot = registered(made, app("shop", "store"))
     assert snapshot.lookup(name) is None
     assert hosts(snapshot.lookup(b"store.apps.test")) == ["h1", "h3"]
 
 
 def test_names_move_whatever_comes_first() -> None:
-    """7.5: a name that one app lets go and another takes is never without one of them."""
+    """7.5: a name that moves between apps always resolves to one of them."""
     for order in ((0, 1), (1, 0)):
         made = make()
         registered(made, app("a", "shop", "x.example"), app("b", None))
         changes = [app("a", None), app("b", "shop", "x.example")]
         for number in order:
             made.register([changes[number]], ())
-            made.apply([update(f"h{number}", "shop", "a")], [])  # hosts come in between
+            made.apply([update(f"h{number}", "shop", "a")], [])  # host updates are interleaved
             for name in (b"shop.apps.test", b"x.example"):
                 route = made.snapshot.lookup(name)
                 assert route is not None
@@ -281,7 +280,7 @@ def test_names_move_whatever_comes_first() -> None:
 
 
 def test_what_was_never_registered() -> None:
-    """5: an app hosted but never registered follows the setting `apps`."""
+    """5: the `apps` setting decides whether an unregistered app is served."""
     made = RoutingTable(BASES, (), announced=False)
     made.declare(["mail"], True)
     snapshot = made.apply([update("h1", "shop", "mail")], [])
@@ -299,7 +298,7 @@ def test_what_was_never_registered() -> None:
 
 
 def test_the_gateways_own_names_beat_registered_ones() -> None:
-    """3.3: the gateway's own hostnames beat both, whatever was stored."""
+    """3.3: the gateway's own hostnames take precedence over any stored name."""
     made = make("api.apps.test")
     snapshot = registered(made, app("x", "api"), app("y", "verify"), app("z", "z", "z.apps.test"))
     assert {name.partition(b".")[0] for name in routes(snapshot)} == {b"z"}
@@ -316,14 +315,14 @@ def test_the_gateways_own_names_beat_registered_ones() -> None:
 
 @dataclass
 class Model:
-    """What the table should answer, computed anew each time."""
+    """A reference model that recomputes the expected routes on every call."""
 
     hosts: dict[str, HostUpdate] = field(default_factory=dict)
     known: set[str] = field(default_factory=set)
     registered: dict[str, AppUpdate] = field(default_factory=dict)
 
     def routes(self) -> dict[bytes, tuple[str, AppPolicy, list[tuple[str, str, int]]]]:
-        """Hostname -> app, policy, and hosts with address and weight, sorted by id."""
+        """Map each hostname to its app, policy and hosts, sorted by host ID."""
         announced = self.known | {app for host in self.hosts.values() for app in host.apps}
         labels = {app.encode(): app for app in announced - {"B"} - self.registered.keys()}
         exact: dict[bytes, str] = {}
@@ -347,7 +346,7 @@ class Model:
         return app_id, DEFAULT_POLICY if app is None else app.policy, serving
 
     def register(self, app: AppUpdate) -> AppUpdate:
-        """Register what no other app has; returns what that is."""
+        """Register only the names that no other app has, and return the resulting update."""
         others = [other for other in self.registered.values() if other.app_id != app.app_id]
         label = None if any(app.label == other.label for other in others) else app.label
         taken = {name for other in others for name in other.hostnames}
@@ -380,7 +379,7 @@ STEPS = HOST_CHANGES | st.sets(APPS, max_size=3) | REGISTERED | APPS
 
 
 def shown(snapshot: Snapshot) -> dict[bytes, tuple[str, AppPolicy, list[tuple[str, str, int]]]]:
-    """The routes of a snapshot in the form of the model."""
+    """Return a snapshot's routes in the model's format."""
     return {
         name: (
             route.app_id,
@@ -397,9 +396,8 @@ def test_same_as_a_dict(
     size: int,
     data: st.DataObject,
 ) -> None:
-    """1.9, 3.8: the table answers as a dict would, in how many parts it was told of a change.
-
-    And a Snapshot that was taken before stays what it was. None has a former entry of a host.
+    """1.9, 3.8: the table matches the model however changes are batched. Earlier snapshots are
+    immutable, and no snapshot has a stale host entry.
     """
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr("smartgw.routing.table.STEP", size)
@@ -410,7 +408,7 @@ def compare(
     steps: list[tuple[list[HostUpdate], list[str]] | set[str] | AppUpdate | str],
     data: st.DataObject,
 ) -> None:
-    """Tell a table and the model the same changes."""
+    """Apply the same changes to a table and to the model."""
     made, model = make("api.apps.test"), Model()
     taken: list[tuple[Snapshot, object]] = []
     for step in steps:
@@ -454,7 +452,7 @@ def compare(
 
 
 def test_some_hosts_by_version_and_region() -> None:
-    """15.9: the hosts of an upstream are chosen when hosts change, and no more often."""
+    """15.9: an upstream's hosts are recomputed only when hosts change."""
     made = make()
     new = SomeHosts(version=(b"2.", b""))
     here = SomeHosts(version=(b"2.", b""), region=(b"eu",))
@@ -477,11 +475,11 @@ def test_some_hosts_by_version_and_region() -> None:
     assert hosts(shop.part(new)) == ["h2", "h3"]
 
 
-# ---- large ----
+# ---- scale ----
 
 
 def test_ten_thousand_hosts() -> None:
-    """1.8: 10,000 hosts with an app each and one that all serve; a change costs the change."""
+    """1.8: with 10,000 hosts, the cost of an update is proportional to its size."""
     made = make()
     updates = [update(f"h{n:05}", f"app-{n}", "all", weight=1 + n % 3) for n in range(10_000)]
     made.apply(updates, [])
@@ -503,13 +501,13 @@ def test_ten_thousand_hosts() -> None:
 
 
 def many(host_id: str) -> HostUpdate:
-    """A host with apps for three steps."""
+    """Return a host with enough apps for three build steps."""
     return update(host_id, *(f"{host_id}-{number}" for number in range(3 * STEP)))
 
 
 @pytest.mark.parametrize("cause", ["hosts", "enrollments", "state"])
 def test_many_apps_come_in_steps(cause: str) -> None:
-    """1.8, 11.2: no step builds more than a few apps, and the table is complete after the last."""
+    """1.8, 11.2: each step builds only a few apps, and the last step completes the table."""
     made = RoutingTable(BASES, (), announced=cause != "state")
     updates = [many("h1"), many("h2")]
     if cause == "enrollments":
@@ -529,7 +527,7 @@ def test_many_apps_come_in_steps(cause: str) -> None:
 
 
 def test_a_small_change_overtakes_large_ones() -> None:
-    """1.8, 3.7: an app whose host is replaced does not wait for all hosts with many apps."""
+    """1.8, 3.7: replacing one app's host does not wait for hosts with many apps."""
     made = make()
     made.apply([update("old", "shop")], [])
     made.apply([many(f"h{number}") for number in range(20)], [])
@@ -544,7 +542,7 @@ def test_a_small_change_overtakes_large_ones() -> None:
 
 
 def test_a_host_that_keeps_changing_its_apps_lets_the_table_complete() -> None:
-    """11.2: else no gateway that starts would be ready, or answer 404."""
+    """11.2: otherwise a starting gateway would never become ready or return 404."""
     made = make()
     made.apply([many("h1"), many("h2")], [])
     made.declare((), True)
@@ -556,7 +554,7 @@ def test_a_host_that_keeps_changing_its_apps_lets_the_table_complete() -> None:
 
 
 def test_a_host_loses_all_its_apps_at_once() -> None:
-    """1.4: no request finds a host that lost its enrollment, however many others wait."""
+    """1.4: a host that loses its enrollment is removed at once, even with work queued."""
     made, lost = make(), many("h1")
     made.apply([lost], [])
     before = caught_up(made)
@@ -572,7 +570,7 @@ def test_a_host_loses_all_its_apps_at_once() -> None:
 
 
 def test_a_host_publishes_no_part_of_a_change() -> None:
-    """16.2: an app whose hosts change while many apps are taken in stays as it was until then."""
+    """16.2: an app stays unchanged until the batch that contains its change is complete."""
     table, limited = make(), replace(DEFAULT_POLICY, limit=5)
     table.register([AppUpdate("shop", b"shop", (), limited)], [])
     meanwhile = table.apply([update("h1", "shop")], []).apps.get("shop")

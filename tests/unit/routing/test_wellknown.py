@@ -1,4 +1,4 @@
-"""wellknown.py: a reserved path in any spelling is ours, what only looks like one is the app's."""
+"""Tests that reserved paths are recognized in any spelling, and similar paths go to the app."""
 
 from __future__ import annotations
 
@@ -15,16 +15,16 @@ from smartgw.routing import wellknown
 from smartgw.routing.wellknown import is_reserved
 
 OURS = [
-    # As it is, and with something behind it.
+    # The plain path, with and without a suffix.
     *("/.well-known/smartgw/challenge", "/.well-known/smartgw/"),
     *("/.well-known/smartgw-challenge/t", "/.well-known/smartgw/a/b?c#d", "/.well-known/smartgw/?"),
-    # Encoded, once and more often, with and without dots and slashes.
+    # Percent-encoded once or repeatedly, including dots and slashes.
     *("/%2ewell-known/smartgw/x", "/%2Ewell%2Dknown/smartgw/x", "/.well-known%2Fsmartgw%2fx"),
     *("/.well-known/%73martgw/x", "/.well-known/smartg%77/", "/%2F.well-known/smartgw/x"),
     *("/.well-known/smartgw%2fx", "/%252ewell-known/smartgw/x", "/.well-known%252Fsmartgw/x"),
     *("/%25252ewell-known/smartgw/x", "/%2525252ewell-known/smartgw/x", "/.well-known/smart%67w/"),
     *("/%25%32%65well-known/smartgw/x", "/.well-known/smartgw%2Dchallenge/t"),
-    # In other case, as hosts on some file systems read it.
+    # Different case, as on case-insensitive filesystems.
     *("/.WELL-KNOWN/smartgw/x", "/.well-known/SmartGW/x", "/.Well-Known/SMARTGW-Challenge/t"),
     # Dot segments.
     *("/./.well-known/smartgw/x", "/.well-known/./smartgw/x", "/a/../.well-known/smartgw/x"),
@@ -35,24 +35,24 @@ OURS = [
     *("/a/.%2e/.well-known/smartgw/",),
     *("/a%2f..%2f.well-known/smartgw/x", "/a/%252e%252e/.well-known/smartgw/x"),
     *("/.well-known/../.well-known/smartgw/", "/.well-known/smartgw/../smartgw/x"),
-    # Empty segments: dropped by some, counted by others (RFC 3986 5.2.4).
+    # Empty segments, which only some servers drop (RFC 3986 5.2.4).
     *("//.well-known/smartgw/x", "/.well-known//smartgw/x", "/.well-known/smartgw//x"),
     *("///.well-known///smartgw/",),
     *("/a//../../.well-known/smartgw/x", "/a//../.well-known/smartgw/x"),
     *("/.well-known/smartgw//../challenge", "/.well-known//../smartgw/x"),
     *("/.well-known/smartgw/%2f../x",),
-    # `//name` is a host to those who read a URL reference.
+    # URL parsers read `//name` as a host.
     *("//a/.well-known/smartgw/x", "/%2fa/.well-known/smartgw/x", "/\\a/.well-known/smartgw/x"),
-    # Backslashes: separators to some, letters to others.
+    # Backslashes, which some servers treat as separators.
     *("/\\/a/.well-known/smartgw/", "/.well-known\\smartgw/x", "/.well-known%5Csmartgw%5cx"),
     *("/a\\..\\.well-known/smartgw/x", "/a/..\\.well-known/smartgw/x"),
     *("/.well-known/smartgw/..\\x",),
-    # Path parameters: kept by some, dropped by others.
+    # Path parameters, which some servers drop.
     *("/.well-known;a=b/smartgw/x", "/.well-known/smartgw;a/x", "/;a/.well-known/smartgw/x"),
     *("/a/..;b/.well-known/smartgw/x", "/.well-known/smartgw/..;/challenge"),
     *("/.;/.well-known/smartgw/",),
     *("/.well-known/a/..;/smartgw/x", "/.well-known%3b/smartgw/x"),
-    # What ends a path for some: NUL, `?` and `#`, encoded.
+    # Encoded NUL, `?` and `#`, which end the path for some servers.
     *("/.well-known/smartgw/%00.png", "/.well-known/smartgw/%3fx", "/.well-known/smartgw/%23x/y"),
     *("/a%3f/%2e%2e/.well-known/smartgw/x", "/a%00/%2e%2e/.well-known/smartgw/x"),
     *("/a%23/../.well-known/smartgw/challenge", "/.well-known/smartgw/a%3f/../../../b"),
@@ -92,17 +92,14 @@ APPS = [
 
 @pytest.mark.parametrize("target", OURS)
 def test_reserved(target: str) -> None:
-    """3.1: the reserved paths, matched after decoding and removing dot segments, are ours.
-
-    In every reading that some host may have of the target.
-    """
+    """3.1: reserved paths are matched under every normalization that a host might apply."""
     assert is_reserved(target.encode())
     assert is_reserved(target.encode() + b"?x=1")
 
 
 @pytest.mark.parametrize("target", APPS)
 def test_the_apps(target: str) -> None:
-    """3.1: everything else on an app's hostname belongs to the app."""
+    """3.1: other paths belong to the app."""
     assert not is_reserved(target.encode())
 
 
@@ -142,7 +139,7 @@ PATHS = st.lists(PIECES, max_size=12).map(lambda pieces: "/" + "".join(pieces))
 
 @given(PATHS, st.integers(0, 3), st.sets(st.sampled_from("./-swx;\\?# "), max_size=4))
 def test_what_the_rfc_reads(path: str, times: int, safe: set[str]) -> None:
-    """3.1: whatever decoding and RFC 3986 make a reserved path of is one, before decoding too."""
+    """3.1: any target that RFC 3986 normalizes to a reserved path is reserved."""
     target = path.replace("?", "%3f").replace("#", "%23") if not times else path
     for _ in range(times):
         target = quote(target, safe="".join({*safe, "/"} - {"?", "#", "%"}))
@@ -156,7 +153,7 @@ def test_what_the_rfc_reads(path: str, times: int, safe: set[str]) -> None:
 
 @given(st.lists(st.sampled_from(["a", "b.c", "well-known", "smartgw", "x-y"]), max_size=6))
 def test_plain_paths_pass(segments: list[str]) -> None:
-    """3.1: a path that nothing needs to be done to is the app's unless it begins with ours."""
+    """3.1: an already normalized path belongs to the app unless it has a reserved prefix."""
     path = "/" + "/".join(segments)
     assert not is_reserved(path.encode())
     assert not is_reserved(("/z/.well-known" + path).encode())
@@ -166,7 +163,7 @@ def test_plain_paths_pass(segments: list[str]) -> None:
 
 @given(st.binary(max_size=40))
 def test_any_bytes(target: bytes) -> None:
-    """3.1: no target is beyond judgement."""
+    """3.1: any target can be classified without an error."""
     assert is_reserved(b"/" + target) in (True, False)
 
 
@@ -174,25 +171,25 @@ def test_any_bytes(target: bytes) -> None:
     st.lists(st.sampled_from([b"%", b"%4", b"1", b"%41", b"=", b"==", b"\n", b"\r", b"%0a", b"x"]))
 )
 def test_escapes_are_decoded_as_everywhere(parts: list[bytes]) -> None:
-    """3.1: what is no escape stays as it is."""
+    """3.1: invalid escapes are left unchanged."""
     path = b"".join(parts)
     assert wellknown._decoded(path) == unquote_to_bytes(path)
 
 
 def test_every_character_that_hosts_read_as_another_is_known() -> None:
-    """3.1: of all of Unicode, with whatever forms have come with this Python's version of it."""
+    """3.1: this checks every code point in this Python's Unicode version."""
     names = ".well-known", "smartgw-challenge"
     for code in range(128, sys.maxunicode + 1):
         char = chr(code)
         if unicodedata.category(char) in ("Cn", "Co"):
-            continue  # unassigned or private: it has no other form
+            continue  # unassigned or private use, so it has no normalized form
         read = unicodedata.normalize("NFKC", char).casefold()
         means = char.isspace() or not read.strip(" .") or any(read in name for name in names)
         if means or any(sign in read for sign in "/\\;?#\0"):
             assert not wellknown._FOREIGN.match(char), f"U+{code:04X}"
         if "." in read and means:
             assert char.encode() in wellknown._STOPS, f"U+{code:04X}"
-        # What is left for Unicode's normalization takes it no longer than letters do.
+        # The remaining characters normalize as quickly as ordinary letters.
         if not wellknown._FOREIGN.match(char) and not 0xD800 <= code < 0xE000:
             assert len(read) <= 4, f"U+{code:04X}"
             assert not unicodedata.combining(char), f"U+{code:04X}"
@@ -207,13 +204,13 @@ def test_every_character_that_hosts_read_as_another_is_known() -> None:
     ],
 )
 def test_what_only_an_attacker_writes_is_refused(odd: bytes) -> None:
-    """3.11: there is a bound on what takes long to read, and whoever writes so means harm."""
+    """3.11: constructs that are slow to normalize are limited."""
     assert is_reserved(b"/" + odd)
     assert not is_reserved(b"/" + odd[: len(odd) // 10])
 
 
 def test_hostile_targets_cost_little() -> None:
-    """3.11: a target of 8 KiB made to be hard costs no more than some hundred requests' time."""
+    """3.11: a worst-case 8 KiB target costs no more than a few hundred requests."""
     hard = [
         b"/.well-known/x/smartgw" + b"/..;a" * 1_600,
         b"/" + b"%25" * 2_600 + b".well-known/smartgw",

@@ -1,4 +1,4 @@
-"""The channel between control process and worker: that neither fills the other's memory."""
+"""Tests backpressure on the channel between the control process and a worker."""
 
 import asyncio
 import contextlib
@@ -33,7 +33,7 @@ async def connected(
 
 
 async def fill(channel: Channel) -> int:
-    """Send for as long as there is room within a second, 160 MB at most; how many messages."""
+    """Send until the channel blocks for a second or 160 MB is sent. Return the message count."""
     sent = 0
     with contextlib.suppress(TimeoutError):
         async with asyncio.timeout(1):
@@ -45,7 +45,7 @@ async def fill(channel: Channel) -> int:
 
 
 async def test_a_side_that_is_behind_leaves_no_room() -> None:
-    """11.1: who cannot keep up gets nothing more, and all of it in order when it can."""
+    """11.1: a slow receiver blocks the sender, then gets everything in order."""
     ours, theirs = socket.socketpair()
     got: list[Request] = []
     sent, all_there = 0, asyncio.Event()
@@ -72,7 +72,7 @@ async def test_a_side_that_is_behind_leaves_no_room() -> None:
 
 
 async def test_a_worker_that_is_busy_is_sent_no_more(monkeypatch: pytest.MonkeyPatch) -> None:
-    """11.1: what a worker has not done yet waits in the control process, where it is bounded."""
+    """11.1: pending work waits in the control process, where it is bounded."""
     free = asyncio.Event()
     done: list[int] = []
 

@@ -1,4 +1,4 @@
-"""The phases of a drain, by table and by any order of calls."""
+"""Table-driven and property tests of the drain phases."""
 
 import pytest
 from hypothesis import given
@@ -12,7 +12,9 @@ USUAL = ProcessesConfig()
 
 
 def test_the_order_of_sigterm() -> None:
-    """11.1: SIGTERM: not ready, wait 10 s, accept none, end requests (20 s), streams (300 s)."""
+    """11.1: SIGTERM fails readiness, waits 10 s, then drains requests (20 s) and streams
+    (300 s).
+    """
     drain = Drain(USUAL)
     assert drain.begin(100.0, final=True) == [DrainStep.RETIRE]
     assert drain.phase is Phase.UNREADY
@@ -29,7 +31,7 @@ def test_the_order_of_sigterm() -> None:
 
 
 def test_streams_never_have_less_than_requests() -> None:
-    """11.1: with `stream_drain_timeout = 0` all ends after `drain`."""
+    """11.1: with `stream_drain_timeout = 0`, streams end together with requests."""
     drain = Drain(ProcessesConfig(stream_drain_timeout=0))
     drain.begin(0.0, wait=False)
     assert drain.tick(19.9, 1) == [DrainStep.SEND_AWAY]
@@ -37,7 +39,7 @@ def test_streams_never_have_less_than_requests() -> None:
 
 
 def test_nobody_is_waited_for() -> None:
-    """11.1: a gateway whose last connection has ended is drained at once."""
+    """11.1: drain ends with the last connection."""
     drain = Drain(ProcessesConfig(shutdown_delay=0))
     assert drain.begin(0.0) == [DrainStep.RETIRE, DrainStep.STOP]
     assert drain.tick(0.1, 0) == []
@@ -48,7 +50,7 @@ def test_nobody_is_waited_for() -> None:
 
 @pytest.mark.parametrize("at", [0.0, 5.0, 10.0, 29.0, 31.0, 311.0])
 def test_a_drain_can_be_undone(at: float) -> None:
-    """11.1: `drain` does the same without exiting, so it can be undone in every phase."""
+    """11.1: `drain` does not exit the process, so it can be canceled in any phase."""
     drain = Drain(USUAL)
     drain.begin(0.0)
     for now in (10.0, 28.0, 30.0, 310.0):
@@ -60,7 +62,7 @@ def test_a_drain_can_be_undone(at: float) -> None:
 
 
 def test_an_end_cannot_be_undone() -> None:
-    """11.1: a gateway that is told to end, or has handed its sockets over, ends."""
+    """11.1: a drain caused by a shutdown or handover is final."""
     drain = Drain(USUAL)
     drain.begin(0.0, final=True)
     assert drain.undo() == []
@@ -68,7 +70,7 @@ def test_an_end_cannot_be_undone() -> None:
 
 
 def test_a_drain_becomes_final() -> None:
-    """11.1: SIGTERM to a gateway that was drained before lets go of its sockets and ends."""
+    """11.1: SIGTERM makes an already drained gateway release its sockets and exit."""
     drain = Drain(ProcessesConfig(shutdown_delay=0))
     drain.begin(0.0)
     assert drain.begin(1.0, final=True) == [DrainStep.RELEASE]
@@ -93,7 +95,7 @@ def test_the_wait_is_cut_short() -> None:
     )
 )
 def test_any_order_of_calls(calls: list[tuple[str, float, int]]) -> None:
-    """11.1: nobody is cut before the time to drain is over, and a final drain ends by itself."""
+    """11.1: no connection is closed before its timeout, and a final drain always completes."""
     drain = Drain(USUAL)
     now, stopped, released = 0.0, 0.0, False
     for call, seconds, connections in calls:

@@ -1,4 +1,4 @@
-"""What control process and workers say to each other."""
+"""Tests the messages between the control process and its workers."""
 
 from functools import partial
 from typing import TypeVar, cast
@@ -26,7 +26,7 @@ T = TypeVar("T")
 
 
 def passed(value: T) -> T:
-    """Return a published value as the other process gets it."""
+    """Return a published value as the other process receives it."""
     (there,) = Frames().feed(encode(Publication("topic", value)))
     assert isinstance(there, Publication)
     return cast("T", there.value)
@@ -42,7 +42,7 @@ def host(host_id: str, *apps: str, cut: bool = False) -> HostUpdate:
 def test_messages_pass_however_they_are_cut(
     parts: list[dict[str, str]], data: st.DataObject
 ) -> None:
-    """11.1: messages come out as they went in, wherever the stream is cut."""
+    """11.1: messages survive any split."""
     messages = [Publication("x", part) for part in parts]
     stream = b"".join(map(encode, messages))
     frames, got, place = Frames(), [], 0
@@ -64,7 +64,7 @@ def test_messages_pass_however_they_are_cut(
 def test_hosts_come_out_as_they_went_in(
     hosts: dict[str, tuple[list[str], bool]], gone: set[str]
 ) -> None:
-    """3.8, 1.4: a worker learns every change of a host, and what its connections may carry."""
+    """3.8, 1.4: a worker receives every host change and the apps allowed on it."""
     known = {name: host(name, *apps, cut=cut) for name, (apps, cut) in hosts.items()}
     updates, removed = [], []
     for part in HOSTS.split([*known, *gone], known.get):
@@ -76,7 +76,7 @@ def test_hosts_come_out_as_they_went_in(
 
 
 def test_many_hosts_are_many_messages() -> None:
-    """11.1: a whole table does not hold a worker's traffic up: it comes in small parts."""
+    """11.1: a large table is sent in small parts so that it does not block traffic."""
     known = {f"h{n}": host(f"h{n}", f"app-{n}") for n in range(5_000)}
     messages = list(HOSTS.split(known, known.get))
     assert (
@@ -101,12 +101,12 @@ def test_many_hosts_are_many_messages() -> None:
     ids=lambda view: f"{view.mode}",
 )
 def test_the_clusters_pass(view: ClusterView) -> None:
-    """4.6, 11.1: workers see the clusters as the control process does, with whose keys verify."""
+    """4.6, 11.1: workers get the control process's view, including the trusted keys."""
     assert passed(view) == view
 
 
 def test_the_largest_list_of_clusters_passes() -> None:
-    """4.3: a list that is taken can be told on, with ports that it left out."""
+    """4.3: any accepted list fits in a message, even with default ports added."""
     urls = [[f"https://g{n}-{m}.example" for m in range(37)] for n in range(205)]
     entries = [entry(f"c{n}", n, gateways=urls[n]) for n in range(205)]
     data = list_text(*entries).replace(b", ", b",").replace(b": ", b":")
@@ -116,7 +116,7 @@ def test_the_largest_list_of_clusters_passes() -> None:
 
 
 def test_registered_apps_come_in_parts() -> None:
-    """11.1: the workers get the desired state from one process; none waits for a large table."""
+    """11.1: workers receive the shared state in parts, so a large table blocks none of them."""
     apps = [
         register(app_id=f"app {n}", hostnames=[f"{w}.app-{n}.example" for w in ("a", "b", "c")])
         for n in range(1000)

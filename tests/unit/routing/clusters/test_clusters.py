@@ -1,4 +1,4 @@
-"""directory.py: which list is in force, for how long, and whose keys verify."""
+"""Tests which cluster list is active, for how long, and which keys are trusted."""
 
 import json
 from typing import Any
@@ -27,7 +27,7 @@ def key(number: int) -> PublicKey:
 
 
 def listed(*ids: str, **members: Any) -> ClusterList:
-    """A list of these clusters; an id may carry its state: `c2:gone`."""
+    """Build a cluster list. An ID may include a state, as in `c2:gone`."""
     entries = []
     for number, text in enumerate(ids, 1):
         cluster_id, _, state = text.partition(":")
@@ -57,7 +57,7 @@ def test_nothing_is_known_before_the_first_list() -> None:
 
 
 def test_a_list_gives_owners_peers_and_keys() -> None:
-    """4.3: active and draining clusters own apps and are peers; one that is gone is neither."""
+    """4.3: active and draining clusters are owners and peers, but gone clusters are not."""
     known = directory()
     clusters = listed("c1", "c2:draining", "c3:gone", affinity=False)
     known.take(clusters, 100.0)
@@ -73,9 +73,7 @@ def test_a_list_gives_owners_peers_and_keys() -> None:
 
 
 def test_the_last_good_list_serves_for_the_grace() -> None:
-    """4.4: if the list is unreachable, the last good one serves for a grace of 30 s; after that
-    the owner is unknown. 4.3: keys last seen keep verifying, also after the grace.
-    """
+    """4.4: an unreachable list is used for 30 s; its keys remain trusted afterward (4.3)."""
     known = directory()
     known.take(listed("c1", "c2"), 100.0)
     known.failed(104.0)
@@ -126,9 +124,7 @@ def test_an_old_view_stays_as_it_was() -> None:
 
 @pytest.mark.parametrize("clusters", [listed(), listed("c1:gone", "c2:gone")])
 def test_an_empty_answer_makes_owners_unknown_at_once(clusters: ClusterList) -> None:
-    """4.4: at once when a valid answer is empty, the owner is unknown; 4.3: it is a newer list,
-    so it replaces the keys.
-    """
+    """4.4: a valid empty list makes owners unknown at once and replaces the keys (4.3)."""
     known = directory()
     known.take(listed("c1", "c2"), 100.0)
     known.take(clusters, 101.0)
@@ -142,7 +138,7 @@ def test_an_empty_answer_makes_owners_unknown_at_once(clusters: ClusterList) -> 
 
 
 def test_a_list_is_as_old_as_its_source_says() -> None:
-    """4.4: gateways that ask each other do not keep a list alive beyond its grace."""
+    """4.4: gateways that query each other cannot extend the grace period."""
     known = directory()
     known.take(listed("c1", "c2"), 100.0, age=20.0)
     modes = []
@@ -155,7 +151,7 @@ def test_a_list_is_as_old_as_its_source_says() -> None:
 
 
 def test_a_stalled_gateway_forgets_nothing() -> None:
-    """1.7, 4.4: who did not run for a minute has not found the list unreachable."""
+    """1.7, 4.4: a one-minute stall does not count as the list being unreachable."""
     known = directory()
     known.take(listed("c1", "c2"), 100.0)
     known.tick(200.0)
@@ -163,7 +159,7 @@ def test_a_stalled_gateway_forgets_nothing() -> None:
 
 
 def test_refusals_are_counted_by_reason() -> None:
-    """4.3: refused lists are counted, each fault of a list among the reasons."""
+    """4.3: every kind of list error has its own counter."""
     known = directory()
     for fault in ClusterListFault:
         known.refused(fault)
@@ -176,7 +172,7 @@ def test_refusals_are_counted_by_reason() -> None:
 
 
 def test_the_grace_is_a_setting() -> None:
-    """4.4: the grace is a setting, and a reload changes it."""
+    """4.4: the grace period is configurable and reloadable."""
     known = directory()
     known.take(listed("c1"), 100.0)
     known.configure(5.0)
@@ -195,9 +191,7 @@ def test_the_grace_is_a_setting() -> None:
     )
 )
 def test_modes_are_a_function_of_what_came(steps: list[tuple[str, float, bool]]) -> None:
-    """4.4: a list serves from when it came until an empty one, or the grace since it was last
-    confirmed, and never longer.
-    """
+    """4.4: a list is used until an empty one arrives or its grace period ends."""
     known, now = directory(), 0.0
     one, other = listed("c1", "c2"), listed("c1", "c2", "c3")
     confirmed, failing, current = float("-inf"), False, None
@@ -245,7 +239,7 @@ def test_modes_are_a_function_of_what_came(steps: list[tuple[str, float, bool]])
     ids=lambda value: f"{value.mode}" if isinstance(value, ClusterView) else "",
 )
 def test_what_is_wrong_is_said(view: ClusterView, said: list[str]) -> None:
-    """4.4: the mode is shown; a cluster whose key is not listed is told so."""
+    """4.4: the mode is shown, and an unlisted cluster key is reported."""
     lines = faults_told(directory_faults(view, key(1), "file", ""))
     assert len(lines) == len(said)
     for line, part in zip(lines, said, strict=True):
@@ -257,7 +251,7 @@ def test_what_is_wrong_is_said(view: ClusterView, said: list[str]) -> None:
     ("mode", "effect"), [(Mode.FRESH, "another source"), (Mode.GRACE, "last good list")]
 )
 def test_a_source_that_fails_is_named(mode: Mode, effect: str) -> None:
-    """4.4, 17.1: with its cause, and with what that means now."""
+    """4.4, 17.1: the problem includes the cause and the current impact."""
     view = ClusterView(mode, "c1", listed("c1", "c2"))
     (line,) = faults_told(directory_faults(view, None, "list.json", "list.json: not JSON"))
     assert "cannot be read: list.json: not JSON." in line

@@ -1,4 +1,4 @@
-"""failover.py: the table of contract 5, who is asked, and when to stop."""
+"""Tests the failover table of contract 5: which cluster is tried next, and when to stop."""
 
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
@@ -34,7 +34,7 @@ _FAILURES = (
 def view_of(
     *ids: str, here: str = "c1", affinity: bool = True, failover: bool = True, draining: str = ""
 ) -> ClusterView:
-    """A fresh view of active clusters, but for one that is draining."""
+    """Return a fresh view in which all clusters are active except an optional draining one."""
     clusters = tuple(
         Cluster(
             one,
@@ -49,7 +49,7 @@ def view_of(
 
 
 def app_of(view: ClusterView, owner: str) -> str:
-    """An app that this cluster owns."""
+    """Return an app that the given cluster owns."""
     return next(f"app-{n}" for n in range(1_000) if view.owner(f"app-{n}") == owner)
 
 
@@ -59,7 +59,7 @@ OURS, THEIRS = app_of(THREE, "c1"), app_of(THREE, "c2")
 
 @dataclass
 class Run:
-    """Plays a request: the outcome of each attempt in turn, each taking `step` seconds."""
+    """Simulates a request with scripted attempt outcomes, each taking `step` seconds."""
 
     outcomes: Iterable[Outcome]
     view: ClusterView = THREE
@@ -108,7 +108,7 @@ class Run:
 @pytest.mark.parametrize("failure", _FAILURES)
 @pytest.mark.parametrize("app", [OURS, THEIRS])
 def test_a_write_that_failed_goes_to_no_other_cluster(app: str, failure: Outcome) -> None:
-    """5, row 1: any method but GET, HEAD, OPTIONS that failed is never sent to another cluster."""
+    """5, row 1: a failed request other than GET, HEAD or OPTIONS is never sent elsewhere."""
     run = Run([failure], app=app, read=False).play()
     assert run.asked == ["c1" if app == OURS else "c2"]
     assert run.then is NextAction.END
@@ -116,7 +116,7 @@ def test_a_write_that_failed_goes_to_no_other_cluster(app: str, failure: Outcome
 
 @pytest.mark.parametrize("failure", _FAILURES)
 def test_a_write_without_an_owner_goes_on_until_a_host_has_begun(failure: Outcome) -> None:
-    """13.17: peers get it in the order of 5.2, as long as nothing of it was sent to a host."""
+    """13.17: peers are tried in the order of 5.2 while nothing was sent."""
     course = RetryPlan(Failover(), THREE, THEIRS, read=False, owned=False)
     course.after_local(100 + TOTAL, made=False)
     asked = []
@@ -133,7 +133,7 @@ def test_a_write_without_an_owner_goes_on_until_a_host_has_begun(failure: Outcom
 
 @pytest.mark.parametrize("failure", _FAILURES)
 def test_a_read_that_nobody_serves_here_goes_to_peers(failure: Outcome) -> None:
-    """5, row 2: GET, HEAD, OPTIONS with nothing local, or unreachable hosts: peers are tried."""
+    """5, row 2: reads go to peers if local hosts are missing or unreachable."""
     order = Failover().order(THREE, OURS)
     run = Run([failure, failure, Outcome.ANSWERED], app=OURS).play()
     assert run.asked == ["c1", *order]
@@ -142,18 +142,18 @@ def test_a_read_that_nobody_serves_here_goes_to_peers(failure: Outcome) -> None:
 
 @pytest.mark.parametrize("failure", _FAILURES)
 def test_a_read_whose_owner_is_away_is_served_here_first(failure: Outcome) -> None:
-    """5, row 3: the owner cannot be reached: the local instance first, then the other peers."""
+    """5, row 3: local hosts are tried first, then the other peers."""
     assert Run([failure], app=THEIRS).play().asked == ["c2", "c1"]
     assert Run([failure] * 3, app=THEIRS).play().asked == ["c2", "c1", "c3"]
 
 
 def test_without_a_local_host_the_other_peers_are_next() -> None:
-    """5, row 3: where no host of ours serves the app there is no local instance to ask."""
+    """5, row 3: the local attempt is skipped if no local host serves the app."""
     assert Run([Outcome.REFUSED], app=THEIRS, local=False).play().asked == ["c2", "c3"]
 
 
 def test_what_a_peer_answers_is_returned() -> None:
-    """5, row 4: 2xx, 3xx and 4xx of a peer are returned as they are."""
+    """5, row 4: a peer's 2xx, 3xx and 4xx responses are returned unchanged."""
     for read in (True, False):
         run = Run([Outcome.ANSWERED], read=read).play()
         assert (run.asked, run.then) == (["c2"], NextAction.RETURN)
@@ -162,7 +162,7 @@ def test_what_a_peer_answers_is_returned() -> None:
 
 
 def test_a_failover_peer_that_answers_500_is_skipped() -> None:
-    """5, row 5: a failover peer answers >= 500: skipped, the next one."""
+    """5, row 5: a 5xx from a failover peer moves on to the next peer."""
     view = view_of("c1", "c2", "c3", "c4")
     app = app_of(view, "c1")
     order = Failover().order(view, app)
@@ -174,7 +174,7 @@ def test_a_failover_peer_that_answers_500_is_skipped() -> None:
 @pytest.mark.parametrize("read", [True, False])
 @pytest.mark.parametrize("app", [OURS, THEIRS])
 def test_500_of_the_owners_or_the_local_app_is_an_answer(app: str, read: bool) -> None:
-    """5, row 6: the owner's app or the local app itself answers >= 500: returned."""
+    """5, row 6: a 5xx from the owner's app or the local app is returned."""
     run = Run([Outcome.FAILED], app=app, read=read).play()
     assert (len(run.asked), run.then) == (1, NextAction.RETURN)
     run = Run([Outcome.REFUSED, Outcome.FAILED], app=THEIRS).play()
@@ -186,19 +186,19 @@ def test_500_of_the_owners_or_the_local_app_is_an_answer(app: str, read: bool) -
 def test_of_a_suspended_app_nobody_else_is_asked(
     table: dict[Place, dict[Outcome, NextAction]], place: Place
 ) -> None:
-    """5, row 7: app retired or suspended: 503, nobody is asked."""
+    """5, row 7: a retired or suspended app gets a 503 without failover."""
     if place in table:
         assert table[place][Outcome.SUSPENDED] is NextAction.RETURN
 
 
 def test_when_nobody_is_left_there_is_no_next() -> None:
-    """5, row 8: nobody left: the first failure is the answer."""
+    """5, row 8: first failure is returned when no cluster is left."""
     run = Run([Outcome.TIMED_OUT, Outcome.NOTHING, Outcome.REFUSED]).play()
     assert (run.asked, run.then) == (["c2", "c1", "c3"], NextAction.NEXT)
 
 
 def test_past_the_deadline_nobody_is_asked() -> None:
-    """5, row 9: the deadline passed: no further attempt."""
+    """5, row 9: no attempt after the deadline."""
     run = Run([Outcome.TIMED_OUT] * 3, step=16.0).play()
     assert run.asked == ["c2", "c1"]
     run = Run([Outcome.TIMED_OUT] * 3, step=TOTAL).play()
@@ -206,7 +206,7 @@ def test_past_the_deadline_nobody_is_asked() -> None:
 
 
 def test_every_outcome_has_its_meaning_everywhere() -> None:
-    """5: the table has no holes; a write has no row for peers, for it goes to none."""
+    """5: the table is complete; writes have no peer row because they never fail over."""
     assert set(READ) == set(Place)
     assert set(WRITE) == {Place.LOCAL, Place.OWNER}
     assert set(OWNERLESS_WRITE) == {Place.LOCAL, Place.PEER}
@@ -214,24 +214,24 @@ def test_every_outcome_has_its_meaning_everywhere() -> None:
         assert set(row) == set(Outcome)
 
 
-# ---- 4.2, 4.4: who is the owner ----
+# ---- 4.2, 4.4: determining the owner ----
 
 
 def test_the_owner_is_as_the_list_says() -> None:
-    """4.2: a gateway that is not the owner forwards to the owner's."""
+    """4.2: request is forwarded to the listed owner."""
     assert owner_elsewhere(THREE, OURS) is None
     assert owner_elsewhere(THREE, THEIRS) == "c2"
 
 
 def test_without_a_list_or_affinity_the_local_instance_serves() -> None:
-    """4.4: the owner is unknown, and 4.2: the switch is off: served here."""
+    """4.4: requests are served locally if the owner is unknown or affinity is off (4.2)."""
     assert owner_elsewhere(ClusterView(Mode.UNKNOWN, "c1"), THEIRS) is None
     assert owner_elsewhere(ClusterView(Mode.UNKNOWN, "c1", ClusterList(())), THEIRS) is None
     assert owner_elsewhere(view_of("c1", "c2", "c3", affinity=False), THEIRS) is None
 
 
 def test_without_failover_the_first_failure_is_the_answer() -> None:
-    """4.2: the switch for failover is the directory's."""
+    """4.2: the directory can turn failover off."""
     view = view_of("c1", "c2", "c3", failover=False)
     assert Run([Outcome.REFUSED], view=view, app=OURS).play().asked == ["c1"]
     assert Run([Outcome.REFUSED], view=view, app=THEIRS).play().asked == ["c2"]
@@ -257,7 +257,7 @@ def test_a_421_of_the_guard_is_followed_once() -> None:
 
 
 def test_a_421_is_not_followed_to_ourselves_nor_into_the_unknown() -> None:
-    """4.8: otherwise 503."""
+    """4.8: the client gets a 503 instead."""
     for view in (THREE, ClusterView(Mode.UNKNOWN, "c1")):
         course = RetryPlan(Failover(), THREE, OURS, read=False)
         course.after_local(30.0, made=True)
@@ -268,7 +268,7 @@ def test_a_421_is_not_followed_to_ourselves_nor_into_the_unknown() -> None:
 
 
 def test_the_421_of_a_forward_is_not_followed() -> None:
-    """4.8: a forward that meets 421: 503."""
+    """4.8: a forwarded request that gets a 421 results in a 503."""
     assert (
         READ[Place.OWNER][Outcome.MISPLACED]
         is WRITE[Place.OWNER][Outcome.MISPLACED]
@@ -276,11 +276,11 @@ def test_the_421_of_a_forward_is_not_followed() -> None:
     )
 
 
-# ---- 5.1: who is taken a request from ----
+# ---- 5.1: abandoning an attempt ----
 
 
 def test_nobody_loses_a_request_for_nothing() -> None:
-    """5.1: a request stays with who is silent, unless somebody else would be asked."""
+    """5.1: attempt is abandoned only if there is an alternative."""
     failover = Failover()
     course = RetryPlan(failover, THREE, THEIRS, read=True)
     course.to_owner("c2", 30.0, 0.0, local=True)
@@ -309,7 +309,7 @@ def test_a_dead_clusters_load_spreads() -> None:
 
 
 def test_a_peer_that_comes_or_goes_moves_no_other() -> None:
-    """5.2: what distinguishes rendezvous hashing."""
+    """5.2: this is the defining property of rendezvous hashing."""
     more, less = view_of("c1", "c2", "c3", "c4", "c5"), view_of("c1", "c2", "c3", "c5")
     for n in range(200):
         app = f"app-{n}"
@@ -323,13 +323,13 @@ def test_every_gateway_orders_alike() -> None:
 
 
 def test_a_draining_peer_is_asked_last() -> None:
-    """5.2: a cluster that is about to leave gets no load that another could take."""
+    """5.2: a draining cluster gets no load that another cluster could take."""
     view = view_of("c1", "c2", "c3", "c4", draining="c3")
     assert {Failover().order(view, f"app-{n}")[-1] for n in range(100)} == {"c3"}
 
 
 def test_orders_are_kept_in_bounded_memory() -> None:
-    """House rule: every cache is bounded; and what is kept is of the present view."""
+    """The cache is bounded and holds only entries for the current view."""
     failover = Failover()
     for n in range(10_000):
         failover.order(THREE, f"app-{n}")
@@ -343,7 +343,7 @@ def _fail(breaker: Breaker, now: float, times: int = 1) -> None:
 
 
 def test_a_peer_that_keeps_failing_is_set_aside_and_tried_again() -> None:
-    """5.2: set aside by a circuit breaker; one request on trial after each, longer, term."""
+    """5.2: the breaker allows one probe request after each growing interval."""
     breaker = Breaker()
     _fail(breaker, 0.0, 4)
     assert breaker.admits(0.0)
@@ -365,7 +365,7 @@ def test_a_peer_that_keeps_failing_is_set_aside_and_tried_again() -> None:
 
 
 def test_one_answer_in_between_keeps_a_peer() -> None:
-    """5.2: only who keeps failing is set aside."""
+    """5.2: only consecutive failures open the circuit."""
     breaker = Breaker()
     for _ in range(10):
         _fail(breaker, 0.0, 4)
@@ -374,7 +374,7 @@ def test_one_answer_in_between_keeps_a_peer() -> None:
 
 
 def test_an_app_that_is_slow_is_not_a_peer_that_fails() -> None:
-    """5.2: as many requests as may wait there in vain: its gateway is there."""
+    """5.2: requests may time out while the peer's gateway is healthy."""
     breaker = Breaker()
     for n in range(100):
         assert not breaker.end(breaker.begin(n, "a"), n + 60.0, "a", Outcome.TIMED_OUT, False)
@@ -382,7 +382,7 @@ def test_an_app_that_is_slow_is_not_a_peer_that_fails() -> None:
 
 
 def test_a_peer_that_stopped_answering_is_set_aside() -> None:
-    """5.2: who leaves questions unanswered fails; one answer, to a question too, ends it."""
+    """5.2: unanswered pings count as failures, and any response resets them."""
     breaker = Breaker()
     eras = [breaker.begin(0.0, "a") for _ in range(5)]
     aside = [breaker.end(era, 4.0, "a", Outcome.SILENT, False) for era in eras]
@@ -393,7 +393,7 @@ def test_a_peer_that_stopped_answering_is_set_aside() -> None:
 
 
 def test_a_slow_trial_does_not_keep_a_peer_aside() -> None:
-    """5.2: a peer that answers a question while the request on trial waits is well."""
+    """5.2: a ping reply closes the circuit while the probe is pending."""
     breaker = Breaker()
     _fail(breaker, 0.0, 5)
     era = breaker.begin(1.0, "a")
@@ -405,7 +405,7 @@ def test_a_slow_trial_does_not_keep_a_peer_aside() -> None:
 
 
 def test_clients_that_leave_say_nothing_of_a_peer() -> None:
-    """5.2: nobody is set aside for what his callers do, and a trial is given again."""
+    """5.2: an abandoned probe is offered to the next request."""
     breaker = Breaker()
     for _ in range(20):
         breaker.end(breaker.begin(0.0, "a"), 0.0, "a", None, False)
@@ -416,7 +416,7 @@ def test_clients_that_leave_say_nothing_of_a_peer() -> None:
 
 
 def test_what_began_before_a_peer_came_back_does_not_set_it_aside_again() -> None:
-    """5.2: the requests that hung while it was away end one by one when it is there again."""
+    """5.2: requests that hung during an outage may fail after recovery."""
     breaker = Breaker()
     old = [breaker.begin(0.0, "a") for _ in range(20)]
     _fail(breaker, 0.0, 5)
@@ -427,7 +427,7 @@ def test_what_began_before_a_peer_came_back_does_not_set_it_aside_again() -> Non
 
 
 def test_a_write_finds_its_owner_as_soon_as_it_is_back_and_piles_up_nowhere() -> None:
-    """5.2, R60: what can go nowhere else tries a peer that is set aside, a few at a time."""
+    """5.2, R60: writes have no alternative, so a few at a time are let through."""
     failover = Failover()
     for _ in range(5):
         Run([Outcome.REFUSED], failover=failover).play()
@@ -445,7 +445,7 @@ def test_a_write_finds_its_owner_as_soon_as_it_is_back_and_piles_up_nowhere() ->
 
 
 def test_writes_of_one_app_leave_room_to_find_the_peer() -> None:
-    """5.2: an app that hangs there keeps no other from seeing that the peer is well."""
+    """5.2: one hanging app does not stop other apps from probing the peer."""
     failover = Failover()
     for _ in range(5):
         Run([Outcome.REFUSED], failover=failover).play()
@@ -464,7 +464,7 @@ def test_writes_of_one_app_leave_room_to_find_the_peer() -> None:
 
 
 def test_a_peer_that_is_set_aside_is_better_than_nobody() -> None:
-    """5.2: where all else has failed it is asked all the same."""
+    """5.2: open circuit is tried as a last resort."""
     failover = Failover()
     for _ in range(5):
         Run([Outcome.REFUSED], failover=failover).play()
@@ -473,7 +473,7 @@ def test_a_peer_that_is_set_aside_is_better_than_nobody() -> None:
 
 
 def test_breakers_of_clusters_that_left_are_forgotten() -> None:
-    """House rule: a list that changes for ever fills no memory."""
+    """Memory stays bounded however often the list changes."""
     failover = Failover()
     for n in range(5):
         failover.breaker(f"x{n}")
@@ -483,7 +483,7 @@ def test_breakers_of_clusters_that_left_are_forgotten() -> None:
 
 
 def test_retries_have_a_budget() -> None:
-    """5.2: 20 % of the traffic over 10 s, never fewer than 10 a second."""
+    """5.2: retries are limited to 20% of the traffic over 10 s, with a minimum of 10 per second."""
     budget = RetryBudget()
     assert sum(budget.take(0.5) for _ in range(500)) == 100
     for second in range(1, 10):
@@ -497,7 +497,7 @@ def test_retries_have_a_budget() -> None:
 
 
 def test_each_app_has_its_own_budget() -> None:
-    """5.2: an app that keeps failing uses up no retry of another."""
+    """5.2: a failing app does not consume another app's retries."""
     failover = Failover()
     while failover.budget("fails").take(0.5):
         pass
@@ -505,7 +505,7 @@ def test_each_app_has_its_own_budget() -> None:
 
 
 def test_traffic_counts_for_ten_seconds() -> None:
-    """5.2: what was long ago allows nothing now."""
+    """5.2: older traffic does not add to the retry budget."""
     for now, allowed in ((9.9, 2_000), (10.0, 100)):
         budget = RetryBudget()
         for _ in range(10_000):
@@ -514,7 +514,7 @@ def test_traffic_counts_for_ten_seconds() -> None:
 
 
 def test_a_dead_cluster_doubles_no_traffic() -> None:
-    """5.2: when the budget is used up the first failure is the answer."""
+    """5.2: the first failure is returned once the retry budget is exhausted."""
     failover = Failover()
     made = 0
     for _ in range(1_000):
@@ -524,9 +524,7 @@ def test_a_dead_cluster_doubles_no_traffic() -> None:
 
 
 def test_what_was_not_sent_is_not_sent_again() -> None:
-    """5.2, 3.7: a request that nobody took is given to another without a budget: only once is it
-    done, so nothing is doubled.
-    """
+    """5.2, 3.7: retrying a request that no host received adds no load."""
     failover = Failover()
     for _ in range(1_000):
         run = Run([Outcome.REFUSED], app=OURS, failover=failover, began=0.5).play()
@@ -553,8 +551,8 @@ def requests(draw: st.DrawFn) -> Run:
 
 @given(st.lists(requests(), min_size=1, max_size=8))
 def test_whatever_happens(runs: Sequence[Run]) -> None:
-    """5: no write to another cluster than the one it is meant for, no cluster twice, nobody who
-    is not in the view, no attempt that begins at or ends behind the deadline, and an end.
+    """5: writes stay with their owner, each listed cluster is tried at most once, and attempts end
+    before the deadline.
     """
     failover = Failover()
     for run in runs:
@@ -567,7 +565,7 @@ def test_whatever_happens(runs: Sequence[Run]) -> None:
         if not run.read:
             assert asked in ([], [intended])
         if not run.again or not run.view.failover:
-            # Where no host is nothing has been sent yet.
+            # Without a local host, nothing has been sent yet.
             assert len(asked) <= 1 + (not run.local and intended == "c1" and run.view.failover)
         until = run.began + TOTAL
         for attempt, now in zip(run.attempts, run.times, strict=True):
@@ -579,7 +577,7 @@ def test_whatever_happens(runs: Sequence[Run]) -> None:
 
 
 def test_a_remembered_owner_is_that_of_the_requests_own_view() -> None:
-    """4.6: requests with an old list and with a new one may alternate."""
+    """4.6: requests using the old and new lists may interleave."""
     failover, without = Failover(), view_of("c1", "c2", "c3", affinity=False)
     views = (THREE, THREE, without, THREE)
     assert [failover.owner(view, THEIRS) for view in views] == ["c2", "c2", None, "c2"]

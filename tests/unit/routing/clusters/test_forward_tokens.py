@@ -1,4 +1,4 @@
-"""forward_tokens.py: marks that prove themselves, and what is wrong with all others."""
+"""Tests signing and verifying forward tokens."""
 
 import base64
 import hashlib
@@ -48,7 +48,7 @@ _AT = (b"GET", b"shop.example", b"/a%2Fb?x=1")
 
 
 def _ring(cluster: str, *mine: Identity, before: Keyring | None = None, **peers: Any) -> Keyring:
-    """A ring with each peer's keys as tuples of identities."""
+    """Build a keyring, with each peer's keys given as a tuple of identities."""
     keys = {name: tuple(one.public_key for one in each) for name, each in peers.items()}
     return Keyring(cluster, mine, keys, before)
 
@@ -106,7 +106,7 @@ _marks = st.builds(
 )
 
 
-# ---- the scheme, from its description alone ----
+# ---- an independent implementation of the specification ----
 
 
 def _u_coordinate(key: bytes) -> bytes:
@@ -121,7 +121,7 @@ def _lengths(*fields: bytes) -> bytes:
 
 
 def _by_the_book(vector: dict[str, Any]) -> dict[str, str]:
-    """Everything of a vector computed as docs/forwarding.md says, with another library."""
+    """Compute a vector from docs/forwarding.md with a different crypto library."""
     seeds = [bytes.fromhex(vector[name]) for name in ("sender_seed", "receiver_seed")]
     keys = [Identity.from_seed(seed).public_key.value for seed in seeds]
     scalar = hashlib.sha512(seeds[0]).digest()[:32]
@@ -167,7 +167,7 @@ def _by_the_book(vector: dict[str, Any]) -> dict[str, str]:
 
 @pytest.mark.parametrize("vector", _VECTORS, ids=lambda vector: vector["name"])
 def test_a_vector(vector: dict[str, Any]) -> None:
-    """4.5: the field, its key and its tag are as docs/forwarding.md says."""
+    """4.5: the header, key and tag match docs/forwarding.md."""
     assert {name: vector[name] for name in ("key_id", "link_tag", "value")} == _by_the_book(vector)
     ends = vector["sender"], vector["receiver"]
     seeds = [bytes.fromhex(vector[name]) for name in ("sender_seed", "receiver_seed")]
@@ -203,18 +203,18 @@ def test_a_vector(vector: dict[str, Any]) -> None:
     assert said(verify(value, ring, *at, nonce, before, vector["time_ms"])) == said(mark)
 
 
-# ---- marks ----
+# ---- tokens ----
 
 
 @given(_marks)
 def test_a_mark_comes_out_as_it_went_in(mark: ForwardToken) -> None:
-    """4.5: the receiver reads what the sender said, every field of it."""
+    """4.5: the receiver decodes every field that the sender encoded."""
     assert said(_unseal(sign(_key(_SENDER, "c2"), mark, *_AT, _NONCE))) == said(mark)
 
 
 @given(_marks, st.data())
 def test_a_changed_bit_is_refused(mark: ForwardToken, data: st.DataObject) -> None:
-    """4.5: each bit of the mark counts."""
+    """4.5: every bit of the token is authenticated."""
     raw = bytearray(base64.b64decode(sign(_key(_SENDER, "c2"), mark, *_AT, _NONCE)))
     place = data.draw(st.integers(0, len(raw) * 8 - 1))
     raw[place // 8] ^= 1 << place % 8
@@ -222,7 +222,7 @@ def test_a_changed_bit_is_refused(mark: ForwardToken, data: st.DataObject) -> No
 
 
 def test_each_single_bit_is_refused() -> None:
-    """4.5: altered in any one bit, a mark is none; which tells only how far it was read."""
+    """4.5: any flipped bit is rejected, and the reason reveals only how far parsing got."""
     raw = base64.b64decode(_VALUE)
     faults = []
     for place in range(len(raw) * 8):
@@ -234,7 +234,7 @@ def test_each_single_bit_is_refused() -> None:
 
 @given(st.sampled_from(("method", "authority", "target", "nonce")), st.data())
 def test_a_mark_holds_for_its_request_only(name: str, data: st.DataObject) -> None:
-    """4.5: method, authority, target and link nonce are bound, each bit of them."""
+    """4.5: the method, authority, target and connection nonce are all covered."""
     value = dict(zip(("method", "authority", "target", "nonce"), (*_AT, _NONCE), strict=True))[name]
     changed = bytearray(value)
     place = data.draw(st.integers(0, len(value) * 8 - 1))
@@ -244,7 +244,7 @@ def test_a_mark_holds_for_its_request_only(name: str, data: st.DataObject) -> No
 
 
 def test_a_mark_without_chosen_hosts_is_as_it_was() -> None:
-    """4.5, 15.2: peers that know nothing of routes still serve what needs none."""
+    """4.5, 15.2: older peers can still serve requests that need no routes."""
     raw = base64.b64decode(_VALUE)
     assert raw[0] == 1
     chosen = base64.b64decode(
@@ -254,20 +254,20 @@ def test_a_mark_without_chosen_hosts_is_as_it_was() -> None:
 
 
 def test_bytes_cannot_move_from_one_bound_field_to_the_next() -> None:
-    """4.5: what is bound is bound field by field."""
+    """4.5: bound fields are length-delimited."""
     assert _unseal(_VALUE, method=b"GETs", authority=b"hop.example") is TokenFault.BAD_MAC
     assert _unseal(_VALUE, authority=b"shop.example/a", target=b"%2Fb?x=1") is TokenFault.BAD_MAC
 
 
 @given(st.binary(max_size=700))
 def test_no_bytes_raise(value: bytes) -> None:
-    """4.5: whatever stands in the field, it is an answer and not an error."""
+    """4.5: any header value produces a result instead of an exception."""
     assert isinstance(_unseal(value), TokenFault)
 
 
 @given(st.binary(max_size=330))
 def test_nothing_well_formed_passes_without_the_key(fields: bytes) -> None:
-    """4.5: who has not the key makes no mark, though he knows its id."""
+    """4.5: knowing the key ID is not enough to forge a token."""
     raw = b"\x01" + _key(_SENDER, "c2").key_id + fields
     assert isinstance(_unseal(base64.b64encode(raw)), TokenFault)
 
@@ -281,12 +281,12 @@ def test_nothing_well_formed_passes_without_the_key(fields: bytes) -> None:
     ],
 )
 def test_a_mark_has_one_spelling(value: bytes) -> None:
-    """4.5: one mark is one text, so that nobody reads it in another way."""
+    """4.5: alternative encodings are rejected, so a token is unambiguous."""
     assert _unseal(value) in (TokenFault.MALFORMED, TokenFault.BAD_MAC)
 
 
 def test_spare_bits_are_no_second_spelling() -> None:
-    """4.5: bits of the last character that stand for nothing must be zero."""
+    """4.5: unused bits in the last base64 character must be zero."""
     alphabet = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/"
     value = sign(_key(_SENDER, "c2"), altered(_MARK, app_id="shop2"), *_AT, _NONCE)
     if not value.endswith(b"="):
@@ -316,25 +316,25 @@ def test_spare_bits_are_no_second_spelling() -> None:
     ],
 )
 def test_a_refusal_says_why(changes: dict[str, Any], fault: TokenFault) -> None:
-    """4.5: tag, audience, time and counter are checked; each refusal has its reason."""
+    """4.5: the tag, audience, time and counter checks each have their own reason."""
     assert _unseal(_VALUE, **changes) is fault
 
 
 def test_a_mark_serves_once() -> None:
-    """4.5: the same mark again on the same link is a replay, at once and later."""
+    """4.5: reusing a token on the same connection is always a replay."""
     assert said(_unseal(_VALUE, last_counter=6)) == said(_MARK)
     assert _unseal(_VALUE, last_counter=7, now_ms=_NOW + 1_000) is TokenFault.REPLAYED
     assert _unseal(_VALUE, last_counter=7, now_ms=_NOW + 61_000) is TokenFault.STALE
 
 
 def test_the_edges_of_time_are_in() -> None:
-    """4.5: 30 s early and late are within."""
+    """4.5: exactly 30 s early or late is accepted."""
     for now in (_NOW - MAX_AGE_MS, _NOW + MAX_AGE_MS):
         assert said(_unseal(_VALUE, now_ms=now)) == said(_MARK)
 
 
 def test_a_mark_for_another_is_refused_though_its_tag_is_good() -> None:
-    """4.5: the audience is checked for itself."""
+    """4.5: the audience is checked separately."""
     as_c9 = pair_key("c1", "c9", _C1, _C2.public_key, sending=True)
     value = sign(as_c9, altered(_MARK, audience="c9"), *_AT, _NONCE)
 
@@ -360,7 +360,7 @@ def test_a_mark_for_another_is_refused_though_its_tag_is_good() -> None:
     ],
 )
 def test_a_mark_out_of_bounds_is_not_made(mark: ForwardToken) -> None:
-    """4.5: a sender learns of its own mistakes, and not by refusals elsewhere."""
+    """4.5: the sender detects its own errors before a peer rejects them."""
     with pytest.raises(ValueError, match=r"."):
         sign(_key(_SENDER, "c2"), mark, *_AT, _NONCE)
 
@@ -379,7 +379,7 @@ def test_an_address_has_one_form() -> None:
 
 
 def test_both_ends_have_the_same_key_and_each_direction_its_own() -> None:
-    """4.5: the two clusters compute one key for a direction, of their identities alone."""
+    """4.5: both clusters derive each direction's key from their identities alone."""
     there = _key(_SENDER, "c2")
     at_receiver = _RECEIVER.received_under(there.key_id)
     assert at_receiver is not None
@@ -390,12 +390,12 @@ def test_both_ends_have_the_same_key_and_each_direction_its_own() -> None:
 
 
 def test_a_mark_cannot_be_turned_back_at_its_sender() -> None:
-    """4.5: what one cluster sends to another proves nothing in the other direction."""
+    """4.5: token cannot be reflected to its sender."""
     assert _unseal(_VALUE, _SENDER) is TokenFault.UNKNOWN_KEY
 
 
 def test_a_key_is_bound_to_the_ids() -> None:
-    """4.5: two clusters under other names share another key, though the identities are the same."""
+    """4.5: the same identities under different cluster IDs derive a different key."""
     one = pair_key("c1", "c2", _C1, _C2.public_key, sending=True)
     other = pair_key("c", "1c2", _C1, _C2.public_key, sending=True)
     assert one.key_id != other.key_id
@@ -403,7 +403,7 @@ def test_a_key_is_bound_to_the_ids() -> None:
 
 
 def test_a_link_is_proven_by_the_receivers_key_over_both_nonces() -> None:
-    """4.5: whoever gives a link nonce proves that it is the cluster that was meant."""
+    """4.5: the receiver proves that it is the intended cluster."""
     key = _key(_SENDER, "c2")
     receiver = _RECEIVER.received_under(key.key_id)
     assert receiver is not None
@@ -417,7 +417,7 @@ def test_a_link_is_proven_by_the_receivers_key_over_both_nonces() -> None:
 
 
 def test_keys_are_replaced_without_a_gap() -> None:
-    """4.3, 4.5: a cluster may have two keys, so that neither end has to change at the same time."""
+    """4.3, 4.5: a cluster may have two keys, so the two ends can rotate independently."""
     old, new = _C1, _SPARE
     for listed in ((old, new), (new, old)):
         receiver = _ring("c2", _C2, c1=listed)
@@ -436,7 +436,7 @@ def test_keys_are_replaced_without_a_gap() -> None:
 
 
 def test_a_removed_cluster_is_refused_at_once() -> None:
-    """4.5: with the list that no longer names it, a cluster's marks are none."""
+    """4.5: a cluster's tokens are invalid as soon as the list omits it."""
     assert said(_unseal(_VALUE)) == said(_MARK)
     after = _ring("c2", _C2, before=_RECEIVER, c3=(_C3,))
     assert _unseal(_VALUE, after) is TokenFault.UNKNOWN_KEY
@@ -446,7 +446,7 @@ def test_a_removed_cluster_is_refused_at_once() -> None:
 
 
 def test_a_new_list_keeps_the_work_of_the_last() -> None:
-    """4.3: a list that changes a hundred times a second does not cost its keys each time."""
+    """4.3: frequent list changes do not repeat key derivation."""
     key = _key(_SENDER, "c2")
     after = _ring("c1", _C1, before=_SENDER, c2=(_C2,))
     assert after.sent_under("c2", key.key_id) is key
@@ -454,11 +454,11 @@ def test_a_new_list_keeps_the_work_of_the_last() -> None:
 
 
 def test_a_cluster_has_no_key_with_itself() -> None:
-    """5.3: no gateway takes a mark of its own cluster, so none can be sent in a circle."""
+    """5.3: a gateway rejects tokens from its own cluster, which prevents loops."""
     ring = _ring("c1", _C1, c1=(_C1,), c2=(_C2,))
     assert ring.offers("c1") == ()
 
 
 def test_no_key_shows_its_secret() -> None:
-    """House rule: secrets never stand in logs or errors."""
+    """Secrets never appear in logs or errors."""
     assert repr(_key(_SENDER, "c2")).count("secret") == 0

@@ -1,4 +1,4 @@
-"""peer_hello.py: both ends of a new connection prove themselves, or it carries nothing."""
+"""Tests mutual authentication on new peer connections."""
 
 import base64
 from typing import Any
@@ -53,7 +53,7 @@ def _flipped(value: bytes, bit: int) -> bytes:
 
 
 def test_both_ends_know_each_other_and_the_nonce() -> None:
-    """4.5: the link nonce is chosen by the receiver and given when a connection opens."""
+    """4.5: the receiver chooses the connection nonce during the handshake."""
     sender, told = _answer(_question())
     link = finish(told, _SENDER, "c2", _ASKED)
     assert isinstance(link, Handshake)
@@ -65,43 +65,43 @@ def test_both_ends_know_each_other_and_the_nonce() -> None:
 
 @given(bit=_BITS)
 def test_an_altered_question_is_refused(bit: int) -> None:
-    """4.5: whoever cannot prove a listed cluster's key gets no link nonce; each bit counts."""
+    """4.5: without proof of a listed key, no connection nonce is issued."""
     value = _flipped(_question(), bit)
     assert _refused(value) in (TokenFault.MALFORMED, TokenFault.UNKNOWN_KEY, TokenFault.BAD_MAC)
 
 
 @given(bit=_BITS)
 def test_an_altered_answer_is_refused(bit: int) -> None:
-    """4.5: the sender believes no nonce, time or keep-alive but the receiver's own."""
+    """4.5: the nonce, time and keep-alive in the reply are authenticated."""
     value = _flipped(_answer(_question())[1], bit)
     assert isinstance(finish(value, _SENDER, "c2", _ASKED), TokenFault)
 
 
 @given(st.binary(max_size=200))
 def test_garbage_is_refused_on_either_side(value: bytes) -> None:
-    """4.5: nothing that comes from a stranger raises."""
+    """4.5: unauthenticated input never raises an exception."""
     for said in (value, base64.b64encode(value)):
         assert isinstance(accept(said, _RECEIVER, _GIVEN, _NOW, 75.0), TokenFault)
         assert isinstance(finish(said, _SENDER, "c2", _ASKED), TokenFault)
 
 
 def test_an_answer_serves_one_question_of_one_direction() -> None:
-    """4.5: neither a recorded answer nor the question itself proves the receiver's key."""
+    """4.5: neither a replayed reply nor a reflected hello is accepted."""
     value = _question()
     _, told = _answer(value)
     assert finish(told, _SENDER, "c2", bytes(NONCE_BYTES)) is TokenFault.BAD_MAC
     assert finish(told, _SENDER, "c3", _ASKED) is TokenFault.UNKNOWN_KEY
     assert finish(value, _SENDER, "c2", _ASKED) is TokenFault.MALFORMED
-    # Sent back to its sender it is of the other direction.
+    # Reflected to its sender, the message has the wrong direction.
     assert _refused(value, _SENDER) is TokenFault.UNKNOWN_KEY
 
 
 def test_strangers_and_removed_clusters_are_refused() -> None:
-    """4.5: a key that the list does not name, or names no more, opens nothing."""
+    """4.5: unknown and removed clusters are rejected."""
     stranger = _ring("c1", _C3, c2=(_C2,))
     assert _refused(_question(stranger)) is TokenFault.UNKNOWN_KEY
     assert _refused(_question(), _ring("c2", _C2, c3=(_C3,))) is TokenFault.UNKNOWN_KEY
-    # Asked in c1's name, but without its key.
+    # Claims to come from c1 but lacks its key.
     forged = base64.b64decode(_question())[:-16] + bytes(16)
     assert _refused(base64.b64encode(forged)) is TokenFault.BAD_MAC
 
@@ -109,7 +109,7 @@ def test_strangers_and_removed_clusters_are_refused() -> None:
 @pytest.mark.parametrize("mine", [_C2, _C2_NEXT])
 @pytest.mark.parametrize("theirs", [_C1, _C1_NEXT])
 def test_keys_are_replaced_with_overlap(mine: Identity, theirs: Identity) -> None:
-    """4.3: up to two keys of a cluster, so that gateways may be given the next one by one."""
+    """4.3: a cluster may have two keys, so gateways can be rotated one at a time."""
     sender = _ring("c1", theirs, c2=(_C2, _C2_NEXT))
     receiver = _ring("c2", mine, c1=(_C1, _C1_NEXT))
     told = _answer(_question(sender), receiver)[1]
@@ -127,7 +127,7 @@ def test_the_keep_alive_is_told_in_seconds(kept: float, told: int) -> None:
 
 
 def test_more_keys_than_two_clusters_can_have_are_malformed() -> None:
-    """4.5: what a question costs is bounded."""
+    """4.5: the cost of processing a hello is bounded."""
     raw = base64.b64decode(_question())
     assert _answer(base64.b64encode(raw + raw[17:] * 3))[0] == "c1"
     assert _refused(base64.b64encode(raw + raw[17:] * 4)) is TokenFault.MALFORMED

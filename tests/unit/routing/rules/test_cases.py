@@ -1,4 +1,4 @@
-"""The rules of an app on the case files: what is refused, and where requests go."""
+"""Runs the case files for rule validation and request routing."""
 
 from __future__ import annotations
 
@@ -63,7 +63,7 @@ def test_requests_get_their_route() -> None:
     ids=lambda case: case["at"] or "accepted",
 )
 def test_faults_are_told_where_they_are(case: dict[str, Any]) -> None:
-    """15.8: a fault has its pointer and a remedy; a route that another hides is told."""
+    """15.8: each error has a pointer and a fix, and shadowed routes are reported."""
     if case["at"] is None:
         assert hidden_routes(RouteTable("shop", read(case["rules"]))) == case["hidden"]
         return
@@ -75,7 +75,7 @@ def test_faults_are_told_where_they_are(case: dict[str, Any]) -> None:
 
 
 def test_callers_get_their_upstream() -> None:
-    """15.12: the weights and the caller alone decide, so that all gateways agree."""
+    """15.12: only the weights and the caller determine the upstream, so all gateways agree."""
     for case in lines("splits.jsonl"):
         weights = list(case["to"].items())
         order = upstreams_of(weights, case["app_id"], case["route"], case["caller"])

@@ -1,4 +1,4 @@
-"""Where the URLs of a tenant may lead (contract 16.16)."""
+"""Tests which addresses a tenant's URLs may reach (contract 16.16)."""
 
 from ipaddress import ip_network
 

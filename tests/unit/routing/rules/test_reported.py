@@ -1,4 +1,4 @@
-"""What people reported of the routes of other gateways (contract 15.5): it is right here."""
+"""Tests route precedence against bugs reported in other gateways (contract 15.5)."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from smartgw.routing.rules.table import FoundRoute, RouteTable
 
 NAMES = ["one.test", "one.example", "old.one.test", "old.one.example"]
 REPORTED: dict[str, tuple[list[dict[str, Any]], str, str]] = {
-    # The longer prefix won only until another host got a route.
+    # The longer prefix stopped winning when another hostname got a route.
     "Kong 7687": (
         [
             {"match": [{"prefix": "/v1", "hostnames": ["foo.test"]}]},
@@ -22,7 +22,7 @@ REPORTED: dict[str, tuple[list[dict[str, Any]], str, str]] = {
         "foo.test",
         "/v1/xxx",
     ),
-    # The priorities of b.test decided about the requests of a.test.
+    # The priorities of b.test affected requests for a.test.
     "Kong 9529": (
         [
             {"priority": 100, "match": [{"prefix": "/v{n}/srv/internal", "hostnames": ["a.test"]}]},
@@ -34,7 +34,7 @@ REPORTED: dict[str, tuple[list[dict[str, Any]], str, str]] = {
         "a.test",
         "/v1/srv/internal",
     ),
-    # A route that wanted a header hid the more special one from requests without that header.
+    # A route that required a header shadowed a more specific route for requests without the header.
     "Kong 14839": (
         [
             {"match": [{"path": "/api/v1/login"}]},
@@ -44,7 +44,7 @@ REPORTED: dict[str, tuple[list[dict[str, Any]], str, str]] = {
         "a.test",
         "/api/v1/login",
     ),
-    # With variables, the route that was written first won, and not the longest one.
+    # With variables, the first route won instead of the longest.
     "APISIX 9366": (
         [
             {"match": [{"prefix": "/api/{v}/test/api/projects/{id}/clusters/{cluster}/nodes"}]},
@@ -54,7 +54,7 @@ REPORTED: dict[str, tuple[list[dict[str, Any]], str, str]] = {
         "a.test",
         "/api/v4/test/api/projects/saas/clusters/123/nodes/",
     ),
-    # Many hostnames made a route more special than a path did.
+    # A long hostname list outranked a more specific path.
     "Traefik 1663": (
         [
             {"match": [{"prefix": path, "hostnames": NAMES[:2]} for path in ("/api/v2/", "/o/")]},
@@ -64,12 +64,12 @@ REPORTED: dict[str, tuple[list[dict[str, Any]], str, str]] = {
         "/api/v2/",
     ),
 }
-"""Routes, of which the first must get the request for this hostname and path."""
+"""Each case has routes, a hostname and a path. The first route must match."""
 
 
 @pytest.mark.parametrize("report", REPORTED)
 def test_neither_order_nor_other_hosts_decide(report: str) -> None:
-    """15.5: the route is the same in each order, and without the routes of other hosts."""
+    """15.5: order and other hostnames do not affect the match."""
     routes, hostname, path = REPORTED[report]
     named = [{"name": f"r{number}", **route} for number, route in enumerate(routes)]
     own = [

@@ -1,4 +1,4 @@
-"""table.py: the route of a request, beside a twin that tries every match by itself."""
+"""Compares the route table with a reference implementation that tries every match."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ from tests.support.rule_strategies import REQUESTS, ROUTES
 
 
 def some(*values: Any) -> st.SearchStrategy[Any]:
-    """Return one of these values, or nothing."""
+    """Return a strategy for one of the values, or none."""
     return st.sampled_from(values)
 
 
@@ -35,7 +35,7 @@ Row = tuple[dict[str, Any], int, dict[str, Any], str]
 
 
 def fits(match: dict[str, Any], host: str, asked: dict[str, Any]) -> bool:
-    """Judge one match as 15.3 is written, with regular expressions. The method does not count."""
+    """Evaluate a match with regular expressions as in 15.3, ignoring the method."""
     path, _, query = asked["target"].partition("?")
     segments = [unquote_to_bytes(part).decode() for part in path[1:].split("/")]
     kind = "path" if "path" in match else "prefix"
@@ -63,7 +63,7 @@ def fits(match: dict[str, Any], host: str, asked: dict[str, Any]) -> bool:
 
 
 def before(one: Row, other: Row) -> int:
-    """Compare two matches that fit the same request, as 15.5 is written."""
+    """Compare the precedence of two matches for the same request, as in 15.5."""
     if one[0]["priority"] != other[0]["priority"]:
         return int(other[0]["priority"] - one[0]["priority"])
     for mine, its in zip(ranks(one[2]), ranks(other[2]), strict=False):
@@ -82,7 +82,7 @@ def before(one: Row, other: Row) -> int:
 
 
 def ranks(match: dict[str, Any]) -> list[int]:
-    """Return a number for each segment: written out, before a variable, before the end."""
+    """Rank each segment: literals come first, then variables, then the end of the pattern."""
     kind = "path" if "path" in match else "prefix"
     parts = match[kind][1:].split("/")
     if kind == "prefix" and not parts[-1]:
@@ -94,7 +94,7 @@ def ranks(match: dict[str, Any]) -> list[int]:
 def naive(
     routes: list[dict[str, Any]], asked: dict[str, Any]
 ) -> tuple[Row | None, tuple[str, ...]]:
-    """Try every match of every route. Return the one that wins, or the methods that would fit."""
+    """Try every match of every route. Return the winner, or the allowed methods."""
     fitting: list[Row] = []
     for number, route in enumerate(routes):
         for match in route["match"]:
@@ -115,7 +115,7 @@ def naive(
 
 
 def found(table: RouteTable, asked: dict[str, Any]) -> tuple[str | None, tuple[str, ...]]:
-    """Return the name of the route that the table finds, or the methods that would have one."""
+    """Return the name of the route that the table finds, or the allowed methods."""
     result = table.find(
         asked["method"].encode(),
         asked["host"].encode(),
@@ -132,9 +132,7 @@ def found(table: RouteTable, asked: dict[str, Any]) -> tuple[str | None, tuple[s
 def test_the_table_agrees_with_a_twin(
     routes: list[dict[str, Any]], requests: list[dict[str, Any]], chance: random.Random
 ) -> None:
-    """15.3 to 15.6: the index finds what trying every match finds. In another order it finds the
-    same, unless two matches rank alike.
-    """
+    """15.3 to 15.6: the result is also independent of route order, except for ties."""
     named = [{"name": f"r{number}", **route} for number, route in enumerate(routes)]
     orders = named, chance.sample(named, len(named))
     try:
@@ -155,7 +153,7 @@ GUARDED_TABLE = RouteTable("shop", read(lax_paths.RULES))
 
 
 def test_no_spelling_is_a_way_around_a_guard() -> None:
-    """15.7: what a lax host takes for a guarded path has the guard, or is refused."""
+    """15.7: any path a lenient host reads as guarded is guarded or rejected."""
     chance = random.Random(7)
     guarded = 0
     for _ in range(2_000):
@@ -170,7 +168,7 @@ def test_no_spelling_is_a_way_around_a_guard() -> None:
 
 
 def test_plain_paths_pass() -> None:
-    """15.7: what no host could take for a guarded path is served."""
+    """15.7: paths that no host could read as guarded are served."""
     chance = random.Random(7)
     for _ in range(500):
         path = lax_paths.plain(chance).encode()
@@ -179,14 +177,14 @@ def test_plain_paths_pass() -> None:
 
 
 def test_a_path_with_too_many_readings_is_refused() -> None:
-    """15.7: how long a path is looked at has a bound."""
+    """15.7: the time spent analyzing a path is bounded."""
     path = "/%" + "25" * 1_000 + "41"
     found = GUARDED_TABLE.find(b"GET", b"shop.example", b"", path.encode(), [])
     assert found == Missing(Reason.AMBIGUOUS_PATH)
 
 
 def test_a_literal_path_with_dots_is_not_rewritten() -> None:
-    """15.7: hosts that read paths literally get dot segments, unless the path is changed."""
+    """15.7: hosts with literal paths receive dot segments unless the path is rewritten."""
     routes = [
         {"name": "plain", "match": [{"prefix": "/a"}]},
         {"name": "strip", "match": [{"prefix": "/b"}], "strip_path": True},
@@ -198,7 +196,7 @@ def test_a_literal_path_with_dots_is_not_rewritten() -> None:
 
 
 def test_a_request_with_too_many_values_is_refused() -> None:
-    """15.15: no request is compared with texts for so long that others wait."""
+    """15.15: pattern matching per request is bounded so that it cannot block others."""
     routes = [{"name": f"r{n}", "match": [{"cookies": {"id": f"*{n}-*"}}]} for n in range(1_000)]
     table = RouteTable("shop", read({"routes": routes}))
     few, many = (b"Cookie: " + b"; ".join(b"id=%d" % n for n in range(n)) for n in (20, 1_000))
@@ -207,7 +205,7 @@ def test_a_request_with_too_many_values_is_refused() -> None:
 
 
 def test_rules_that_cannot_be_read_let_nobody_pass(monkeypatch: pytest.MonkeyPatch) -> None:
-    """15.7: their guards are not known. An error of ours must not hold up other apps either."""
+    """15.7: their guards are unknown; other apps must not be affected."""
     update = AppUpdate("shop", None, (), AppPolicy(), b'{"plugins": []}')
     tables = [app_rules.ruled(replace(update, rules=rules)).policy.rules for rules in (b"", b"{}")]
     monkeypatch.setattr(app_rules, "read", lambda _: 1 // 0)
@@ -216,7 +214,7 @@ def test_rules_that_cannot_be_read_let_nobody_pass(monkeypatch: pytest.MonkeyPat
 
 
 def test_a_header_counts_as_apps_read_it() -> None:
-    """15.3: nobody gets around a route by `X_Staff`, which CGI and WSGI cannot tell apart."""
+    """15.3: `X_Staff` cannot bypass a route, because CGI and WSGI read it as `X-Staff`."""
     staff = {
         "name": "staff",
         "match": [{"headers": {"X-Staff": "1"}}],
@@ -230,7 +228,7 @@ def test_a_header_counts_as_apps_read_it() -> None:
 
 
 def test_faults_name_what_to_write() -> None:
-    """15.8: what people get wrong most often has one fault, with a remedy that works."""
+    """15.8: each common mistake produces one error with a working fix."""
     for route, pointer, remedy in (
         ({"path": "/a"}, "path", 'use match: [{"path": ...}]'),
         ({"match": {"path": "/a"}}, "match", 'use [{"path": "/a"}]'),
@@ -247,7 +245,7 @@ def test_faults_name_what_to_write() -> None:
 
 
 def guarding(match: dict[str, Any], **more: Any) -> RouteTable:
-    """Return a table with a guard for one match, and none for all other requests."""
+    """Return a table that guards one match and leaves all other requests open."""
     closed = {"name": "closed", "match": [match], "plugins": [lax_paths.GUARD]}
     return RouteTable("shop", read({"routes": [closed, {"name": "all"}], **more}))
 
@@ -258,21 +256,21 @@ def guarding(match: dict[str, Any], **more: Any) -> RouteTable:
         b"/users/a%2Fb\\admin",  # Node's URL parser splits at a backslash, and decodes later
         b"/users/a%5Cb\\admin",
         b"/users/a%5Cb%2Fadmin",  # WSGI decodes first, and keeps backslashes
-        b"/users/%3Ba/admin;x",  # servlets cut first, and decode later
+        b"/users/%3Ba/admin;x",  # servlets strip parameters before decoding
         b"/users/a/admin\xa0",  # a space in Latin-1, for Python's http.server
         b"/users/a/admin\x85",
-        b"/users/a/adm%C4%B1n",  # its capitals are ADMIN
+        b"/users/a/adm%C4%B1n",  # uppercases to ADMIN
     ],
 )
 def test_a_host_may_be_lax_in_one_way_only(path: bytes) -> None:
-    """15.7: all lax steps together lead past the guarded pattern, but one alone leads to it."""
+    """15.7: a single normalization step may reach a guarded path that all steps together miss."""
     table = guarding({"path": "/users/{id}/admin"})
     assert table.find(b"GET", b"x", b"", path, []) == Missing(Reason.AMBIGUOUS_PATH)
 
 
 @pytest.mark.parametrize("literal", [False, True])
 def test_a_method_in_small_letters_avoids_no_guard(literal: bool) -> None:
-    """15.7: Flask, Django and aiohttp take `post` for POST."""
+    """15.7: Flask, Django and aiohttp treat `post` as POST."""
     table = guarding({"prefix": "/a", "methods": ["POST"]}, literal_paths=literal)
     for path in (b"/a",) if literal else (b"/a", b"/A"):
         assert table.find(b"Post", b"x", b"", path, []) == Missing(Reason.BAD_REQUEST)
@@ -281,7 +279,7 @@ def test_a_method_in_small_letters_avoids_no_guard(literal: bool) -> None:
 
 
 def test_a_long_value_counts_as_many() -> None:
-    """15.15: each text with `*` searches all of it."""
+    """15.15: each wildcard pattern scans the entire value."""
     routes = [{"name": f"r{n}", "match": [{"headers": {"a": f"*a{n}a*"}}]} for n in range(1_000)]
     table = RouteTable("shop", read({"routes": routes}))
     for size, reason in ((500, Reason.NO_ROUTE), (30_000, Reason.HEADERS_TOO_LARGE)):
@@ -289,7 +287,7 @@ def test_a_long_value_counts_as_many() -> None:
 
 
 def test_many_patterns_and_many_readings_do_not_multiply() -> None:
-    """15.15: else the rules of one app would hold all others up for seconds."""
+    """15.15: otherwise one app's rules could block all other apps for seconds."""
     paths = ["/".join(parts) for parts in product(*(("a", f"{{v{n}}}") for n in range(9)))]
     routes = [{"name": f"r{n}", "match": [{"prefix": f"/{path}"}]} for n, path in enumerate(paths)]
     closed = {"name": "closed", "plugins": [lax_paths.GUARD]}
@@ -300,7 +298,7 @@ def test_many_patterns_and_many_readings_do_not_multiply() -> None:
 
 
 def test_a_browser_is_not_refused_by_a_thousand_texts_with_stars() -> None:
-    """15.15: a long path, query and User-Agent and many cookies are ordinary."""
+    """15.15: long paths, queries, user agents and cookie lists are normal."""
     kinds = (("headers", "User-Agent"), ("cookies", "c7"), ("query", "q"))
     routes = [
         {"name": f"r{n}", "match": [{kind: {name: f"*Robot/{n})*"}} for kind, name in kinds]}
@@ -319,7 +317,7 @@ def test_a_browser_is_not_refused_by_a_thousand_texts_with_stars() -> None:
 
 @pytest.mark.parametrize("count", [20, 40, 1_000])
 def test_a_long_cookie_is_searched_for_many_texts(count: int) -> None:
-    """15.15: 8 KB of cookies are ordinary too."""
+    """15.15: 8 KB of cookies is normal."""
     matches = [{"headers": {"Cookie": f"*tenant=t{n};*"}} for n in range(count)]
     routes = [{"name": f"r{n}", "match": [match]} for n, match in enumerate(matches)]
     line = b"Cookie: tenant=t%d; s=%b" % (count - 1, b"session-" * 1_000)
@@ -328,6 +326,6 @@ def test_a_long_cookie_is_searched_for_many_texts(count: int) -> None:
 
 
 def test_escapes_are_decoded_as_urllib_does() -> None:
-    """15.4: broken ones too."""
+    """15.4: this includes malformed escapes."""
     for parts in product((b"", b"%", b"2", b"5", b"f", b"F", b"g"), repeat=5):
         assert decoded(b"".join(parts)) == unquote_to_bytes(b"".join(parts))

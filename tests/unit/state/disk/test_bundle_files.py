@@ -1,6 +1,4 @@
-"""`smartgw bundles check` on the case files. `tests.support.cases.bundles` gives them to real
-gateways.
-"""
+"""Runs `smartgw bundles check` on the case files, which `tests.support.cases.bundles` also uses."""
 
 import json
 from pathlib import Path
@@ -25,7 +23,7 @@ TOLD = json.loads((FOLDER / "bundles.json").read_text())
 def test_the_first_fault_is_the_reason(
     case: dict[str, Any], capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """16.6: the checks and their order."""
+    """16.6: the checks run in the documented order."""
     flags = {
         "key": "--key",
         "cluster": "--cluster",
@@ -42,7 +40,7 @@ def test_the_first_fault_is_the_reason(
 def test_a_missing_plugin_and_a_length_too_large(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """16.6: the last check and the first."""
+    """16.6: covers the first and last checks."""
     records = App("shop"), RulesHead("shop", b'{"plugins":[{"python":{"file":"a.py"}}]}')
     desired = Desired().after({key_of(record): record for record in records})[0]
     data, file = bundle_of(desired, BundleScope("c", "g", ALL_TENANTS), 1.0, SIGNER), tmp_path / "b"

@@ -12,7 +12,7 @@ from smartgw.state.kinds import encode
 
 
 def plain_version(values: dict[str, bytes]) -> str:
-    """Return the version as the contract words it."""
+    """Compute the version exactly as the contract describes."""
     lines: dict[str, str] = {}
     for key in sorted(values):
         name = key.split(".")[0]
@@ -32,7 +32,7 @@ STEP = st.tuples(
 def test_the_way_to_the_records_does_not_count(
     steps: list[tuple[str, range, bytes | None]],
 ) -> None:
-    """16.5: the same records have the same version, after any changes."""
+    """16.5: version is independent of history."""
     values: dict[str, bytes] = {}
     checksums = Checksums()
     for name, numbers, value in steps:
@@ -47,7 +47,7 @@ def test_the_way_to_the_records_does_not_count(
 
 
 def test_a_state_has_the_version_of_its_records_in_any_order_of_asking() -> None:
-    """16.5: revisions do not count, and an older state keeps its version."""
+    """16.5: revisions are ignored, and an older state keeps its version."""
     key, value = app_key("shop"), encode(App("shop"))
     states = [Desired()]
     for revision, written in enumerate((value, None, value), 1):

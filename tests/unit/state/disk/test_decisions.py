@@ -1,4 +1,4 @@
-"""The copy of the state on disk: what is written is read back, and nothing else is read."""
+"""Tests that the on-disk state round-trips and that invalid files are rejected."""
 
 import asyncio
 from dataclasses import replace
@@ -39,7 +39,7 @@ VALUES = {
 
 
 def state(values: dict[str, bytes]) -> Desired:
-    """What comes of a bucket with these values."""
+    """Build the state from a bucket with the given values."""
     draft = Draft(Desired())
     for revision, (key, value) in enumerate(values.items(), 3):
         draft.take(KeyValueEntry(key, value, revision, 1_800_000_000.123456 + revision))
@@ -59,13 +59,13 @@ def fault(data: bytes, seen: int = 0, changes: bytes = b"") -> FileFault:
 
 
 def facts(one: Desired) -> object:
-    """All of a state that must outlive a restart."""
+    """Return the parts of a state that must survive a restart."""
     numbers = one.digest, one.revision, one.generation, one.bucket, one.skipped, one.newer
     return dict(one.records.items()), dict(one.claims.items()), numbers
 
 
 class Disk:
-    """A folder, and a state that changes."""
+    """A state directory and a changing state."""
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
@@ -128,7 +128,7 @@ def test_the_changes_are_bounded(disk: Disk, monkeypatch: pytest.MonkeyPatch) ->
 
 
 def test_a_crash_costs_only_the_change_that_was_being_written(disk: Disk) -> None:
-    """16.8: half of a change is never served."""
+    """16.8: a partially written change is never served."""
     before = disk.changes.stat().st_size
     disk.change(app_key("shop"), None)
     data = disk.changes.read_bytes()
@@ -146,7 +146,7 @@ def test_damage_is_not_taken_for_a_crash(disk: Disk) -> None:
 
 
 def test_old_files_that_are_put_back_are_refused(disk: Disk) -> None:
-    """16.6: a generation below the highest seen here."""
+    """16.6: a generation below the highest one seen is rejected."""
     disk.change(app_key("shop"), None)
     disk.kept.make()(1.0)
     (disk.folder / "desired").write_bytes(DATA)
@@ -160,7 +160,7 @@ def test_a_bundle_alone_is_enough() -> None:
 
 
 async def test_on_disk_is_true_or_raises(disk: Disk) -> None:
-    """16.4: no ACK without the disk. The process before a handover is awaited."""
+    """16.4: a change is acknowledged only once on disk, after the previous process has exited."""
     successor = disk.process()
     successor.start(lambda: True)
     waiting = asyncio.create_task(successor.on_disk())
@@ -178,7 +178,7 @@ async def test_on_disk_is_true_or_raises(disk: Disk) -> None:
 
 
 def test_a_damaged_file_is_never_served() -> None:
-    """11.2: cut or altered at every byte."""
+    """11.2: the file is truncated and altered at every byte."""
     for index in range(len(DATA)):
         assert fault(DATA[:index]) is FileFault.TRUNCATED
         data = bytearray(DATA)
@@ -188,7 +188,7 @@ def test_a_damaged_file_is_never_served() -> None:
 
 @pytest.mark.parametrize("scope", [replace(SCOPE, cluster="c2"), replace(SCOPE, tenants=("a",))])
 def test_the_bundle_of_others_is_refused(scope: BundleScope) -> None:
-    """16.6: by a part of the state, the closed apps of other tenants would be open."""
+    """16.6: a partial state would leave other tenants' restricted apps open."""
     assert fault(bundle_of(STATE, scope, 1.0, OURS)) is FileFault.FOREIGN_SCOPE
 
 
@@ -206,11 +206,11 @@ def test_the_bundle_of_others_is_refused(scope: BundleScope) -> None:
     ],
 )
 def test_signed_but_of_other_rules(body: bytes) -> None:
-    """11.2: What our key signed but no version of ours can mean is refused, never a crash."""
+    """11.2: A validly signed but malformed body is rejected without a crash."""
     assert fault(DATA, changes=ENTRY.seal(body, OURS)) is FileFault.MALFORMED
 
 
 @given(st.binary(max_size=300))
 def test_any_bytes_are_refused(data: bytes) -> None:
-    """11.2: Whatever stands in the file, it is refused for a reason."""
+    """11.2: Arbitrary file content is rejected with a reason."""
     assert fault(data) in FileFault
