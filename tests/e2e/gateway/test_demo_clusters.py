@@ -1,4 +1,4 @@
-"""The demo of three clusters: one directory, one owner an app, and what stands in for whom."""
+"""The three-cluster demo: shared directory, app ownership and failover."""
 
 import http.client
 import json
@@ -38,17 +38,17 @@ def internal(cluster: dict[str, Any], path: str) -> tuple[int, Any]:
 
 
 def test_three_clusters_by_default(demo: Demo) -> None:
-    """12.1: it starts per cluster a real nats-server, a gateway and hosts that run demo apps."""
+    """12.1: each cluster gets a real nats-server, a gateway and hosts running demo apps."""
     facts = demo.facts()
     assert [cluster["id"] for cluster in facts["clusters"]] == IDS
     assert all(map(alive, pids(facts)))
-    assert len(pids(facts)) == 12  # of each a gateway, a host, a bus and a store
+    assert len(pids(facts)) == 12  # per cluster: a gateway, a host, NATS and Redis
     for cluster in facts["clusters"]:
         assert list(cluster["pids"]["hosts"]) == [f"{cluster['id']}-1"]
 
 
 def test_every_gateway_tells_the_same_clusters(demo: Demo) -> None:
-    """4.1, 4.3: `/api/v3/discovery/clusters` of all gateways gives the same owners; public."""
+    """4.1, 4.3: `/api/v3/discovery/clusters` is public and agrees across all gateways."""
     facts = demo.facts()
     lists = []
     for place, cluster in enumerate(facts["clusters"]):
@@ -67,9 +67,7 @@ def test_every_gateway_tells_the_same_clusters(demo: Demo) -> None:
 
 
 def test_it_says_how_to_see_affinity_and_failover(demo: Demo) -> None:
-    """12.1: prints what to try: the counter that shows affinity, how to stop the owner's gateway,
-    hosts or bus, and what then happens.
-    """
+    """12.1: the output explains how to observe affinity and how to trigger a failover."""
     facts = demo.facts()
     text = "".join(demo.lines)
     west = facts["clusters"][2]["pids"]
@@ -82,7 +80,7 @@ def test_it_says_how_to_see_affinity_and_failover(demo: Demo) -> None:
 
 
 def test_the_command_line_finds_the_clusters(demo: Demo) -> None:
-    """12.4: `smartgw owner` and `smartgw status` ask the demo's gateways."""
+    """12.4: `smartgw owner` and `smartgw status` query the demo's gateways."""
 
     def say(*words: str) -> str:
         code, output, errors = run(*words, "--dir", str(demo.folder))
@@ -99,7 +97,7 @@ def test_the_command_line_finds_the_clusters(demo: Demo) -> None:
         found: dict[str, Any] = json.loads(say("owner", "--forecast", "--add", "c4", "--json"))
         return found
 
-    # The fourth is that of the host which dials its gateway, soon after READY.
+    # The fourth app belongs to the tunnel host, which starts shortly after READY.
     wait_until(lambda: forecast()["known"] == 4)
     assert forecast()["share"] == 0.75
     assert all(cluster in say("status") for cluster in IDS)
@@ -114,7 +112,7 @@ def test_the_command_line_finds_the_clusters(demo: Demo) -> None:
     ],
 )
 def test_enroll_doubts_a_cluster(demo: Demo, cluster: str, warning: str, tmp_path: Path) -> None:
-    """4.2, 12.4: a host outside the owner answers GET and never sees a POST."""
+    """4.2, 12.4: a host outside the owner cluster serves GETs but never receives a POST."""
     key = str(tmp_path / "host.seed")
     assert run("keypairs", "create", key)[0] == 0
     words = (
@@ -134,9 +132,7 @@ def test_enroll_doubts_a_cluster(demo: Demo, cluster: str, warning: str, tmp_pat
 
 
 def test_one_counter_whoever_is_asked(demo: Demo) -> None:
-    """4.2, 12.3: a gateway that is not the owner forwards to the owner's: the count, kept per
-    cluster, is the owner's, whichever gateway is asked.
-    """
+    """4.2, 12.3: every gateway forwards to the owner cluster, so all see the same counter."""
     facts = demo.facts()
     counts = [json.loads(ask(facts, "/counter", "POST", by=n % 3)[1])["count"] for n in range(9)]
     assert counts == list(range(counts[0], counts[0] + 9))
@@ -147,8 +143,8 @@ def test_one_counter_whoever_is_asked(demo: Demo) -> None:
 
 
 def revive(demo: Demo) -> None:
-    """Have what was killed started again, and wait until the owner answers as before."""
-    # The demo looks ten times a second which of its children have ended.
+    """Restart the killed processes and wait until the owner responds again."""
+    # The demo polls for exited child processes ten times a second.
     wait_until(lambda: not all(map(alive, pids(demo.facts()))))
     time.sleep(0.3)
     demo.process.send_signal(signal.SIGUSR1)
@@ -157,8 +153,8 @@ def revive(demo: Demo) -> None:
 
 
 def _cluster_of(demo: Demo) -> tuple[str, str | None]:
-    """Which cluster answers for shop when east is asked, and which one is named as standing in."""
-    time.sleep(0.1)  # so that whoever asks again and again stays within the limit
+    """Request shop through east, and return the serving cluster and the failover header."""
+    time.sleep(0.1)  # keeps callers that poll within the rate limit
     try:
         status, body, fields = ask_fully(demo.facts(), "/echo")
     except OSError:
@@ -167,7 +163,7 @@ def _cluster_of(demo: Demo) -> tuple[str, str | None]:
 
 
 def test_the_owners_bus_is_stopped(demo: Demo) -> None:
-    """12.1: the servers form one NATS cluster: without its own bus the owner serves on."""
+    """12.1: the servers form one NATS cluster, so the owner survives losing its own server."""
     west = demo.facts()["clusters"][2]["pids"]
     os.kill(west["nats"], signal.SIGKILL)
     for _ in range(20):
@@ -178,9 +174,7 @@ def test_the_owners_bus_is_stopped(demo: Demo) -> None:
 
 @pytest.mark.parametrize("part", ["gateway", "hosts"])
 def test_the_owners_part_is_stopped(demo: Demo, part: str) -> None:
-    """5: the owner cannot be reached: reads are answered by the local instance, and
-    x-failover-cluster names it; a write is never sent to another cluster.
-    """
+    """5: reads fail over to the local cluster, named in x-failover-cluster; writes never do."""
     west = demo.facts()["clusters"][2]["pids"]
     for pid in west["gateway"] if part == "gateway" else west["hosts"].values():
         os.kill(pid, signal.SIGKILL)
@@ -194,7 +188,7 @@ def test_the_owners_part_is_stopped(demo: Demo, part: str) -> None:
 
 
 def test_the_directory_can_be_changed(demo: Demo) -> None:
-    """4.3: the file is reloaded when it changes, at every gateway; a draining cluster stays."""
+    """4.3: every gateway reloads the changed file, and a draining cluster stays listed."""
     path = demo.folder / "clusters.json"
     before = path.read_bytes()
     document = json.loads(before)
@@ -215,13 +209,13 @@ def test_the_directory_can_be_changed(demo: Demo) -> None:
 
 
 def test_what_ended_is_started_again_when_asked(demo: Demo) -> None:
-    """12.1: a part that was stopped to see what happens comes back, and demo.json names it."""
+    """12.1: a stopped component can be restarted, and demo.json lists the new process."""
     before = demo.facts()
     north = before["clusters"][1]["pids"]
     for pid in (*north["gateway"], north["nats"], *north["hosts"].values()):
         os.kill(pid, signal.SIGKILL)
     wait_until(lambda: not any(map(alive, (north["nats"], *north["gateway"]))))
-    time.sleep(0.3)  # the demo looks ten times a second which of its children have ended
+    time.sleep(0.3)  # the demo polls for exited children ten times a second
     demo.process.send_signal(signal.SIGUSR1)
 
     def back() -> bool:
@@ -247,7 +241,7 @@ def _serving(demo: Demo, place: int) -> Callable[[], bool]:
 
 
 def test_three_clusters_leave_nothing_behind(tmp_path: Path) -> None:
-    """12.1: Ctrl-C leaves no process and no port behind, with what was started again, too."""
+    """12.1: Ctrl-C leaves no processes or open ports, including restarted ones."""
     with Demo(tmp_path, "--port", "0", "--hosts", "1") as demo:
         facts = demo.ready().facts()
         os.kill(facts["clusters"][0]["pids"]["hosts"]["east-1"], signal.SIGKILL)

@@ -1,4 +1,4 @@
-"""A gateway that may have 256 descriptors, and what connects to its other listeners."""
+"""A gateway limited to 256 file descriptors, with connections to its other listeners."""
 
 from __future__ import annotations
 
@@ -16,11 +16,11 @@ from tests.support.servers import Nats, find_binary, free_port
 DESCRIPTORS = 256
 SILENT = 300
 BROWSERS = 40
-"""Fewer than half of those that are served: they have one address."""
+"""Fewer than half of the connection limit, because all browsers share one address."""
 
 
 class ScarceGateway(Gateway):
-    """It has another port for links and one for DNS."""
+    """A gateway with few descriptors, and extra ports for peer connections and DNS."""
 
     others: dict[str, int]
 
@@ -60,7 +60,7 @@ def host(gateway: ScarceGateway) -> Host:
 def test_silent_connections_to_other_listeners_cost_no_browser_an_answer(
     gateway: ScarceGateway, host: Host, listener: str
 ) -> None:
-    """3.11: they are bounded, so that traffic keeps its descriptors."""
+    """3.11: connections to other listeners are capped, leaving descriptors for traffic."""
     address = ("127.0.0.1", gateway.others[listener])
     answers = Counter[int]()
     with contextlib.ExitStack() as silent:

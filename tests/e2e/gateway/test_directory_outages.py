@@ -1,4 +1,4 @@
-"""A directory that fails in every way, under load, with a grace of a second."""
+"""Directory failures of every kind under load, with a one-second grace period."""
 
 from collections.abc import Iterator
 
@@ -15,12 +15,14 @@ def trial() -> Iterator[Trial]:
 
 @pytest.mark.parametrize("name", FAILURES)
 def test_a_directory_that_fails_costs_no_request(trial: Trial, name: str) -> None:
-    """4.4: a discovery hiccup never takes an app down: stopped, answering [], {}, 500, garbage,
-    10 MB, at 100 changes a second under load: 0 failed requests.
+    """4.4: a discovery failure never takes an app down.
+
+    No request fails while the directory is stopped, changes 100 times a second, or returns [], {},
+    a 500, garbage or 10 MB of data.
     """
     assert sit_out(trial, name).startswith("0 of ")
 
 
 def test_the_list_was_put_to_use(trial: Trial) -> None:
-    """4.2: while there was a list, requests went to the owners of their apps."""
+    """4.2: while a list was available, requests went to each app's owner cluster."""
     assert trial.forwarded() > 100

@@ -1,4 +1,4 @@
-"""DNS as its users see it: gateways of two clusters, zones written at one, asked at all (8)."""
+"""DNS across two clusters: zones are written at one gateway and queried at all (8)."""
 
 import json
 from collections.abc import Iterator
@@ -27,7 +27,7 @@ FILE = f"$TTL 300\n{SOA}{NS}www A 192.0.2.1\n"
 
 @pytest.fixture(scope="module")
 def resolver() -> Iterator[Resolver]:
-    """What the gateways would ask for others."""
+    """The upstream resolver that the gateways use for recursive queries."""
     made = Resolver(resolve)
     yield made
     made.close()
@@ -37,7 +37,7 @@ def resolver() -> Iterator[Resolver]:
 def gateways(
     resolver: Resolver, tmp_path_factory: pytest.TempPathFactory
 ) -> Iterator[list["Nameserver"]]:
-    """Two gateways of one cluster, of which one has workers, and one of another cluster."""
+    """Two gateways in one cluster (one with workers) and a third in another cluster."""
     nats = Nats(jetstream=True).start()
     clusters = [Cluster(name, nats, enrolled=1) for name in ("one", "two")]
     host, port = resolver.address
@@ -66,14 +66,14 @@ def gateways(
 
 
 class Nameserver:
-    """A gateway that serves zones at a port."""
+    """A gateway that serves zones on a DNS port."""
 
     def __init__(self, gateway: Gateway, port: int) -> None:
         self.gateway = gateway
         self.port = port
 
     def call(self, method: str, path: str, body: object = None, *fields: str) -> Answer:
-        """Call the API as a service; `body` text: a master file."""
+        """Call the API as a service. A string `body` is sent as a zone file."""
         sent = [f"Authorization: Bearer {issuing.token()}", *fields]
         data = b""
         if isinstance(body, str):
@@ -85,23 +85,23 @@ class Nameserver:
         return self.gateway.ask(issuing.API, path, method, *sent, body=data)
 
     def done(self, method: str, path: str, body: object = None, *fields: str) -> Any:
-        """The body of a success."""
+        """Call the API, check that the call succeeded, and return the response body."""
         answer = self.call(method, path, body, *fields)
         assert answer.status in (200, 201), answer.body
         return json.loads(answer.body)
 
     def wire(self, name: str, rdtype: str = "A", *, tcp: bool = False) -> dns.message.Message:
-        """Ask over UDP or TCP, for recursion too."""
+        """Send a query over UDP or TCP, with recursion desired."""
         send = dns.query.tcp if tcp else dns.query.udp
         return send(dns.message.make_query(name, rdtype), "127.0.0.1", PATIENCE, self.port)
 
     def address(self, name: str) -> str:
-        """The first address of a name, or the response code."""
+        """Return the name's first address, or the response code if there is none."""
         answer = self.wire(name)
         return str(answer.answer[-1][0]) if answer.answer else rcode(answer)
 
     def http(self, name: str, rdtype: str = "A", role: str = "session") -> dict[str, Any]:
-        """Ask over HTTP."""
+        """Send a query over HTTP."""
         query = urlencode({"name": name, "type": rdtype})
         field = f"Authorization: Bearer {issuing.token(role)}"
         answer = self.gateway.ask(issuing.API, f"/api/v3/dns/resolve?{query}", "GET", field)
@@ -111,19 +111,19 @@ class Nameserver:
 
 
 def rcode(answer: dns.message.Message) -> str:
-    """The response code by name."""
+    """Return the name of the response code."""
     return dns.rcode.to_text(answer.rcode())
 
 
 def test_a_change_is_in_force_everywhere(gateways: list[Nameserver]) -> None:
-    """8.4, 8.6: written at any gateway, served by all: over the wire and HTTP, in every cluster."""
+    """8.4, 8.6: a change at any gateway is served in every cluster, over DNS and HTTP."""
     gateways[0].done("PUT", f"{ZONES}/soon.test/file", FILE)
     for number in range(6):
         writer = gateways[number % 3]
         address = f"192.0.2.{100 + number}"
         wanted = {"ttl": 60, "rdata": [address]}
         written = writer.done("PUT", f"{ZONES}/soon.test/rrsets/www.soon.test/A", wanted)
-        # Whoever has written sees it at once.
+        # The gateway that accepted the write serves it immediately.
         assert writer.address("www.soon.test.") == address
         for gateway in gateways:
             wait_until(
@@ -139,7 +139,7 @@ def test_a_change_is_in_force_everywhere(gateways: list[Nameserver]) -> None:
 
 
 def test_edits_at_several_gateways_at_once_lose_nothing(gateways: list[Nameserver]) -> None:
-    """10.3: with If-Match one of two is refused; without, each is made, one after the other."""
+    """10.3: with If-Match, one of two edits is rejected; without it, edits apply in turn."""
     first = gateways[0].done("PUT", f"{ZONES}/busy.test/file", FILE)
     condition = f'If-Match: "{first["etag"]}"'
     wait_until(lambda: all(g.call("GET", f"{ZONES}/busy.test").status == 200 for g in gateways))
@@ -173,7 +173,7 @@ def test_edits_at_several_gateways_at_once_lose_nothing(gateways: list[Nameserve
 def test_off_zone_nobody_is_asked_but_for_services(
     gateways: list[Nameserver], resolver: Resolver
 ) -> None:
-    """8.2, D15: REFUSED, RA off, no packet leaves: on the wire for all, over HTTP for sessions."""
+    """8.2, D15: DNS clients and HTTP sessions get REFUSED, RA off and no upstream query."""
     for gateway in gateways:
         for tcp in (False, True):
             answer = gateway.wire("www.elsewhere.test.", tcp=tcp)
@@ -192,7 +192,7 @@ def test_off_zone_nobody_is_asked_but_for_services(
 
 @pytest.mark.parametrize("report", [name for name in REPORTS if name[:2] in ("D0", "D1")])
 def test_reports_from_elsewhere(gateways: list[Nameserver], report: str) -> None:
-    """8.3: each real report is answered right over UDP, TCP and HTTP (replay D01 to D15)."""
+    """8.3: each reported case is answered correctly over UDP, TCP and HTTP (D01 to D15)."""
     text, questions = REPORTS[report]
     gateways[0].done("PUT", f"{ZONES}/z/file", f"$TTL 300\n{SOA}{NS}{text}")
     for question, expected in questions.items():
@@ -201,7 +201,7 @@ def test_reports_from_elsewhere(gateways: list[Nameserver], report: str) -> None
         authoritative = parts[:1] == ["AA"]
         lines = [part for part in parts[authoritative:] if part[0] not in "^+"]
         if rdtype == "ANY":
-            # Over UDP only what does not amplify (RFC 8482).
+            # Over UDP, skip queries whose full answer would allow amplification (RFC 8482).
             messages = [gateways[0].wire(name, rdtype, tcp=True)]
         else:
             messages = [gateways[0].wire(name, rdtype, tcp=tcp) for tcp in (False, True)]

@@ -1,4 +1,4 @@
-"""Knot, BIND, NSD and PowerDNS follow two gateways (8.7 to 8.10)."""
+"""Knot, BIND, NSD and PowerDNS as secondaries of two gateways (8.7 to 8.10)."""
 
 from collections.abc import Iterator
 
@@ -48,7 +48,7 @@ def rig() -> Iterator[Primaries]:
 
 @pytest.mark.parametrize("kind", FOLLOWERS)
 def test_the_docs_show_these_configurations(kind: type[Follower]) -> None:
-    """8.7: each configuration in the docs is the one that runs here."""
+    """8.7: the documented configurations match the ones these tests run."""
     shown = kind.advised([("192.0.2.53", 53), ("192.0.2.54", 53)], "ns2", "SECRET", ["example.com"])
     assert shown in (REPO / "docs/dns.md").read_text()
 
@@ -56,7 +56,7 @@ def test_the_docs_show_these_configurations(kind: type[Follower]) -> None:
 def test_a_change_reaches_all_as_a_difference(
     rig: Primaries, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """8.7, 8.8: NOTIFY and IXFR bring a change, and `smartgw zones` shows who has it."""
+    """8.7, 8.8: NOTIFY and IXFR propagate a change, and `smartgw zones` shows the progress."""
     before = rig.transfers("ixfr")
     rig.call("PUT", "plain.test./rrsets/new.plain.test./A", ADDRESS, at=1)
     rig.settled("plain.test.", at=1)
@@ -72,7 +72,7 @@ def test_a_change_reaches_all_as_a_difference(
 
 
 def test_the_catalog_adds_and_removes_zones(rig: Primaries) -> None:
-    """8.8: secondaries learn of zones from the catalog zone, which strangers cannot read."""
+    """8.8: secondaries discover zones from the catalog zone, which requires authentication."""
     rig.call("PUT", "later.test./file", FILE)
     rig.settled("later.test.")
     assert [serial_at(one.port, "later.test.") for one in rig.followers] == [1, 1, None, None]
@@ -85,7 +85,7 @@ def test_the_catalog_adds_and_removes_zones(rig: Primaries) -> None:
 
 
 def test_all_serve_a_signed_zone_that_validates(rig: Primaries) -> None:
-    """8.9: after signing and a change, a resolver validates each kind of answer of each server."""
+    """8.9: after signing and a change, every kind of answer from every server validates."""
     zone = "signed.test."
     anchor = rig.call("PUT", f"{zone}/dnssec")["keys"][0]["ds"]
     rig.settled(zone)
@@ -108,9 +108,9 @@ def test_all_serve_a_signed_zone_that_validates(rig: Primaries) -> None:
 def test_neither_backup_nor_rollback_sets_keys_or_serials_back(
     rig: Primaries, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """8.11: the records of the backup reach the secondaries, and the present DS validates them.
+    """8.11: restored records reach the secondaries and validate against the current DS.
 
-    The backup lacks the delegation of the child, which only a signed zone needs.
+    The backup has no delegation for the child zone, which only a signed zone needs.
     """
     zone, child, gateway = "back.test.", "sub.back.test.", rig.gateways[0]
     for name in (zone, child):
@@ -135,7 +135,7 @@ def test_neither_backup_nor_rollback_sets_keys_or_serials_back(
 
 
 def test_another_gateway_notifies_when_the_first_is_gone(rig: Primaries) -> None:
-    """8.8: secondaries follow the remaining gateway, and answer when all are gone."""
+    """8.8: secondaries follow the remaining gateway and keep answering after all stop."""
     first, other = sorted(range(2), key=lambda at: rig.gateways[at].port)
     rig.gateways[first].kill()
     rig.call("PUT", "plain.test./rrsets/last.plain.test./A", ADDRESS, at=other)

@@ -1,6 +1,6 @@
-"""Tenants' own domains, from the claim to the request, at real gateways (contract 7).
+"""Custom domains on real gateways, from the claim to the first request (contract 7).
 
-The zones that the proofs stand in are the gateways' own, so that no name server is needed besides.
+The gateways host the zones that contain the proofs, so no separate name server is needed.
 """
 
 import json
@@ -18,7 +18,7 @@ ZONE = "/api/v3/dns/zones/example.com"
 
 @pytest.fixture(scope="module")
 def cluster() -> Iterator[Cluster]:
-    """Two gateways that share a state, one with workers, and hosts for two apps."""
+    """Two gateways with shared state, one of them with workers, and hosts for two apps."""
     nats = Nats(jetstream=True).start()
     made = Cluster(nats=nats, enrolled=4)
     try:
@@ -37,14 +37,14 @@ def cluster() -> Iterator[Cluster]:
 def call(
     cluster: Cluster, path: str, method: str = "GET", body: object = None, status: int = 200
 ) -> Any:
-    """Ask the first gateway, as the machine's operator."""
+    """Call the first gateway's API as the local operator."""
     found, text = cluster.gateways[0].internal(path, method, body)
     assert found == status, text
     return json.loads(text) if text else None
 
 
 def record(cluster: Cluster, expected: dict[str, str], *, there: bool = True) -> None:
-    """Set a record as it is expected, or remove it."""
+    """Create the DNS record that a claim expects, or remove it."""
     path = f"{ZONE}/rrsets/{expected['name']}./{expected['type']}"
     if not there:
         call(cluster, path, "DELETE")
@@ -58,20 +58,18 @@ def path_of(app: str, domain: str) -> str:
 
 
 def expected(claim: dict[str, Any], proof: str) -> dict[str, str]:
-    """What a claim says of one of its proofs."""
+    """Return the DNS record that a claim expects for the given proof."""
     return next(one for one in claim["expected"] if one["proof"] == proof)
 
 
 def served(cluster: Cluster, hostname: str) -> set[int]:
-    """The status of a request at each gateway."""
+    """Return the statuses that the gateways respond with for this hostname."""
     return {gateway.ask(hostname).status for gateway in cluster.gateways}
 
 
 @pytest.mark.parametrize("proof", ["cname", "txt", "delegation"])
 def test_a_proven_domain_is_served_by_every_gateway(cluster: Cluster, proof: str) -> None:
-    """7.1, 7.5: the record that the claim names is set, and all gateways serve the domain; once it
-    is released none does.
-    """
+    """7.1, 7.5: all gateways serve a domain once its record is set, until it is released."""
     domain = f"{proof}.example.com"
     claim = call(cluster, path_of("shop", domain), "PUT", {}, 201)
     assert (claim["state"], claim["zone"]) == ("pending", "example.com")
@@ -87,9 +85,9 @@ def test_a_proven_domain_is_served_by_every_gateway(cluster: Cluster, proof: str
 
 
 def test_the_first_look_says_what_is_wrong(cluster: Cluster) -> None:
-    """7.7: which record is wrong, where it stands instead, and what to type.
+    """7.7: the error names the wrong record, where it was found, and what to enter.
 
-    Elsewhere a domain that is not proven vanishes without a word: Azure/static-web-apps 432.
+    Other platforms silently drop unverified domains (Azure/static-web-apps 432).
     """
     domain = "wrong.example.com"
     claim = call(cluster, path_of("shop", domain), "PUT", {}, 201)
@@ -106,9 +104,7 @@ def test_the_first_look_says_what_is_wrong(cluster: Cluster) -> None:
 
 
 def test_a_domain_moves_by_its_dns_alone(cluster: Cluster) -> None:
-    """7.8: another tenant gets a domain once the DNS is for them, and not before. The old one is
-    told.
-    """
+    """7.8: a domain moves only once DNS points to the new tenant; the old one is notified."""
     domain = "contested.example.com"
     first = call(cluster, path_of("shop", domain), "PUT", {}, 201)
     record(cluster, expected(first, "txt"))
@@ -127,7 +123,7 @@ def test_a_domain_moves_by_its_dns_alone(cluster: Cluster) -> None:
 
 
 def test_a_domain_moves_between_apps_of_one_tenant(cluster: Cluster) -> None:
-    """7.8: a service moves it at once, and the records stay as they are."""
+    """7.8: a service can move a domain immediately, without changing its DNS records."""
     domain, tenant = "moving.example.com", {"tenant": "acme"}
     claim = call(cluster, path_of("shop", domain), "PUT", {}, 201)
     record(cluster, expected(claim, "cname"))
@@ -148,11 +144,11 @@ def test_a_domain_moves_between_apps_of_one_tenant(cluster: Cluster) -> None:
 
 @pytest.mark.parametrize("how", ["deleted", "released"])
 def test_a_name_that_was_given_up_is_free(cluster: Cluster, how: str) -> None:
-    """7.8: whoever brings it next needs its DNS and nobody's help, and who had it is told.
+    """7.8: a new claim needs only DNS proof, and the previous holder is notified.
 
-    Elsewhere what is deleted keeps its names: vercel/vercel 16661 and 3492, neocities/neocities
-    265, readthedocs/readthedocs.org 2009. Or the CNAME that was left behind gives them to whoever
-    asks first: EdOverflow/can-i-take-over-xyz 183.
+    On other platforms, deleted projects keep their names (vercel/vercel 16661 and 3492,
+    neocities/neocities 265, readthedocs/readthedocs.org 2009), or a dangling CNAME lets anyone take
+    them over (EdOverflow/can-i-take-over-xyz 183).
     """
     domain, app = f"{how}.example.com", f"left-{how}"
     call(cluster, f"/api/v3/apps/{app}", "PUT", {}, 201)
@@ -171,7 +167,7 @@ def test_a_name_that_was_given_up_is_free(cluster: Cluster, how: str) -> None:
 
 
 def test_a_deleted_app_leaves_nothing_to_who_gets_its_id(cluster: Cluster) -> None:
-    """7.4, 7.8: the token dies with the app, so a CNAME that was left behind proves nothing."""
+    """7.4, 7.8: the token is deleted with the app, so a dangling CNAME proves nothing."""
     domain = "left.example.com"
     call(cluster, "/api/v3/apps/gone", "PUT", {}, 201)
     claim = call(cluster, path_of("gone", domain), "PUT", {}, 201)
@@ -187,7 +183,7 @@ def test_a_deleted_app_leaves_nothing_to_who_gets_its_id(cluster: Cluster) -> No
 
 
 def test_what_can_be_no_domain(cluster: Cluster) -> None:
-    """7.3: refused with the reason in one word."""
+    """7.3: the rejection includes a machine-readable reason."""
     for name, fault in (("github.io", "public_suffix"), ("x.smart-app.test", "own_name")):
         refused = call(cluster, path_of("shop", name), "PUT", {}, 400)["error"]
         assert (refused["reason"], refused["cause"]) == ("bad_domain", fault)
@@ -197,7 +193,7 @@ def test_what_can_be_no_domain(cluster: Cluster) -> None:
 def test_the_commands(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """12.4: records as a provider's form asks for them, and what was seen."""
+    """12.4: the commands print records in a DNS provider's format, and the check results."""
     gateway = cluster.gateways[0]
     monkeypatch.setenv("SMARTGW_ENDPOINT", f"127.0.0.1:{gateway.internal_port}")
     domain = "cli.example.com"
@@ -209,7 +205,7 @@ def test_the_commands(
     assert len(said.splitlines()) < 12
     assert main(["domains", "show", domain]) == 0
     assert expected(claim, "txt")["value"] in capsys.readouterr().out
-    # A zone has no CNAME, so its traffic comes by a record besides.
+    # A zone apex cannot have a CNAME, so it needs an additional record for its traffic.
     assert main(["domains", "create", "example.com", "--app", "shop", "--no-wait"]) == 0
     target = call(cluster, path_of("shop", "example.com"))["target"]
     assert f"Name   @\n    Value  {target}.\n" in capsys.readouterr().out

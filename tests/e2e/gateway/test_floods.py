@@ -1,6 +1,6 @@
-"""Slow, silent, greedy and too many: what a gateway does with them, in small.
+"""Small-scale tests of slow, idle, greedy and excessively many clients.
 
-The drills slow, fair, scarce and floods run the same scenarios at full scale and measure latency.
+The slow, fair, scarce and floods drills run the same scenarios at full scale and measure latency.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ _COUNT = 40
 
 @pytest.fixture
 def cluster() -> Iterator[Cluster]:
-    """A cluster of its own, whose gateways each test starts."""
+    """A dedicated cluster in which each test starts its own gateways."""
     cluster = Cluster(enrolled=40)
     try:
         yield cluster
@@ -45,14 +45,14 @@ def cluster() -> Iterator[Cluster]:
 
 
 def large(connection: Connection) -> None:
-    """More than fits into any buffer."""
+    """Send a response that is too large for any buffer."""
     while True:
         connection.request()
         connection.reply(b"x" * (4 * MIB))
 
 
 class Others:
-    """A client on a kept connection, which asks again and again meanwhile."""
+    """A client that keeps sending requests on a keep-alive connection in the background."""
 
     def __init__(self, gateway: Gateway, host: Host) -> None:
         self._client = gateway.downstream()
@@ -80,15 +80,17 @@ class Others:
 
     @property
     def served(self) -> bool:
-        """Whether every answer was a whole 200."""
+        """Return whether every response was a complete 200."""
         return bool(self.answers) and all(
             answer.status == 200 and answer.complete for answer in self.answers
         )
 
 
 def test_slow_clients_are_closed(cluster: Cluster) -> None:
-    """3.11: heads, bodies and readers that make no progress are ended by their deadlines, hold
-    little until then, and others do not notice (R43)."""
+    """3.11: stalled headers, bodies and readers time out without affecting others (R43).
+
+    They also use little memory until then.
+    """
     gateway = cluster.gateway({"timeouts": QUICK})
     host, other = cluster.host(large), cluster.host()
     line = f"Host: {host.hostname}\r\n".encode()
@@ -115,13 +117,15 @@ def test_slow_clients_are_closed(cluster: Cluster) -> None:
     assert heads.answers == bodies.answers == {"408": _COUNT}
     assert silent.answers == {}
     assert others.served
-    # A reader holds what was read at once and what may be written, both bounded.
+    # Each slow reader holds one read buffer and one write buffer, both of which are bounded.
     assert peak.grown < _COUNT * 0.4 + 4
 
 
 def test_a_slow_app_and_a_greedy_address(cluster: Cluster) -> None:
-    """3.11: nobody holds more than is still free, what is above is 503 with Retry-After, and the
-    other apps and addresses are served."""
+    """3.11: no app or address can hold more capacity than remains free.
+
+    Excess requests get 503 with Retry-After, while other apps and addresses are still served.
+    """
     limits = {"requests": 60, "connections_per_address": 50, "connections": 400}
     gateway = cluster.gateway({"limits": limits})
     slow = Slow()
@@ -189,7 +193,7 @@ def test_too_little(cluster: Cluster, idle: IdleSize, scarce: str) -> None:
         "address space": f"--as={idle.virtual + headroom}",
         "descriptors": "--nofile=256",
     }[scarce]
-    # Long enough for all heads to be held at once, however slowly they come.
+    # Long enough for all request heads to be buffered at once, however slowly they arrive.
     changes: Config = {"timeouts": {**QUICK, "request_headers": 2 * PATIENCE}, "limits": limits}
     gateway = Limited(cluster, changes)
     cluster.gateways.append(gateway)
@@ -224,8 +228,7 @@ def _serves(gateway: Gateway, host: Host) -> bool:
 
 
 def test_a_flood_on_the_bus(cluster: Cluster) -> None:
-    """1.2, 1.5: whatever looks like messages is counted, strangers are bounded, memory too, the
-    hosts stay and traffic goes on."""
+    """1.2, 1.5: a message flood is counted, memory stays bounded and traffic is unaffected."""
     gateway = cluster.gateway()
     hosts = [cluster.host(wait=False) for _ in range(4)]
     cluster.wait_healthy(*hosts)

@@ -1,4 +1,4 @@
-"""Two clusters, real gateways and real sidecars: the host has the last word on a write (4.8)."""
+"""Hosts reject writes that their cluster does not own, with real sidecars (4.8)."""
 
 from __future__ import annotations
 
@@ -20,18 +20,18 @@ from tests.support.upstreams import Upstream, serve
 
 IDS = ("c1", "c2")
 BEFORE = ("c1", "c2", "c3")
-"""The clusters of an older list."""
+"""The cluster IDs in an outdated list."""
 THEIRS = next(
     app
     for app in (f"shop-{n}" for n in range(100))
     if owner(app, IDS) == "c2" and owner(app, BEFORE) == "c1"
 )
-"""An app that c2 owns, and c1 owned before; both clusters serve it."""
+"""An app that c1 used to own and c2 owns now. Both clusters have a host for it."""
 HOSTNAME = f"{THEIRS}.{BASE_DOMAIN}"
 
 
 class GuardedSidecar(Sidecar):
-    """`smartgw host` that asks this gateway for the list of clusters."""
+    """A `smartgw host` process that fetches the cluster list from the given gateway."""
 
     def __init__(self, cluster: Cluster, to_port: int, asks: Gateway) -> None:
         super().__init__(cluster, cluster.new_host_id(), [THEIRS], to_port)
@@ -42,7 +42,7 @@ class GuardedSidecar(Sidecar):
         return [*words, "--gateway", f"http://127.0.0.1:{self.asks.internal_port}"]
 
     def write(self) -> Answer:
-        """What it answers to a write that comes to it directly."""
+        """Send a write directly to the sidecar and return the response."""
         with Downstream(("127.0.0.1", self.port)) as client:
             client.send(
                 f"POST /w HTTP/1.1\r\nHost: {HOSTNAME}\r\nContent-Length: 0\r\n\r\n".encode()
@@ -51,8 +51,10 @@ class GuardedSidecar(Sidecar):
 
 
 class Two:
-    """c1 and c2, each with a host. Each gateway has a directory file of its own, so that those of
-    c1 can differ: `stale`, and `knowing`, which the host of c1 asks.
+    """Clusters c1 and c2, each with one host.
+
+    Every gateway has its own directory file, so c1's two gateways can disagree. The c1 host gets
+    its list from `up_to_date`, not from `stale`.
     """
 
     def __init__(self, folder: Path) -> None:
@@ -69,7 +71,7 @@ class Two:
         }
 
     def gateway(self, cluster: Cluster, name: str) -> Gateway:
-        """Start one, alone in its list so far."""
+        """Start a gateway whose list initially contains only its own cluster."""
         cluster_id = cluster.cluster_id
         peers = write_list(self.folder / f"{name}.json", entry(cluster_id, "http://127.0.0.1:1"))
         seed = seed_file(self.folder / f"{name}.seed", f"cluster {cluster_id}")
@@ -78,7 +80,7 @@ class Two:
         )
 
     def tell(self, name: str, ids: Sequence[str] = IDS) -> None:
-        """Give a gateway the list of these clusters; nobody is where c3 is said to be."""
+        """Give a gateway a list of these clusters. Nothing listens at c3's address."""
         clusters = (
             entry("c1", f"http://127.0.0.1:{self.knowing.port}"),
             entry("c2", f"http://127.0.0.1:{self.theirs.port}"),
@@ -88,14 +90,13 @@ class Two:
         write_list(self.folder / f"{name}.json", *chosen)
 
     def done(self) -> list[str]:
-        """Where writes have been done since the last call."""
+        """Return the clusters that have handled writes since the last call."""
         found = [name for name in IDS for _ in self.apps[name].requests]
         for app in self.apps.values():
             app.requests.clear()
         return found
 
     def stop(self) -> None:
-        """End everything."""
         for host in self.hosts.values():
             host.stop()
         for app in self.apps.values():
@@ -106,7 +107,7 @@ class Two:
 
 @pytest.fixture(scope="module")
 def started(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Two]:
-    """Both clusters, which all tests share."""
+    """The two clusters, shared by all tests."""
     made = Two(tmp_path_factory.mktemp("two"))
     try:
         made.tell("theirs")
@@ -122,7 +123,7 @@ def started(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Two]:
 
 @pytest.fixture
 def two(started: Two) -> Two:
-    """All but `stale` know of both clusters, and c1's host knows that it does not own the app."""
+    """Reset the clusters so that the c1 host and all gateways but `stale` know the owner."""
     started.tell("stale", BEFORE)
     wait_until(partial(knows, started.stale, BEFORE), what="the stale list in force")
     wait_until(lambda: started.hosts["c1"].write().status == 421, what="the host has the list")
@@ -131,13 +132,13 @@ def two(started: Two) -> Two:
 
 
 def knows(gateway: Gateway, ids: Sequence[str]) -> bool:
-    """Whether a gateway has the list of these clusters."""
+    """Return whether the gateway's list contains these clusters."""
     status, body = gateway.internal("/api/v3/discovery/clusters")
     return status == 200 and json.loads(body)["epoch"] == epoch(ids)
 
 
 def test_the_host_refuses_by_its_gateways_list(two: Two) -> None:
-    """4.8: the directory comes from the cluster's gateway; at a non-owner 421, nothing done."""
+    """4.8: a host outside the owner cluster responds with 421 and does not run the write."""
     answer = two.hosts["c1"].write()
     assert answer.status == 421
     assert answer.one("x-smartgw-owner") == f"c2; epoch={epoch(IDS)}"
@@ -146,9 +147,7 @@ def test_the_host_refuses_by_its_gateways_list(two: Two) -> None:
 
 
 def test_a_write_follows_the_421_to_the_owner(two: Two) -> None:
-    """4.8: on a marked 421 the gateway refreshes its list and, once, sends the write to the owner;
-    it is done once, there.
-    """
+    """4.8: on a marked 421, the gateway refreshes its list and retries once at the owner."""
     answers: list[Answer] = []
 
     def write() -> None:
@@ -156,7 +155,7 @@ def test_a_write_follows_the_421_to_the_owner(two: Two) -> None:
 
     asking = threading.Thread(target=write)
     asking.start()
-    time.sleep(0.3)  # the host has refused by then, and the gateway looks for a newer list
+    time.sleep(0.3)  # by now the host has rejected the write and the gateway is polling
     two.tell("stale")
     asking.join(PATIENCE)
     (answer,) = answers
@@ -166,7 +165,7 @@ def test_a_write_follows_the_421_to_the_owner(two: Two) -> None:
 
 
 def test_a_421_without_a_newer_list(two: Two) -> None:
-    """4.8: otherwise 503, and nothing was done anywhere."""
+    """4.8: without a newer list the client gets 503, and the write runs nowhere."""
     answer = two.stale.ask(HOSTNAME, "/w", "POST", body=b"once")
     assert answer.status == 503
     assert json.loads(answer.body)["error"]["reason"] == "owner_mismatch"
@@ -175,6 +174,6 @@ def test_a_421_without_a_newer_list(two: Two) -> None:
 
 
 def test_reads_are_served_anywhere(two: Two) -> None:
-    """4.8: the guard is for writes: a gateway without the newest list serves reads by its hosts."""
+    """4.8: only writes are guarded, so a gateway with a stale list still serves reads."""
     assert two.stale.ask(HOSTNAME).status == 200
     assert two.done() == ["c1"]

@@ -1,4 +1,4 @@
-"""Clients of other makers over HTTPS: each speaks the version that it wants (contract 3.12)."""
+"""Third-party HTTPS clients, each using its preferred HTTP version (contract 3.12)."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ client.once("remoteSettings", () => {
 
 @pytest.fixture(scope="module")
 def site(cluster: Cluster, tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[str, Path]]:
-    """The URL of an app, and the certificate of who signed for it."""
+    """An app's URL and the path of the root certificate that signed its certificate."""
     folder = tmp_path_factory.mktemp("clients")
     port = free_port()
     certs = {"files": [write_certificate(folder)]}
@@ -50,7 +50,7 @@ def site(cluster: Cluster, tmp_path_factory: pytest.TempPathFactory) -> Iterator
 
 @pytest.mark.needs("curl")
 def test_curl(site: tuple[str, Path]) -> None:
-    """3.12: curl by both versions, with an upload of unknown length."""
+    """3.12: curl works over HTTP/1.1 and HTTP/2, with an upload of unknown length."""
     url, root = site
     where = url.removeprefix("https://") + ":127.0.0.1"
     for option, version in (("--http2", "2"), ("--http1.1", "1.1")):
@@ -69,7 +69,7 @@ def test_curl(site: tuple[str, Path]) -> None:
 
 
 def test_httpx(site: tuple[str, Path]) -> None:
-    """3.12: Python's httpx, many requests at once on one connection."""
+    """3.12: httpx can send many requests on one connection."""
     url, _ = site
     port = int(url.rpartition(":")[2])
     hostname = url.removeprefix("https://").partition(":")[0]
@@ -87,7 +87,7 @@ def test_httpx(site: tuple[str, Path]) -> None:
 
 @pytest.mark.needs("node")
 def test_node(site: tuple[str, Path]) -> None:
-    """3.12: Node, 300 uploads at once on one connection, more than there are streams."""
+    """3.12: Node.js can start 300 uploads on one connection, exceeding the stream limit."""
     url, root = site
     hosts = 'require("dns").lookup = (n, o, done) => done(null, o.all ? [{address: "127.0.0.1", '
     hosts += 'family: 4}] : "127.0.0.1", 4);'

@@ -1,4 +1,4 @@
-"""13.4: a rotation of the cluster key, as in docs/clusters.md, takes tunnel hosts along."""
+"""13.4: tunnel hosts follow a cluster key rotation, as described in docs/clusters.md."""
 
 import json
 import signal
@@ -33,7 +33,7 @@ class JoinedHost(DialingHost):
 
 @contextmanager
 def load(gateway: Gateway, apps: Sequence[str]) -> Iterator[Counter[object]]:
-    """Send writes, which are not retried like reads, to each app. Yield the count of outcomes."""
+    """Send writes to each app, because they are not retried, and yield the outcome counts."""
     outcomes = Counter[object]()
     stop = threading.Event()
 
@@ -166,13 +166,14 @@ def test_a_key_rotation_loses_no_request(
         sdk_host()
         wait_for(*serving, "late")
 
-        # A host that slept through the rotation says why it is locked out, and a new pin fixes it.
+        # A host that was offline during the rotation reports why it is locked out, and a new pin
+        # fixes it.
         wait_until(lambda: "was rotated while this host was offline" in asleep.log())
         assert f"its key is {new_pin}" in asleep.log()
         dialing("asleep", new_pin).spawn()
         wait_for("asleep")
 
-        # Whoever has the old key can no longer pose as a gateway.
+        # The old key can no longer be used to impersonate a gateway.
         for process in (pinned, joined, gateway):
             assert end(process) == 0
         gateway.config.write_text(gateway.config.read_text().replace("new.seed", "old.seed"))

@@ -1,6 +1,6 @@
-"""Hosts, bus and store by name, while the DNS answers, falls silent, or is made to wait.
+"""Resolving host, NATS and Redis names while DNS is healthy, unresponsive or slow.
 
-The gateway runs in a mount namespace of its own, where a name server of the test is the system's.
+The gateway runs in its own mount namespace, where the system resolver is a test name server.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ _MOUNT = 'mount --bind "$0" /etc/resolv.conf'
 
 
 class NamedGateway(Gateway):
-    """A gateway whose system asks `resolver`."""
+    """A gateway whose /etc/resolv.conf is replaced by `resolver`."""
 
     resolver: Path
     store: Valkey
@@ -38,26 +38,26 @@ class NamedGateway(Gateway):
 
 
 WRONG = {"elsewhere": "127.0.0.99", "foreign": "192.0.2.1"}
-"""Where nobody listens, and where no host may be."""
+"""An address where nothing listens, and one that hosts are not allowed to use."""
 
 
 class Dns:
-    """Every name is at 127.0.0.1, but nobody hears of those that begin with `lost`.
+    """A name server that resolves every name to 127.0.0.1 but ignores `lost*` queries.
 
-    While it is `away`, there is no `missing.test`, those of `WRONG` are there, and nobody hears of
-    any other.
+    While `outage` is set, `missing.test` does not exist, the names in `WRONG_ADDRESSES` resolve to
+    those addresses, and all other queries go unanswered.
     """
 
     def __init__(self) -> None:
         self.away = threading.Event()
-        # The system asks port 53 only, so each process of the suite has an address of its own.
+        # The system resolver only uses port 53, so each test process needs its own address.
         pid = os.getpid()
         self._server = Resolver(self._answer, (f"127.53.{pid >> 8 & 255}.{pid & 255}", 53))
         self.address = self._server.address[0]
         self.close = self._server.close
 
     def asked(self, name: str) -> int:
-        """How often somebody has asked for a name."""
+        """Return how many queries for the name have been received."""
         return sum(question.startswith(f"{name}.") for question in self._server.asked)
 
     def _answer(self, query: dns.message.Message) -> dns.message.Message | None:
@@ -76,7 +76,7 @@ class Dns:
 
 @pytest.fixture(scope="module")
 def resolv_conf(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """What the gateway sees as /etc/resolv.conf."""
+    """The file that the gateway sees as /etc/resolv.conf."""
     path = tmp_path_factory.mktemp("dns") / "resolv.conf"
     path.touch()
     find_binary("unshare")
@@ -126,7 +126,7 @@ def gateway(
 
 
 def _named(gateway: Gateway, name: str) -> Host:
-    """Return a healthy host that has this name."""
+    """Return a healthy host that is announced under this name."""
     host = gateway.cluster.host(wait=False)
     host.address = host.address.replace("127.0.0.1", name)
     host.publish()
@@ -153,7 +153,7 @@ def _proofs(gateway: Gateway) -> int:
 
 
 def test_requests_go_on_while_the_dns_is_away(gateway: NamedGateway, name_server: Dns) -> None:
-    """2.5: hosts that are verified again and again serve by the addresses that were known."""
+    """2.5: hosts keep serving at their cached addresses through repeated verifications."""
     hosts = {name: _named(gateway, f"{name}.test") for name in ("silent", "missing", *WRONG)}
     seen = Counter[tuple[str, int]]()
     name_server.away.set()
@@ -164,7 +164,7 @@ def test_requests_go_on_while_the_dns_is_away(gateway: NamedGateway, name_server
                 answer = gateway.ask(host.hostname, "/", "GET", "Connection: close")
                 seen[name, answer.status] += 1
             if any(name_server.asked(name) == asked[name] for name in hosts):
-                proofs = _proofs(gateway)  # not all that was known is old yet
+                proofs = _proofs(gateway)  # some cached addresses have not expired yet
     finally:
         name_server.away.clear()
         for host in hosts.values():
@@ -173,7 +173,7 @@ def test_requests_go_on_while_the_dns_is_away(gateway: NamedGateway, name_server
 
 
 def test_ever_new_names_of_one_host_cost_the_others_nothing(gateway: NamedGateway) -> None:
-    """1.4, 2.5: nobody resolves them, and who is announced by name comes and stays all the same."""
+    """1.4, 2.5: the names are not resolved, and other named hosts still join and stay."""
     host = _named(gateway, "stays.test")
     greedy = gateway.cluster.host(wait=False)
     over = threading.Event()
@@ -204,7 +204,7 @@ def test_ever_new_names_of_one_host_cost_the_others_nothing(gateway: NamedGatewa
 def test_a_gateway_that_starts_while_the_dns_is_away_knows_where_its_hosts_are(
     gateway: NamedGateway, name_server: Dns
 ) -> None:
-    """2.5, 11.2: it kept the addresses with its last good hosts; the bus has a name, too."""
+    """2.5, 11.2: addresses are saved with the host snapshot. NATS is also set by name."""
     host = _named(gateway, "kept.test")
     folder = Path(gateway.config.read_text().partition('dir = "')[2].partition('"')[0])
     wait_until(
@@ -216,18 +216,18 @@ def test_a_gateway_that_starts_while_the_dns_is_away_knows_where_its_hosts_are(
         gateway.kill()
         gateway.start()
         assert _metric(gateway, "smartgw_nats_connected") == 0
-        # It accepts clients a moment later: when it has looked for its store, in vain.
+        # The gateway accepts clients slightly later, after it has failed to resolve Redis.
         wait_until(partial(_serves, gateway, host), what="an answer")
     finally:
         name_server.away.clear()
     wait_until(lambda: _metric(gateway, "smartgw_nats_connected") == 1, what="the bus")
 
 
-# The last one: the hosts of a cluster do not come back to its bus.
+# This test must run last, because the cluster's hosts do not reconnect to NATS.
 def test_the_bus_and_the_store_are_found_again_while_the_dns_is_away(
     gateway: NamedGateway, name_server: Dns
 ) -> None:
-    """1.7, 6.6: both are restarted, and their names cannot be resolved meanwhile."""
+    """1.7, 6.6: NATS and Redis restart while their names cannot be resolved."""
 
     def wait_for(name: str, *, above: bool) -> None:
         wait_until(lambda: (_metric(gateway, name) > 0) == above, what=f"{name}, {above=}")

@@ -1,4 +1,4 @@
-"""Zones of the shared state on the wire, by real gateways (smartgw/features/dns/service.py)."""
+"""Real gateways serving zones from the shared state (smartgw/features/dns/service.py)."""
 
 import subprocess
 from collections.abc import Iterator
@@ -34,7 +34,7 @@ def bus() -> Iterator[Nats]:
 
 @pytest.fixture
 def cluster(bus: Nats) -> Iterator[Cluster]:
-    """A cluster on it."""
+    """A cluster that uses the NATS server."""
     made = Cluster(nats=bus, enrolled=2)
     try:
         yield made
@@ -44,7 +44,7 @@ def cluster(bus: Nats) -> Iterator[Cluster]:
 
 
 def serving(port: int, **changes: Any) -> dict[str, Any]:
-    """The sections of a gateway that serves zones at a port."""
+    """Return the settings for a gateway that serves zones on `port`."""
     return {
         "state": {"bucket": "smartgw"},
         "dns": {"listen": [f"127.0.0.1:{port}"], "response_rate_limit": 0},
@@ -53,7 +53,7 @@ def serving(port: int, **changes: Any) -> dict[str, Any]:
 
 
 def write(cluster: Cluster, made: Zone) -> None:
-    """Put a small zone into the store."""
+    """Write a small zone to the state store."""
     kept = pack(made)
     put(cluster, ZoneHead(made.origin, made.serial, made.records, kept.size, kept.lead))
 
@@ -61,14 +61,14 @@ def write(cluster: Cluster, made: Zone) -> None:
 def ask(
     port: int, name: str, rdtype: str = "A", *, tcp: bool = False, patience: float = 2.0
 ) -> dns.message.Message:
-    """Ask a gateway over the wire."""
+    """Send a DNS query to a gateway."""
     query = dns.message.make_query(name, rdtype)
     send = dns.query.tcp if tcp else dns.query.udp
     return send(query, "127.0.0.1", patience, port)
 
 
 def address(port: int, name: str = "www.z.", patience: float = 2.0) -> str:
-    """The first address of a name, or the response code."""
+    """Return the name's first address, or the response code if there is none."""
     try:
         answer = ask(port, name, patience=patience)
     except OSError:
@@ -81,7 +81,7 @@ def address(port: int, name: str = "www.z.", patience: float = 2.0) -> str:
 
 
 def test_what_is_written_is_served_by_every_gateway(cluster: Cluster) -> None:
-    """8.4, 8.6: the same zones over UDP and TCP, at all gateways, changed at all of them."""
+    """8.4, 8.6: all gateways serve the same zones and updates over UDP and TCP."""
     ports = [free_port(), free_port()]
     cluster.start(*(Gateway(cluster, serving(port)) for port in ports))
     assert [address(port) for port in ports] == ["REFUSED", "REFUSED"]
@@ -97,7 +97,7 @@ def test_what_is_written_is_served_by_every_gateway(cluster: Cluster) -> None:
 
 @pytest.mark.needs("dig")
 def test_dig_gets_what_it_asks_for(cluster: Cluster) -> None:
-    """8.4: EDNS, cookies, TCP and a bufsize, as everybody's tool sends them."""
+    """8.4: EDNS, cookies, TCP and a custom buffer size all work as dig sends them."""
     port = free_port()
     gateway = cluster.gateway(serving(port))
     write(cluster, zone("www A 192.0.2.1\n"))
@@ -118,8 +118,9 @@ def test_dig_gets_what_it_asks_for(cluster: Cluster) -> None:
 def test_zones_are_answered_from_without_the_bus(
     bus: Nats, cluster: Cluster, tmp_path: Path
 ) -> None:
-    """11.2: started without a bus a gateway serves the zones that it had; without those nobody
-    is told that a name is not ours.
+    """11.2: a gateway that starts without NATS serves its saved zones.
+
+    Without saved zones, it never claims that a name is outside its zones.
     """
     port = free_port()
     kept = {"bucket": "smartgw", "dir": str(tmp_path / "state")}
@@ -141,7 +142,7 @@ def test_zones_are_answered_from_without_the_bus(
 
 
 def gateway_answers(gateway: Gateway) -> bool:
-    """Whether its internal listener is there."""
+    """Return whether the gateway's internal listener responds."""
     try:
         return gateway.internal("/healthz")[0] == 200
     except OSError:
@@ -149,7 +150,7 @@ def gateway_answers(gateway: Gateway) -> bool:
 
 
 def test_the_next_generation_serves_at_the_same_sockets(cluster: Cluster) -> None:
-    """11.1: of the questions that come during a handover none is without an answer."""
+    """11.1: every query sent during a handover is answered."""
     port = free_port()
     before = handing_over(cluster, {**serving(port), **QUICK})
     write(cluster, zone("www A 192.0.2.1\n"))
@@ -170,6 +171,6 @@ def test_the_next_generation_serves_at_the_same_sockets(cluster: Cluster) -> Non
 
 
 def test_an_address_that_is_taken_is_told(cluster: Cluster) -> None:
-    """11.5: a gateway that cannot serve where it should does not start, and says where."""
+    """11.5: a gateway that cannot bind its DNS address fails to start and names the address."""
     with pytest.raises(RuntimeError, match=r"cannot serve DNS on 203\.0\.113\.1:53"):
         cluster.gateway({"state": {"bucket": "smartgw"}, "dns": {"listen": ["203.0.113.1:53"]}})

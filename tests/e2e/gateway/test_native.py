@@ -1,4 +1,4 @@
-"""The compiled data path: used when it fits the source, left aside when not, and never silently."""
+"""The compiled data path is used only when it matches the source, and status reports it."""
 
 import json
 import os
@@ -30,14 +30,14 @@ def _run(*arguments: str, **env: str) -> subprocess.CompletedProcess[str]:
 def test_a_variable_with_an_open_quote_is_named(
     variable: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """12.6: before any work, and without a traceback."""
+    """12.6: the error is reported up front, without a traceback."""
     monkeypatch.setenv(variable, "-DNAME=it's")
     with pytest.raises(compiler.CompileError, match=f"{variable} cannot be read"):
         compiler.build(tmp_path / "out")
 
 
 def test_every_module_that_is_compiled_is_there() -> None:
-    """12.6: what `smartgw compile` translates are modules of the project, each found once."""
+    """12.6: `smartgw compile` lists only existing project modules, without duplicates."""
     missing = [str(path) for path in native.sources().values() if not path.is_file()]
     assert not missing
     assert len(set(native.MODULES)) == len(native.MODULES)
@@ -46,7 +46,7 @@ def test_every_module_that_is_compiled_is_there() -> None:
 def test_a_change_of_the_source_leaves_what_was_compiled_aside(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """12.6: compiled code is used only if it was made from the source that lies here."""
+    """12.6: compiled code is used only if it was built from the current source."""
     before = native.place()
     changed = tmp_path / "proxy.py"
     changed.write_text("# another text\n")
@@ -59,7 +59,7 @@ def test_a_change_of_the_source_leaves_what_was_compiled_aside(
 @needs_compiled
 @needs_compiler
 def test_the_compiled_data_path_is_made_and_used() -> None:
-    """12.6: `smartgw compile` makes what a gateway then runs, each module of it."""
+    """12.6: after `smartgw compile`, every listed module is loaded in compiled form."""
     made = _run("-m", "smartgw", "compile")
     assert made.returncode == 0, made.stderr
     script = (
@@ -95,7 +95,7 @@ assert Frames().feed(encode(sent)) == [sent]
 @needs_compiled
 @needs_compiler
 def test_terms_and_budgets_reach_a_compiled_worker() -> None:
-    """12.6, 14.1: `pickle` alone cannot restore an object of a compiled class that is frozen."""
+    """12.6, 14.1: plain `pickle` cannot restore an instance of a frozen compiled class."""
     assert _run("-m", "smartgw", "compile").returncode == 0
     done = _run("-c", _TO_A_WORKER)
     assert done.returncode == 0, done.stderr
@@ -107,7 +107,7 @@ def test_terms_and_budgets_reach_a_compiled_worker() -> None:
 def test_status_tells_whether_it_is_compiled(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch, switch: str, compiled: bool
 ) -> None:
-    """11.3: an operator sees which of the two runs; SMARTGW_NATIVE=off runs the Python."""
+    """11.3: status shows which build is running, and SMARTGW_NATIVE=off selects Python."""
     monkeypatch.setenv("SMARTGW_NATIVE", switch)
     assert _run("-m", "smartgw", "compile").returncode == 0
     gateway = cluster.gateway()

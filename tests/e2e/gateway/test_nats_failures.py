@@ -1,4 +1,4 @@
-"""Failures of NATS servers do not remove working hosts, and status names them (contract 1.7)."""
+"""NATS server failures do not remove working hosts and appear in status (contract 1.7)."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
-"""Outages of bus, gateway and clock under load, with leases of under a second.
+"""NATS, gateway and clock outages under load, with sub-second leases.
 
-Each has a cluster of its own; they wait most of the time, so several happen at once.
+Each outage has its own cluster. They spend most of their time waiting, so they run in parallel.
 """
 
 from collections.abc import Iterator
@@ -17,7 +17,7 @@ Outages = dict[str, "Future[str]"]
 
 @pytest.fixture(scope="module")
 def outages() -> Iterator[Outages]:
-    """All outages but the first, under way."""
+    """Start all outages except the first in the background."""
     with ThreadPoolExecutor(AT_ONCE) as threads:
         yield {
             name: threads.submit(sit_out, outage, SHORT)
@@ -27,35 +27,35 @@ def outages() -> Iterator[Outages]:
 
 
 def test_the_bus_is_killed() -> None:
-    """1.7, R14: Traffic keeps flowing; on return no mass expiry, and verifications are spread."""
+    """1.7, R14: traffic continues; recovery causes no mass expiry or verification burst."""
     assert "0 of 6 hosts lost" in sit_out(OUTAGES["killed"], SHORT)
 
 
 def test_the_bus_is_frozen(outages: Outages) -> None:
-    """1.7: A bus that stands still for many lease terms costs no host its place."""
+    """1.7: no host is removed when NATS freezes for many lease periods."""
     assert "0 of 6 hosts lost" in outages["frozen"].result()
 
 
 def test_the_bus_is_restarted(outages: Outages) -> None:
-    """1.7, R16: After restarts of the bus the subscriptions live again, and no host was lost."""
+    """1.7, R16: subscriptions are restored after NATS restarts, and no host is lost."""
     assert "0 of 6 hosts lost" in outages["restarted"].result()
 
 
 def test_a_slow_consumer(outages: Outages) -> None:
-    """1.7, R16: Thrown out by the bus, the gateway comes back and is right again."""
+    """1.7, R16: a gateway that NATS disconnects reconnects and resynchronizes."""
     assert "0 of 6 hosts lost" in outages["slow-consumer"].result()
 
 
 def test_the_gateway_is_stopped(outages: Outages) -> None:
-    """1.7, 11.3: A stall of many lease terms demotes nobody, and is told in readiness."""
+    """1.7, 11.3: a stall of many lease periods demotes no host and shows up in readiness."""
     assert "0 of 6 hosts lost" in outages["stopped"].result()
 
 
 def test_the_clock_steps(outages: Outages) -> None:
-    """1.7: A wall clock that jumps by an hour either way demotes nobody and fails no request."""
+    """1.7: a one-hour clock jump in either direction demotes no host and fails no request."""
     assert "0 of 6 hosts lost" in outages["stepped"].result()
 
 
 def test_everything_is_told_anew(outages: Outages) -> None:
-    """R09: A full resync of the table under load, with wildcard claims: no request fails."""
+    """R09: no request fails during a full table resync under load with wildcard claims."""
     assert "0 of 6 hosts lost" in outages["resynchronised"].result()

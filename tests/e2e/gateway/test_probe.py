@@ -1,4 +1,4 @@
-"""`smartgw probe` at a real gateway, and at what may stand in its place (contract 16.18)."""
+"""`smartgw probe` against a real gateway and against other servers (contract 16.18)."""
 
 import json
 import ssl
@@ -52,7 +52,7 @@ def ours(seed: Path) -> Iterator[Gateway]:
 
 
 def probe(gateway: Gateway, place: str) -> dict[str, str]:
-    """What was seen, by finding."""
+    """Run the probe and return the observation for each finding."""
     where = ("--address", "127.0.0.1", "--endpoint", f"127.0.0.1:{gateway.internal_port}")
     code, out, errors = run("probe", place, "--json", *where)
     assert out, errors
@@ -62,7 +62,7 @@ def probe(gateway: Gateway, place: str) -> dict[str, str]:
 
 
 def test_what_fits_is_verified(ours: Gateway) -> None:
-    """16.18: by HTTPS, and by the address in the DNS."""
+    """16.18: the probe succeeds over HTTPS and through the address in DNS."""
     assert probe(ours, SHOP) == {}
     url = f"http://shop.{BROWSER_DOMAIN}:{ours.port}"
     out = run("probe", url, "--endpoint", f"127.0.0.1:{ours.internal_port}")[1]
@@ -71,7 +71,7 @@ def test_what_fits_is_verified(ours: Gateway) -> None:
 
 
 def test_only_a_nonce_that_we_wait_for_is_answered(ours: Gateway) -> None:
-    """16.18, 3.1: no made-up one, none of another key, and none that has ended."""
+    """16.18, 3.1: forged and expired nonces and those signed by another key are rejected."""
 
     def status(seconds: float, key: str) -> int:
         nonce = make_nonce(time.time() + seconds, bytes(16), identity_of(key) if key else None)
@@ -82,14 +82,14 @@ def test_only_a_nonce_that_we_wait_for_is_answered(ours: Gateway) -> None:
 
 
 def test_a_wrong_address(ours: Gateway) -> None:
-    """16.18: nobody is there, or somebody else."""
+    """16.18: the probe detects both a closed port and an unrelated server."""
     assert probe(ours, f"{SHOP}:{free_port()}") == {"unreachable": "connection refused"}
     with closing(Upstream(serve)) as other:
         assert [*probe(ours, f"http://{SHOP}:{other.port}")] == ["wrong_address"]
 
 
 def test_a_cdn_with_another_certificate(ours: Gateway, tmp_path: Path) -> None:
-    """16.18: it ends TLS itself, and tells the gateway of its client."""
+    """16.18: the CDN terminates TLS itself and forwards the client address."""
     files, context = write_certificate(tmp_path), ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.load_cert_chain(files["certificate"], files["key"])
 
@@ -106,7 +106,7 @@ def test_a_cdn_with_another_certificate(ours: Gateway, tmp_path: Path) -> None:
 
 
 def test_a_gateway_of_an_old_generation(ours: Gateway, seed: Path, tmp_path: Path) -> None:
-    """16.18: it has lost the bus, and serves from its disk."""
+    """16.18: the gateway has lost NATS and is serving the state saved on disk."""
     settings = {"identity": {"seed_file": str(seed)}, "state": {"dir": str(tmp_path / "state")}}
     with Gateway(ours.cluster, settings | {"processes": {"workers": 2}}) as old:
         acquainted([ours, old])
@@ -121,7 +121,7 @@ def test_a_gateway_of_an_old_generation(ours: Gateway, seed: Path, tmp_path: Pat
 
 
 def test_new_hostnames_are_probed_by_themselves(ours: Gateway) -> None:
-    """16.18: registering one proves nothing."""
+    """16.18: registering a hostname is not enough to mark it as verified."""
 
     def states() -> dict[str, str]:
         found = call(ours, "GET", "probes")["probes"]

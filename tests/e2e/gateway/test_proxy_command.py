@@ -1,4 +1,4 @@
-"""`smartgw proxy`: from nothing to a site with HTTPS, by pebble (contract 17.32)."""
+"""`smartgw proxy` sets up an HTTPS site from scratch, using Pebble (contract 17.32)."""
 
 import contextlib
 import os
@@ -31,7 +31,7 @@ NAME = "shop.example.com"
 
 
 def _here(query: dns.message.Message) -> dns.message.Message:
-    """Answer that every name is this machine."""
+    """Resolve every name to this machine."""
     answer = dns.message.make_response(query, recursion_available=True)
     asked = query.question[0]
     if asked.rdtype == dns.rdatatype.A:
@@ -40,7 +40,7 @@ def _here(query: dns.message.Message) -> dns.message.Message:
 
 
 class Machine:
-    """One with an app, a domain and nothing else."""
+    """A machine that has only an app and a domain."""
 
     def __init__(self) -> None:
         self.http = free_port()
@@ -52,7 +52,7 @@ class Machine:
         self.app = Upstream(serve)
 
     def proxy(self, folder: Path, *options: str) -> contextlib.AbstractContextManager[Program]:
-        """Run the command; `folder` is where it may have temporary files."""
+        """Run `smartgw proxy`, with `folder` as its temporary directory."""
         authority = ["--acme-directory", self.pebble.directory]
         authority += ["--acme-ca", str(self.pebble.ca_file)]
         ports = ["--http-port", str(self.http), "--https-port", str(self.https)]
@@ -77,7 +77,7 @@ class Machine:
             logs.close()
 
     def shown(self) -> bytes | None:
-        """The certificate with which the app's answer comes, None where none comes."""
+        """Return the certificate that the app is served with, or None if it does not respond."""
         context = ssl.create_default_context(cadata=self.pebble.root().decode())
         with (
             contextlib.suppress(OSError),
@@ -105,7 +105,7 @@ def machine() -> Iterator[Machine]:
 
 
 def _end(process: Program) -> str:
-    """Press Ctrl-C. Return what the program has printed as errors."""
+    """Send Ctrl-C and return the program's stderr."""
     process.send_signal(signal.SIGINT)
     output, errors = process.communicate(timeout=PATIENCE)
     assert process.returncode == 0, output + errors
@@ -113,7 +113,7 @@ def _end(process: Program) -> str:
 
 
 def test_ctrl_c_leaves_nothing(machine: Machine, tmp_path: Path) -> None:
-    """17.32: the app is there by HTTPS; one Ctrl-C later there is no file, process or port."""
+    """17.32: the app is served over HTTPS, and Ctrl-C leaves no file, process or port."""
     with machine.proxy(tmp_path) as process:
         assert process.stdout.readline() == f"https://{NAME}:{machine.https}/\n"
         assert machine.shown() is not None
@@ -124,7 +124,7 @@ def test_ctrl_c_leaves_nothing(machine: Machine, tmp_path: Path) -> None:
 
 @pytest.mark.needs("curl")
 def test_a_name_without_a_domain_says_what_to_trust(machine: Machine, tmp_path: Path) -> None:
-    """17.32: curl refuses a certificate of the gateway's own authority, until it has the root."""
+    """17.32: curl rejects a certificate from the gateway's own CA until given the root."""
     site = [
         "proxy",
         "--from",
@@ -152,7 +152,7 @@ def test_a_name_without_a_domain_says_what_to_trust(machine: Machine, tmp_path: 
 
 
 def test_what_was_saved_serves_the_same(machine: Machine, tmp_path: Path) -> None:
-    """17.32: the units in the folder serve the site with the certificate that it had."""
+    """17.32: the saved systemd units serve the site with the same certificate."""
     folder = tmp_path / "a site"
     with machine.proxy(tmp_path, "--save", str(folder)) as process:
         process.stdout.readline()
@@ -169,7 +169,7 @@ def test_what_was_saved_serves_the_same(machine: Machine, tmp_path: Path) -> Non
 
 
 def test_a_saved_site_starts_again(tmp_path: Path) -> None:
-    """17.32: with the ports that it had; settings that somebody has changed are never replaced."""
+    """17.32: a saved site reuses its ports, and edited settings are never overwritten."""
     site = ("http://127.0.0.1:3000", (80, 443), "local", None)
     first = plan_site(tmp_path, *site)
     first.write()
@@ -183,7 +183,7 @@ def test_a_saved_site_starts_again(tmp_path: Path) -> None:
 
 
 def test_what_stands_in_the_way_is_said(machine: Machine, tmp_path: Path) -> None:
-    """17.32: a port that is taken, and an app that is not there."""
+    """17.32: the command reports a port that is in use and an app that is not running."""
     with machine.proxy(tmp_path, "--http-port", str(machine.app.port)) as process:
         assert f"port {machine.app.port} is already in use" in process.communicate()[1]
         assert process.returncode == 1

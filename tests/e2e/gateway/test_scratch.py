@@ -1,4 +1,4 @@
-"""What a killed process leaves in temporary folders, and that the next start takes it away."""
+"""Temporary directories left by a killed process are removed on the next start."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ sys.stdin.read()
 
 
 def _start(parent: Path) -> tuple[subprocess.Popen[str], Path]:
-    """Start a process that has a folder; return both."""
+    """Start a process that owns a scratch directory, and return both."""
     process = subprocess.Popen(
         [sys.executable, "-c", _MAKE, str(parent)],
         stdin=subprocess.PIPE,
@@ -39,11 +39,11 @@ def _start(parent: Path) -> tuple[subprocess.Popen[str], Path]:
 
 
 def test_the_folder_of_a_killed_process_goes_and_that_of_a_living_one_stays(tmp_path: Path) -> None:
-    """11.1: nothing is left behind for good, and nothing is taken from whoever lives."""
+    """11.1: orphaned directories are eventually removed, and those in use never are."""
     killed, left = _start(tmp_path)
     living, used = _start(tmp_path)
     try:
-        assert left.is_dir()  # the second did not take it from the first
+        assert left.is_dir()  # the second process did not remove the first one's directory
         killed.kill()
         killed.wait()
         with ScratchFolder(tmp_path) as own:
@@ -58,7 +58,7 @@ def test_the_folder_of_a_killed_process_goes_and_that_of_a_living_one_stays(tmp_
 
 
 def test_a_folder_that_is_being_made_is_left_alone_for_a_while(tmp_path: Path) -> None:
-    """11.1: it has no lock yet, and so has one whose process was killed just then."""
+    """11.1: a directory without a lock may be brand new, or its creator may have died."""
     making, forgotten, foreign = (tmp_path / name for name in (f"{PREFIX}1", f"{PREFIX}2", "other"))
     for path in (making, forgotten, foreign):
         path.mkdir()
@@ -69,7 +69,7 @@ def test_a_folder_that_is_being_made_is_left_alone_for_a_while(tmp_path: Path) -
 
 
 class TidyGateway(Gateway):
-    """A gateway whose temporary files are in a folder of its own."""
+    """A gateway with its own temporary directory."""
 
     temporary: Path
 
@@ -77,7 +77,7 @@ class TidyGateway(Gateway):
         return ["env", f"TMPDIR={self.temporary}", *super().command()]
 
     def files(self) -> set[str]:
-        """All that is in that folder and in its state, without the names that change."""
+        """Return the temporary and state files, ignoring the parts of names that vary."""
         state = self.folder / "state"
         found = [*self.temporary.rglob("*"), *state.rglob("*")]
         return {path.name.partition(PREFIX)[0] or PREFIX for path in found}
@@ -90,7 +90,7 @@ def tidy() -> Iterator[TidyGateway]:
     made = TidyGateway(cluster, {"hostnames": ["gw.test"], "processes": processes})
     made.config.write_text(made.config.read_text() + f'\n[state]\ndir = "{made.folder}/state"\n')
     cluster.gateways.append(made)
-    # A short path: a Unix socket's has 107 bytes at most.
+    # Keep the path short, because a Unix socket path is limited to 107 bytes.
     with tempfile.TemporaryDirectory(prefix="tidy-") as folder:
         made.temporary = Path(folder)
         yield made
@@ -98,11 +98,11 @@ def tidy() -> Iterator[TidyGateway]:
 
 
 STATE = {"snapshot", "generation", "desired", "desired.generation", "desired.changes"}
-"""What is written a moment after the start, and stays."""
+"""Permanent files that are written shortly after startup."""
 
 
 def test_a_gateway_that_is_killed_again_and_again_leaves_nothing_more(tidy: TidyGateway) -> None:
-    """11.1: sockets, tokens, and files that were being written."""
+    """11.1: sockets, tokens and partially written files are cleaned up."""
     tidy.start()
     files, folders = tidy.files(), len(list(tidy.temporary.iterdir()))
     for _ in range(2):

@@ -1,4 +1,4 @@
-"""3.7: callers keep their host, over real sockets: workers, clusters, drains, WebSockets."""
+"""3.7: sticky sessions over real sockets, with workers, clusters, drains and WebSockets."""
 
 from __future__ import annotations
 
@@ -31,14 +31,14 @@ def cluster() -> Iterator[Cluster]:
 
 @pytest.fixture(scope="module")
 def gateways(cluster: Cluster) -> list[Gateway]:
-    """Two of one cluster; the second has two workers."""
+    """Two gateways in one cluster, the second with two workers."""
     return cluster.start(
         Gateway(cluster, {}), Gateway(cluster, {"processes": {"workers": 2, "shutdown_delay": 0}})
     )
 
 
 def register(gateways: list[Gateway], app: str, sticky: object) -> None:
-    """Have an app's callers kept, and wait until all gateways do."""
+    """Enable sticky sessions for an app and wait until all gateways have applied it."""
     status, body = gateways[0].internal(f"/api/v3/apps/{app}", "PUT", {"sticky": sticky})
     assert status in (200, 201), body
     for gateway in gateways:
@@ -49,7 +49,7 @@ def register(gateways: list[Gateway], app: str, sticky: object) -> None:
 
 
 def explained(gateway: Gateway, app: str, **asked: str) -> dict[str, Any]:
-    """What a gateway would do with a request for an app."""
+    """Return how the gateway would handle a request for the app."""
     query = urlencode({"host": f"{app}.{BASE_DOMAIN}", **asked})
     status, body = gateway.internal(f"/api/v3/explain?{query}")
     assert status == 200, body
@@ -58,13 +58,13 @@ def explained(gateway: Gateway, app: str, **asked: str) -> dict[str, Any]:
 
 
 def cookie_of(answer: Answer) -> str:
-    """The Cookie header of a browser that got this answer."""
+    """Return the Cookie header that a browser would send after this response."""
     pairs = [value.partition(b";")[0].decode() for value in answer.all("set-cookie")]
     return f"Cookie: {'; '.join(pairs)}"
 
 
 def hosts_of(cluster: Cluster, app: str, *fields: str) -> dict[str, Host]:
-    """Three hosts whose answers say whose they are."""
+    """Start three hosts that identify themselves in their responses."""
     found = {}
     for name in ("one", "two", "three"):
         found[name] = cluster.host(answering_as(name, "200 OK", *fields), app)
@@ -72,8 +72,10 @@ def hosts_of(cluster: Cluster, app: str, *fields: str) -> dict[str, Host]:
 
 
 def test_a_caller_with_a_cookie_comes_back(cluster: Cluster, gateways: list[Gateway]) -> None:
-    """3.7: at every gateway and worker, the first answer's host has all that follows; the app never
-    sees the cookie; and when the host is gone another one has the caller, with a new cookie.
+    """3.7: every gateway and worker sends the caller to the host of the first response.
+
+    The app never sees the cookie. When that host goes away, the caller moves to another host and
+    gets a new cookie.
     """
     app = cluster.new_app()
     hosts = hosts_of(cluster, app)
@@ -105,7 +107,7 @@ def test_a_caller_with_a_cookie_comes_back(cluster: Cluster, gateways: list[Gate
 def test_a_host_that_refuses_gives_its_caller_to_another(
     cluster: Cluster, gateways: list[Gateway]
 ) -> None:
-    """3.7: nothing was sent, so a write too goes to the next host, and its caller stays there."""
+    """3.7: nothing was sent, so even a write moves to the next host, and the caller stays."""
     app = cluster.new_app()
     hosts = hosts_of(cluster, app)
     register(gateways, app, "cookie")
@@ -119,9 +121,7 @@ def test_a_host_that_refuses_gives_its_caller_to_another(
 
 
 def test_the_apps_own_session_is_kept(cluster: Cluster, gateways: list[Gateway]) -> None:
-    """3.7: when an answer sets the app's cookie, ours goes with it; without a session any host has
-    the request.
-    """
+    """3.7: the gateway sets its cookie along with the app's; other requests go to any host."""
     app = cluster.new_app()
     hosts_of(cluster, app, "Set-Cookie: sid=31d4; Path=/; Max-Age=600")
     register(gateways, app, {"cookie": "sid"})
@@ -141,7 +141,7 @@ def test_the_apps_own_session_is_kept(cluster: Cluster, gateways: list[Gateway])
 def test_a_header_or_an_address_has_one_host(
     cluster: Cluster, gateways: list[Gateway], sticky: object
 ) -> None:
-    """3.7: the same at every gateway and worker, without a cookie."""
+    """3.7: every gateway and worker picks the same host, without setting a cookie."""
     app = cluster.new_app()
     hosts = hosts_of(cluster, app)
     register(gateways, app, sticky)
@@ -154,7 +154,7 @@ def test_a_header_or_an_address_has_one_host(
 
 
 def test_a_drained_host_keeps_who_has_it(cluster: Cluster, gateways: list[Gateway]) -> None:
-    """11.1, 3.7: no new callers come; those of before stay until it is gone."""
+    """11.1, 3.7: a drained host gets no new callers but keeps existing ones until it stops."""
     app = cluster.new_app()
     hosts = hosts_of(cluster, app)
     register(gateways, app, "cookie")
@@ -163,7 +163,7 @@ def test_a_drained_host_keeps_who_has_it(cluster: Cluster, gateways: list[Gatewa
     host = hosts[first.body.decode()]
     assert gateways[1].internal("/api/v3/drain", "POST", {"host": host.host_id})[0] == 200
     ask = partial(gateways[1].ask, hostname, "/", "GET")
-    # Both workers have to know of it.
+    # Wait until both workers know about the drain.
     wait_until(lambda: all(ask().body != first.body for _ in range(TIMES)))
     for _ in range(TIMES):
         assert ask(cookie_of(first)).body == first.body
@@ -172,7 +172,7 @@ def test_a_drained_host_keeps_who_has_it(cluster: Cluster, gateways: list[Gatewa
 def test_a_websocket_gets_the_cookie_and_keeps_the_host(
     cluster: Cluster, gateways: list[Gateway]
 ) -> None:
-    """3.7: a 101 answer names its host as any other does."""
+    """3.7: a 101 response sets the sticky cookie like any other response."""
 
     def named(name: str) -> Script:
         def switch(connection: Connection, request: Request) -> None:
@@ -199,9 +199,7 @@ def test_a_websocket_gets_the_cookie_and_keeps_the_host(
 
 
 def test_the_owners_cluster_decides(tmp_path: Path) -> None:
-    """3.7: whichever cluster is asked, the owner's names the host; and who answers in its place
-    leaves the cookie as it is.
-    """
+    """3.7: the owner cluster picks the host, and a failover cluster leaves the cookie alone."""
     with Wired(tmp_path, ("c1", "c2"), jetstream=True) as two:
         app = two.app("c2")
         for cluster in ("c1", "c2"):

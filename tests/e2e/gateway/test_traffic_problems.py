@@ -100,7 +100,7 @@ def warm_up(gateway: Gateway, host: Host, hostname: str, path: str) -> None:
 
 
 def test_rules_that_break_an_app_are_named_with_their_rollback(gateway: Gateway) -> None:
-    """A scanner that meets the same rules at another app raises no alarm."""
+    """A scanner that hits the same rules on another app does not trigger an alert."""
     broken = new_app(gateway)
     scanned = new_app(gateway)
     warm_up(gateway, broken, broken.hostname, "/items/1")
@@ -154,7 +154,7 @@ def test_a_change_of_the_app_itself(gateway: Gateway, fields: dict[str, Any], er
 
 
 def test_a_login_service_that_responds_with_errors(gateway: Gateway) -> None:
-    """Its 5xx is passed on to clients. A few requests are enough to report it."""
+    """The service's 5xx reaches clients, and a few requests are enough to report it."""
     host = new_app(gateway)
     failing = each(lambda connection, _: connection.reply(b"", "500 Internal Server Error"))
     with closing(Upstream(failing)) as service:
@@ -186,7 +186,7 @@ def test_redis_is_critical_only_when_clients_get_errors(gateway: Gateway) -> Non
 
 
 def test_a_custom_domain_causes_no_noise(gateway: Gateway) -> None:
-    """The gateway's own prober record is no user's change, and causes no traceback."""
+    """The gateway's prober record is not listed as a user change and causes no traceback."""
     host = new_app(gateway)
     generation = write(gateway, f"apps/{host.app}/domains/shop.example.com", {})
     # The prober record is written before the first result of a check.

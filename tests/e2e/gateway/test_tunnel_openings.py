@@ -1,5 +1,6 @@
-"""The cases of openings against a running gateway. tests/support/cases/tunnels.py judges all of
-them.
+"""Runs the tunnel handshake cases against a live gateway.
+
+tests/support/cases/tunnels.py evaluates the complete set of cases.
 """
 
 import base64
@@ -21,12 +22,12 @@ from tests.support.paths import DATA_DIR
 CASES = DATA_DIR / "tunnels"
 GREET = b"GET /.well-known/smartgw/tunnel HTTP/1.1\r\nHost: gw.example\r\n\r\n"
 WITHOUT_TOKENS = {"good-token-edge", "token-late"}
-"""They need a shared state."""
+"""Cases that are skipped because they need shared state."""
 
 
 @pytest.fixture(scope="module")
 def gateway() -> Iterator[Gateway]:
-    """The gateway of the cases, which enrolls the same hosts."""
+    """A gateway with the same enrollments that the cases assume."""
     facts = json.loads((CASES / "gateway.json").read_text())
     cluster = Cluster(facts["cluster"], enrolled=0)
     try:
@@ -45,7 +46,7 @@ def gateway() -> Iterator[Gateway]:
 
 
 def test_strangers_keep_no_host_out(gateway: Gateway) -> None:
-    """13.12: who asks for greetings and says no more takes nobody's place."""
+    """13.12: clients that request a greeting and then go idle do not displace a host."""
     before = json.loads((CASES / "gateway.json").read_text())["nonce"]
     cases = map(json.loads, (CASES / "openings.jsonl").read_text().splitlines())
     good = next(case for case in cases if case["answer"]["status"] == 101)
@@ -53,7 +54,7 @@ def test_strangers_keep_no_host_out(gateway: Gateway) -> None:
 
 
 def resigned(request: bytes, seed: str, nonce: str, before: str) -> bytes:
-    """Put a connection's nonce into an opening, and sign it again."""
+    """Insert the connection's nonce into a handshake request and sign it again."""
     request = request.replace(before.encode(), nonce.encode())
     found = re.search(rb"smartgw1 ([\w-]{86})\n(\{.*)", request, re.DOTALL)
     if found is None:
@@ -73,9 +74,9 @@ def resigned(request: bytes, seed: str, nonce: str, before: str) -> bytes:
 def answer(
     gateway: Gateway, case: dict[str, Any], before: str, strangers: int = 0
 ) -> dict[str, Any]:
-    """Return the gateway's answer to an opening, in the form of the cases.
+    """Return the gateway's response to a handshake, in the format of the cases.
 
-    So many `strangers` ask for greetings between the two requests of the host.
+    Between the host's two requests, `idle_clients` other clients request a greeting.
     """
     with gateway.downstream() as client, contextlib.ExitStack() as others:
         client.send(GREET)
@@ -96,7 +97,7 @@ def answer(
 
 
 def test_a_gateway_answers_as_the_judge_does(gateway: Gateway) -> None:
-    """13.2, 13.3: with the order of what is told, over a real connection."""
+    """13.2, 13.3: results, including error precedence, match over a real connection."""
     before = json.loads((CASES / "gateway.json").read_text())["nonce"]
     wrong = {}
     for line in (CASES / "openings.jsonl").read_text().splitlines():

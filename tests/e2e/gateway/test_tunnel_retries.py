@@ -1,4 +1,4 @@
-"""Plays the cases of tests/data/tunnels/retries.tsv against a running gateway (contract 13.9)."""
+"""Runs the cases in tests/data/tunnels/retries.tsv against a gateway (contract 13.9)."""
 
 import struct
 from collections.abc import Iterator

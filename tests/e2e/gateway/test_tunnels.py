@@ -1,4 +1,4 @@
-"""Hosts that dial real gateways, with the SDK's own agent (contract 13)."""
+"""Tunnel hosts connecting to real gateways with the SDK's agent (contract 13)."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from tests.support.upstreams import HANDSHAKE, Connection, Request, Upstream, ac
 
 
 def confirm(connection: Connection, request: Request) -> None:
-    """Answer as a platform that knows the hosts with the token `good`."""
+    """Respond as a platform that accepts hosts with the token `good`."""
     asked = json.loads(connection.read_body(request).body)
     assert request.one("authorization") == "Bearer of the gateway"
     if asked["token"] == "good":
@@ -43,7 +43,7 @@ def platform() -> Iterator[Upstream]:
 def gateway(
     cluster: Cluster, platform: Upstream, tmp_path_factory: pytest.TempPathFactory
 ) -> Iterator[Gateway]:
-    """A gateway that sends four requests at a time on a tunnel, and asks a platform for hosts."""
+    """A gateway that allows four streams per tunnel and asks a platform to approve hosts."""
     token = tmp_path_factory.mktemp("platform") / "token"
     token.write_text("of the gateway\n")
     asked = {"verifier_url": platform.address, "verifier_token_file": str(token)}
@@ -53,7 +53,7 @@ def gateway(
 
 
 def echo(connection: Connection) -> None:
-    """Answer with the method and the body, or send every byte of a WebSocket back."""
+    """Respond with the method and body, or echo every byte of a WebSocket."""
     while True:
         request = connection.head()
         if request.all("upgrade"):
@@ -69,7 +69,7 @@ def echo(connection: Connection) -> None:
 
 
 def test_a_host_that_nobody_can_dial_serves(cluster: Cluster, gateway: Gateway) -> None:
-    """13.1, 13.10: requests, an upload and a WebSocket, as with any other host."""
+    """13.1, 13.10: requests, uploads and WebSockets work as they do with any other host."""
     with tunneled(cluster, gateway, script=echo) as host:
         assert gateway.ask(host.hostname).body == b"GET "
         sent = os.urandom(1 << 20)
@@ -84,13 +84,13 @@ def test_a_host_that_nobody_can_dial_serves(cluster: Cluster, gateway: Gateway) 
         shown = gateway.hosts()[host.host_id]
         assert len(shown["tunnels"]) == 2
         assert shown["reason"] == "verified"
-    # 13.11: it has left in order, and status says so.
+    # 13.11: the host shut down gracefully, and the status shows that.
     wait_until(lambda: gateway.reason(host.host_id) == "left")
     assert gateway.hosts()[host.host_id]["last_tunnel_end"] == "drained"
 
 
 def test_a_full_host_gets_no_more(cluster: Cluster, gateway: Gateway) -> None:
-    """13.8: a request never waits for a free stream: another host gets it, or it is 503."""
+    """13.8: a request never waits for a free stream. It goes to another host or gets 503."""
     release = threading.Event()
 
     def hang(connection: Connection) -> None:
@@ -120,7 +120,7 @@ def test_a_full_host_gets_no_more(cluster: Cluster, gateway: Gateway) -> None:
 
 
 def test_a_new_process_takes_over(cluster: Cluster, gateway: Gateway) -> None:
-    """13.7: with a newer boot than the present one no request fails, writes included."""
+    """13.7: no read or write fails when a newer process replaces the current one."""
     statuses: list[int] = []
     over = threading.Event()
     host_id, app = cluster.new_host_id(), cluster.new_app()
@@ -149,7 +149,7 @@ def test_a_new_process_takes_over(cluster: Cluster, gateway: Gateway) -> None:
 
 
 def test_a_host_loses_its_enrollment(cluster: Cluster, gateway: Gateway) -> None:
-    """1.4, 13.3: its tunnels end within two seconds, and it opens no other."""
+    """1.4, 13.3: the tunnels close within two seconds, and new ones are rejected."""
     host_id = "leaver"
     cluster.enroll(cluster.entry(host_id, ["*"]))
     with tunneled(cluster, gateway, host_id=host_id, script=each(lambda c, _: c.reply())) as host:
@@ -172,7 +172,7 @@ def test_a_host_loses_its_enrollment(cluster: Cluster, gateway: Gateway) -> None
 
 
 def test_a_platform_decides_about_its_hosts(gateway: Gateway, platform: Upstream) -> None:
-    """13.5: it is asked where no enrollment is; while it is away, its last yes counts."""
+    """13.5: the platform approves unenrolled hosts; approvals last through its outages."""
 
     def join(host_id: str, token: str) -> str:
         agent = TunnelAgent(
@@ -198,9 +198,9 @@ def test_a_platform_decides_about_its_hosts(gateway: Gateway, platform: Upstream
 
 
 def test_a_host_finds_every_gateway() -> None:
-    """13.6: it knows the address of one, which names the others. A gateway that starts waits."""
+    """13.6: a host learns of all gateways from one, and a starting gateway waits for it."""
     cluster = Cluster(nats=Nats(jetstream=True).start())
-    # So long it listens for hosts at least, and hears of the other gateway meanwhile.
+    # The gateway waits at least this long for hosts, and discovers the other gateway meanwhile.
     slow = {"discovery": {"heartbeat_interval": 3.0}}
     try:
         gateways = []
@@ -216,7 +216,7 @@ def test_a_host_finds_every_gateway() -> None:
         with tunneled(cluster, first) as host:
             wait_until(lambda: len(first.hosts()[host.host_id]["tunnels"]) == 4)
             cluster.start(second)
-            # It was not ready before.
+            # The gateway did not report ready until now.
             assert second.state(host.host_id) == "healthy"
             assert second.ask(host.hostname).status == 200
             first.stop()
@@ -228,7 +228,7 @@ def test_a_host_finds_every_gateway() -> None:
 
 @pytest.mark.parametrize("length", [0, 2, 9])
 def test_a_page_is_no_websocket(cluster: Cluster, gateway: Gateway, length: int) -> None:
-    """13.10: else a client could write requests to the app that no gateway has seen."""
+    """13.10: otherwise a client could smuggle requests to the app past the gateway."""
 
     def page(connection: Connection, request: Request) -> None:
         connection.send(b"HTTP/1.1 200 OK\r\nContent-Length: %d\r\n\r\n" % length + b"ab"[:length])
@@ -239,7 +239,7 @@ def test_a_page_is_no_websocket(cluster: Cluster, gateway: Gateway, length: int)
 
 
 def test_a_websocket_that_ends_before_it_opens(cluster: Cluster, gateway: Gateway) -> None:
-    """3.11, 13.10: its client's connection does not count against the limits for ever."""
+    """3.11, 13.10: the client's connection stops counting against the limits."""
 
     def connections() -> int:
         return int(gateway.internal("/metrics")[1].split(b"\nsmartgw_connections ")[1].split()[0])
@@ -276,14 +276,14 @@ runpy.run_module("smartgw", run_name="__main__")
 
 
 class TellingGarbage(Gateway):
-    """At SIGRTMIN it logs the classes of all objects that only the garbage collector frees."""
+    """A gateway that, on SIGRTMIN, logs the types of objects stuck in reference cycles."""
 
     def command(self) -> list[str]:
         return [sys.executable, "-c", TELLING_GARBAGE, "serve", "--config", str(self.config)]
 
 
 def test_an_ended_tunnel_is_freed_at_once(cluster: Cluster) -> None:
-    """3.11: the unsent uploads of all its streams waited for the garbage collector."""
+    """3.11: unsent uploads on its streams must not wait for the garbage collector."""
     (gateway,) = cluster.start(TellingGarbage(cluster))
     try:
         with tunneled(cluster, gateway) as host:

@@ -73,7 +73,7 @@ def test_hosts_find_every_gateway_across_restarts(pair: Cluster) -> None:
         second.spawn()
         wait_for_service(second, host.hostname)
 
-        # A host without that file, whose first dials all meet the same gateway.
+        # A host without that file, whose first connections all reach the same gateway.
         urls = [url_of(second), *[url_of(first)] * 5]
         new = TunneledHost(pair, pair.new_app(), pair.new_host_id(), serve, urls)
         try:

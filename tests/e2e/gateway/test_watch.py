@@ -1,4 +1,4 @@
-"""Problems of real gateways, as any of them lists them."""
+"""Problems of real gateways, which every gateway can list."""
 
 import json
 import os
@@ -23,7 +23,7 @@ authorization { users: [{ user: a, password: a, permissions: {
 
 
 def test_a_bus_that_takes_no_reports_is_told() -> None:
-    """17.5: with the permissions of a gateway without shared state, nothing would seem wrong."""
+    """17.5: a gateway with only the basic NATS permissions would otherwise appear healthy."""
     cluster = Cluster(nats=Nats(CLOSED, jetstream=True).start())
     try:
         (gateway,) = cluster.start(Gateway(cluster, {"state": {"bucket": BUCKET}}))
@@ -34,7 +34,7 @@ def test_a_bus_that_takes_no_reports_is_told() -> None:
 
 
 def test_an_unreachable_cluster_names_only_apps_that_miss_it(tmp_path: Path) -> None:
-    """17.3: retired and suspended apps get 503 anyway, and never its 502."""
+    """17.3: retired and suspended apps return 503 anyway, so they never see the 502."""
     apps = [app for app in map("app-{}".format, range(20)) if owner(app, ("c1", "c2")) == "c2"]
     states = dict(zip(apps, ("retired", "suspended", "active"), strict=False))
     path, own = tmp_path / "clusters.json", listed("c1", 1)
@@ -57,7 +57,7 @@ def test_an_unreachable_cluster_names_only_apps_that_miss_it(tmp_path: Path) -> 
 
 
 def test_the_next_generation_alone_reports() -> None:
-    """17.5, 11.1: both have one name, so the end of the old one is not the gateway's."""
+    """17.5, 11.1: both processes share a name, so the old one's exit is not an outage."""
     cluster = Cluster(nats=Nats(jetstream=True).start())
     shared = {"state": {"bucket": BUCKET}}
     before = handing_over(cluster, {**shared, "processes": {"drain_timeout": PATIENCE}})
@@ -83,7 +83,7 @@ def test_the_next_generation_alone_reports() -> None:
 
 
 def test_any_gateway_shows_the_problems_of_all() -> None:
-    """17.5: over the bus, with who reports it; also what a worker process has counted."""
+    """17.5: problems are shared over NATS with their reporter, including those of workers."""
     cluster = Cluster(nats=Nats(jetstream=True).start())
     try:
         shared = {"state": {"bucket": BUCKET}}
@@ -105,7 +105,7 @@ def test_any_gateway_shows_the_problems_of_all() -> None:
         assert "nonsense" in found["message"]
         assert found["runbook"] == "docs/runbooks.md#config_rejected"
         assert len(found["gateways"]) == 1
-        # 17.10: what a worker refused is found by the id of its error page.
+        # 17.10: a request that a worker rejected can be found by the ID on its error page.
         assert one.ask(host.hostname, "/", "GET", "X-Request-Id: mine-1").status == 429
 
         def kept() -> list[dict[str, str]]:
@@ -115,7 +115,7 @@ def test_any_gateway_shows_the_problems_of_all() -> None:
 
         wait_until(lambda: bool(kept()))
         assert [(each["reason"], each["app_id"]) for each in kept()] == [("rate_limited", host.app)]
-        # 17.1: no token is needed there, so nothing is told of apps and clients.
+        # 17.1: /readyz needs no token, so it reveals nothing about apps or clients.
         degraded = json.loads(one.internal("/readyz")[1])["degraded"]
         # A busy machine adds gateway_overloaded.
         (line,) = (line for line in degraded if not line.startswith("gateway_overloaded: "))
@@ -123,7 +123,7 @@ def test_any_gateway_shows_the_problems_of_all() -> None:
         one.config.write_text(text)
         os.kill(one.pid, signal.SIGHUP)
         wait_until(lambda: "config_rejected" not in other.problems())
-        # 17.7: it is told where clients still ask for it.
+        # 17.7: the problem is reported while clients still send requests for it.
         assert one.internal(f"/api/v3/apps/{host.app}", "PUT", {"state": "suspended"})[0] == 201
 
         def in_use() -> bool:
@@ -131,7 +131,7 @@ def test_any_gateway_shows_the_problems_of_all() -> None:
             return "app_suspended" in one.problems()
 
         wait_until(in_use)
-        # 17.15: any gateway tells who has changed what at another one, with what was before.
+        # 17.15: any gateway can show who changed what at another gateway, and the previous value.
         wait_until(lambda: changes(other, host.app))
         (change,) = changes(other, host.app)
         full = json.loads(other.internal(f"/api/v3/changes/{change['request_id']}")[1])["changes"]
@@ -144,7 +144,7 @@ def test_any_gateway_shows_the_problems_of_all() -> None:
 
 
 def changes(gateway: Gateway, text: str) -> list[dict[str, str]]:
-    """The changes with this text that a gateway knows of."""
+    """Return the changes known to the gateway that match this text."""
     found = json.loads(gateway.internal(f"/api/v3/changes?match={text}")[1])
     return list(found["changes"])
 

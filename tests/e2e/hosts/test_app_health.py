@@ -101,7 +101,7 @@ def test_a_frozen_or_failing_app_leaves_and_returns(clusters: Federation, kind: 
 
 
 def test_a_frozen_app_without_a_check_is_reported(clusters: Federation) -> None:
-    """Its clients give up long before the gateway's own timeout."""
+    """The app's clients give up long before the gateway's own timeout."""
     gateway = clusters.gateways["c1"]
     host = clusters.host("c1", clusters.app("c1"), each(lambda connection, request: None))
     with ExitStack() as stack:
@@ -109,7 +109,7 @@ def test_a_frozen_app_without_a_check_is_reported(clusters: Federation) -> None:
             client = stack.enter_context(gateway.downstream())
             client.send(f"GET / HTTP/1.1\r\nHost: {host.hostname}\r\n\r\n".encode())
         wait_until(lambda: len(host.upstream.requests) == 5)
-        time.sleep(10.1)  # the clients' patience; any longer wait has the same result
+        time.sleep(10.1)  # how long the clients wait; any longer has the same result
     expected = (
         f"{host.host_id} is failing every request for {host.app}: the last 5 got no response."
     )
