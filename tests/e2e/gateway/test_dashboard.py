@@ -101,9 +101,9 @@ async def test_the_page_shows_what_is_wrong(
             gateway.config.write_text(text)
             gateway.kill()
             stale = "document.querySelector('.stale')?.innerText"
-            assert "does not answer" in await page.until(f"{stale}?.endsWith('s ago.') && {stale}")
+            assert "not responding" in await page.until(f"{stale}?.endsWith('s ago.') && {stale}")
             gateway.start()
-            await page.until(f"{HEADING} == 'Nothing is wrong.'")
+            await page.until(f"{HEADING} == 'No problems.'")
             assert await page.evaluate(stale) is None
         async with chromium.page(f"http://127.0.0.1:{gateway.internal_port}/") as another:
             await another.until(f"{HEADING}?.includes('not signed in')")
@@ -140,7 +140,7 @@ async def test_everybody_can_use_the_page(
         await page.press("Tab", "Tab", "Enter")
         await page.until("document.querySelector('th').ariaSort == 'descending'")
         await page.press("/", *host.hostname, "Enter")
-        await page.until("document.body.innerText.includes('A host of this cluster answers')")
+        await page.until("document.body.innerText.includes('A host in this cluster serves')")
         await page.press("Tab", "?")
         assert await page.evaluate("document.querySelector('#keys').open")
         await page.press("Escape")
@@ -181,7 +181,7 @@ async def test_buttons_say_what_would_happen(
         assert "no new callers" in effect
         assert gateway.state(host.host_id) == "healthy"
         await page.evaluate("document.querySelector('#do').click()")
-        assert await page.until(f"{button}?.textContent == 'Use {host.host_id}'")
+        assert await page.until(f"{button}?.textContent == 'Undrain {host.host_id}'")
         assert gateway.state(host.host_id) == "drained"
 
 

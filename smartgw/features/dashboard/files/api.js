@@ -1,28 +1,28 @@
-// Speaks to the API of the gateway that serves the page.
+// Client for the API of the gateway that serves the dashboard.
 const TOKEN = "smartgw-token";
-const QUIET = 15_000; // without an event, which comes every 5 s, the stream is broken
+const IDLE_TIMEOUT_MS = 15_000; // events arrive every 5 s, so a longer silence means the stream is broken
 
-export class Refused extends Error {}
+export class ApiError extends Error {}
 export class SignedOut extends Error {}
 
-async function ask(path, options) {
+async function callApi(path, options) {
   const token = sessionStorage.getItem(TOKEN);
-  // Without a token, a proxy in front may add one.
+  // If there is no token, an authenticating proxy may add one.
   const headers = { ...options.headers, ...(token && { Authorization: `Bearer ${token}` }) };
   const response = await fetch(`api/v3/${path}`, { ...options, headers });
   if (response.status === 401) {
     sessionStorage.removeItem(TOKEN);
-    throw new SignedOut(token ? "You are signed out, as after 12 hours." : "You are not signed in.");
+    throw new SignedOut(token ? "You have been signed out. Sessions expire after 12 hours." : "You are not signed in.");
   }
-  if (!response.ok) throw new Refused((await response.json()).error.message);
+  if (!response.ok) throw new ApiError((await response.json()).error.message);
   return response;
 }
 
-// Calls `take` with each event of the stream for these paths, until that ends or breaks.
-export async function listen(paths, take, own) {
-  let quiet = setTimeout(() => own.abort(), QUIET);
+// Calls `onEvent` for each update to these paths until the stream ends or fails.
+export async function listen(paths, onEvent, controller) {
+  let idleTimer = setTimeout(() => controller.abort(), IDLE_TIMEOUT_MS);
   try {
-    const response = await ask(`live?paths=${encodeURIComponent(paths)}`, { signal: own.signal });
+    const response = await callApi(`live?paths=${encodeURIComponent(paths)}`, { signal: controller.signal });
     const reader = response.body.pipeThrough(new TextDecoderStream()).getReader();
     for (let text = ""; ; ) {
       const { done, value } = await reader.read();
@@ -30,24 +30,24 @@ export async function listen(paths, take, own) {
       const events = (text + value).split("\n\n");
       text = events.pop();
       if (!events.length) continue;
-      clearTimeout(quiet);
-      quiet = setTimeout(() => own.abort(), QUIET);
-      for (const event of events) take(JSON.parse(event.slice("data: ".length)));
+      clearTimeout(idleTimer);
+      idleTimer = setTimeout(() => controller.abort(), IDLE_TIMEOUT_MS);
+      for (const event of events) onEvent(JSON.parse(event.slice("data: ".length)));
     }
   } finally {
-    clearTimeout(quiet);
+    clearTimeout(idleTimer);
   }
 }
 
-// Makes a change. With an `etag`, only if nobody else has made one meanwhile.
+// Sends a write request. With an `etag`, the write fails if the resource has changed since it was read.
 export function change(method, path, body, etag) {
   const headers = { "Content-Type": "application/json", ...(etag && { "If-Match": `"${etag}"` }) };
-  return ask(path, { method, headers, body: body && JSON.stringify(body) });
+  return callApi(path, { method, headers, body: body && JSON.stringify(body) });
 }
 
 export const isSignedIn = () => sessionStorage.getItem(TOKEN) !== null;
 
-// Exchanges the code of a link for a token. This tab keeps it to itself.
+// Exchanges the code from a sign-in link for a token, which is stored for this tab only.
 export async function signIn(code) {
   const response = await fetch("dashboard/token", {
     method: "POST",

@@ -1,142 +1,142 @@
-// The operators' page: signs in, follows the API, and draws the view that the address names.
+// Dashboard entry point: signs in, subscribes to API updates and renders the view in the URL.
 import { html, nothing, render } from "./lit-html/lit-html.js";
 import { rights } from "./actions.js";
-import { Refused, SignedOut, isSignedIn, listen, signIn } from "./api.js";
-import { clock, hour, lasting, mark } from "./parts.js";
+import { ApiError, SignedOut, isSignedIn, listen, signIn } from "./api.js";
+import { clock, formatTime, formatDuration, badge } from "./parts.js";
 import { readRoute, route, to } from "./route.js";
 import { plot } from "./traffic.js";
-import { viewed } from "./views.js";
+import { currentView } from "./views.js";
 
 const VIEWS = { now: "Now", apps: "Apps", hosts: "Hosts", clusters: "Clusters", names: "Names", changes: "Changes" };
-const SILENT = "The gateway does not answer.";
+const NO_RESPONSE = "The gateway is not responding.";
 const KEYS_OFF = "smartgw-keys-off";
-const STREAMS = 4; // of all windows: a browser opens six connections only, and needs some for files and changes
-const ASIDE = 5000; // until a window that has left its stream to another one has its turn again
-const ME = Math.random();
+const MAX_STREAMS = 4; // across all windows; browsers allow six connections, and files and writes need some too
+const YIELD_MS = 5000; // how long a window waits to reconnect after yielding its stream
+const WINDOW_ID = Math.random();
 const windows = new BroadcastChannel("smartgw-streams");
-const later = new Set(); // the windows that have begun a stream since this one did
+const newerWindows = new Set(); // windows that opened a stream after this window did
 const $ = id => document.getElementById(id);
 
-let answers = {}; // of the API, by path
-let last = {}; // what the view has shown, while the answers to another question are under way
-let failed = ""; // why there are no newer ones
-let answeredAt = 0;
+let answers = {}; // API responses by path
+let last = {}; // the last rendered data, shown while a new query is loading
+let loadError = ""; // why updates have stopped
+let updatedAt = 0;
 let signedOut = "";
-let stream = null; // its AbortController
-let followed = ""; // the paths of the stream
-let waiting = 0;
-let known = { present: [], ended: [] }; // problems
+let stream = null; // the stream's AbortController
+let subscribedPaths = ""; // the API paths that the stream covers
+let debounceTimer = 0;
+let knownProblems = { present: [], ended: [] }; // problems
 let announced = null;
 
 function draw() {
   const links = Object.entries(VIEWS).map(
     ([name, title]) => html`<a href=${to(name)} aria-current=${name === route.view ? "page" : nothing}>
-      ${name === "now" && known.present.length ? `${title} (${known.present.length})` : title}</a>`,
+      ${name === "now" && knownProblems.present.length ? `${title} (${knownProblems.present.length})` : title}</a>`,
   );
-  const held = document.activeElement;
+  const focused = document.activeElement;
   render(signedOut ? nothing : links, $("views"));
-  render(signedOut ? invitation() : content(), $("content"));
-  // A row that moves to another place loses the focus.
-  if (held !== document.activeElement && held.isConnected) held.focus({ preventScroll: true });
+  render(signedOut ? signInPrompt() : content(), $("content"));
+  // A row loses focus when it moves, so restore it.
+  if (focused !== document.activeElement && focused.isConnected) focused.focus({ preventScroll: true });
   plot();
 }
 
-const invitation = () => html`<h2>${signedOut}</h2>
-  <p>Run this on the gateway's machine, and open the link that it prints:</p>
+const signInPrompt = () => html`<h2>${signedOut}</h2>
+  <p>Run this command on the gateway's machine and open the link it prints:</p>
   <p><code>smartgw dashboard</code></p>`;
 
 function content() {
-  const [title, paths, view, drawsErrors] = viewed();
-  document.title = `${known.present.length ? `(${known.present.length}) ` : ""}${title} · Smart Gateway`;
-  const place = to(route.view, ...route.ids);
+  const [title, paths, view, drawsErrors] = currentView();
+  document.title = `${knownProblems.present.length ? `(${knownProblems.present.length}) ` : ""}${title} · Smart Gateway`;
+  const address = to(route.view, ...route.ids);
   const found = paths.map(path => answers[path]);
-  if (!found.includes(undefined)) last = { place, found };
-  if (last.place !== place) return html`<h2>${title}</h2><p>${failed || "Loading."}</p>`;
-  const stale = () => `${failed} What follows is of ${hour(answeredAt)}, ${lasting((Date.now() - answeredAt) / 1000)} ago.`;
+  if (!found.includes(undefined)) last = { address, found };
+  if (last.address !== address) return html`<h2>${title}</h2><p>${loadError || "Loading."}</p>`;
+  const stale = () => `${loadError} Showing data from ${formatTime(updatedAt)}, ${formatDuration((Date.now() - updatedAt) / 1000)} ago.`;
   const [{ error }] = last.found;
-  return html`${failed ? html`<p class="stale">${mark("critical", stale())}</p>` : nothing}
-    ${error && !drawsErrors ? html`<h2>${title}</h2><p>${error.message}</p>` : view(...last.found, known)}`;
+  return html`${loadError ? html`<p class="stale">${badge("critical", stale())}</p>` : nothing}
+    ${error && !drawsErrors ? html`<h2>${title}</h2><p>${error.message}</p>` : view(...last.found, knownProblems)}`;
 }
 
-// Tells screen readers of new problems only.
+// Announces only new problems to screen readers.
 function announce(problems) {
-  known = { present: problems.filter(one => !one.resolved_at), ended: problems.filter(one => one.resolved_at) };
-  const keys = new Map(known.present.map(one => [`${one.id} ${one.subject.name}`, one]));
+  knownProblems = { present: problems.filter(problem => !problem.resolved_at), ended: problems.filter(problem => problem.resolved_at) };
+  const keys = new Map(knownProblems.present.map(problem => [`${problem.id} ${problem.subject.name}`, problem]));
   const fresh = [...keys].filter(([key]) => announced !== null && !announced.has(key));
-  if (fresh.length) $("news").textContent = fresh.map(([, one]) => `New: ${one.severity}: ${one.message}`).join(" ");
+  if (fresh.length) $("news").textContent = fresh.map(([, problem]) => `New: ${problem.severity}: ${problem.message}`).join(" ");
   announced = new Set(keys.keys());
 }
 
-function take(event) {
+function handleEvent(event) {
   answers = { ...answers, ...event.answers };
   if (event.answers.problems) announce(event.answers.problems.problems);
-  [failed, answeredAt, clock.now, rights.write] = ["", Date.now(), Date.parse(event.time), event.may_write];
+  [loadError, updatedAt, clock.now, rights.write] = ["", Date.now(), Date.parse(event.time), event.may_write];
   draw();
-  makeRoom();
+  yieldStream();
 }
 
-// Many visible windows take turns, each until it has had its answers.
-function makeRoom() {
-  if (!stream || later.size < STREAMS || !answers.problems) return;
+// When too many windows are visible, each gives up its stream once it has received data.
+function yieldStream() {
+  if (!stream || newerWindows.size < MAX_STREAMS || !answers.problems) return;
   stream.abort();
-  const aside = (stream = new AbortController());
+  const placeholder = (stream = new AbortController());
   answers = {};
-  setTimeout(() => stream === aside && follow(), ASIDE);
+  setTimeout(() => stream === placeholder && subscribe(), YIELD_MS);
 }
 
-// Follows what the view shows. A hidden tab has no stream.
-async function follow() {
+// Subscribes to the data for the current view. Hidden tabs do not keep a stream open.
+async function subscribe() {
   stream?.abort();
   stream = null;
   if (document.hidden || signedOut) return;
-  const own = (stream = new AbortController());
+  const controller = (stream = new AbortController());
   answers = {};
-  later.clear();
-  windows.postMessage(ME);
-  followed = viewed()[1].join(" ");
+  newerWindows.clear();
+  windows.postMessage(WINDOW_ID);
+  subscribedPaths = currentView()[1].join(" ");
   try {
-    await listen(`problems ${followed}`, take, own);
+    await listen(`problems ${subscribedPaths}`, handleEvent, controller);
   } catch (error) {
-    if (stream !== own) return;
+    if (stream !== controller) return;
     if (error instanceof SignedOut) signedOut = error.message;
-    else failed = error instanceof Refused ? error.message : SILENT;
+    else loadError = error instanceof ApiError ? error.message : NO_RESPONSE;
     draw();
   }
-  if (stream === own) setTimeout(() => stream === own && follow(), 1000);
+  if (stream === controller) setTimeout(() => stream === controller && subscribe(), 1000);
 }
 
 async function open() {
   readRoute();
   if (route.view.startsWith("code=")) {
     const code = route.view.slice("code=".length);
-    // Neither the history nor whoever looks at the screen needs it any more.
+    // Remove the sign-in code from the address bar and the browser history.
     history.replaceState(null, "", "#now");
     readRoute();
     try {
       await signIn(code);
     } catch (error) {
-      // A link that was used before signs nobody out.
+      // Opening an already used link must not end an existing session.
       if (!isSignedIn()) {
-        signedOut = error instanceof SignedOut ? error.message : SILENT;
+        signedOut = error instanceof SignedOut ? error.message : NO_RESPONSE;
         return draw();
       }
     }
   }
-  [failed, signedOut] = ["", ""];
-  // What had the focus may be gone with the view before.
+  [loadError, signedOut] = ["", ""];
+  // The focused element may disappear with the previous view.
   if ($("content").contains(document.activeElement)) $("content").focus();
   scrollTo(0, 0);
   draw();
-  follow();
+  subscribe();
 }
 
-// ---- keys ----
+// ---- keyboard shortcuts ----
 
-const keysAreOn = () => localStorage.getItem(KEYS_OFF) === null;
+const shortcutsEnabled = () => localStorage.getItem(KEYS_OFF) === null;
 
-function pressed(event) {
+function handleKey(event) {
   const typing = event.target.matches("input:not([type=checkbox])");
-  if (typing || event.ctrlKey || event.metaKey || event.altKey || !keysAreOn()) return;
+  if (typing || event.ctrlKey || event.metaKey || event.altKey || !shortcutsEnabled()) return;
   const view = Object.keys(VIEWS)[Number(event.key) - 1];
   if (view) location.hash = to(view);
   else if (event.key === "?") $("keys").showModal();
@@ -147,7 +147,7 @@ function pressed(event) {
 }
 
 $("content").replaceChildren();
-$("on").checked = keysAreOn();
+$("on").checked = shortcutsEnabled();
 $("on").addEventListener("change", event =>
   event.target.checked ? localStorage.removeItem(KEYS_OFF) : localStorage.setItem(KEYS_OFF, "1"));
 $("help").addEventListener("click", () => $("keys").showModal());
@@ -160,17 +160,17 @@ $("skip").addEventListener("click", event => {
   event.preventDefault();
   $("content").focus();
 });
-addEventListener("keydown", pressed);
+addEventListener("keydown", handleKey);
 addEventListener("hashchange", open);
 addEventListener("shown", () => {
   draw();
-  clearTimeout(waiting);
-  // After what is being typed.
-  waiting = setTimeout(() => viewed()[1].join(" ") !== followed && follow(), 250);
+  clearTimeout(debounceTimer);
+  // Wait for a pause in typing.
+  debounceTimer = setTimeout(() => currentView()[1].join(" ") !== subscribedPaths && subscribe(), 250);
 });
 windows.addEventListener("message", event => {
-  later.add(event.data);
-  makeRoom();
+  newerWindows.add(event.data);
+  yieldStream();
 });
-document.addEventListener("visibilitychange", follow);
+document.addEventListener("visibilitychange", subscribe);
 open();

@@ -1,36 +1,36 @@
-// The parts that all views are made of: words, problems, tables.
+// Components shared by all views: text formatting, problem lists and tables.
 import { html, nothing } from "./lit-html/lit-html.js";
 import { repeat } from "./lit-html/directives/repeat.js";
-import { MOST, ROWS, route, show, to } from "./route.js";
+import { MAX_ROWS, ROWS, route, show, to } from "./route.js";
 
-const SIGNS = { critical: "✕", warning: "▲", info: "●" };
+const SYMBOLS = { critical: "✕", warning: "▲", info: "●" };
 const COMMAND = /^(.*: )?((?:smartgw|systemctl|nats|ss|df|top|timedatectl)\b.*)(?<!\.)$/s;
 
-export const clock = { now: 0 }; // by the gateway
+export const clock = { now: 0 }; // the gateway's clock
 
-// ---- words ----
+// ---- formatting ----
 
-export function lasting(seconds) {
+export function formatDuration(seconds) {
   const units = [["d", 86_400], ["h", 3600], ["min", 60], ["s", 1]];
   const [name, size] = units.find(([, size]) => seconds >= size) ?? units[3];
   return `${Math.floor(seconds / size)} ${name}`;
 }
 
-export const since = (begun, end = clock.now) => lasting(Math.max(0, end - Date.parse(begun)) / 1000);
+export const since = (start, end = clock.now) => formatDuration(Math.max(0, end - Date.parse(start)) / 1000);
 // In UTC, as in the log and on the command line.
-export const moment = text => (text ? text.slice(0, 19).replace("T", " ") : "");
-export const hour = time => `${new Date(time).toISOString().slice(11, 19)} UTC`;
-export const counts = some => Object.entries(some).map(([name, count]) => `${count} ${name}`).join(", ");
+export const formatTimestamp = text => (text ? text.slice(0, 19).replace("T", " ") : "");
+export const formatTime = time => `${new Date(time).toISOString().slice(11, 19)} UTC`;
+export const counts = items => Object.entries(items).map(([name, count]) => `${count} ${name}`).join(", ");
 export const plural = (count, word) => `${count.toLocaleString("en")} ${word}${count === 1 ? "" : "s"}`;
 
-export const mark = (severity, word) =>
-  html`<span class=${`mark ${severity}`}><span aria-hidden="true">${SIGNS[severity]}</span> ${word}</span>`;
+export const badge = (severity, word) =>
+  html`<span class=${`mark ${severity}`}><span aria-hidden="true">${SYMBOLS[severity]}</span> ${word}</span>`;
 
-export const state = (wrong, word) => (wrong ? mark("warning", word) : word);
+export const state = (isProblem, word) => (isProblem ? badge("warning", word) : word);
 
 export const link = (text, ...where) => html`<a href=${to(...where)}>${text}</a>`;
 
-// A text that ends in a command, which can be copied where the browser allows it.
+// Renders text that ends in a command, with a copy button if the clipboard is available.
 export function advice(text) {
   const [, before = "", command] = COMMAND.exec(text) ?? [];
   if (!command) return text;
@@ -46,26 +46,26 @@ export function advice(text) {
 
 const SUBJECTS = { app: "apps", host: "hosts", cluster: "clusters" };
 
-function problem(one) {
-  const { subject, resolved_at: end } = one;
-  const times = one.occurrences > 1 ? `, ${one.occurrences} times` : "";
-  return html`<li class=${end ? "" : one.severity}>
-    <h3>${end ? html`<span class="mark">✓ ended</span>` : mark(one.severity, one.severity)} ${one.message}</h3>
-    <p>Since ${moment(one.since)} UTC, for ${since(one.since, end ? Date.parse(end) : clock.now)}${times}. ${end ? nothing : one.effect}</p>
-    ${end ? nothing : html`<p class="next">Next: ${advice(one.next_step)}</p>`}
+function problem(item) {
+  const { subject, resolved_at: end } = item;
+  const times = item.occurrences > 1 ? `, ${item.occurrences} times` : "";
+  return html`<li class=${end ? "" : item.severity}>
+    <h3>${end ? html`<span class="mark">✓ resolved</span>` : badge(item.severity, item.severity)} ${item.message}</h3>
+    <p>Since ${formatTimestamp(item.since)} UTC, for ${since(item.since, end ? Date.parse(end) : clock.now)}${times}. ${end ? nothing : item.effect}</p>
+    ${end ? nothing : html`<p class="next">Next: ${advice(item.next_step)}</p>`}
     <p class="quiet">${subject.kind in SUBJECTS ? html`${link(`See ${subject.name}`, SUBJECTS[subject.kind], subject.name)} · ` : nothing}
-      reported by ${one.gateways.join(", ")} · more in ${one.runbook}</p>
+      reported by ${item.gateways.join(", ")} · runbook: ${item.runbook}</p>
   </li>`;
 }
 
-export const problems = some =>
-  html`<ul class="problems">${repeat(some, one => `${one.id} ${one.subject.kind} ${one.subject.name}`, problem)}</ul>`;
+export const problems = items =>
+  html`<ul class="problems">${repeat(items, item => `${item.id} ${item.subject.kind} ${item.subject.name}`, problem)}</ul>`;
 
 // ---- tables ----
 
-// A column is [head, member, cell]; the cell is the member's value unless a function makes it. With
-// roles, since a phone shows rows as blocks, which are no table to a screen reader.
-const value = (row, [, member, cell]) => (cell ? cell(row) : row[member]) ?? "";
+// A column is [heading, field, cell], where the optional `cell` function renders the value. ARIA roles
+// are explicit because rows display as blocks on phones, which hides the table from screen readers.
+const value = (row, [, field, cell]) => (cell ? cell(row) : row[field]) ?? "";
 
 export function table(caption, columns, rows, sorted = false) {
   return html`<div class="scroll" role="region" tabindex="0" aria-label=${caption}>
@@ -78,36 +78,36 @@ export function table(caption, columns, rows, sorted = false) {
     </table></div>`;
 }
 
-function head([name, member], sorted) {
-  if (!sorted || !member) return html`<th role="columnheader" scope="col">${name}</th>`;
-  const present = route.sort.replace("-", "") === member;
-  const largest = route.sort.startsWith("-");
-  // Once for the largest first, then the smallest, then again what is wrong.
-  const next = !present ? `-${member}` : largest ? member : "";
-  const order = !present ? "none" : largest ? "descending" : "ascending";
+function head([name, field], sorted) {
+  if (!sorted || !field) return html`<th role="columnheader" scope="col">${name}</th>`;
+  const isSorted = route.sort.replace("-", "") === field;
+  const isDescending = route.sort.startsWith("-");
+  // Clicks cycle through descending, ascending and the default order (problems first).
+  const next = !isSorted ? `-${field}` : isDescending ? field : "";
+  const order = !isSorted ? "none" : isDescending ? "descending" : "ascending";
   return html`<th role="columnheader" scope="col" aria-sort=${order}>
     <button class="sort" @click=${() => show({ sort: next })}>${name}
-      <span aria-hidden="true">${present ? (largest ? "▼" : "▲") : ""}</span></button></th>`;
+      <span aria-hidden="true">${isSorted ? (isDescending ? "▼" : "▲") : ""}</span></button></th>`;
 }
 
-// A table with a filter, of which 100 rows are added at a time.
+// A filterable table that loads 100 rows at a time.
 export function list(caption, columns, { rows, found, total }) {
-  const more = found > rows.length && route.rows < MOST;
-  return html`<label>Filter <span class="quiet">(key: f)</span><br>
+  const more = found > rows.length && route.rows < MAX_ROWS;
+  return html`<label>Filter <span class="quiet">(shortcut: f)</span><br>
       <input id="filter" type="search" autocomplete="off" .value=${route.match}
         @input=${event => show({ match: event.target.value, rows: ROWS })}></label>
-    <p class="quiet">${found === total ? `${total.toLocaleString("en")} in all` : `${found.toLocaleString("en")} of ${total.toLocaleString("en")}`}
-      ${found > rows.length ? `, the first ${rows.length} are shown` : ""}</p>
-    ${rows.length ? table(caption, columns, rows, true) : html`<p>There are none.</p>`}
+    <p class="quiet">${found === total ? `${total.toLocaleString("en")} total` : `${found.toLocaleString("en")} of ${total.toLocaleString("en")}`}
+      ${found > rows.length ? `, showing the first ${rows.length}` : ""}</p>
+    ${rows.length ? table(caption, columns, rows, true) : html`<p>No results.</p>`}
     ${more ? html`<p><button @click=${() => show({ rows: route.rows + ROWS })}>Show ${ROWS} more</button></p>` : nothing}`;
 }
 
-// Sorts and filters here what the gateway gives as a whole. `urgent` says which rows come first.
+// Sorts and filters a complete list in the browser. By default, `urgent` rows come first.
 export function pick(rows, columns, urgent = () => false) {
-  const [member, text] = [route.sort.replace("-", ""), route.match.toLowerCase()];
+  const [field, text] = [route.sort.replace("-", ""), route.match.toLowerCase()];
   const order = (a, b) => ((a ?? "") < (b ?? "") ? -1 : Number((a ?? "") > (b ?? "")));
   const found = rows.filter(row => columns.some(([, name]) => String(row[name] ?? "").toLowerCase().includes(text)));
-  if (member) found.sort((a, b) => order(a[member], b[member]) * (route.sort.startsWith("-") ? -1 : 1));
+  if (field) found.sort((a, b) => order(a[field], b[field]) * (route.sort.startsWith("-") ? -1 : 1));
   else found.sort((a, b) => urgent(b) - urgent(a));
   return { rows: found.slice(0, route.rows), found: found.length, total: rows.length };
 }

@@ -1,8 +1,8 @@
-// The address of a view, such as #apps/shop or #hosts?sort=-requests&match=eu. It can be shared.
+// Shareable view URLs, such as #apps/shop or #hosts?sort=-requests&match=eu.
 export const ROWS = 100;
-export const MOST = 1000; // rows of a table, as the API gives them
+export const MAX_ROWS = 1000; // the most rows that the API returns
 
-const TEXTS = ["sort", "match", "host"]; // the last is whose chart is drawn
+const TEXT_PARAMS = ["sort", "match", "host"]; // `host` selects the host shown in the chart
 
 export const route = { view: "now", ids: [], sort: "", match: "", host: "", rows: ROWS };
 
@@ -10,24 +10,24 @@ export const to = (view, ...ids) => `#${[view, ...ids.map(encodeURIComponent)].j
 
 export function readRoute() {
   const [path, query = ""] = location.hash.slice(1).split("?");
-  const [view, ...ids] = path.split("/").map(decoded);
-  const asked = new URLSearchParams(query);
-  const [sort, match, host] = TEXTS.map(name => asked.get(name) ?? "");
-  const rows = Math.min(MOST, Number(asked.get("rows")) || ROWS);
+  const [view, ...ids] = path.split("/").map(safeDecode);
+  const params = new URLSearchParams(query);
+  const [sort, match, host] = TEXT_PARAMS.map(name => params.get(name) ?? "");
+  const rows = Math.min(MAX_ROWS, Number(params.get("rows")) || ROWS);
   Object.assign(route, { view, ids, sort, match, host, rows });
 }
 
-// Changes how the present table is shown. That makes no entry in the history.
+// Updates the current table's options without adding a browser history entry.
 export function show(changes) {
   Object.assign(route, changes);
-  const asked = new URLSearchParams();
-  for (const name of TEXTS) if (route[name]) asked.set(name, route[name]);
-  if (route.rows !== ROWS) asked.set("rows", route.rows);
-  history.replaceState(null, "", `${to(route.view, ...route.ids)}${asked.size ? `?${asked}` : ""}`);
+  const params = new URLSearchParams();
+  for (const name of TEXT_PARAMS) if (route[name]) params.set(name, route[name]);
+  if (route.rows !== ROWS) params.set("rows", route.rows);
+  history.replaceState(null, "", `${to(route.view, ...route.ids)}${params.size ? `?${params}` : ""}`);
   dispatchEvent(new Event("shown"));
 }
 
-function decoded(text) {
+function safeDecode(text) {
   try {
     return decodeURIComponent(text);
   } catch {

@@ -1,210 +1,210 @@
-// The views: each names the answers of the API that it follows, and draws them.
+// Dashboard views. Each view lists the API paths it subscribes to and renders their responses.
 import { html, nothing } from "./lit-html/lit-html.js";
 import {
-  advice, counts, lasting, clock, link, list, mark, moment, pick, plural, problems, since, state, table,
+  advice, counts, formatDuration, clock, link, list, badge, formatTimestamp, pick, plural, problems, since, state, table,
 } from "./parts.js";
-import { MOST, route, show, to } from "./route.js";
+import { MAX_ROWS, route, show, to } from "./route.js";
 import { traffic } from "./traffic.js";
-import { check, drain, renew, steer, suspend } from "./actions.js";
+import { check, drain, renew, rolloutAction, suspend } from "./actions.js";
 
 const e = encodeURIComponent;
-const asked = () => `sort=${e(route.sort)}&match=${e(route.match)}&limit=${route.rows}`;
-const facts = pairs => html`<dl>${pairs.map(([name, value]) =>
+const tableQuery = () => `sort=${e(route.sort)}&match=${e(route.match)}&limit=${route.rows}`;
+const details = pairs => html`<dl>${pairs.map(([name, value]) =>
   value === undefined || value === null || value === "" ? nothing : html`<div><dt>${name}</dt><dd>${value}</dd></div>`)}</dl>`;
 const milliseconds = time => (time === null ? "" : `${time < 10 ? time : Math.round(time)} ms`);
 const section = (title, content) => html`<h3 class="section">${title}</h3>${content}`;
 
-// Problems about one thing.
-const about = (present, kind, name) => {
+// Renders the problems that concern one app, host, cluster or domain.
+const problemsFor = (present, kind, name) => {
   const found = present.filter(({ subject }) => subject.kind === kind && subject.name.split("/").includes(name));
   return found.length ? problems(found) : nothing;
 };
 
 // ---- events and requests ----
 
-// Who made a change, and what was before it, stands in a view of its own.
+// A change's author and previous values are shown in the audit view.
 const EVENTS = [
-  ["Time (UTC)", "time", one => moment(one.time)],
-  ["Event", "text", one => (["change", "replicated_change"].includes(one.kind) ? link(one.text, "changes", "audit") : one.text)],
+  ["Time (UTC)", "time", item => formatTimestamp(item.time)],
+  ["Event", "text", item => (["change", "replicated_change"].includes(item.kind) ? link(item.text, "changes", "audit") : item.text)],
 ];
-const newest = events => events.toReversed().map(one => ({ ...one, key: one.number }));
+const newest = events => events.toReversed().map(item => ({ ...item, key: item.number }));
 const changes = ({ events }) =>
-  section("Last changes", events.length ? table("Last changes", EVENTS, newest(events)) : html`<p>None yet.</p>`);
+  section("Recent changes", events.length ? table("Recent changes", EVENTS, newest(events)) : html`<p>None yet.</p>`);
 
 const REQUESTS = [
-  ["Time (UTC)", "time", one => moment(one.time).slice(11)],
-  ["Status", "status", one => one.status || "no answer"],
-  ["Why", "message"],
-  ["Request", "path", one => `${one.method} ${one.hostname}${one.path}`],
+  ["Time (UTC)", "time", item => formatTimestamp(item.time).slice(11)],
+  ["Status", "status", item => item.status || "no response"],
+  ["Reason", "message"],
+  ["Request", "path", item => `${item.method} ${item.hostname}${item.path}`],
   ["Host", "host_id"],
-  ["Took", "duration_seconds", one => milliseconds(1000 * one.duration_seconds)],
-  ["Request id", "request_id", one => link(one.request_id, "find", one.request_id)],
+  ["Duration", "duration_seconds", item => milliseconds(1000 * item.duration_seconds)],
+  ["Request ID", "request_id", item => link(item.request_id, "find", item.request_id)],
 ];
-const wrong = ({ requests }) => section(
-  "Requests that went wrong",
+const failedRequests = ({ requests }) => section(
+  "Failed requests",
   requests.length
-    ? table("Requests that went wrong", REQUESTS, requests.map(one => ({ ...one, key: `${one.request_id} ${one.time}` })))
-    : html`<p>None lately.</p>`,
+    ? table("Failed requests", REQUESTS, requests.map(item => ({ ...item, key: `${item.request_id} ${item.time}` })))
+    : html`<p>No recent failures.</p>`,
 );
 
 // ---- now ----
 
 function now({ clusters, gateways, healthy, hosts, ready, missing }, events, { history }, { rollouts = [] }, { present, ended }) {
   const severities = ["critical", "warning", "info"]
-    .map(severity => [severity, present.filter(one => one.severity === severity).length])
+    .map(severity => [severity, present.filter(item => item.severity === severity).length])
     .filter(([, count]) => count);
-  const there = clusters.filter(one => !Object.keys(one.unreachable).length).length;
-  const reporting = gateways.filter(one => one.current).length;
-  return html`<h2>${present.length ? severities.map(([severity, count]) => `${count} ${severity}`).join(", ") : "Nothing is wrong."}</h2>
-    <p>${clusters.length ? `${there} of ${plural(clusters.length, "cluster")} · ` : ""}${reporting} of
+  const reachableCount = clusters.filter(item => !Object.keys(item.unreachable).length).length;
+  const reporting = gateways.filter(item => item.current).length;
+  return html`<h2>${present.length ? severities.map(([severity, count]) => `${count} ${severity}`).join(", ") : "No problems."}</h2>
+    <p>${clusters.length ? `${reachableCount} of ${plural(clusters.length, "cluster")} · ` : ""}${reporting} of
       ${plural(gateways.length, "gateway")} · ${healthy} of ${plural(hosts, "host")}${clusters.length > 1 ? " in this cluster" : ""}</p>
-    ${ready ? nothing : html`<p>${mark("critical", `This gateway is not ready: ${missing.join("; ")}`)}</p>`}
+    ${ready ? nothing : html`<p>${badge("critical", `This gateway is not ready: ${missing.join("; ")}`)}</p>`}
     ${problems(present)}
-    ${underWay(rollouts.filter(one => !["complete", "rolled_back"].includes(one.state)))}
-    ${traffic("The last hour of this gateway", history, events.events)}
-    ${ended.length ? section("Ended in the last 10 minutes", problems(ended)) : nothing}
+    ${activeRollouts(rollouts.filter(item => !["complete", "rolled_back"].includes(item.state)))}
+    ${traffic("Traffic on this gateway in the last hour", history, events.events)}
+    ${ended.length ? section("Resolved in the last 10 minutes", problems(ended)) : nothing}
     ${changes(events)}`;
 }
 
 // ---- apps ----
 
-const owned = app => (app.state === null ? "not registered" : app.state);
+const appState = app => (app.state === null ? "not registered" : app.state);
 const APPS = [
   ["App", "app_id", app => link(app.app_id, "apps", app.app_id)],
-  ["State", "state", app => html`${owned(app)} ${app.problem ? mark(app.problem, app.problem) : nothing}`],
+  ["State", "state", app => html`${appState(app)} ${app.problem ? badge(app.problem, app.problem) : nothing}`],
   ["Owner", "owner"],
   ["Hosts", "healthy", app => state(app.healthy < app.hosts, `${app.healthy} of ${app.hosts}`)],
-  ["Requests a minute", "requests"],
+  ["Requests/min", "requests"],
   ["Failed", "failed"],
   ["Median", "median_ms", app => milliseconds(app.median_ms)],
   ["Limit", "limit"],
 ];
 const BY_HOST = [
-  ["Host", "host_id", one => (one.host_id ? link(one.host_id, "hosts", one.host_id) : "elsewhere")],
+  ["Host", "host_id", item => (item.host_id ? link(item.host_id, "hosts", item.host_id) : "other")],
   ["Requests", "requests"],
   ["5xx", "failed"],
-  ["Median", "median_ms", one => milliseconds(one.median_ms)],
-  ["Chart", "chart", one => (one.host_id ? html`<button class="small" aria-pressed=${route.host === one.host_id}
-    aria-label=${`Only this: ${one.host_id}`} @click=${() => show({ host: route.host === one.host_id ? "" : one.host_id })}>Only this</button>` : "")],
+  ["Median", "median_ms", item => milliseconds(item.median_ms)],
+  ["Chart", "chart", item => (item.host_id ? html`<button class="small" aria-pressed=${route.host === item.host_id}
+    aria-label=${`Show only: ${item.host_id}`} @click=${() => show({ host: route.host === item.host_id ? "" : item.host_id })}>Show only</button>` : "")],
 ];
 
-const ROUTES = [["Route", "name"], ["Priority", "priority"], ["Requests", "match"], ["Go to", "to"], ["Plugins", "plugins", one => one.plugins.join(", ")]];
-const UPSTREAMS = [["Upstream", "name"], ["Requests go to", "to"]];
+const ROUTES = [["Route", "name"], ["Priority", "priority"], ["Match", "match"], ["Destination", "to"], ["Plugins", "plugins", item => item.plugins.join(", ")]];
+const UPSTREAMS = [["Upstream", "name"], ["Destination", "to"]];
 
 function rules({ error, routes, found, upstreams, plugins }) {
   if (error) return section("Rules", html`<p>${error.message}</p>`);
-  if (!found && !plugins.length) return section("Rules", html`<p>None: its hosts get all requests.</p>`);
+  if (!found && !plugins.length) return section("Rules", html`<p>No rules. All requests go to the app's hosts.</p>`);
   return section("Rules", html`
-    ${found ? html`<p>The first route that fits a request wins.</p>${table("Routes", ROUTES, routes.map((one, key) => ({ ...one, key })))}` : nothing}
-    ${found > routes.length ? html`<p class="quiet">The first ${routes.length} of ${found}.</p>` : nothing}
+    ${found ? html`<p>The first matching route handles the request.</p>${table("Routes", ROUTES, routes.map((item, key) => ({ ...item, key })))}` : nothing}
+    ${found > routes.length ? html`<p class="quiet">Showing the first ${routes.length} of ${found}.</p>` : nothing}
     ${upstreams.length ? table("Upstreams", UPSTREAMS, upstreams) : nothing}
     ${plugins.length ? html`<p>Plugins for all requests: ${plugins.join(", ")}.</p>` : nothing}`);
 }
 
-function app(registered, { owner }, minute, requests, serving, domains, events, ruled, { present }) {
+function app(registered, { owner }, minute, requests, serving, domains, events, appRules, { present }) {
   const id = route.ids[0];
   const known = registered.error ? {} : registered;
   return html`<h2>${id}</h2>
-    ${about(present, "app", id)}
-    ${facts([
+    ${problemsFor(present, "app", id)}
+    ${details([
       ["State", known.state ?? "not registered"],
       ["Owner", owner],
       ["Hostnames", known.served?.join(", ")],
-      ["Limit", known.limit && `${known.limit} requests of a caller in 60 s`],
+      ["Limit", known.limit && `${known.limit} requests per caller per minute`],
       ["Origins", known.origins?.join(", ")],
       ["Tenant", known.tenant],
-      ["Domains", domains.domains?.length ? domains.domains.map(one => html`${link(one.domain, "names", "domains", id, one.domain)} `) : ""],
-      ["To change it", known.state && suspend(known)],
+      ["Domains", domains.domains?.length ? domains.domains.map(item => html`${link(item.domain, "names", "domains", id, item.domain)} `) : ""],
+      ["Actions", known.state && suspend(known)],
     ])}
-    ${section("Hosts", serving.hosts.length ? table("Hosts", HOSTS.slice(0, 6), serving.hosts) : html`<p>None announces it here.</p>`)}
-    ${rules(ruled)}
-    ${traffic(`The last 15 minutes${route.host ? ` at ${route.host}` : ""}`, minute.history, events.events)}
-    ${section("The last minute", html`
-      <p>${plural(minute.requests, "request")}. Errors of the gateway: ${counts(minute.errors) || "none"}.</p>
-      ${minute.hosts.length ? table("The last minute", BY_HOST, minute.hosts.map(one => ({ ...one, key: `${one.host_id}` }))) : nothing}`)}
-    ${wrong(requests)}
+    ${section("Hosts", serving.hosts.length ? table("Hosts", HOSTS.slice(0, 6), serving.hosts) : html`<p>No host in this cluster announces this app.</p>`)}
+    ${rules(appRules)}
+    ${traffic(`Last 15 minutes${route.host ? ` on ${route.host}` : ""}`, minute.history, events.events)}
+    ${section("Last minute", html`
+      <p>${plural(minute.requests, "request")}. Gateway errors: ${counts(minute.errors) || "none"}.</p>
+      ${minute.hosts.length ? table("Last minute", BY_HOST, minute.hosts.map(item => ({ ...item, key: `${item.host_id}` }))) : nothing}`)}
+    ${failedRequests(requests)}
     ${changes(events)}`;
 }
 
 // ---- hosts ----
 
-const isCalm = host => ["healthy", "drained"].includes(host.state);
+const isNormal = host => ["healthy", "drained"].includes(host.state);
 const reason = host => (host.detail ? `${host.reason} (${host.detail})` : host.reason);
-// Nobody dials a host with tunnels: its address is that of a gateway.
-const where = host => (host.tunnels.length ? `dials in, ${plural(host.tunnels.length, "tunnel")}` : host.address);
+// Tunnel hosts are never dialed, and their address is a gateway's, so show the tunnel count instead.
+const hostAddress = host => (host.tunnels.length ? `dials in, ${plural(host.tunnels.length, "tunnel")}` : host.address);
 const HOSTS = [
   ["Host", "host_id", host => link(host.host_id, "hosts", host.host_id)],
-  ["State", "state", host => state(!isCalm(host), host.state)],
-  ["For", "since", host => since(host.since)],
+  ["State", "state", host => state(!isNormal(host), host.state)],
+  ["Duration", "since", host => since(host.since)],
   ["Reason", "reason", reason],
   ["Apps", "apps", host => host.apps.slice(0, 4).join(", ") + (host.apps.length > 4 ? ", ..." : "")],
-  ["Address", "address", where],
-  ["Requests a minute", "requests"],
+  ["Address", "address", hostAddress],
+  ["Requests/min", "requests"],
   ["5xx", "failed"],
   ["Median", "median_ms", host => milliseconds(host.median_ms)],
 ];
 
 const TUNNELS = [
-  ["Process of this gateway", "replica"],
-  ["For", "since", one => since(one.since)],
-  ["Round trip", "rtt_seconds", one => milliseconds(one.rtt_seconds && 1000 * one.rtt_seconds)],
+  ["Replica", "replica"],
+  ["Duration", "since", item => since(item.since)],
+  ["Round-trip time", "rtt_seconds", item => milliseconds(item.rtt_seconds && 1000 * item.rtt_seconds)],
 ];
 
-function host(one, requests, events, { present }) {
-  const enroll = `smartgw enrollments create ${one.host_id} --key ${one.key}${one.apps.map(id => ` --app ${id}`).join("")}`;
-  return html`<h2>${one.host_id}</h2>
-    ${about(present, "host", one.host_id)}
-    ${facts([
-      ["State", html`${state(!isCalm(one), one.state)}, for ${since(one.since)}: ${reason(one)}`],
-      ["Last proof of its key", one.verified_at ? `${moment(one.verified_at)} UTC` : "never"],
-      ["Address", where(one)],
-      ["Last tunnel ended", one.last_tunnel_end],
-      ["New address", one.pending_address && `${one.pending_address}: ${one.pending_reason}`],
-      ["Apps", one.apps.map(id => html`${link(id, "apps", id)} `)],
-      ["Refused apps", one.refused_apps.map(refused => `${refused.app_id}: ${refused.reason}`).join(", ")],
-      ["Weight", one.weight],
-      ["Region", one.region],
-      ["Version", one.version],
-      ["Key", one.key],
-      ["To enroll it", one.reason === "not_enrolled" ? advice(enroll) : ""],
-      ["To change it", drain(one)],
+function host(item, requests, events, { present }) {
+  const enroll = `smartgw enrollments create ${item.host_id} --key ${item.key}${item.apps.map(id => ` --app ${id}`).join("")}`;
+  return html`<h2>${item.host_id}</h2>
+    ${problemsFor(present, "host", item.host_id)}
+    ${details([
+      ["State", html`${state(!isNormal(item), item.state)}, for ${since(item.since)}: ${reason(item)}`],
+      ["Last verified", item.verified_at ? `${formatTimestamp(item.verified_at)} UTC` : "never"],
+      ["Address", hostAddress(item)],
+      ["Last tunnel closed", item.last_tunnel_end],
+      ["Pending address", item.pending_address && `${item.pending_address}: ${item.pending_reason}`],
+      ["Apps", item.apps.map(id => html`${link(id, "apps", id)} `)],
+      ["Rejected apps", item.refused_apps.map(refused => `${refused.app_id}: ${refused.reason}`).join(", ")],
+      ["Weight", item.weight],
+      ["Region", item.region],
+      ["Version", item.version],
+      ["Key", item.key],
+      ["Enroll", item.reason === "not_enrolled" ? advice(enroll) : ""],
+      ["Actions", drain(item)],
     ])}
-    ${one.tunnels.length ? section("Tunnels", table("Tunnels", TUNNELS, one.tunnels.map((each, key) => ({ ...each, key })))) : nothing}
-    ${wrong(requests)}
+    ${item.tunnels.length ? section("Tunnels", table("Tunnels", TUNNELS, item.tunnels.map((entry, key) => ({ ...entry, key })))) : nothing}
+    ${failedRequests(requests)}
     ${changes(events)}`;
 }
 
 // ---- clusters ----
 
 const CLUSTERS = [
-  ["Cluster", "cluster", one => link(one.cluster, "clusters", one.cluster)],
-  ["State", "state", one => (one.silent ? mark("critical", "does not answer") : one.state)],
+  ["Cluster", "cluster", item => link(item.cluster, "clusters", item.cluster)],
+  ["State", "state", item => (item.silent ? badge("critical", "not responding") : item.state)],
   ["Gateways", "gateways"],
   ["Versions", "versions"],
-  ["Addresses", "addresses", one => one.addresses.join(", ")],
+  ["Addresses", "addresses", item => item.addresses.join(", ")],
 ];
 const GATEWAYS = [
   ["Gateway", "gateway"],
   ["Cluster", "cluster"],
-  ["State", "mode", one => (one.current ? one.mode : mark("warning", "silent"))],
+  ["State", "mode", item => (item.current ? item.mode : badge("warning", "not reporting"))],
   ["Version", "version"],
 ];
 
-function clusterRows({ cluster: own, clusters, gateways }) {
-  // Without a directory there is this one alone.
-  const listed = clusters.length ? clusters : [{ cluster: own, state: "alone", addresses: [], unreachable: {} }];
-  return listed.map(one => {
-    const its = gateways.filter(gateway => gateway.cluster === one.cluster);
+function clusterRows({ cluster: localCluster, clusters, gateways }) {
+  // Without a directory, only the local cluster exists.
+  const listed = clusters.length ? clusters : [{ cluster: localCluster, state: "standalone", addresses: [], unreachable: {} }];
+  return listed.map(item => {
+    const clusterGateways = gateways.filter(gateway => gateway.cluster === item.cluster);
     return {
-      ...one,
-      silent: Object.keys(one.unreachable).length > 0,
-      gateways: its.length ? `${its.filter(gateway => gateway.current).length} of ${its.length} report` : "none reports here",
-      versions: [...new Set(its.map(gateway => gateway.version))].join(", "),
+      ...item,
+      silent: Object.keys(item.unreachable).length > 0,
+      gateways: clusterGateways.length ? `${clusterGateways.filter(gateway => gateway.current).length} of ${clusterGateways.length} reporting` : "none reporting",
+      versions: [...new Set(clusterGateways.map(gateway => gateway.version))].join(", "),
     };
   });
 }
 
-// Who forwards how much to whom.
+// Shows how many requests each cluster forwarded to each other cluster.
 function forwards({ gateways }) {
   const sums = {};
   for (const { cluster, forwards } of gateways) {
@@ -216,229 +216,229 @@ function forwards({ gateways }) {
   const others = [...new Set(Object.values(sums).flatMap(Object.keys))].sort();
   const rows = Object.entries(sums).map(([cluster, row]) => ({ cluster, ...row }));
   const columns = [["From", "cluster"], ...others.map(other => [`To ${other}`, other])];
-  return section("Requests of the last minute that another cluster answered",
+  return section("Requests forwarded to other clusters in the last minute",
     rows.length ? table("Forwarded requests", columns, rows) : html`<p>None.</p>`);
 }
 
 function clusters(found) {
   const rows = clusterRows(found);
   return html`<h2>Clusters</h2>
-    ${list("Clusters", CLUSTERS, pick(rows, CLUSTERS, one => one.silent))}
+    ${list("Clusters", CLUSTERS, pick(rows, CLUSTERS, item => item.silent))}
     ${forwards(found)}`;
 }
 
 function cluster(found, events, { present }) {
   const id = route.ids[0];
-  const one = clusterRows(found).find(({ cluster }) => cluster === id);
-  if (!one) return html`<h2>${id}</h2><p>There is no such cluster in the directory.</p>`;
-  const its = found.gateways.filter(gateway => gateway.cluster === id).map(one => ({ ...one, key: one.gateway }));
+  const item = clusterRows(found).find(({ cluster }) => cluster === id);
+  if (!item) return html`<h2>${id}</h2><p>This cluster is not in the directory.</p>`;
+  const clusterGateways = found.gateways.filter(gateway => gateway.cluster === id).map(item => ({ ...item, key: item.gateway }));
   return html`<h2>${id}</h2>
-    ${about(present, "cluster", id)}
-    ${facts([
-      ["State", one.silent ? mark("critical", "does not answer") : one.state],
-      ["Addresses", one.addresses.map(url => html`${url}${one.unreachable[url] ? `: ${one.unreachable[url]}` : ""}<br>`)],
-      ["Apps that would move without it", advice(`smartgw owner --forecast --remove ${id}`)],
+    ${problemsFor(present, "cluster", id)}
+    ${details([
+      ["State", item.silent ? badge("critical", "not responding") : item.state],
+      ["Addresses", item.addresses.map(url => html`${url}${item.unreachable[url] ? `: ${item.unreachable[url]}` : ""}<br>`)],
+      ["Preview removing this cluster", advice(`smartgw owner --forecast --remove ${id}`)],
     ])}
-    ${section("Gateways", its.length ? table("Gateways", GATEWAYS, its) : html`<p>None reports here.</p>`)}
+    ${section("Gateways", clusterGateways.length ? table("Gateways", GATEWAYS, clusterGateways) : html`<p>No gateways from this cluster report here.</p>`)}
     ${changes(events)}`;
 }
 
 // ---- names ----
 
 const DOMAINS = [
-  ["Domain", "domain", one => link(one.domain, "names", "domains", one.app_id, one.domain)],
-  ["App", "app_id", one => link(one.app_id, "apps", one.app_id)],
-  ["State", "state", one => state(one.mapped && !one.served, one.served ? "served" : `${one.state}, not served`)],
-  ["What to do", "hint"],
+  ["Domain", "domain", item => link(item.domain, "names", "domains", item.app_id, item.domain)],
+  ["App", "app_id", item => link(item.app_id, "apps", item.app_id)],
+  ["State", "state", item => state(item.mapped && !item.served, item.served ? "served" : `${item.state}, not served`)],
+  ["Next step", "hint"],
 ];
 const CERTIFICATES = [
   ["Name", "name"],
-  ["State", "state", one => state(["failing", "missing"].includes(one.state), one.state)],
-  ["Ends in", "not_after", one => (one.not_after ? lasting((Date.parse(one.not_after) - clock.now) / 1000) : "")],
-  ["Next attempt (UTC)", "next_order_at", one => moment(one.next_order_at)],
-  ["What to do", "hint", one => [one.reason, one.hint].filter(Boolean).join(": ")],
-  ["To renew it", "", renew],
+  ["State", "state", item => state(["failing", "missing"].includes(item.state), item.state)],
+  ["Expires in", "not_after", item => (item.not_after ? formatDuration((Date.parse(item.not_after) - clock.now) / 1000) : "")],
+  ["Next attempt (UTC)", "next_order_at", item => formatTimestamp(item.next_order_at)],
+  ["Next step", "hint", item => [item.reason, item.hint].filter(Boolean).join(": ")],
+  ["Actions", "", renew],
 ];
 const ZONES = [["Zone", "zone"], ["Serial", "serial"], ["Records", "records"]];
-const RECORDS = [["Type", "type"], ["Host", "host"], ["Value", "value"], ["What it does", "text"]];
-const SEEN = [["Cluster", "cluster"], ["At (UTC)", "at", one => moment(one.at)], ["Result", "verdict"], ["Why", "reason"], ["Observed", "observed"]];
+const RECORDS = [["Type", "type"], ["Host", "host"], ["Value", "value"], ["Purpose", "text"]];
+const CHECKS = [["Cluster", "cluster"], ["Time (UTC)", "at", item => formatTimestamp(item.at)], ["Result", "verdict"], ["Reason", "reason"], ["Observed", "observed"]];
 
-const tabs = (title, view, kinds) => html`<nav aria-label=${title}>${Object.entries(kinds).map(([name, text], place) =>
-  html`<a href=${to(view, name)} aria-current=${(route.ids[0] ?? (place ? "" : name)) === name ? "page" : nothing}>${text}</a>`)}</nav>`;
+const tabs = (title, view, kinds) => html`<nav aria-label=${title}>${Object.entries(kinds).map(([name, text], index) =>
+  html`<a href=${to(view, name)} aria-current=${(route.ids[0] ?? (index ? "" : name)) === name ? "page" : nothing}>${text}</a>`)}</nav>`;
 
 const KINDS = { domains: "Domains", certificates: "Certificates", zones: "Zones" };
 const kind = () => route.ids[0] ?? "domains";
 const LISTS = {
   domains: ({ domains }) => list("Domains", DOMAINS,
-    pick(domains.map(one => ({ ...one, key: `${one.domain} ${one.app_id}` })), DOMAINS, one => one.mapped && !one.served)),
+    pick(domains.map(item => ({ ...item, key: `${item.domain} ${item.app_id}` })), DOMAINS, item => item.mapped && !item.served)),
   certificates: ({ certificates }) => list("Certificates", CERTIFICATES, pick(
     certificates.toSorted((a, b) => (a.not_after ?? "").localeCompare(b.not_after ?? "")), CERTIFICATES,
-    one => ["failing", "missing"].includes(one.state))),
+    item => ["failing", "missing"].includes(item.state))),
   zones: ({ zones }) => list("Zones", ZONES, pick(zones, ZONES)),
 };
 
 const names = found => html`<h2>Names</h2>
   ${tabs("Names", "names", KINDS)}
   ${found.error ? html`<p>${found.error.message}</p>` : (LISTS[kind()] ?? LISTS.domains)(found)}
-  ${found.next_cursor ? html`<p class="quiet">The first ${MOST} only. Search for others.</p>` : nothing}`;
+  ${found.next_cursor ? html`<p class="quiet">Showing the first ${MAX_ROWS}. Use search to find the rest.</p>` : nothing}`;
 
-const domain = (one, { present }) => html`<h2>${one.domain}</h2>
-  ${about(present, "domain", one.domain)}
-  ${facts([
-    ["App", link(one.app_id, "apps", one.app_id)],
-    ["State", state(one.mapped && !one.served, one.served ? "served" : `${one.state}, not served`)],
-    ["What to do", one.hint],
-    ["Next attempt", one.next_check_at && `${moment(one.next_check_at)} UTC`],
-    ["To look now", check(one)],
+const domain = (item, { present }) => html`<h2>${item.domain}</h2>
+  ${problemsFor(present, "domain", item.domain)}
+  ${details([
+    ["App", link(item.app_id, "apps", item.app_id)],
+    ["State", state(item.mapped && !item.served, item.served ? "served" : `${item.state}, not served`)],
+    ["Next step", item.hint],
+    ["Next attempt", item.next_check_at && `${formatTimestamp(item.next_check_at)} UTC`],
+    ["Actions", check(item)],
   ])}
-  ${section(`Any one of these records in ${one.zone} proves it`, table("Records", RECORDS, one.expected.map(each => ({ ...each, key: `${each.type} ${each.name}` }))))}
-  ${section("What was seen", table("What was seen", SEEN, Object.entries(one.checks).map(([cluster, seen]) => ({ cluster, ...seen }))))}`;
+  ${section(`Add any of these records to ${item.zone} to verify the domain`, table("Records", RECORDS, item.expected.map(entry => ({ ...entry, key: `${entry.type} ${entry.name}` }))))}
+  ${section("Check results", table("Check results", CHECKS, Object.entries(item.checks).map(([cluster, result]) => ({ cluster, ...result }))))}`;
 
 // ---- changes ----
 
 const CHANGES = [
-  ["Time (UTC)", "time", one => link(moment(one.time), "changes", "audit", one.request_id)],
+  ["Time (UTC)", "time", item => link(formatTimestamp(item.time), "changes", "audit", item.request_id)],
   ["Change", "action"],
-  ["Of", "subject"],
-  ["By", "author"],
-  ["At", "gateway"],
+  ["Resource", "subject"],
+  ["Author", "author"],
+  ["Gateway", "gateway"],
 ];
-const COMPARED = [["Member", "name"], ["Before", "before"], ["After", "after"]];
-const LOGS = { events: "Events of this gateway", audit: "Who changed what", rollouts: "Rollouts" };
+const DIFF_COLUMNS = [["Field", "name"], ["Before", "before"], ["After", "after"]];
+const LOGS = { events: "Gateway events", audit: "Audit log", rollouts: "Rollouts" };
 
-const changed = content => html`<h2>Changes</h2>${tabs("Changes", "changes", LOGS)}${content}`;
-const log = ({ events, found }) => changed(list("Events", EVENTS, { ...pick(newest(events), EVENTS), found, total: found }));
-const audit = ({ changes, found }) => changed(list("Changes", CHANGES,
-  { rows: changes.map((one, place) => ({ ...one, key: `${one.request_id} ${found - place}` })), found, total: found }));
+const changesLayout = content => html`<h2>Changes</h2>${tabs("Changes", "changes", LOGS)}${content}`;
+const log = ({ events, found }) => changesLayout(list("Events", EVENTS, { ...pick(newest(events), EVENTS), found, total: found }));
+const audit = ({ changes, found }) => changesLayout(list("Changes", CHANGES,
+  { rows: changes.map((item, index) => ({ ...item, key: `${item.request_id} ${found - index}` })), found, total: found }));
 
-// Members of members stand for themselves.
+// Flattens nested objects into [path, value] pairs.
 const flat = (value, name) => (value !== null && typeof value === "object" && !Array.isArray(value)
-  ? Object.entries(value).flatMap(([inner, one]) => flat(one, name ? `${name} ${inner}` : inner))
-  : [[name, Array.isArray(value) ? value.map(one => (typeof one === "object" ? JSON.stringify(one) : one)).join(", ") : `${value ?? ""}`]]);
+  ? Object.entries(value).flatMap(([inner, item]) => flat(item, name ? `${name} ${inner}` : inner))
+  : [[name, Array.isArray(value) ? value.map(item => (typeof item === "object" ? JSON.stringify(item) : item)).join(", ") : `${value ?? ""}`]]);
 
-function compared({ before, after }) {
+function diffRows({ before, after }) {
   const [old, now] = [before, after].map(state => new Map(flat(state ?? {}, "")));
   return [...new Set([...old.keys(), ...now.keys()])]
     .map(name => ({ name, before: old.get(name) ?? "", after: now.get(name) ?? "" }))
-    .filter(one => one.before !== one.after && !["etag", "updated_at"].includes(one.name));
+    .filter(item => item.before !== item.after && !["etag", "updated_at"].includes(item.name));
 }
 
-const change = ({ changes }) => html`<h2>${[...new Set(changes.map(one => `${one.action} of ${one.subject}`))].join(", ")}</h2>
-  ${changes.map(one => html`
-    ${facts([["At", `${moment(one.time)} UTC, at ${one.gateway}`], ["By", one.author], ["Request id", one.request_id]])}
-    ${one.truncated ? html`<p>It is too large to be kept here. The audit log has it.</p>` : table("Before and after", COMPARED, compared(one))}`)}`;
+const change = ({ changes }) => html`<h2>${[...new Set(changes.map(item => `${item.action} of ${item.subject}`))].join(", ")}</h2>
+  ${changes.map(item => html`
+    ${details([["Time", `${formatTimestamp(item.time)} UTC, on ${item.gateway}`], ["Author", item.author], ["Request ID", item.request_id]])}
+    ${item.truncated ? html`<p>This change is too large to show here. See the audit log file.</p>` : table("Before and after", DIFF_COLUMNS, diffRows(item))}`)}`;
 
 // ---- search ----
 
 const URL_PARTS = /^(?:[a-z][\w+.-]*:\/\/|\/\/)?(?:[^/?#]*@)?([^/?#]*)([^#]*)/i;
 const STEPS = [["Step", "step"], ["Result", "result"]];
-const ATTEMPTS = [["Cluster", "cluster"], ["Hosts", "hosts", one => one.hosts.map(host => html`${link(host.host_id, "hosts", host.host_id)} `)], ["Note", "note"]];
+const ATTEMPTS = [["Cluster", "cluster"], ["Hosts", "hosts", item => item.hosts.map(host => html`${link(host.host_id, "hosts", host.host_id)} `)], ["Note", "note"]];
 
-function requested(text) {
+function explainPath(text) {
   const [, host, path] = URL_PARTS.exec(text.trim());
   return `explain?host=${e(host || "-")}&path=${e(path.startsWith("/") ? path.replace(/[^!-~]+/g, e) : "/")}`;
 }
 
 function verdict({ outcome, status, reason, detail, attempts }) {
-  if (outcome === "served") return "A host of this cluster answers.";
-  if (outcome === "forwarded") return `The request is sent on to ${attempts[0].cluster}.`;
-  if (outcome === "preflight") return "The gateway answers 204, since it is a preflight.";
-  if (outcome === "api") return "The API of the gateway answers.";
-  return html`${mark("critical", `${status} ${reason}`)}: ${detail}`;
+  if (outcome === "served") return "A host in this cluster serves the request.";
+  if (outcome === "forwarded") return `The request is forwarded to ${attempts[0].cluster}.`;
+  if (outcome === "preflight") return "The gateway responds with 204 because this is a CORS preflight.";
+  if (outcome === "api") return "The gateway's API serves the request.";
+  return html`${badge("critical", `${status} ${reason}`)}: ${detail}`;
 }
 
-const explained = (one, present) => section("A request to it now", html`<p>${verdict(one)}</p>
-  ${one.app_id ? html`<p>App: ${link(one.app_id, "apps", one.app_id)}</p>${about(present, "app", one.app_id)}` : nothing}
-  ${about(present, "domain", one.hostname)}
-  ${table("Steps", STEPS, one.steps.map((each, number) => ({ ...each, key: number })))}
-  ${one.attempts.length ? table("Who is asked, in this order", ATTEMPTS, one.attempts.map(each =>
-    ({ ...each, key: `${each.role} ${each.cluster}`, note: each.circuit_open ? "set aside, for it keeps failing" : "" }))) : nothing}`);
+const explanationSection = (item, present) => section("How a request is routed now", html`<p>${verdict(item)}</p>
+  ${item.app_id ? html`<p>App: ${link(item.app_id, "apps", item.app_id)}</p>${problemsFor(present, "app", item.app_id)}` : nothing}
+  ${problemsFor(present, "domain", item.hostname)}
+  ${table("Steps", STEPS, item.steps.map((entry, number) => ({ ...entry, key: number })))}
+  ${item.attempts.length ? table("Attempts, in order", ATTEMPTS, item.attempts.map(entry =>
+    ({ ...entry, key: `${entry.role} ${entry.cluster}`, note: entry.circuit_open ? "circuit open after repeated failures" : "" }))) : nothing}`);
 
 function find(explanation, host, { requests = [] }, registered, { apps = [] }, overview, { present }) {
   const text = route.ids[0] ?? "";
   const known = [
     ...(host.error ? [] : [link(`Host ${text}: ${host.state}`, "hosts", text)]),
-    ...(registered.error && !apps.some(one => one.app_id === text) ? [] : [link(`App ${text}`, "apps", text)]),
-    ...overview.clusters.filter(one => one.cluster === text).map(() => link(`Cluster ${text}`, "clusters", text)),
-    ...overview.gateways.filter(one => one.gateway === text).map(one => link(`Gateway ${text} of ${one.cluster}`, "clusters", one.cluster)),
+    ...(registered.error && !apps.some(item => item.app_id === text) ? [] : [link(`App ${text}`, "apps", text)]),
+    ...overview.clusters.filter(item => item.cluster === text).map(() => link(`Cluster ${text}`, "clusters", text)),
+    ...overview.gateways.filter(item => item.gateway === text).map(item => link(`Gateway ${text} of ${item.cluster}`, "clusters", item.cluster)),
   ];
   const isHostname = !explanation.error && (explanation.app_id || /[./]/.test(text));
-  const similar = apps.filter(one => one.app_id !== text);
+  const similar = apps.filter(item => item.app_id !== text);
   return html`<h2>${text}</h2>
-    ${requests.length ? wrong({ requests }) : nothing}
-    ${known.map(one => html`<p>${one}</p>`)}
-    ${isHostname ? explained(explanation, present) : nothing}
-    ${requests.length || known.length || isHostname ? nothing : html`<p>Nothing is known of it: it is no app, host,
-      cluster or gateway, and no request with this id went wrong lately at this gateway.</p>`}
-    ${similar.length ? section("Apps with this text", html`<p>${similar.map(one => html`${link(one.app_id, "apps", one.app_id)} `)}</p>`) : nothing}`;
+    ${requests.length ? failedRequests({ requests }) : nothing}
+    ${known.map(item => html`<p>${item}</p>`)}
+    ${isHostname ? explanationSection(explanation, present) : nothing}
+    ${requests.length || known.length || isHostname ? nothing : html`<p>No results. This does not match an app, host,
+      cluster or gateway, or the ID of a request that recently failed on this gateway.</p>`}
+    ${similar.length ? section("Matching apps", html`<p>${similar.map(item => html`${link(item.app_id, "apps", item.app_id)} `)}</p>`) : nothing}`;
 }
 
 // ---- rollouts ----
 
-const stage = one => state(one.reason, one.state.replace("_", " "));
-const records = ({ records, record_count }, most) =>
-  records.slice(0, most).join(", ") + (record_count > most ? ` and ${record_count - most} more` : "");
+const stage = item => state(item.reason, item.state.replace("_", " "));
+const records = ({ records, record_count }, maxShown) =>
+  records.slice(0, maxShown).join(", ") + (record_count > maxShown ? ` and ${record_count - maxShown} more` : "");
 const ROLLOUTS = [
-  ["Rollout", "id", one => link(one.id, "changes", "rollouts", one.id)],
+  ["Rollout", "id", item => link(item.id, "changes", "rollouts", item.id)],
   ["State", "state", stage],
-  ["Wave", "wave", one => `${one.wave} of ${one.waves}`],
-  ["Changes", "records", one => records(one, 2)],
-  ["By", "author"],
-  ["Made (UTC)", "created_at", one => moment(one.created_at)],
+  ["Wave", "wave", item => `${item.wave} of ${item.waves}`],
+  ["Changes", "records", item => records(item, 2)],
+  ["Author", "author"],
+  ["Created (UTC)", "created_at", item => formatTimestamp(item.created_at)],
 ];
 const WAVES = [
   ["Gateway", "gateway"],
-  ["From wave", "wave"],
-  ["Callers with the new rules", "callers", one => html`<progress aria-hidden="true" max="100" value=${one.callers}></progress> ${one.callers} %`],
-  ["Answer", "status", one => html`${state(["refused", "silent"].includes(one.status), one.status)} ${one.error}`],
+  ["First wave", "wave"],
+  ["Callers with the new rules", "callers", item => html`<progress aria-hidden="true" max="100" value=${item.callers}></progress> ${item.callers} %`],
+  ["Status", "status", item => html`${state(["refused", "silent"].includes(item.status), item.status)} ${item.error}`],
 ];
-const SIDES = [
-  ["Rules", "side"],
+const VARIANTS = [
+  ["Rules", "variant"],
   ["Requests", "requests"],
-  ["Went wrong", "errors", one => `${one.errors} (${((100 * one.errors) / (one.requests || 1)).toFixed(1)} %)`],
+  ["Errors", "errors", item => `${item.errors} (${((100 * item.errors) / (item.requests || 1)).toFixed(1)} %)`],
 ];
 
-const underWay = some => (some.length ? section("Rollouts under way", table("Rollouts under way", ROLLOUTS, some)) : nothing);
-const rollouts = found => changed(list("Rollouts", ROLLOUTS, pick(found.rollouts, ROLLOUTS)));
+const activeRollouts = items => (items.length ? section("Rollouts in progress", table("Rollouts in progress", ROLLOUTS, items)) : nothing);
+const rollouts = found => changesLayout(list("Rollouts", ROLLOUTS, pick(found.rollouts, ROLLOUTS)));
 
-function rollout(one) {
-  const { approvals, promote_after: pause } = one.strategy;
-  const sides = Object.entries(one.traffic ?? {}).map(([side, count]) => ({ side, ...count }));
-  return html`<h2>Rollout ${one.id}</h2>
-    ${facts([
-      ["State", html`${stage(one)}, for ${since(one.changed_at)}`],
-      ["Why", one.reason],
-      ["Wave", `${one.wave} of ${one.waves}`],
-      ["Goes on by itself", pause !== null && one.state === "paused" ? `after ${lasting(pause)} and ${one.strategy.min_requests} requests under the new rules` : ""],
-      ["Changes", records(one, 20)],
-      ["By", one.author],
-      ["Note", one.note],
-      ["Approvals", approvals ? `${one.approved_by.length} of ${approvals} ${one.approved_by.join(", ")}` : ""],
-      ["Led by", one.leader],
-      ...one.actions.map(act => [`To ${act} it`, steer(one, act)]),
-      ["To undo it", one.state === "complete" ? advice(`smartgw rollback ${one.generation}`) : ""],
+function rollout(item) {
+  const { approvals, promote_after: pause } = item.strategy;
+  const variants = Object.entries(item.traffic ?? {}).map(([variant, count]) => ({ variant, ...count }));
+  return html`<h2>Rollout ${item.id}</h2>
+    ${details([
+      ["State", html`${stage(item)}, for ${since(item.changed_at)}`],
+      ["Reason", item.reason],
+      ["Wave", `${item.wave} of ${item.waves}`],
+      ["Automatic promotion", pause !== null && item.state === "paused" ? `after ${formatDuration(pause)} and ${item.strategy.min_requests} requests under the new rules` : ""],
+      ["Changes", records(item, 20)],
+      ["Author", item.author],
+      ["Note", item.note],
+      ["Approvals", approvals ? `${item.approved_by.length} of ${approvals} ${item.approved_by.join(", ")}` : ""],
+      ["Leader", item.leader],
+      ...item.actions.map(verb => [verb[0].toUpperCase() + verb.slice(1), rolloutAction(item, verb)]),
+      ["Roll back", item.state === "complete" ? advice(`smartgw rollback ${item.generation}`) : ""],
     ])}
-    ${sides.length ? section("Requests in this wave", table("Requests in this wave", SIDES, sides)) : nothing}
-    ${section("Gateways", table("Gateways", WAVES, one.gateways))}`;
+    ${variants.length ? section("Requests in this wave", table("Requests in this wave", VARIANTS, variants)) : nothing}
+    ${section("Gateways", table("Gateways", WAVES, item.gateways))}`;
 }
 
-// ---- all ----
+// ---- view selection ----
 
 const event = id => `events?match=${e(id)}&last=8`;
 
 // Returns [title, paths, draw, drawsErrors]: `draw` gets the answers for the paths, and the problems.
-export function viewed() {
+export function currentView() {
   const [id, ...more] = route.ids;
   const text = id ?? "";
   switch (route.view) {
     case "apps":
       return id === undefined
-        ? ["Apps", [`overview/apps?${asked()}`], found => html`<h2>Apps</h2>${list("Apps", APPS, { ...found, rows: found.apps })}`]
+        ? ["Apps", [`overview/apps?${tableQuery()}`], found => html`<h2>Apps</h2>${list("Apps", APPS, { ...found, rows: found.apps })}`]
         : [id, [`apps/${e(id)}`, `discovery/owner?app=${e(id)}`, `traffic/${e(id)}${route.host ? `?host=${e(route.host)}` : ""}`, `requests?app=${e(id)}`,
             `overview/hosts?app=${e(id)}`, `domains?app_id=${e(id)}`, event(id), `apps/${e(id)}/routes`], app, true];
     case "hosts":
       return id === undefined
-        ? ["Hosts", [`overview/hosts?${asked()}`], found => html`<h2>Hosts</h2>${list("Hosts", HOSTS, { ...found, rows: found.hosts })}`]
+        ? ["Hosts", [`overview/hosts?${tableQuery()}`], found => html`<h2>Hosts</h2>${list("Hosts", HOSTS, { ...found, rows: found.hosts })}`]
         : [id, [`hosts/${e(id)}`, `requests?host=${e(id)}`, event(id)], host];
     case "clusters":
       return id === undefined
@@ -446,7 +446,7 @@ export function viewed() {
         : [id, ["overview/clusters", event(id)], cluster];
     case "names":
       if (more.length === 2) return [more[1], [`apps/${e(more[0])}/domains/${e(more[1])}`], domain];
-      return ["Names", [{ certificates: "certificates", zones: `dns/zones?limit=${MOST}` }[id] ?? `domains?limit=${MOST}`], names, true];
+      return ["Names", [{ certificates: "certificates", zones: `dns/zones?limit=${MAX_ROWS}` }[id] ?? `domains?limit=${MAX_ROWS}`], names, true];
     case "changes":
       if (id === "rollouts") return more.length ? [`Rollout ${more[0]}`, [`rollouts/${e(more[0])}`], rollout] : ["Changes", ["rollouts"], rollouts];
       if (more.length) return ["Change", [`changes/${e(more[0])}`], change];
@@ -454,7 +454,7 @@ export function viewed() {
         ? ["Changes", [`changes?match=${e(route.match)}&limit=${route.rows}`], audit]
         : ["Changes", [`events?match=${e(route.match)}&last=${route.rows}`], log];
     case "find":
-      return [text, [requested(text), `hosts/${e(text)}`, `requests?id=${e(text)}`, `apps/${e(text)}`,
+      return [text, [explainPath(text), `hosts/${e(text)}`, `requests?id=${e(text)}`, `apps/${e(text)}`,
         `overview/apps?match=${e(text)}&limit=10`, "overview/clusters"], find, true];
     default:
       return ["Now", ["overview/clusters", "events?last=8", "traffic", "rollouts"], now];
