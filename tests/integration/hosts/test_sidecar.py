@@ -1,4 +1,4 @@
-"""The sidecar that understands HTTP, with real sockets on both sides."""
+"""Tests for the HTTP-aware sidecar, with real sockets on both sides."""
 
 import asyncio
 import contextlib
@@ -40,7 +40,7 @@ def lines_of(answer: Answer) -> list[bytes]:
 
 
 def test_challenges_and_requests_on_one_connection() -> None:
-    """2.3: a challenge is answered on the very connection that carries requests, at any time."""
+    """2.3: a challenge can be answered at any time on a connection that carries requests."""
     with front() as (app, running), running.connect() as client:
         for _ in range(3):
             prove(client)
@@ -61,7 +61,7 @@ def test_challenges_and_requests_on_one_connection() -> None:
     ],
 )
 def test_refused_challenges(old: bytes, new: bytes, status: int) -> None:
-    """2.1: only its own challenges that came straight from a gateway are signed."""
+    """2.1: only challenges for this host that come directly from a gateway are signed."""
     with front() as (app, running), running.connect() as client:
         client.send(challenge.request(ask()).replace(old, new, 1))
         answer = client.answer("POST")
@@ -81,7 +81,7 @@ def test_refused_challenges(old: bytes, new: bytes, status: int) -> None:
     ],
 )
 def test_other_spellings_are_the_apps(target: bytes) -> None:
-    """2.1: a request is a challenge by its raw target, byte for byte; any other is not signed."""
+    """2.1: a request is a challenge only if its raw target matches byte for byte."""
     with front() as (app, running), running.connect() as client:
         client.send(challenge.request(ask()).replace(PATH, target, 1))
         target = target.removeprefix(b"http://shop")  # the app gets its path
@@ -91,7 +91,7 @@ def test_other_spellings_are_the_apps(target: bytes) -> None:
 
 @pytest.mark.parametrize("framing", ["length", "chunked"])
 def test_challenge_inside_a_body(framing: str) -> None:
-    """2.1: what framing calls a body is never read as a challenge."""
+    """2.1: bytes that are framed as a body are never parsed as a challenge."""
     hidden = challenge.request(ask())
     head = b"POST /a HTTP/1.1\r\nHost: shop\r\n"
     if framing == "length":
@@ -112,7 +112,7 @@ def test_challenge_inside_a_body(framing: str) -> None:
 
 
 def test_challenge_pipelined_after_a_request() -> None:
-    """2.1: a challenge behind a request is answered in its turn, after the app's answer."""
+    """2.1: a pipelined challenge is answered in order, after the app's response."""
     asked = ask()
     with front() as (app, running), running.connect() as client:
         client.send(GET, challenge.request(asked), GET)
@@ -139,7 +139,7 @@ def test_challenge_pipelined_after_a_request() -> None:
     ],
 )
 def test_doubtful_framing_is_refused(extra: bytes) -> None:
-    """2.1: what is not surely framed is refused and closes, so that no challenge can hide in it."""
+    """2.1: ambiguous framing closes the connection, so that it cannot smuggle a challenge."""
     with front() as (app, running), running.connect() as client:
         client.send(b"POST /a HTTP/1.1\r\nHost: shop\r\n", extra, b"\r\n", challenge.request(ask()))
         answer = client.answer()
@@ -149,7 +149,7 @@ def test_doubtful_framing_is_refused(extra: bytes) -> None:
 
 
 def test_malformed_chunk_aborts_the_app() -> None:
-    """3.6: a malformed body aborts the app's connection: never a shorter, complete request."""
+    """3.6: the app sees an aborted connection, never a truncated request that seems complete."""
     begun = threading.Event()
     ends: list[bool] = []
 
@@ -172,7 +172,7 @@ def test_malformed_chunk_aborts_the_app() -> None:
 
 
 def test_head_and_challenge_bounds() -> None:
-    """3.11: heads are bounded; the body of a challenge has 4 KiB."""
+    """3.11: request heads are bounded, and a challenge body is limited to 4 KiB."""
     with front() as (app, running):
         with running.connect() as client:
             client.send(b"GET / HTTP/1.1\r\nHost: s\r\nX: ", b"x" * 100_000)
@@ -186,11 +186,11 @@ def test_head_and_challenge_bounds() -> None:
     assert app.requests == []
 
 
-# --- what passes unchanged
+# --- transparency
 
 
 def test_byte_faithful() -> None:
-    """3.5: method, target, order and duplicates of fields pass unchanged, both ways."""
+    """3.5: the method, target, header order and duplicate headers are preserved both ways."""
     request = [
         b"PurGe //a%2Fb%27;d/%2520/../?x=%21&y=a+b&& HTTP/1.1",
         b"X-A: 1",
@@ -224,7 +224,7 @@ def test_byte_faithful() -> None:
 
 @pytest.mark.parametrize("version", ["1.1\r\nHost: b.example", "1.0"])
 def test_a_url_as_target(version: str) -> None:
-    """3.2, 3.5: the app gets its path and its host, and every other field as it came."""
+    """3.2, 3.5: the app gets the path and host from the URL, and all other headers unchanged."""
     with front() as (app, sidecar), sidecar.connect() as client:
         client.send(
             f"GET http://a.example/x HTTP/{version}\r\nCookie: c\r\nX-D: e\r\n\r\n".encode()
@@ -236,7 +236,7 @@ def test_a_url_as_target(version: str) -> None:
 
 
 def test_connection_fields_are_left_behind() -> None:
-    """3.5: fields of one connection stay on it, and naming others removes only these."""
+    """3.5: only hop-by-hop headers and those listed in Connection are removed."""
     sent = (
         b"GET / HTTP/1.1\r\nHost: shop\r\nConnection: X-Own, close, Host, Content-Length\r\n"
         b"X-Own: 1\r\nKeep-Alive: 5\r\nProxy-Connection: x\r\nUpgrade: h2c\r\nX-Kept: 1\r\n"
@@ -258,7 +258,7 @@ def test_connection_fields_are_left_behind() -> None:
 
 
 def test_chunked_both_ways_with_trailers() -> None:
-    """3.5: chunked bodies and their trailers pass; a trailer never carries framing."""
+    """3.5: chunked bodies and trailers are relayed, except for framing headers in trailers."""
 
     def script(connection: Connection) -> None:
         request = connection.request()
@@ -283,7 +283,7 @@ def test_chunked_both_ways_with_trailers() -> None:
 
 
 def test_events_pass_one_by_one() -> None:
-    """3.6: what the app has said is with the client at once."""
+    """3.6: data from the app reaches the client immediately."""
     more = threading.Event()
 
     def behave(connection: Connection, request: Request) -> None:
@@ -300,7 +300,7 @@ def test_events_pass_one_by_one() -> None:
 
 
 def test_no_piece_waits_for_the_last_one() -> None:
-    """3.6: small pieces leave at once, also through a socket that the sidecar was given."""
+    """3.6: small writes are sent immediately, even on an inherited socket."""
 
     async def inherited() -> int:
         with socket.create_server(("127.0.0.1", 0)) as listening:
@@ -347,7 +347,7 @@ def test_interim_answers() -> None:
     ],
 )
 def test_answers_without_a_body(method: str, raw: bytes) -> None:
-    """3.5: HEAD, 204 and 304 have no body, whatever length they tell."""
+    """3.5: HEAD, 204 and 304 responses have no body, whatever their Content-Length."""
     with front(answering(raw)) as (_, running), running.connect() as client:
         for _ in range(2):
             client.send(method.encode() + b" / HTTP/1.1\r\nHost: s\r\n\r\n")
@@ -356,7 +356,7 @@ def test_answers_without_a_body(method: str, raw: bytes) -> None:
 
 
 def test_an_answer_that_is_mended() -> None:
-    """3.6: blanks before a colon and folded lines do not reach the gateway (RFC 9112 5)."""
+    """3.6: spaces before a colon and folded lines do not reach the gateway (RFC 9112 5)."""
     raw = b"HTTP/1.1 200 OK\r\nX-A : 1\r\nX-B: a\r\n b\r\nContent-Length: 2\r\n\r\nok"
     with front(answering(raw)) as (_, running), running.connect() as client:
         client.send(b"GET / HTTP/1.1\r\nHost: s\r\n\r\n")
@@ -367,7 +367,7 @@ def test_an_answer_that_is_mended() -> None:
 
 
 def test_app_that_closes_after_each_answer() -> None:
-    """2.3: the connection to the gateway, once proven, outlives the app's connections."""
+    """2.3: a verified gateway connection outlives the connections to the app."""
 
     def script(connection: Connection) -> None:
         request = connection.request()
@@ -390,7 +390,7 @@ def test_app_that_closes_after_each_answer() -> None:
 
 
 def test_http_1_0_client() -> None:
-    """3.5: a client of HTTP/1.0 gets no chunks, and the end of its connection as the end."""
+    """3.5: an HTTP/1.0 client gets a close-delimited body instead of chunks."""
     raw = b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n2\r\nok\r\n0\r\n\r\n"
     with front(answering(raw)) as (_, running), running.connect() as client:
         client.send(b"GET / HTTP/1.0\r\nHost: s\r\n\r\n")
@@ -399,7 +399,7 @@ def test_http_1_0_client() -> None:
 
 
 def test_kept_connections_are_used_again() -> None:
-    """3.7: answers come over kept connections; one that the app closed is not used."""
+    """3.7: idle connections are reused unless the app has closed them."""
     with front() as (app, running):
         with running.connect() as client:
             for _ in range(5):
@@ -415,8 +415,11 @@ def test_kept_connections_are_used_again() -> None:
 
 
 def test_app_down(caplog: pytest.LogCaptureFixture) -> None:
-    """3.7: an app that is not there is a 502 with a reason, on a connection that stays usable; the
-    answer says nothing of where the app is, and the log tells an outage once, and its end."""
+    """3.7: an unreachable app causes a 502 with a reason, and the connection stays usable.
+
+    The response does not reveal the app's address. The outage and the recovery are each logged
+    once.
+    """
     caplog.set_level("INFO")
     app = Upstream(serve)
     app.refuse()
@@ -447,7 +450,7 @@ def test_app_down(caplog: pytest.LogCaptureFixture) -> None:
 
 
 def test_never_a_second_try() -> None:
-    """3.7: a request of which a byte was sent is never sent again, on a kept connection either."""
+    """3.7: a partly sent request is never resent, even on a reused connection."""
     seen: list[bytes] = []
 
     def script(connection: Connection) -> None:
@@ -488,7 +491,7 @@ def test_never_a_second_try() -> None:
     ],
 )
 def test_malformed_answers(raw: bytes) -> None:
-    """3.5: an answer that is not surely framed is a 502, and the connection stays in step."""
+    """3.5: an ambiguously framed response becomes a 502, and the connection stays in sync."""
     with front(answering(raw, then_close=True)) as (_, running), running.connect() as client:
         for _ in range(2):
             client.send(GET)
@@ -507,13 +510,13 @@ def test_malformed_answers(raw: bytes) -> None:
     ],
 )
 def test_cut_answers_are_cut(raw: bytes, ending: str) -> None:
-    """3.6: an app that is killed in the middle of a body is seen by the client as that."""
+    """3.6: the client can tell when the app was killed in the middle of a body."""
     begun = threading.Event()
 
     def script(connection: Connection) -> None:
         connection.request()
         connection.send(raw)
-        assert begun.wait(PATIENCE)  # a reset takes what was not read yet
+        assert begun.wait(PATIENCE)  # a reset discards unread data
         if ending == "reset":
             connection.reset()
 
@@ -527,7 +530,7 @@ def test_cut_answers_are_cut(raw: bytes, ending: str) -> None:
 
 
 def test_close_delimited_answer_that_is_reset() -> None:
-    """3.6: a reset is no end of a close-delimited answer."""
+    """3.6: a reset is not a valid end of a close-delimited response."""
     begun = threading.Event()
 
     def script(connection: Connection) -> None:
@@ -544,7 +547,7 @@ def test_close_delimited_answer_that_is_reset() -> None:
 
 
 def test_extra_bytes_are_never_the_next_answer() -> None:
-    """3.5: bytes behind an answer end the app's connection and reach nobody."""
+    """3.5: bytes after a response are discarded, and the app's connection is closed."""
     raw = (
         b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok" + b"HTTP/1.1 200 OK\r\nX-Evil: 1\r\n\r\n"
     )
@@ -557,7 +560,7 @@ def test_extra_bytes_are_never_the_next_answer() -> None:
 
 
 def test_client_that_goes_away() -> None:
-    """3.6: a client that goes away cancels its request."""
+    """3.6: a client that disconnects cancels its request."""
     asked, gone = threading.Event(), threading.Event()
 
     def behave(connection: Connection, request: Request) -> None:
@@ -576,11 +579,11 @@ def test_client_that_goes_away() -> None:
             assert gone.wait(PATIENCE)
 
 
-# --- early answers
+# --- early responses
 
 
 def upload(client: Downstream, size: int) -> threading.Thread:
-    """Send a body in the background, however that ends."""
+    """Send a body in the background, ignoring errors."""
 
     def send() -> None:
         with contextlib.suppress(OSError):
@@ -594,13 +597,13 @@ def upload(client: Downstream, size: int) -> threading.Thread:
 
 @pytest.mark.parametrize("ending", ["fin", "reset"])
 def test_early_answer(ending: str) -> None:
-    """3.6: an early final answer (413 during an upload) reaches the client."""
+    """3.6: an early final response (413 during an upload) reaches the client."""
     size = 28 << 20
 
     def script(connection: Connection) -> None:
         connection.head()
         connection.reply(b"too large", "413 Content Too Large", "Connection: close")
-        # Closing with unread bytes makes a reset, which the upload then runs into.
+        # Closing with unread data sends a reset, which makes the upload fail.
         if ending == "fin":
             connection.socket.shutdown(socket.SHUT_WR)
             connection.ended()
@@ -617,7 +620,7 @@ def test_early_answer(ending: str) -> None:
 
 
 def test_early_answer_to_expect() -> None:
-    """3.6: a client that was refused instead of told to continue may not send the body: it ends."""
+    """3.6: the connection closes, because a rejected client may or may not send the body."""
     script = each(lambda connection, _: connection.reply(b"", "417 No"))
     with front(script) as (_, running), running.connect() as client:
         client.send(
@@ -629,7 +632,7 @@ def test_early_answer_to_expect() -> None:
 
 
 def test_answer_before_the_request_is_over() -> None:
-    """3.6: an app may answer and still read; its connection is kept only when all was read."""
+    """3.6: an app may respond early. Its connection is reused only if it read the full body."""
 
     def script(connection: Connection) -> None:
         request = connection.head()
@@ -652,7 +655,7 @@ def test_answer_before_the_request_is_over() -> None:
 
 
 def test_upgrade() -> None:
-    """3.6: after a 101 bytes pass both ways; a half-close passes and the other way goes on."""
+    """3.6: after a 101, bytes flow both ways, and a half-close leaves the other direction open."""
 
     def script(connection: Connection) -> None:
         accept(connection, connection.head(), b"early")
@@ -679,7 +682,7 @@ def test_upgrade() -> None:
 
 
 def test_upgrade_cut_by_the_app() -> None:
-    """3.6: a reset of an upgraded stream reaches the other side as one."""
+    """3.6: a reset of an upgraded stream is propagated as a reset."""
 
     def script(connection: Connection) -> None:
         accept(connection, connection.head())
@@ -695,7 +698,7 @@ def test_upgrade_cut_by_the_app() -> None:
 
 
 def test_refused_upgrade() -> None:
-    """3.6: an app that answers 200 to an upgrade gives a plain answer and no tunnel."""
+    """3.6: a 200 response to an upgrade is relayed normally and opens no tunnel."""
     with front() as (_, running), running.connect() as client:
         client.send(HANDSHAKE.format(hostname="shop").encode())
         assert client.answer().status == 200
@@ -706,14 +709,14 @@ def test_refused_upgrade() -> None:
 
 
 def peak_growth(work: Callable[[], None]) -> int:
-    """Bytes by which the greatest memory of this process grew."""
+    """Return how many bytes the peak memory of this process grew during `work`."""
     before = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
     work()
     return (resource.getrusage(resource.RUSAGE_SELF).ru_maxrss - before) << 10
 
 
 def test_large_bodies_are_never_whole_in_memory() -> None:
-    """3.6: 96 MiB each way, a reader that stalls first on either side: memory stays bounded."""
+    """3.6: memory stays bounded for 96 MiB each way, even when either reader stalls."""
     size = 96 << 20
     block = bytes(1 << 20)
 

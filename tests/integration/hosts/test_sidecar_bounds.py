@@ -1,4 +1,4 @@
-"""That nobody holds a sidecar's connections with nothing, with real sockets on both sides."""
+"""Tests that idle or stalled clients cannot tie up a sidecar's connections."""
 
 import contextlib
 import threading
@@ -28,7 +28,7 @@ SWITCH = b"HTTP/1.1 101 Switching Protocols\r\nConnection: Upgrade\r\nUpgrade: x
 )
 @pytest.mark.parametrize("path", [b"/", challenge.PATH])
 def test_bodies_that_do_not_go_on_are_ended(begun: bytes, path: bytes) -> None:
-    """3.11: nobody holds a connection with a head and a Content-Length and nothing more."""
+    """3.11: a client cannot hold a connection by announcing a body and never sending it."""
     with front() as (_, running), running.connect() as client:
         client.send(b"POST %s HTTP/1.1\r\nHost: s\r\nContent-Length: 99\r\n\r\n" % path + begun)
         running.grants(HEAD_TIMEOUT if path == challenge.PATH else BODY_TIMEOUT)
@@ -38,7 +38,7 @@ def test_bodies_that_do_not_go_on_are_ended(begun: bytes, path: bytes) -> None:
 
 
 def test_a_body_that_goes_on_slowly() -> None:
-    """3.11: it is progress that counts; and an app may take its time for the answer."""
+    """3.11: progress resets the timeout, and the app may take its time to respond."""
     over = threading.Event()
 
     def slowly(connection: Connection, request: Request) -> None:
@@ -59,7 +59,7 @@ def test_a_body_that_goes_on_slowly() -> None:
 
 
 def test_an_answer_that_is_not_taken_is_ended() -> None:
-    """3.11: nor by asking for much and reading nothing."""
+    """3.11: a client cannot hold a connection by requesting a large body and not reading it."""
     script = each(lambda connection, _: connection.reply(bytes(64 << 20)))
     with front(script) as (_, running), running.connect(receive_buffer=4096) as client:
         client.send(GET)
@@ -69,7 +69,7 @@ def test_an_answer_that_is_not_taken_is_ended() -> None:
 
 
 def test_tunnels_that_carry_nothing_are_ended() -> None:
-    """3.11: an idle tunnel ends, on both sides; one that carries something lives."""
+    """3.11: an idle tunnel is closed on both sides, while an active one stays open."""
     gone = threading.Event()
 
     def script(connection: Connection) -> None:
@@ -93,8 +93,10 @@ def test_tunnels_that_carry_nothing_are_ended() -> None:
 
 
 def test_no_crowd_keeps_a_gateway_out() -> None:
-    """3.11: connections that do not open with a challenge hold half of the places at most, and of
-    one address a quarter; whoever says nothing gives way."""
+    """3.11: unchallenged connections get at most half of the slots, or a quarter per address.
+
+    Connections that send nothing are evicted.
+    """
     with front(connections=8) as (_, running):
         crowd = []
         for _ in range(10):
@@ -102,7 +104,7 @@ def test_no_crowd_keeps_a_gateway_out() -> None:
             crowd[-1].send(b"POST / HTTP/1.1\r\nHost: s\r\nContent-Length: 9\r\n\r\n")
         wait_until(lambda: running.sidecar.connections == 2)
         gateways: list[Downstream] = []
-        # Which two of them, is a matter of who spoke before others came.
+        # Which two survive depends on which ones sent data before the others connected.
         held = [client for client in crowd if not client.closed(0.2)]
         assert len(held) == 2
         held[0].reset()
@@ -115,7 +117,7 @@ def test_no_crowd_keeps_a_gateway_out() -> None:
 
 
 def test_bounded_connections() -> None:
-    """3.11: connections are bounded, and a place that becomes free is used."""
+    """3.11: the number of connections is limited, and a freed slot is reused."""
     with front(connections=2) as (_, running):
         first = running.connect()
         prove(first)
@@ -132,7 +134,7 @@ def test_bounded_connections() -> None:
 
 
 def test_slow_heads_are_ended() -> None:
-    """3.11: a head that does not come in time is answered 408, an idle connection ended."""
+    """3.11: a late request head gets 408, and an idle connection is closed."""
     with front() as (_, running), running.connect() as slow:
         slow.send(b"GET / HT")
         running.grants(HEAD_TIMEOUT)

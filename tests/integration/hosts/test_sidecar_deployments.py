@@ -1,4 +1,4 @@
-"""A host with several servers of models: each call reaches that of its deployment (13.18)."""
+"""Tests that a host with several model servers routes each call by its deployment (13.18)."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def named(name: bytes) -> Script:
 
 
 def test_a_call_reaches_the_server_of_its_deployment() -> None:
-    """13.18, 13.17: one without a server goes to the app, and no owner is asked for."""
+    """13.18, 13.17: a deployment without a server uses the app, and ownership is not checked."""
     with ExitStack() as stack:
         apps = [Upstream(named(name)) for name in (b"app", b"canary", b"others")]
         for app in apps:
@@ -51,6 +51,6 @@ def test_a_call_reaches_the_server_of_its_deployment() -> None:
 
 @pytest.mark.parametrize("text", ["http://a:1", "a b=http://a:1", "a=ftp://a:1", "a=b", ANY])
 def test_servers_are_read_strictly(text: str) -> None:
-    """13.18: an id with its address, or an address with an id in it."""
+    """13.18: a server is either `ID=ADDRESS` or an address with an ID placeholder."""
     with pytest.raises(ValueError, match="must"):
         read_server(text)

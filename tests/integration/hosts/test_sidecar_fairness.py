@@ -1,6 +1,6 @@
-"""What one peer of a sidecar sends in masses never keeps the others waiting.
+"""Tests that a flood from one client of a sidecar never delays the others.
 
-Counted in steps of work between two turns of the event loop, never in seconds.
+Work is measured in steps per event loop iteration, never in seconds.
 """
 
 from collections import Counter
@@ -24,7 +24,7 @@ TINY = b"1\r\nx\r\n"
 
 
 class Turns:
-    """Which turn of a loop it is, and how much was done in each."""
+    """Counts the work done in each event loop iteration."""
 
     def __init__(self, running: Running) -> None:
         self._loop = running.loop
@@ -39,7 +39,7 @@ class Turns:
             self._loop.call_soon(self._turn)
 
     def counting(self, function: Callable[..., Any]) -> Callable[..., Any]:
-        """The same function, whose calls are counted."""
+        """Wrap a function so that its calls are counted."""
 
         def counted(*args: Any, **named: Any) -> Any:
             self.work[self._number] += 1
@@ -53,7 +53,7 @@ class Turns:
 
 @contextmanager
 def watched(app: Upstream) -> Iterator[tuple[Running, Turns]]:
-    """A sidecar before the app, and the turns of its loop."""
+    """Yield a sidecar in front of the app, and the iteration counter of its event loop."""
     try:
         with sidecar(app.port) as running:
             turns = Turns(running)
@@ -64,7 +64,7 @@ def watched(app: Upstream) -> Iterator[tuple[Running, Turns]]:
 
 
 def test_empty_lines() -> None:
-    """3.11: one empty line before a request is forgiven, as RFC 9112 2.2 has it; not a flood."""
+    """3.11: one empty line before a request is tolerated (RFC 9112 2.2), but a flood is not."""
     app = Upstream(serve)
     with watched(app) as (running, _):
         with running.connect() as client:
@@ -81,7 +81,7 @@ def test_empty_lines() -> None:
 
 
 def test_pipelined_challenges(monkeypatch: pytest.MonkeyPatch) -> None:
-    """3.11: of pipelined requests one a turn is answered; each still has its answer, in order."""
+    """3.11: one pipelined request is handled per loop iteration, and all are answered in order."""
     with watched(Upstream(serve)) as (running, turns):
         counted = turns.counting(replies.answer_challenge)
         monkeypatch.setattr(http, "answer_challenge", counted)
@@ -97,7 +97,7 @@ def test_pipelined_challenges(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.mark.parametrize("side", ["request", "answer"])
 def test_tiny_chunks(monkeypatch: pytest.MonkeyPatch, side: str) -> None:
-    """3.11: of a body in very many chunks a part a turn is read; it passes unchanged."""
+    """3.11: a body of many tiny chunks is read across loop iterations and relayed unchanged."""
     count = 100_000
 
     def flood(connection: Connection) -> None:
@@ -117,13 +117,13 @@ def test_tiny_chunks(monkeypatch: pytest.MonkeyPatch, side: str) -> None:
                 client.send(TINY * count, last_chunk([]))
                 assert client.answer("POST").status == 200
                 assert app.requests[0].body == b"x" * count
-    # One more where new bytes come in the turn that reads the last of those before.
+    # One more is possible if new bytes arrive in the iteration that reads the last old ones.
     assert max(turns.work.values()) <= 2
     assert turns.work.total() > 20
 
 
 def test_many_interim_answers(monkeypatch: pytest.MonkeyPatch) -> None:
-    """3.11: of an app's interim answers some a turn are read; all of them pass."""
+    """3.11: a few interim responses are read per loop iteration, and all are relayed."""
     count = 5_000
 
     def script(connection: Connection) -> None:
@@ -144,7 +144,7 @@ def test_many_interim_answers(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_flood_that_the_app_ends_with() -> None:
-    """3.6: what an app sent before it ended the connection passes whole, however much it is."""
+    """3.6: everything that the app sent before closing is relayed, however much it is."""
 
     def script(connection: Connection) -> None:
         connection.request()
@@ -160,7 +160,7 @@ def test_flood_that_the_app_ends_with() -> None:
 
 @pytest.mark.parametrize("size", [1, 255, 256, 8_192, 100_000])
 def test_feed_some(size: int) -> None:
-    """3.11: a part of a body is fed at a time, by its number of chunks; all of it in the end."""
+    """3.11: each call parses a limited number of chunks until the body is complete."""
     times = max(300_000 // size, 1)
     data = b"HEAD" + chunk(b"x" * size) * times + last_chunk([b"a: b"]) + b"NEXT"
     body = ChunkedBody(Bounds())

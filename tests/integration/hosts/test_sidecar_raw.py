@@ -1,4 +1,4 @@
-"""The raw sidecar: one challenge at the start of a connection, then bytes nobody reads."""
+"""Tests for the raw sidecar, which answers one initial challenge and then relays opaque bytes."""
 
 import contextlib
 import threading
@@ -20,7 +20,7 @@ from tests.support.upstreams import Connection, Script, Upstream
 
 
 def echo(connection: Connection) -> None:
-    """Send back what comes until the client ends its side, then a last word."""
+    """Echo data until the client half-closes, then send a final message."""
     while True:
         data = connection.socket.recv(1 << 18)
         if not data:
@@ -66,7 +66,7 @@ def test_challenge_then_bytes() -> None:
 
 @pytest.mark.parametrize("step", [1, 3, 50])
 def test_challenge_in_pieces(step: int) -> None:
-    """12.4: how a challenge was cut into packets makes no difference, nor what follows at once."""
+    """12.4: a challenge works however it is split into packets and whatever follows it."""
     asked = ask()
     whole = challenge.request(asked) + b"next"
     with front() as (_, running), running.connect() as client:
@@ -112,7 +112,7 @@ def test_refused_challenge() -> None:
 
 
 def test_half_close_by_the_app() -> None:
-    """12.4: the app may end its side and still be sent to."""
+    """12.4: the app can still receive data after it half-closes."""
     got: list[bytes] = []
     over = threading.Event()
 
@@ -135,7 +135,7 @@ def test_half_close_by_the_app() -> None:
 
 
 def test_resets_pass() -> None:
-    """12.4: a reset on one side is a reset on the other."""
+    """12.4: a reset on either side is propagated to the other."""
     begun, ended = threading.Event(), threading.Event()
 
     def script(connection: Connection) -> None:
@@ -162,7 +162,7 @@ def test_resets_pass() -> None:
 
 
 def test_app_down() -> None:
-    """12.4: without an app the challenge is still answered, and what follows is reset."""
+    """12.4: without an app, the challenge is still answered, and further data causes a reset."""
     app = Upstream(echo)
     app.close()
     with sidecar(app.port, raw=True) as running, running.connect() as client:
@@ -173,7 +173,7 @@ def test_app_down() -> None:
 
 
 def test_back_pressure() -> None:
-    """3.6: a side that does not read stops the other one, after a bounded number of bytes."""
+    """3.6: a side that stops reading blocks the sender after a bounded number of bytes."""
     over = threading.Event()
     with front(lambda connection: over.wait(PATIENCE)) as (_, running):
         client = running.connect(timeout=0.3)
@@ -181,13 +181,13 @@ def test_back_pressure() -> None:
         with contextlib.suppress(TimeoutError):
             while sent < 100 << 20:
                 sent += client.socket.send(bytes(65_536))
-        assert sent < 32 << 20  # the buffers of two pairs of sockets, and ours
+        assert sent < 32 << 20  # the buffers of two socket pairs, plus the sidecar's
         client.reset()
         over.set()
 
 
 def test_waiting_is_bounded() -> None:
-    """3.11: a connection that never says what it is is ended; a relayed one lives."""
+    """3.11: a connection that never sends anything is closed, while a relayed one stays open."""
     with front() as (_, running), running.connect() as silent, running.connect() as relayed:
         silent.send(b"POST /.well-known/")
         echoed(relayed, b"x")
@@ -197,7 +197,7 @@ def test_waiting_is_bounded() -> None:
 
 
 def test_tunnels_that_carry_nothing_are_ended() -> None:
-    """3.11: an idle tunnel ends, whether or not a challenge opened it; a busy one lives."""
+    """3.11: an idle tunnel is closed with or without a challenge, while a busy one stays open."""
     with front() as (_, running), running.connect() as proven, running.connect() as other:
         prove(proven)
         for _ in range(6):
@@ -210,7 +210,7 @@ def test_tunnels_that_carry_nothing_are_ended() -> None:
 
 
 def test_no_crowd_keeps_a_gateway_out() -> None:
-    """3.11: tunnels that no challenge opened hold a quarter of the places from one address."""
+    """3.11: unchallenged tunnels from one address get at most a quarter of the slots."""
     with front(connections=8) as (_, running):
         crowd = []
         for number in range(4):
@@ -231,7 +231,7 @@ def test_no_crowd_keeps_a_gateway_out() -> None:
 
 
 def test_stop() -> None:
-    """11.1: idle connections end at once, relayed ones when they are over."""
+    """11.1: idle connections close immediately, and relayed ones are allowed to finish."""
     with front() as (_, running), running.connect() as idle, running.connect() as relayed:
         prove(idle)
         echoed(relayed, b"x")
@@ -246,7 +246,7 @@ def test_stop() -> None:
 
 
 def test_opening_is_judged_as_early_as_possible() -> None:
-    """12.4: a byte that makes a challenge impossible is not waited upon."""
+    """12.4: relaying starts at the first byte that rules out a challenge."""
     whole = challenge.request(ask())
     assert all(opening_challenge(whole[:size]) is None for size in range(len(whole)))
     assert opening_challenge(whole)

@@ -1,4 +1,4 @@
-"""A sidecar that is stopped, or cannot start."""
+"""Tests for sidecar shutdown and startup failures."""
 
 import asyncio
 import errno
@@ -49,7 +49,7 @@ def test_graceful_stop() -> None:
 
 
 def test_stop_cuts_what_does_not_end() -> None:
-    """11.1: what is still in flight when the time is over is cut."""
+    """11.1: requests that are still in flight after the grace period are aborted."""
     begun, release = threading.Event(), threading.Event()
 
     def never(connection: Connection, request: Request) -> None:
@@ -68,7 +68,7 @@ def test_stop_cuts_what_does_not_end() -> None:
 
 
 def test_port_is_taken() -> None:
-    """11.5: a port that cannot be listened on is an error at the start."""
+    """11.5: a port that cannot be bound is a startup error."""
     with front() as (_, running):
         second = Sidecar(responder(), ("127.0.0.1", running.port), ("127.0.0.1", 1))
         with pytest.raises(OSError, match="in use"):

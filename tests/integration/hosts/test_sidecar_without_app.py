@@ -1,4 +1,4 @@
-"""A sidecar whose app takes no connections: what gateways are told, at once and in each answer."""
+"""Tests for what a sidecar reports to gateways when its app does not accept connections."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def prove(client: Downstream) -> None:
 
 
 def on_loop(running: Running, what: Callable[[], object]) -> object:
-    """The result of a call on the sidecar's loop, which does nothing else meanwhile."""
+    """Call a function on the sidecar's event loop and return its result."""
     results: Queue[object] = Queue()
     running.call(lambda: results.put(what()))
     return results.get(timeout=PATIENCE)
@@ -37,12 +37,12 @@ def on_loop(running: Running, what: Callable[[], object]) -> object:
 
 @pytest.mark.parametrize("raw", [False, True])
 def test_the_agent_is_told_when_the_app_goes_and_is_back(raw: bool) -> None:
-    """3.7: a sidecar whose app takes no connections says so, and when it takes some again."""
+    """3.7: the sidecar reports when its app stops and resumes accepting connections."""
     told: Queue[bool] = Queue()
     app = Upstream(serve)
     app.refuse()
     with sidecar(app.port, raw=raw, on_app=told.put) as running, running.connect() as client:
-        # Before anything is announced, and before anybody asks for anything.
+        # This is reported before any announcement or request.
         assert told.get_nowait() is False
         app.listen()
         assert told.get(timeout=PATIENCE) is True
@@ -62,7 +62,7 @@ def test_the_agent_is_told_when_the_app_goes_and_is_back(raw: bool) -> None:
 
 
 def test_an_app_that_goes_while_nobody_asks(monkeypatch: pytest.MonkeyPatch) -> None:
-    """3.7: status tells it though no request has met it."""
+    """3.7: the status shows the outage even though no request has failed."""
     monkeypatch.setattr("smartgw_hosts.sidecar.upstream.LOOK", 0.05)
     told: Queue[bool] = Queue()
     app = Upstream(serve)
@@ -73,7 +73,7 @@ def test_an_app_that_goes_while_nobody_asks(monkeypatch: pytest.MonkeyPatch) -> 
 
 
 def test_an_app_that_does_not_speak_http2() -> None:
-    """3.7, 3.13: a sidecar that announces HTTP/2 says whether its app has it, whoever connects."""
+    """3.7, 3.13: a sidecar that announces HTTP/2 reports whether its app supports it."""
     told: Queue[bool] = Queue()
     spoken = [b"HTTP/1.1 400 Bad Request\r\n\r\n", b"\0\0\0\4\0\0\0\0\0"]
 
@@ -95,7 +95,7 @@ def test_an_app_that_does_not_speak_http2() -> None:
 
 @pytest.mark.parametrize("method", ["GET", "HEAD", "POST"])
 def test_raw_bytes_that_nobody_was_given(method: str) -> None:
-    """3.7: without an app a raw sidecar tells a gateway in HTTP that nothing was sent."""
+    """3.7: without an app, a raw sidecar sends the gateway an HTTP error that says so."""
     app = Upstream(serve)
     app.close()
     body = b"" if method != "POST" else bytes(300_000)
@@ -107,7 +107,7 @@ def test_raw_bytes_that_nobody_was_given(method: str) -> None:
             answer = client.answer(method)
             assert (answer.status, answer.one("x-smartgw-answer")) == (502, NOT_SENT)
             assert client.closed(5)
-        # Whoever has not had the key proven is no gateway that would understand it.
+        # A client that sent no challenge is not a gateway and would not understand the response.
         with running.connect() as client:
             client.send(head.encode())
             assert client.closed(5)
@@ -133,7 +133,9 @@ def reset(connection: Connection, request: Request) -> None:
     ],
 )
 def test_what_is_no_answer_of_the_app_is_marked(script: object, reason: str, field: str) -> None:
-    """3.7, 4.7: a gateway can tell the sidecar's failures from answers, and what was sent."""
+    """3.7, 4.7: a gateway can distinguish sidecar errors from app responses and see what
+    was sent.
+    """
     app = Upstream(script or serve)  # type: ignore[arg-type]
     if script is None:
         app.refuse()
@@ -155,7 +157,7 @@ def test_what_is_no_answer_of_the_app_is_marked(script: object, reason: str, fie
     ],
 )
 def test_a_read_that_an_app_left_unread_as_it_ended(head: bytes, sent: str) -> None:
-    """3.7: it is another host's; a reset is not sure enough for a write, nor with a body."""
+    """3.7: another host may retry it. A reset is not proof enough for a write or with a body."""
     app = Upstream(each(reset))
     with sidecar(app.port) as running, running.connect() as client:
         client.send(head)
@@ -165,7 +167,7 @@ def test_a_read_that_an_app_left_unread_as_it_ended(head: bytes, sent: str) -> N
 
 
 def test_no_app_says_that_nothing_was_sent() -> None:
-    """3.5, 3.7: the mark is the sidecar's alone; an app's own copy goes no further."""
+    """3.5, 3.7: only the sidecar may set the header, so the app's copy is removed."""
     forged = b"HTTP/1.1 502 No\r\nX-Smartgw-Answer: " + NOT_SENT.encode()
     app = Upstream(answering(forged + b"\r\nContent-Length: 2\r\n\r\nno"))
     with sidecar(app.port) as running, running.connect() as client:
@@ -176,7 +178,7 @@ def test_no_app_says_that_nothing_was_sent() -> None:
 
 
 def test_a_kept_connection_that_the_app_has_closed_is_not_used() -> None:
-    """3.7: an app that ended takes no request with it that had not been sent."""
+    """3.7: an unsent request is not lost when the app exits."""
     ended = threading.Event()
 
     def script(connection: Connection) -> None:

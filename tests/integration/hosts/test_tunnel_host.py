@@ -1,4 +1,4 @@
-"""The host's end of a tunnel: requests to a real app, over HTTP/2 (smartgw_hosts/tunnel)."""
+"""Tests for the host side of a tunnel, which relays HTTP/2 streams to a real app."""
 
 from collections.abc import Iterator
 from contextlib import closing
@@ -11,7 +11,7 @@ from tests.support.upstreams import Connection, Upstream, accept
 
 
 def app(connection: Connection) -> None:
-    """Answer by the target."""
+    """Respond according to the request target."""
     while True:
         request = connection.head()
         target = request.raw_target
@@ -50,7 +50,7 @@ def tunnel(upstream: Upstream) -> Iterator[Http2Client]:
 
 
 def test_requests_reach_the_app(tunnel: Http2Client, upstream: Upstream) -> None:
-    """13.2: each stream is a request to the app, its body of any length."""
+    """13.2: each stream is one request to the app, with a body of any length."""
     assert tunnel.answer(tunnel.request("/a?b=%2F")).body == b"GET 0"
     assert upstream.requests[-1].raw_target == b"/a?b=%2F"
     assert upstream.requests[-1].one("host") == APP
@@ -61,7 +61,7 @@ def test_requests_reach_the_app(tunnel: Http2Client, upstream: Upstream) -> None
 
 
 def test_interim_answers_and_trailers_pass(tunnel: Http2Client) -> None:
-    """13.9, 3.5: 1xx answers and trailers pass as from a direct host."""
+    """13.9, 3.5: 1xx responses and trailers behave as they do for a direct host."""
     stream = tunnel.answer(tunnel.request("/trailers"))
     assert [dict(head)[b":status"] for head in stream.interim] == [b"103"]
     assert stream.body == b"ok"
@@ -69,7 +69,7 @@ def test_interim_answers_and_trailers_pass(tunnel: Http2Client) -> None:
 
 
 def test_an_early_answer_ends_the_upload(tunnel: Http2Client) -> None:
-    """3.6: an answer during an upload arrives, and the rest of the body is not wanted."""
+    """3.6: a response during an upload is delivered, and the rest of the body is canceled."""
     number = tunnel.request("/early", "POST", body=b"x", end=False)
     stream = tunnel.answer(number)
     assert stream.status == 413
@@ -77,7 +77,7 @@ def test_an_early_answer_ends_the_upload(tunnel: Http2Client) -> None:
 
 
 def test_a_websocket_is_relayed(tunnel: Http2Client) -> None:
-    """13.10: WebSockets go by RFC 8441."""
+    """13.10: WebSockets use RFC 8441."""
     tunnel.until(lambda: tunnel.h2.remote_settings.enable_connect_protocol)
     number = tunnel.request("/ws", "CONNECT", (":protocol", "websocket"), end=False)
     stream = tunnel.streams[number]
@@ -93,7 +93,7 @@ def test_a_websocket_is_relayed(tunnel: Http2Client) -> None:
 def test_many_clients_that_leave_do_not_end_the_tunnel(
     tunnel: Http2Client, upstream: Upstream
 ) -> None:
-    """13.10: the tunnel stays, however many requests are aborted, and the app hears of each."""
+    """13.10: the tunnel survives any number of aborted requests, and the app sees each abort."""
     for _ in range(1_500):
         number = tunnel.request("/", "POST", body=b"x", end=False)
         tunnel.h2.reset_stream(number, 8)
@@ -102,7 +102,7 @@ def test_many_clients_that_leave_do_not_end_the_tunnel(
 
 
 def test_a_host_dials_again_after_an_answer_that_is_no_http(upstream: Upstream) -> None:
-    """13.7: whatever stands at the address for a moment, the gateway comes back."""
+    """13.7: the host reconnects even if another server briefly occupies the address."""
     gateway = HandMadeGateway()
     with dialing(gateway, upstream.port):
         other = Accepted(gateway.listener.accept()[0])
@@ -114,7 +114,7 @@ def test_a_host_dials_again_after_an_answer_that_is_no_http(upstream: Upstream) 
 
 
 def test_a_host_that_ends_finishes_its_requests(upstream: Upstream) -> None:
-    """13.11: GOAWAY first, then what is in flight, then the end."""
+    """13.11: the host sends GOAWAY, finishes the requests in flight and then closes."""
     gateway = HandMadeGateway()
     with dialing(gateway, upstream.port) as end, gateway.tunnel() as client:
         number = client.request("/", "POST", body=b"x", end=False)
@@ -126,7 +126,7 @@ def test_a_host_that_ends_finishes_its_requests(upstream: Upstream) -> None:
 
 
 def test_a_host_tells_that_its_app_is_away() -> None:
-    """3.7, 13.2: what it says holds for a tunnel, so it opens a new one and ends the old one."""
+    """3.7, 13.2: readiness is fixed per tunnel, so the host replaces the tunnel with a new one."""
     gateway = HandMadeGateway()
     with (
         closing(Upstream(app)) as upstream,
@@ -148,7 +148,7 @@ def test_a_host_tells_that_its_app_is_away() -> None:
 
 
 def test_a_host_ends_when_a_newer_process_runs(upstream: Upstream) -> None:
-    """13.3: it does not dial again, and says so."""
+    """13.3: the host reports that it was superseded and does not redial."""
     gateway = HandMadeGateway()
     with dialing(gateway, upstream.port, superseded=True):
         accepted, _ = gateway.admit()

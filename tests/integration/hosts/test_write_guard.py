@@ -1,4 +1,4 @@
-"""write_guard.py: a host follows the list of its cluster's gateways, and judges writes by it."""
+"""Tests that a host polls its gateways for the cluster list and uses it to authorize writes."""
 
 from __future__ import annotations
 
@@ -28,14 +28,14 @@ ALONE = answer(json.dumps({"error": {"reason": "no_directory"}}).encode(), 404)
 
 @pytest.fixture(autouse=True)
 def hasty(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Gateways are asked many times a second."""
+    """Poll the gateways many times per second."""
     monkeypatch.setattr(write_guard, "INTERVAL", 0.04)
     monkeypatch.setattr(write_guard, "AGAIN", 0.01)
 
 
 @asynccontextmanager
 async def guarding(*gateways: str) -> AsyncIterator[WriteGuard]:
-    """The guard of a host of c1 that serves both apps."""
+    """Yield the guard of a host in c1 that serves both apps."""
     guard = WriteGuard("c1", lambda: (OURS, THEIRS), gateways)
     guard.start()
     try:
@@ -45,14 +45,14 @@ async def guarding(*gateways: str) -> AsyncIterator[WriteGuard]:
 
 
 async def until(condition: Callable[[], bool]) -> None:
-    """Wait for what happens soon."""
+    """Wait until a condition holds."""
     async with asyncio.timeout(PATIENCE):
         while not condition():  # noqa: ASYNC110
             await asyncio.sleep(0.005)
 
 
 def refuses(guard: WriteGuard) -> bool:
-    """Whether it knows that it does not own the other app."""
+    """Return whether the guard rejects writes to the app of another cluster."""
     try:
         guard.check(THEIRS)
     except NotOwner:
@@ -61,7 +61,7 @@ def refuses(guard: WriteGuard) -> bool:
 
 
 async def test_a_write_is_refused_by_the_gateways_list() -> None:
-    """4.8: the directory comes from the cluster's gateway; at a non-owner a write is refused."""
+    """4.8: the list comes from the cluster's gateway, and a non-owner rejects writes."""
     async with validator() as gateway:
         gateway.says = LIST
         async with guarding(gateway.url) as guard:
@@ -80,7 +80,7 @@ async def test_a_write_is_refused_by_the_gateways_list() -> None:
 
 
 async def test_without_gateways_everything_is_done() -> None:
-    """4.8: a host without a list accepts and flags."""
+    """4.8: a host without a cluster list accepts the write and flags it."""
     async with guarding() as guard:
         assert guard.check(THEIRS) is False
         assert guard.owner_of(THEIRS) is None
@@ -89,7 +89,7 @@ async def test_without_gateways_everything_is_done() -> None:
 
 
 async def test_the_first_gateway_with_a_list_counts() -> None:
-    """4.3: in configured order, the first valid one counts, and none are merged."""
+    """4.3: gateways are tried in the configured order, and lists are never merged."""
     async with validator() as first, validator() as second:
         first.says = answer(b"<html>")
         second.says = LIST
@@ -102,7 +102,7 @@ async def test_the_first_gateway_with_a_list_counts() -> None:
 
 
 async def test_a_gateway_that_starts_does_not_outweigh_one_that_knows() -> None:
-    """4.4: that one gateway has no list yet does not make the host unsure."""
+    """4.4: one gateway that has no list yet does not make the owner unknown."""
     async with validator() as first, validator() as second:
         first.says = UNKNOWN
         second.says = LIST
@@ -114,7 +114,7 @@ async def test_a_gateway_that_starts_does_not_outweigh_one_that_knows() -> None:
 
 
 async def test_as_unsure_as_the_gateways() -> None:
-    """4.4, 4.8: once the gateways know no owners and serve by themselves, the host writes."""
+    """4.4, 4.8: once the gateways know no owners and serve locally, the host accepts writes."""
     async with validator() as gateway:
         gateway.says = LIST
         async with guarding(gateway.url) as guard:
@@ -131,7 +131,9 @@ async def test_as_unsure_as_the_gateways() -> None:
 
 @pytest.mark.parametrize("away", ["refuses", "hangs", "talks nonsense"])
 async def test_grace(away: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    """4.4: with no gateway to ask the last good list serves for a grace, then the host accepts."""
+    """4.4: without a gateway, the last list is used for a grace period, then writes
+    are accepted.
+    """
     monkeypatch.setattr(rules, "GRACE", 0.5)
     monkeypatch.setattr("smartgw_hosts.ownership.source.TIMEOUT", 0.2)
     async with validator() as gateway:
@@ -152,7 +154,7 @@ async def test_grace(away: str, monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 async def test_a_list_that_is_too_old() -> None:
-    """4.4: what the gateway itself has in its grace serves no longer here than there."""
+    """4.4: a list expires on the host no later than it does on the gateway."""
     async with validator() as gateway:
         gateway.says = answer(list_text(*IDS), 200, "Age: 30")
         async with guarding(gateway.url) as guard:
@@ -161,7 +163,7 @@ async def test_a_list_that_is_too_old() -> None:
 
 
 async def test_a_refusal_has_the_list_asked_for(monkeypatch: pytest.MonkeyPatch) -> None:
-    """4.6, 4.8: whoever sent a write that is refused may know more: the host asks at once."""
+    """4.6, 4.8: the sender may have a newer list, so the host polls immediately."""
     monkeypatch.setattr(write_guard, "INTERVAL", 3600.0)
     async with validator() as gateway:
         gateway.says = LIST
@@ -175,7 +177,7 @@ async def test_a_refusal_has_the_list_asked_for(monkeypatch: pytest.MonkeyPatch)
 async def test_whatever_happens_it_goes_on(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """4.8: a fault of the follower itself is told, and the next poll is another chance."""
+    """4.8: the error is logged, and the next poll tries again."""
     async with validator() as gateway:
         gateway.says = LIST
 
@@ -192,9 +194,7 @@ async def test_whatever_happens_it_goes_on(
 
 
 async def test_what_is_logged(caplog: pytest.LogCaptureFixture) -> None:
-    """4.8: the log tells the list, the refusals and the writes that nobody was sure of; each kind
-    once a minute at most.
-    """
+    """4.8: the list, rejected writes and flagged writes are each logged at most once a minute."""
     caplog.set_level(logging.INFO, "smartgw_hosts.write_guard")
     async with validator() as gateway:
         gateway.says = b""
@@ -220,6 +220,6 @@ async def test_what_is_logged(caplog: pytest.LogCaptureFixture) -> None:
 
 @pytest.mark.parametrize("url", ["10.0.0.1:80", "ftp://x", "http://a/b", "http://a b", ""])
 def test_a_bad_url(url: str) -> None:
-    """4.8: what is no gateway's URL is refused when the host is made."""
+    """4.8: an invalid gateway URL is rejected when the host is created."""
     with pytest.raises(ValueError, match=r"gateway '.*' (must|has)"):
         WriteGuard("c1", tuple, [url])

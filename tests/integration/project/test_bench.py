@@ -1,6 +1,6 @@
-"""The benchmark's own arithmetic: what is read, counted, compared and written.
+"""Tests for the benchmark's parsing, statistics and reports.
 
-The measurements themselves are no test; `./run bench` makes them.
+The measurements themselves are made by `./run bench`, not by tests.
 """
 
 import asyncio
@@ -86,13 +86,13 @@ ERRORS = """\
 
 @pytest.mark.parametrize(("middle", "errors"), [("", 0), (ERRORS, 27)])
 def test_what_wrk_prints_is_read(middle: str, errors: int) -> None:
-    """12.7: rate, p50, p99 and errors of a run."""
+    """12.7: the result has the rate, p50, p99 and error count."""
     assert parse_wrk(WRK + middle + TOTALS) == Result(54321, 27160.5, 850.0, 4250.0, errors)
 
 
 @pytest.mark.parametrize("text", ["", "unable to connect to 127.0.0.1:1", WRK, TOTALS])
 def test_a_run_without_all_figures_failed(text: str) -> None:
-    """12.7: no figure is made up."""
+    """12.7: missing values are never invented."""
     with pytest.raises(LoadFailed):
         parse_wrk(text)
 
@@ -102,19 +102,19 @@ def test_a_run_without_all_figures_failed(text: str) -> None:
     [("71.00us", 71.0), ("1.20ms", 1200.0), ("2.00s", 2e6), ("1.50m", 90e6), ("1.00h", 3.6e9)],
 )
 def test_times_of_wrk_are_read(text: str, value: float) -> None:
-    """12.7: in microseconds, whatever unit wrk chose."""
+    """12.7: durations are converted to microseconds from any unit."""
     assert microseconds(text) == value
 
 
 @pytest.mark.parametrize("text", ["", "71", "us", "1.2 ms", "-nan"])
 def test_what_is_no_time_is_refused(text: str) -> None:
-    """12.7: no figure is made up."""
+    """12.7: missing values are never invented."""
     with pytest.raises(LoadFailed):
         microseconds(text)
 
 
 def test_the_websocket_clients_result_is_read_back() -> None:
-    """12.7: it tells what wrk tells."""
+    """12.7: the WebSocket client reports the same values as wrk."""
     result = Result(10, 5.0, 1.5, 2.5, 0)
     assert read_result(write_result(result)) == result
     for text in ("", "{}", "[1]", "no upgrade"):
@@ -123,7 +123,7 @@ def test_the_websocket_clients_result_is_read_back() -> None:
 
 
 def samples(*values: tuple[float, float]) -> list[Sample]:
-    """Samples of (CPU µs, cores that others used)."""
+    """Build samples from pairs of (CPU µs, cores used by other processes)."""
     return [Sample(cpu, 1000 / cpu, cpu, cpu, 1.0, 1.0, 0.5, others, 0) for cpu, others in values]
 
 
@@ -140,7 +140,7 @@ def samples(*values: tuple[float, float]) -> list[Sample]:
 def test_busy_samples_are_set_aside(
     values: Sequence[tuple[float, float]], cpu: float, counted: int, aside: int, noisy: bool
 ) -> None:
-    """12.7: medians; samples on a busy machine are set aside and counted."""
+    """12.7: results are medians. Samples taken on a busy machine are discarded and counted."""
     result = row("get-1k-c1", "nginx", samples(*values))
     found = (result.cpu_us, result.samples, result.set_aside, result.noisy)
     assert found == (cpu, counted, aside, noisy)
@@ -150,7 +150,7 @@ def test_busy_samples_are_set_aside(
 
 
 def test_stolen_time_counts_as_busy() -> None:
-    """12.7: what the hypervisor takes was not ours."""
+    """12.7: CPU time that the hypervisor steals was not available to the benchmark."""
     stat = "cpu  100 0 50 9999 800 1 2 47 0 0\ncpu0 1 1 1 1 1 1 1 1 0 0\n"
     assert busy_seconds(stat) == pytest.approx(2.0)
 
@@ -168,7 +168,7 @@ ROWS = [
 
 
 def test_ratios_are_against_the_best_variant() -> None:
-    """12.7: against nginx's best, and against Caddy."""
+    """12.7: ratios are relative to the best nginx variant and to Caddy."""
     text = report.case_table(ROWS, "get-1k-c1")
     ours = next(line for line in text.splitlines() if line.startswith("| smartgw"))
     assert [cell.strip() for cell in ours.split("|")][4:6] == ["1.50", "0.30"]
@@ -178,14 +178,14 @@ def test_ratios_are_against_the_best_variant() -> None:
 
 
 def test_the_overview_has_a_line_for_each_case() -> None:
-    """12.7: tables with ratios, with nothing where nothing was measured."""
+    """12.7: tables show ratios and leave unmeasured cells empty."""
     lines = report.overview(ROWS).splitlines()
     assert lines[2] == "| get-1k-c1 | 16.0 | 80.0 | 24.0 | 1.50 |  |  | 0.30 |"
     assert lines[4] == "| get-1k-c32 |  |  | 25.0 |  |  |  |  |"
 
 
 def test_the_json_has_the_members_of_the_contract() -> None:
-    """12.7: machine, and rows with case, proxy, cpu_us, rps, p50_us, p99_us, rss_mib."""
+    """12.7: it has the machine, and rows with case, proxy, cpu_us, rps, p50_us, p99_us, rss_mib."""
     results = report.results({"cores": "2"}, ROWS)
     rows = results["rows"]
     assert results["machine"] == {"cores": "2"}
@@ -195,7 +195,7 @@ def test_the_json_has_the_members_of_the_contract() -> None:
 
 
 def test_only_what_is_between_the_markers_is_replaced() -> None:
-    """12.7: tables for the docs are made by the command."""
+    """12.7: the command generates the tables in the docs."""
     page = f"before\n{report.BEGIN}\nold\n{report.END}\nafter\n"
     fresh = report.replaced(page, "new\n")
     assert fresh == f"before\n{report.BEGIN}\n\nnew\n\n{report.END}\nafter\n"
@@ -350,7 +350,7 @@ def test_more_clusters_forward_more() -> None:
 
 
 def test_names_choose_cases_and_proxies() -> None:
-    """12.7: `./run bench [names]`."""
+    """12.7: the arguments of `./run bench [names]` select what is measured."""
     names = [proxy.name for proxy in PROXIES]
     assert chosen(["get-1k-c*"], NAMES) == ("get-1k-c1", "get-1k-c32", "get-1k-c256")
     assert chosen(["haproxy*", "caddy"], names) == ("haproxy", "haproxy_tuned", "caddy")
@@ -362,7 +362,7 @@ def test_names_choose_cases_and_proxies() -> None:
     [["get-2k"], ["--rounds", "0"], ["--seconds", "61"], ["--docs", "nginx"], ["--chart", "nginx"]],
 )
 def test_wrong_usage_is_refused(argv: list[str], capsys: pytest.CaptureFixture[str]) -> None:
-    """12.4: exit code 2, and what would be right."""
+    """12.4: the command exits with code 2 and shows the valid usage."""
     with pytest.raises(SystemExit) as end:
         arguments(argv)
     assert end.value.code == 2
@@ -371,7 +371,7 @@ def test_wrong_usage_is_refused(argv: list[str], capsys: pytest.CaptureFixture[s
 
 @pytest.mark.parametrize("crowd", [FEW, MANY, MANY_HOSTS], ids=lambda crowd: crowd.name)
 def test_a_crowd_has_as_many_hosts_and_routes_as_it_says(crowd: Crowd) -> None:
-    """12.7: 100,000 routes and hosts."""
+    """12.7: the benchmark covers up to 100,000 routes and hosts."""
     apps = [app for apps in crowd.apps for app in apps]
     assert len(crowd.apps) == crowd.hosts
     assert len(apps) == len(set(apps)) == crowd.routes == len(crowd.hostnames)
@@ -381,12 +381,12 @@ def test_a_crowd_has_as_many_hosts_and_routes_as_it_says(crowd: Crowd) -> None:
 
 
 def test_wrk_asks_the_hostnames_in_turn() -> None:
-    """12.7: 100,000 routes and hosts."""
+    """12.7: requests are spread across all routes and hosts."""
     assert 'names = {"a.test","b.test"}' in rotation_script(["a.test", "b.test"])
 
 
 def test_names_are_unique() -> None:
-    """12.7: a row is found by case and proxy."""
+    """12.7: a row is identified by its case and proxy."""
     assert len(set(NAMES)) == len(NAMES)
     assert len({proxy.name for proxy in PROXIES}) == len(PROXIES)
     assert {case.websocket for case in CASES} == {True, False}
@@ -397,7 +397,7 @@ def _now_ms() -> int:
 
 
 async def test_the_signer_signs_and_echoes() -> None:
-    """2.1: our upstream connections prove themselves in the benchmark too."""
+    """2.1: upstream connections are verified in the benchmark too."""
     identity = Identity.from_seed(bytes(32))
     address = "http://127.0.0.1:9000"
     responder = ChallengeResponder(identity, "host-1", "bench", lambda: (address,))
@@ -425,7 +425,7 @@ async def test_the_signer_signs_and_echoes() -> None:
 
 
 def test_forwards_are_compared_with_a_local_request() -> None:
-    """12.7: total CPU of both gateways, the p50 that the hop adds, the rate with the owner dead."""
+    """12.7: shows both gateways' total CPU, the added p50 and the rate when the owner is down."""
     rows = [
         Row("get-1k-c1", "smartgw", cpu_us=20.0, p50_us=100.0, rps=8_000.0),
         Row("get-1k-c1", "smartgw_forward", cpu_us=47.0, p50_us=160.0, rps=4_000.0),
@@ -441,7 +441,7 @@ def test_forwards_are_compared_with_a_local_request() -> None:
 
 
 def test_a_host_that_dials_is_compared_with_a_direct_one() -> None:
-    """12.7, 13: what the gateway spends more, in the same run."""
+    """12.7, 13: shows the gateway's extra cost within the same run."""
     rows = [Row(DIRECT, "smartgw", cpu_us=20.0), Row(TUNNEL, "smartgw", cpu_us=30.0)]
     assert " 1.50 times " in report.tunnel(rows)
     assert report.tunnel(rows[:1]) == ""
@@ -449,13 +449,13 @@ def test_a_host_that_dials_is_compared_with_a_direct_one() -> None:
 
 @pytest.mark.parametrize(("count", "dead_owner"), [(2, False), (32, False), (3, True)])
 def test_the_right_cluster_owns_the_app_that_is_asked_for(count: int, dead_owner: bool) -> None:
-    """4.1: what is measured is a forward, and with the owner dead a failover."""
+    """4.1: the benchmark measures a forward, or a failover when the owner is down."""
     entry, *others = clusters_of("bench", count, dead_owner=dead_owner)
     assert owner(APP, ["bench", entry, *others]) == (others[0] if dead_owner else "bench")
 
 
 def test_the_limiters_share_is_told() -> None:
-    """12.7: what limits cost a request stands behind the tables, when it was measured."""
+    """12.7: if the per-request cost of rate limits was measured, it follows the tables."""
     cost = {"memory": 0.81, "shared": 4.4, "store": 9.62, "trips": 0.069}
     text = report.limiter(cost)
     assert "| in memory, CPU µs | 0.81 |" in text

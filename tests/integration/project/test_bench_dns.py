@@ -1,4 +1,4 @@
-"""The benchmark of DNS: what is asked, read and written; `./run bench 'dns-*'` measures."""
+"""Tests for the DNS benchmark's queries, parsing and reports. `./run bench 'dns-*'` runs it."""
 
 from __future__ import annotations
 
@@ -33,19 +33,19 @@ Statistics:
 
 
 def test_what_dnsperf_prints_is_read() -> None:
-    """12.7: queries, rate and errors: what was lost, and answers with another rcode."""
+    """12.7: the result has queries, rate and errors (lost queries and unexpected rcodes)."""
     assert parse_dnsperf(DNSPERF) == Load(51_230, 51_208.901972, 234)
 
 
 @pytest.mark.parametrize("text", ["", "Error: unable to connect", DNSPERF[:120]])
 def test_a_run_without_all_figures_failed(text: str) -> None:
-    """12.7: no figure is made up."""
+    """12.7: missing values are never invented."""
     with pytest.raises(LoadFailed):
         parse_dnsperf(text)
 
 
 def test_fresh_names_are_never_asked_for_again() -> None:
-    """12.7: never-repeated names: no name in two turns, and dnsperf goes once through them."""
+    """12.7: no name appears in two rounds, and dnsperf reads the list only once."""
     one, two = (set(islice(questions(FRESH, 1, turn), 1_000)) for turn in (1, 2))
     assert len(one) == len(two) == 1_000
     assert not one & two
@@ -53,13 +53,13 @@ def test_fresh_names_are_never_asked_for_again() -> None:
 
 
 def test_repeated_names_are() -> None:
-    """12.7: repeated questions: the same hostnames in each turn, until the time is over."""
+    """12.7: the same hostnames are queried until the time is up."""
     assert list(questions(REPEATED, 1, 1)) == list(questions(REPEATED, 2, 9))
     assert "-n" not in command(REPEATED, 53, 2, Path("q"))
 
 
 def test_ratios_are_against_bind_and_knot() -> None:
-    """12.7: CPU a query, beside the others of the same case."""
+    """12.7: CPU per query is compared with the other servers in the same case."""
     rows = [
         Row(case, name, cpu_us=cpu, cpu_us_min=cpu, cpu_us_max=cpu, rps=9.0, pss_mib=1.0)
         for case, name, cpu in (
@@ -89,7 +89,7 @@ def test_ratios_are_against_bind_and_knot() -> None:
 def test_names_choose_cases_and_servers(
     tmp_path: Path, names: list[str], cases: set[str], servers: int, http: bool
 ) -> None:
-    """12.7: `./run bench [names]`."""
+    """12.7: the arguments of `./run bench [names]` select what is measured."""
     guard = ProcessGuard()
     try:
         run = Run(arguments(names), tmp_path, guard)
@@ -101,7 +101,7 @@ def test_names_choose_cases_and_servers(
 
 
 def test_what_is_missing_is_named(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """12.7: a program that is not there is named with how to get it, and the rest is measured."""
+    """12.7: a missing program is reported with install instructions, and the rest still runs."""
     cores = Cores.of_this_process()
     monkeypatch.setenv("PATH", str(tmp_path))
     pace = Pace(1, 1, 0.0)
@@ -111,7 +111,7 @@ def test_what_is_missing_is_named(tmp_path: Path, monkeypatch: pytest.MonkeyPatc
 
 @pytest.mark.needs("dnsperf")
 def test_ours_is_measured(tmp_path: Path) -> None:
-    """12.7: CPU a query of our wire server, without a wrong answer."""
+    """12.7: CPU per query is measured, and there are no wrong answers."""
     (ours,) = (server for server in SERVERS if server.name == "smartgw")
     cores, pace = Cores.of_this_process(), Pace(1, 1, 0.0)
     deadline = time.monotonic() + 60

@@ -83,7 +83,7 @@ IO_CALLS = {"open", "print", "input", "now", "utcnow", "today", "read_text", "re
 
 @pytest.fixture(autouse=True, scope="module")
 def trees_are_no_garbage() -> Iterator[None]:
-    """Parsing all sources takes a third of the time without looking for garbage among them."""
+    """Disable garbage collection, which makes parsing all sources three times faster."""
     gc.disable()
     yield
     tree.cache_clear()
@@ -95,7 +95,7 @@ MODULES = [
     for package, root in PACKAGES.items()
     for path in sorted(root.rglob("*.py"))
 ]
-"""Package, module, file. A rule is one test of all, for there are many hundreds."""
+"""Package, module and file. Each rule is a single test because there are hundreds of modules."""
 NAMES = {module for _, module, _ in MODULES}
 SOURCES = sorted(
     path
@@ -118,7 +118,7 @@ def imports(path: Path) -> frozenset[str]:
 
 
 def statements(path: Path, skip: Callable[[ast.AST], bool] = lambda _: False) -> Iterator[ast.AST]:
-    """Walk the statements of a file, which are few beside its expressions."""
+    """Walk the statements of a file, skipping the far more numerous expressions."""
     left: list[ast.AST] = [tree(path)]
     for node in left:
         yield node
@@ -198,12 +198,12 @@ def test_no_module_is_part_of_an_import_cycle() -> None:
 
 
 def _named(path: Path) -> set[str]:
-    """Return what a file names in imports, wherever they stand."""
+    """Return every name that a file imports, at any level."""
     return {name for node in statements(path) for name in _imported(node)}
 
 
 def test_io_lists_name_modules_that_exist() -> None:
-    """A module that was renamed or removed must leave the lists."""
+    """A module that was renamed or removed must be removed from the lists."""
     stale = [
         pattern
         for pattern in (*DOES_IO, *PURE)
@@ -277,7 +277,7 @@ def test_init_files_are_only_in_the_packages() -> None:
 
 
 def test_modules_that_are_named_exist() -> None:
-    """House rule: a docstring or comment that sends its reader to another module names one."""
+    """Every module that a docstring or comment refers to must exist."""
     modules = {path.name for path in SOURCES}
     wrong = {
         str(path.relative_to(REPO)): left
@@ -289,7 +289,7 @@ def test_modules_that_are_named_exist() -> None:
 
 
 def test_errors_that_are_named_exist() -> None:
-    """House rule: a docstring says by its name what is raised."""
+    """Every exception that a docstring names must exist."""
     errors = {name for name in vars(builtins) if name[0].isupper()}
     for path in SOURCES:
         for node in statements(path):
@@ -306,9 +306,7 @@ def test_errors_that_are_named_exist() -> None:
 
 
 def test_no_test_asserts_what_the_machine_decides() -> None:
-    """House rule: how long something takes at most is the machine's affair; `./run prove` has
-    checks of that. What must not come too early may be measured.
-    """
+    """Upper bounds depend on the machine and belong in `./run prove`. Lower bounds are fine."""
     wrong: dict[str, list[int]] = {}
     for path in SOURCES:
         if path.name.startswith("test_") and (found := [*_at_most(path)]):
@@ -317,7 +315,9 @@ def test_no_test_asserts_what_the_machine_decides() -> None:
 
 
 def _at_most(path: Path) -> Iterator[int]:
-    """Lines that assert that a moment is before another: `assert time.monotonic() - begun < 2`."""
+    """Yield the lines with an upper bound on time, such as `assert time.monotonic() - start
+    < 2`.
+    """
     for node in statements(path):
         if isinstance(node, ast.Assert):
             for compared in ast.walk(node.test):

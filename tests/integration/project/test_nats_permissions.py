@@ -1,6 +1,6 @@
-"""infra/nats: who may say and hear what on the bus, on a real nats-server with the example file.
+"""Tests the permissions in infra/nats/nats.conf on a real nats-server.
 
-The example's keys are replaced by fresh ones, made by infra/nats/nkey.py as an operator would.
+The example keys are replaced with fresh ones from infra/nats/nkey.py, as an operator would do.
 """
 
 import asyncio
@@ -28,7 +28,7 @@ from tests.support.state_stores import OneGateway, until
 
 EXAMPLE = REPO / "infra/nats/nats.conf"
 USERS = ("gateway", "shop-1", "shop-2")
-"""In the order of the file."""
+"""The users, in the order in which they appear in the file."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -39,7 +39,7 @@ class ClosedBus:
     seeds: dict[str, str]
 
     async def connect(self, user: str, errors: list[str]) -> Client:
-        """Connect as a user; what the server refuses is added to `errors`."""
+        """Connect as a user. Errors from the server are appended to `errors`."""
 
         async def note(error: Exception) -> None:
             errors.append(str(error))
@@ -53,15 +53,15 @@ class ClosedBus:
 
 
 async def refusal(errors: list[str], what: str) -> None:
-    """Wait until the server's refusal has come: the client tells it in a task of its own."""
+    """Wait for an error from the server, which the client reports from a separate task."""
     async with asyncio.timeout(PATIENCE):
-        while not any(what in error.lower() for error in errors):  # noqa: ASYNC110 - a list
+        while not any(what in error.lower() for error in errors):  # noqa: ASYNC110 - polling a list
             await asyncio.sleep(0.01)
 
 
 @pytest.fixture(scope="module")
 def users(tmp_path_factory: pytest.TempPathFactory) -> dict[str, tuple[str, str]]:
-    """The public key and the seed of each user."""
+    """Return the public key and seed of each user."""
     folder = tmp_path_factory.mktemp("users")
     return {user: (make_key(folder / user), (folder / user).read_text()) for user in USERS}
 
@@ -87,7 +87,7 @@ def test_a_real_server_accepts_the_example() -> None:
 
 
 def test_a_seed_is_its_owners_and_never_overwritten(tmp_path: Path) -> None:
-    """Operations: nkey.py writes the seed 0600 and refuses a file that exists."""
+    """Operations: nkey.py writes the seed with mode 0600 and does not overwrite a file."""
     path = tmp_path / "bus.seed"
     key = make_key(path)
     assert re.fullmatch(r"U[A-Z2-7]{55}", key)
@@ -121,7 +121,7 @@ async def test_the_gateway_hears_a_host(bus: ClosedBus) -> None:
 
 
 async def test_the_gateway_reports_its_problems(bus: ClosedBus) -> None:
-    """17.5: with these permissions a gateway hears the reports of all, and sends its own."""
+    """17.5: with these permissions, a gateway receives all reports and publishes its own."""
     heard: asyncio.Queue[str] = asyncio.Queue()
     gateway = Bus([bus.url], name="reports", nkey_seed=bus.seeds["gateway"].strip())
     gateway.subscribe(REPORTS, lambda subject, _: heard.put_nowait(subject))
@@ -135,7 +135,7 @@ async def test_the_gateway_reports_its_problems(bus: ClosedBus) -> None:
 
 
 async def test_the_gateway_shares_the_state(bus: ClosedBus) -> None:
-    """Control plane: with these permissions the gateway makes, follows and writes its bucket."""
+    """Control plane: with these permissions, the gateway creates, watches and writes its bucket."""
     gateway = OneGateway(
         [bus.url],
         inbox="_INBOX.smartgw.eu-1.gw-1",
@@ -177,8 +177,9 @@ async def test_the_gateway_shares_the_state(bus: ClosedBus) -> None:
     ],
 )
 async def test_nobody_speaks_for_another(bus: ClosedBus, user: str, subject: str) -> None:
-    """1.1: a host can publish only its own subjects; the gateway none for discovery, and of the
-    state only what its bucket takes.
+    """1.1: a host can publish only on its own subjects.
+
+    The gateway cannot publish discovery messages, and can write state only to its own bucket.
     """
     errors: list[str] = []
     client = await bus.connect(user, errors)
@@ -203,7 +204,7 @@ async def test_nobody_speaks_for_another(bus: ClosedBus, user: str, subject: str
     ],
 )
 async def test_nobody_hears_what_is_not_his(bus: ClosedBus, user: str, subject: str) -> None:
-    """1.1: hosts hear nothing, the gateway only its own cluster's hosts."""
+    """1.1: hosts receive nothing, and the gateway receives only its own cluster's hosts."""
     said = "smartgw.eu-1.host.shop-2.heartbeat"
     errors: list[str] = []
     gateway, speaker = await bus.connect("gateway", []), await bus.connect("shop-2", [])
@@ -223,7 +224,7 @@ async def test_nobody_hears_what_is_not_his(bus: ClosedBus, user: str, subject: 
 
 
 def test_strangers_are_turned_away(bus: ClosedBus) -> None:
-    """Operations: without one of the keys nobody is on the bus."""
+    """Operations: connecting to NATS requires one of the keys."""
     host, _, port = bus.url.removeprefix("nats://").partition(":")
     with socket.create_connection((host, int(port)), timeout=PATIENCE) as stranger:
         stranger.sendall(b'CONNECT {"verbose":false,"pedantic":false}\r\nPING\r\n')

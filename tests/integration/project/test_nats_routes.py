@@ -1,4 +1,4 @@
-"""The NATS configurations that we ship keep strangers out when their instructions are followed."""
+"""Tests that the shipped NATS configurations reject unauthorized servers and clients."""
 
 import asyncio
 import re
@@ -119,7 +119,7 @@ async def test_the_documented_leaf_node_connects(example: Example) -> None:
 @pytest.mark.parametrize("kind", ["route", "leaf"])
 @pytest.mark.parametrize("lacks", ["everything", "certificate", "password"])
 def test_a_stranger_is_refused(example: Example, kind: str, lacks: str) -> None:
-    """Each of the two credentials keeps a server out on its own."""
+    """Both the certificate and the password are required."""
     target = example.servers[0]
     port = example.route_ports[0] if kind == "route" else example.leaf_port
     own = example.foreign_certificates if lacks == "certificate" else example.certificates

@@ -1,4 +1,4 @@
-"""17.35: the gate, with the real scanner and a database of three real vulnerabilities."""
+"""17.35: tests the release gate with the real scanner and three real vulnerabilities."""
 
 import json
 import zipfile
@@ -20,7 +20,7 @@ ADVISORIES = [
     ("CVE-2021-23337", "npm", "lodash", "4.17.21", "AV:N/AC:L/PR:H"),
     ("CVE-2023-4911", "Debian:12", "glibc", "2.36-9+deb12u3", "AV:L/AC:L/PR:L"),
 ]
-"""Id, ecosystem, package, the version that fixes it, and how it is attacked."""
+"""The ID, ecosystem, package, fixed version and attack vector of each advisory."""
 
 
 @pytest.fixture
@@ -64,7 +64,7 @@ def candidate(work: Path, pyyaml: str = "6.0.1", libc: str = "2.36-9+deb12u3") -
 
 @needs_scanner
 def test_a_known_hole_stops_a_release(tmp_path: Path, database: Path) -> None:
-    """17.35: the gate names it, and its report stays beside that of the good candidate."""
+    """17.35: the gate names the vulnerability and keeps the reports of both candidates."""
     local = f"--database={database}"
     assert main(["gate", str(candidate(tmp_path, pyyaml="5.3")), local]) == 1
     assert main(["gate", str(candidate(tmp_path, libc="2.36-9+deb12u1")), local]) == 1
@@ -89,7 +89,7 @@ def test_a_known_hole_stops_a_release(tmp_path: Path, database: Path) -> None:
 def test_nothing_passes_unchecked(
     tmp_path: Path, database: Path, monkeypatch: pytest.MonkeyPatch, fault: str
 ) -> None:
-    """17.35: without a usable database the gate says so, and the candidate stays one."""
+    """17.35: without a usable database, the gate fails and the candidate is not released."""
     folder, export = candidate(tmp_path), database / "osv-scanner/npm/all.zip"
     options = [f"--database={database}"]
 
@@ -118,7 +118,7 @@ def test_nothing_passes_unchecked(
 def test_a_changed_candidate_is_not_checked(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """17.35: removing a list of components is no way through the gate."""
+    """17.35: removing a component list does not bypass the gate."""
     folder = candidate(tmp_path)
     (folder / "image.cdx.json").unlink()
     assert main(["gate", str(folder)]) == 1
@@ -126,7 +126,7 @@ def test_a_changed_candidate_is_not_checked(
 
 
 def test_the_latest_verdict_comes_first(tmp_path: Path) -> None:
-    """17.35: a refused candidate can pass later; a release keeps its name, and all reports."""
+    """17.35: a rejected candidate can pass later, and a release keeps its name and all reports."""
     folder, names = candidate(tmp_path), []
     for verdict in ("refused", "unchecked", "passed", "refused"):
         folder = file_away(folder, gate.Verdict(verdict), verdict)
@@ -160,14 +160,14 @@ def scanned(score: str, word: str | None = None) -> dict[str, Any]:
     ],
 )
 def test_the_higher_rating_decides(score: str, word: str | None, stops: bool) -> None:
-    """17.35: HIGH and above stops a release, and so does what nobody has rated."""
+    """17.35: a vulnerability that is unrated or rated HIGH or above blocks a release."""
     (finding,) = gate.findings({CONTROL}, scanned(score, word), {})
     assert finding.stops is stops
 
 
 @pytest.mark.parametrize(("day", "stops"), [(1, False), (2, True)])
 def test_an_exception_ends(day: int, stops: bool) -> None:
-    """17.35: a vulnerability is accepted by any of its ids, with a reason, until a date."""
+    """17.35: an exception names any of the vulnerability's IDs, a reason and an expiry date."""
     today = date(2030, 1, day)
     accepted = gate.read_accepted('[CVE-1]\nreason = "unused"\nuntil = 2030-01-01', today)
     (finding,) = gate.findings({CONTROL}, scanned("9.8"), accepted)
@@ -177,6 +177,6 @@ def test_an_exception_ends(day: int, stops: bool) -> None:
 
 
 def test_a_skipped_component_is_not_clean() -> None:
-    """17.35: the scanner must answer for every component."""
+    """17.35: the scanner must return a result for every component."""
     with pytest.raises(gate.Unchecked, match="skipped idna"):
         gate.findings({gate.Package("PyPI", "idna", "3.10")}, scanned("9.8"), {})

@@ -1,4 +1,4 @@
-"""17.33: sdist and plain wheels. `tests/e2e/drills/wheels.py` tries the compiled ones."""
+"""17.33: tests the sdist and pure wheels. `tests/e2e/drills/wheels.py` tests compiled wheels."""
 
 import json
 import os
@@ -18,7 +18,7 @@ from tests.support.paths import REPO
 
 
 def build(target: str, source: Path, out: Path, **env: str) -> Path:
-    """Return the file that the build backend makes."""
+    """Run the build backend and return the file that it produces."""
     command = (sys.executable, "-m", "hatchling", "build", "-t", target, "-d", str(out))
     subprocess.run(command, cwd=source, env=os.environ | env, check=True)
     (file,) = out.iterdir()
@@ -43,13 +43,13 @@ def version(site: Path, *options: str) -> subprocess.CompletedProcess[str]:
 
 
 def test_clone_and_sdist_give_the_same_wheel(source: Path, wheel: Path, tmp_path: Path) -> None:
-    """17.33: a clone compiles nothing, nor does an sdist without a compiler; the bytes agree."""
+    """17.33: without compilation, a clone and an sdist produce byte-identical wheels."""
     assert wheel.name.endswith("-py3-none-any.whl")
     assert build("wheel", source, tmp_path, CC="no-compiler").read_bytes() == wheel.read_bytes()
 
 
 def test_the_record_notices_each_change(wheel: Path, tmp_path: Path) -> None:
-    """17.33: a wheel names the source of its clone, and each file that differs from it."""
+    """17.33: a wheel records its source and reports every file that differs from it."""
     shutil.unpack_archive(wheel, tmp_path, "zip")
     told, clone = json.loads(version(tmp_path, "--verify", "--json").stdout), record.of_source()
     assert (told["source"], told["commit"] or "") == (clone.digest, clone.commit)
@@ -74,12 +74,12 @@ def test_the_record_notices_each_change(wheel: Path, tmp_path: Path) -> None:
 
 
 def test_the_sdk_is_small(source: Path, tmp_path: Path) -> None:
-    """17.33: its wheel is below 256 KiB."""
+    """17.33: the SDK wheel is smaller than 256 KiB."""
     assert build("wheel", source / "hosts", tmp_path).stat().st_size < 256 * 1024
 
 
 def test_all_parts_have_one_version() -> None:
-    """17.33: and the SDK's wheel needs what the plain one needs."""
+    """17.33: the SDK wheel also has the same dependencies as the pure wheel."""
     whole, sdk = (
         tomllib.loads((folder / "pyproject.toml").read_text())["project"]
         for folder in (REPO, REPO / "hosts")
@@ -102,14 +102,14 @@ def test_releases_are_built_by_the_tools_that_are_tested() -> None:
 
 
 def test_the_requirements_are_for_every_python() -> None:
-    """17.33: they have hashes, and the backports that this Python does not need, but no tools."""
+    """17.33: they have hashes and include backports for older Pythons, but no dev tools."""
     hashed = set(re.findall(r"(?m)^(\S+)==.+\n +--hash", artifacts.requirements(REPO)))
     assert {"async-timeout", "backports-zstd", "linkify-it-py", "valkey"} <= hashed
     assert not {"hatchling", "mypy", "pytest"} & hashed
 
 
 def test_nobody_is_told_to_install_by_name(source: Path) -> None:
-    """17.33: on a public index, the project's name may be anybody's."""
+    """17.33: anyone could own the project's name on a public index."""
     by_name = re.compile(r"install (-\S+ )*['\"`]?smart[-_]gateway")
     texts = [*source.rglob("*.py"), *source.rglob("*.md")]
     assert [path.name for path in texts if by_name.search(path.read_text())] == []

@@ -1,4 +1,4 @@
-"""12.6 and the layout: `./run` and the lock file that it installs from."""
+"""12.6: tests for `./run` and the lock files that it installs from."""
 
 import importlib.metadata
 import os
@@ -22,7 +22,7 @@ LOCKS = ("requirements.lock", "requirements-dev.lock")
 
 @pytest.mark.parametrize("lock", LOCKS)
 def test_a_lock_holds_hashes_and_no_addresses(lock: str) -> None:
-    """Layout: a lock file pins every package by hash, and names no place to get it from."""
+    """Layout: a lock file pins every package by hash and contains no index URL."""
     text = (REPO / lock).read_text()
     assert "://" not in text
     assert not re.search(r"^\s*--(?!hash=sha256:[0-9a-f]{64}( \\)?$)", text, re.MULTILINE)
@@ -30,14 +30,14 @@ def test_a_lock_holds_hashes_and_no_addresses(lock: str) -> None:
 
 
 def test_the_locks_hold_what_the_project_needs() -> None:
-    """12.6: the demo's lock has what a gateway and its servers need, the other has all."""
+    """12.6: the runtime lock covers the gateway and its servers. The dev lock covers everything."""
     project = tomllib.loads((REPO / "pyproject.toml").read_text())
 
     def names(*extras: str) -> set[str]:
         found = [*project["project"]["dependencies"], *project["build-system"]["requires"]]
         for extra in extras:
             found += project["project"]["optional-dependencies"][extra]
-        # Locks have names in one form (PEP 503): backports-zstd for backports.zstd.
+        # Lock files use normalized names (PEP 503), such as backports-zstd for backports.zstd.
         read = (re.split(r"[<>=\[]", each)[0].lower().replace(".", "-") for each in found)
         return set(read) - {"smart-gateway"}
 
@@ -49,9 +49,9 @@ def test_the_locks_hold_what_the_project_needs() -> None:
 
 
 def test_the_lock_holds_all_that_its_packages_need() -> None:
-    """12.6: installers look for nothing beside the lock, so nothing may be missing in it.
+    """12.6: installers use only the lock file, so it must be complete.
 
-    Installed is what the lock of development holds.
+    The test relies on the development lock being installed.
     """
     locked = pins("requirements-dev.lock")
     missing = []
@@ -62,7 +62,7 @@ def test_the_lock_holds_all_that_its_packages_need() -> None:
         try:
             needs = importlib.metadata.requires(name) or ()
         except importlib.metadata.PackageNotFoundError:
-            continue  # for another system or Python
+            continue  # applies to another platform or Python version
         for line in needs:
             need = Requirement(line)
             if need.marker and not need.marker.evaluate({"extra": extra}):
@@ -77,7 +77,7 @@ def test_the_lock_holds_all_that_its_packages_need() -> None:
 
 
 def make(folder: Path, lock: str) -> None:
-    """Have a folder with `run` take this Python for an environment with a lock's packages."""
+    """Make `run` in `folder` treat this Python as an environment with the lock's packages."""
     for name in ("run", "pyproject.toml", *LOCKS):
         shutil.copy(REPO / name, folder)
     (folder / "smartgw/commands").mkdir(parents=True)
@@ -90,15 +90,15 @@ def make(folder: Path, lock: str) -> None:
 
 @pytest.fixture
 def checkout(tmp_path: Path) -> Path:
-    """A folder with `run` whose environment has everything."""
+    """Return a directory that contains `run` and a complete environment."""
     make(tmp_path, "requirements-dev.lock")
     return tmp_path
 
 
 def run(checkout: Path, *argv: str) -> subprocess.CompletedProcess[str]:
-    """Call `./run` with this Python, by who wants no bytecode beside the sources."""
+    """Call `./run` with this Python and with PYTHONDONTWRITEBYTECODE set."""
     environment = os.environ | {"PYTHONDONTWRITEBYTECODE": "1"}
-    environment.pop("PYTHONPYCACHEPREFIX", None)  # of the run that this test belongs to
+    environment.pop("PYTHONPYCACHEPREFIX", None)  # set by the `./run` that started this test
     return subprocess.run(
         [sys.executable, "run", *argv],
         cwd=checkout,
@@ -110,7 +110,7 @@ def run(checkout: Path, *argv: str) -> subprocess.CompletedProcess[str]:
 
 
 def test_other_commands_run_inside_the_environment(checkout: Path) -> None:
-    """12.6: any command but its own is run inside the environment, with its exit code."""
+    """12.6: other commands run inside the environment, and their exit code is passed on."""
     program = "import os, sys; print(os.environ['VIRTUAL_ENV']); sys.exit(7)"
     done = run(checkout, "python", "-c", program)
     assert done.returncode == 7
@@ -131,9 +131,9 @@ def test_other_commands_run_inside_the_environment(checkout: Path) -> None:
 def test_only_development_installs_its_tools(
     tmp_path: Path, argv: list[str], installs: bool
 ) -> None:
-    """12.6: the demo and `smartgw` need what the gateway runs on, and install nothing more."""
+    """12.6: the demo and `smartgw` install only the runtime dependencies."""
     make(tmp_path, "requirements.lock")
-    # An environment that cannot install anything: whoever tries is seen by it.
+    # This environment cannot install anything, so any attempt is detected.
     (tmp_path / ".venv/bin/python").unlink()
     (tmp_path / ".venv/bin/python").write_text("#!/bin/sh\nexit 0\n")
     (tmp_path / ".venv/bin/smartgw").write_text("#!/bin/sh\necho served\n")
@@ -145,7 +145,7 @@ def test_only_development_installs_its_tools(
 
 
 def test_bytecode_is_kept_inside_the_environment(checkout: Path) -> None:
-    """Layout: programs start from kept bytecode, and no source folder holds any of it."""
+    """Layout: bytecode is cached, but never in a source directory."""
     (checkout / "imported.py").touch()
     done = run(checkout, "python", "-c", "import imported; print(imported.__cached__)")
     assert Path(done.stdout.strip()).is_relative_to(checkout / ".venv")
@@ -154,7 +154,7 @@ def test_bytecode_is_kept_inside_the_environment(checkout: Path) -> None:
 
 
 def test_a_command_that_is_none(checkout: Path) -> None:
-    """12.6: a misspelt command is told so in one line."""
+    """12.6: a misspelled command gets a one-line error."""
     done = run(checkout, "no-such-command")
     assert done.returncode == 127
     assert "no-such-command" in done.stderr
@@ -166,7 +166,7 @@ def test_a_command_that_is_none(checkout: Path) -> None:
     [("dmeo", "demo"), ("tests", "test"), ("smartgv", "smartgw"), ("status", "smartgw status")],
 )
 def test_a_slip_installs_nothing(tmp_path: Path, typed: str, meant: str) -> None:
-    """12.6, 17.23: the nearest command is named at once, not after a minute of installing."""
+    """12.6, 17.23: the closest command is suggested immediately, before any installation."""
     make(tmp_path, "requirements.lock")
     done = run(tmp_path, typed)
     said = f"run: there is no command {typed}; did you mean ./run {meant}?\n"
@@ -174,7 +174,7 @@ def test_a_slip_installs_nothing(tmp_path: Path, typed: str, meant: str) -> None
 
 
 def test_help_needs_no_environment(tmp_path: Path) -> None:
-    """12.6: help is there at once; no command at all is wrong usage."""
+    """12.6: help is printed immediately, and a missing command is a usage error."""
     shutil.copy(REPO / "run", tmp_path)
     assert run(tmp_path, "--help").stdout.startswith("usage: ./run COMMAND")
     assert run(tmp_path).returncode == run(tmp_path, "").returncode == 2
@@ -182,7 +182,7 @@ def test_help_needs_no_environment(tmp_path: Path) -> None:
 
 
 def test_an_older_python_is_told_what_is_needed() -> None:
-    """Layout: Python 3.11 or newer; the file can be read by an older one as far as it says so."""
+    """Layout: an older Python can parse `run` far enough to say that 3.11 is required."""
     program = (
         "import runpy, sys\nsys.version_info = (3, 9, 2); sys.version = '3.9.2 (main)'\n"
         "runpy.run_path('run', run_name='__main__')"

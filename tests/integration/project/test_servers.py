@@ -1,4 +1,4 @@
-"""The servers that tests start: they answer, freeze, come back, and leave nothing behind."""
+"""Tests that the test servers start, freeze, restart and clean up after themselves."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from tests.support.servers import PATIENCE, Nats, Valkey, alive, find_binary
 
 
 async def test_nats_answers_and_ends() -> None:
-    """A real nats-server on a free loopback port, gone when the block ends."""
+    """A real nats-server runs on a free loopback port until the block exits."""
     async with Nats("max_payload: 4096") as server:
         client = await nats.connect(server.url)
         assert client.max_payload == 4096
@@ -42,7 +42,7 @@ def test_a_killed_server_comes_back_on_its_port() -> None:
 
 
 def test_valkey_answers_and_comes_back_empty() -> None:
-    """A real valkey-server with nothing on disk: after kill() and start() it knows nothing."""
+    """Valkey persists nothing, so it is empty after kill() and start()."""
     with Valkey() as server:
         assert server.ask("SET", "a", "b") == "+OK\r\n"
         assert server.ask("GET", "a") == "$1\r\nb\r\n"
@@ -54,13 +54,11 @@ def test_valkey_answers_and_comes_back_empty() -> None:
 
 
 def test_a_bad_configuration_is_told_with_the_log() -> None:
-    """A server that ends at once is an error that shows why."""
     with pytest.raises(RuntimeError, match="Parse error"), Nats("nonsense: {"):
         pass
 
 
 def test_a_missing_binary_names_the_variable(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The error says what to set."""
     monkeypatch.setenv("PATH", "")
     with pytest.raises(FileNotFoundError, match="SMARTGW_NO_SUCH"):
         find_binary("no-such-server", "SMARTGW_NO_SUCH")
@@ -68,7 +66,7 @@ def test_a_missing_binary_names_the_variable(monkeypatch: pytest.MonkeyPatch) ->
 
 @pytest.mark.skipif(sys.platform != "linux", reason="PR_SET_PDEATHSIG is Linux's")
 def test_a_server_dies_with_its_parent(tmp_path: Path) -> None:
-    """12.1: no process is left behind, also after SIGKILL."""
+    """12.1: no process is left behind, even after SIGKILL."""
     code = (
         "from tests.support.servers import Nats; import time; print(Nats().start().pid, flush=True)"
     )

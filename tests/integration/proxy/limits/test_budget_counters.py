@@ -76,7 +76,8 @@ async def test_a_charge_that_timed_out_is_refunded(server: Valkey) -> None:
         await until_used(meter, 500)
         server.freeze()
         assert isinstance(await charge(meter, 30_000), Unavailable)
-        # These find no connection. The correction waits for the next one, the charges do not.
+        # These find no connection. The refund waits for the next connection, but the charges do
+        # not.
         rejected = await asyncio.gather(*(charge(meter, 7) for _ in range(300)))
         assert all(isinstance(outcome, Unavailable) for outcome in rejected)
         meter.settle(budgets(0), -400, meter.now)

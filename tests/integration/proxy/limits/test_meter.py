@@ -1,4 +1,4 @@
-"""Metered budgets: all of them or none, in memory and in a real Valkey; closed without it (8.5)."""
+"""Tests that metered budgets are charged atomically and fail closed without Redis (8.5)."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ QUOTA = ("quota", "", identity_key("https://id.example", "sid-1"))
 
 
 def batch(size: int, *, session: int = 120, quota: int = 10_000) -> tuple[Budget, ...]:
-    """What a batch of so many queries costs (8.5)."""
+    """Return the budget charges for a batch of `size` queries (8.5)."""
     return (
         Budget(ADDRESS, 600, 60.0, size),
         Budget(SESSION, session, 60.0, size),
@@ -63,7 +63,7 @@ async def test_a_batch_costs_as_many_units_as_queries(meter: Meter) -> None:
 
 
 async def test_a_batch_that_does_not_fit_takes_nothing(meter: Meter) -> None:
-    """R14: with 9 left a batch of 10 takes nothing anywhere; the wait is until all of it fits."""
+    """R14: with 9 units left, a batch of 10 consumes nothing and must wait until all 10 fit."""
     assert isinstance(await meter.charge(batch(111)), Charged)
     refused = await meter.charge(batch(10))
     assert isinstance(refused, Refused)
@@ -75,7 +75,7 @@ async def test_a_batch_that_does_not_fit_takes_nothing(meter: Meter) -> None:
 
 
 async def test_a_batch_that_never_fits(meter: Meter) -> None:
-    """8.5: a batch larger than what a window can ever hold has no wait."""
+    """8.5: a batch that exceeds the window's limit gets no retry time."""
     refused = await meter.charge(batch(11, session=10))
     assert isinstance(refused, Refused)
     assert refused.wait is None
@@ -83,7 +83,7 @@ async def test_a_batch_that_never_fits(meter: Meter) -> None:
 
 
 async def test_a_used_up_quota_waits_for_midnight(meter: Meter) -> None:
-    """8.5: the daily quota is one of UTC."""
+    """8.5: the daily quota resets at midnight UTC."""
     await meter.charge(batch(1, quota=1))
     refused = await meter.charge(batch(1, quota=1))
     assert isinstance(refused, Refused)
@@ -94,13 +94,13 @@ async def test_a_used_up_quota_waits_for_midnight(meter: Meter) -> None:
 
 
 async def test_many_at_once_take_no_more_than_there_is(meter: Meter) -> None:
-    """R13: 200 at once with 120 left: exactly 120 are charged."""
+    """R13: of 200 concurrent charges with 120 units left, exactly 120 succeed."""
     answers = await asyncio.gather(*(meter.charge(batch(1)) for _ in range(200)))
     assert sum(isinstance(answer, Charged) for answer in answers) == 120
 
 
 async def test_a_store_that_is_away_serves_nobody() -> None:
-    """6.6, R46: metered budgets fail closed, at once, and are served again when it is back."""
+    """6.6, R46: charges fail immediately during an outage and succeed again afterward."""
     meter = memory_meter()
     with Valkey() as server:
         async with asking(at(server)) as asker:
@@ -109,7 +109,7 @@ async def test_a_store_that_is_away_serves_nobody() -> None:
             server.kill()
             assert isinstance(await meter.charge(batch(1)), Unavailable)
             await until(lambda: not asker.up)
-            with pytest.raises(StopIteration) as told:  # who asks now waits for nothing
+            with pytest.raises(StopIteration) as told:  # a new charge fails without waiting
                 meter.charge(batch(1)).send(None)
             assert isinstance(told.value.value, Unavailable)
             server.start()
@@ -118,7 +118,7 @@ async def test_a_store_that_is_away_serves_nobody() -> None:
 
 
 def test_quotas_in_memory_are_bounded_and_kept(monkeypatch: pytest.MonkeyPatch) -> None:
-    """6.7: a flood of identities is refused rather than have anybody's quota begin anew."""
+    """6.7: a flood of identities is rejected instead of resetting an existing quota."""
     monkeypatch.setattr(budgets, "MOST_QUOTAS", 1_000)
     memory = MemoryBudgets(Table(Span.of(60), 1_000))
     now = 10 * DAY
@@ -131,6 +131,6 @@ def test_quotas_in_memory_are_bounded_and_kept(monkeypatch: pytest.MonkeyPatch) 
 
 
 def test_keys_tell_nothing_of_an_identity() -> None:
-    """8.5: numbers only, never a piece of the session; and parts are not run together."""
+    """8.5: keys contain no part of the session, and their components cannot be confused."""
     assert "sid" not in SESSION[2]
     assert identity_key("a", "bc") != identity_key("ab", "c")

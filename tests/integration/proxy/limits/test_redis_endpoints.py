@@ -1,4 +1,4 @@
-"""Where the store is: one server, behind Sentinels, in a Redis Cluster; with TLS (6.6)."""
+"""Tests for connecting to standalone Redis, Sentinel and Redis Cluster, and for TLS (6.6)."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ SLOT = redis_discovery.slot_of("c1")
 
 
 class Sentinel(Valkey):
-    """A Sentinel that watches one server as `counters`, alone able to decide."""
+    """A Sentinel with a quorum of one that monitors a server named `counters`."""
 
     def __init__(self, watched: Valkey) -> None:
         super().__init__("--sentinel")
@@ -45,7 +45,7 @@ class Sentinel(Valkey):
 
 
 class Member(Valkey):
-    """A member of a Redis Cluster."""
+    """A Redis Cluster node."""
 
     def __init__(self) -> None:
         super().__init__(
@@ -63,7 +63,7 @@ class Member(Valkey):
 
 
 async def test_sentinels_name_the_primary_and_its_successor() -> None:
-    """6.6: the primary that the Sentinels name is asked; after a failover the new one is."""
+    """6.6: the primary that the Sentinels report is used, including after a failover."""
     with Valkey() as primary, Valkey("--replicaof", "127.0.0.1", str(primary.port)) as replica:
         await until(lambda: "slave0" in primary.ask("INFO", "replication"))
         with Sentinel(primary) as sentinel:
@@ -83,7 +83,7 @@ async def test_sentinels_name_the_primary_and_its_successor() -> None:
 
 
 async def test_a_name_that_no_sentinel_knows() -> None:
-    """6.6: Sentinels that do not know the primary are told as such."""
+    """6.6: the error says that no Sentinel knows the primary."""
     with Valkey() as primary, Sentinel(primary) as sentinel:
         places = Places("sentinel", (StoreAddress("127.0.0.1", sentinel.port),), primary="other")
         with pytest.raises(StoreError) as raised:
@@ -92,7 +92,7 @@ async def test_a_name_that_no_sentinel_knows() -> None:
 
 
 async def test_a_redis_cluster_is_asked_where_our_slot_is() -> None:
-    """6.6: in a Redis Cluster all counters have one hash tag; they are followed when they move."""
+    """6.6: all counters share one hash tag, and the client follows the slot when it moves."""
     with Member() as one, Member() as other:
         one.ask("CLUSTER", "MEET", "127.0.0.1", str(other.port), other.options[-1])
         one.ask("CLUSTER", "ADDSLOTSRANGE", "0", "8191")
@@ -119,7 +119,7 @@ async def test_a_redis_cluster_is_asked_where_our_slot_is() -> None:
 
 
 def certificate(folder: Path) -> tuple[Path, Path]:
-    """Write a certificate for 127.0.0.1 and localhost that is its own authority, and its key."""
+    """Write a self-signed certificate for 127.0.0.1 and localhost, and its key."""
     key = ec.generate_private_key(ec.SECP256R1())
     name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, "store")])
     now = datetime.datetime.now(datetime.UTC)
@@ -148,7 +148,7 @@ def certificate(folder: Path) -> tuple[Path, Path]:
 
 
 class TlsEnd(asyncio.Protocol):
-    """Ends TLS before a server that has none: this one was built without."""
+    """Terminates TLS in front of a server that was built without TLS support."""
 
     def __init__(self, port: int) -> None:
         self._port = port
@@ -186,7 +186,7 @@ class _Back(asyncio.Protocol):
 
 
 async def test_tls_with_an_authority_of_its_own(tmp_path: Path) -> None:
-    """6.6: valkeys:// is TLS, and whoever cannot prove its name is not asked."""
+    """6.6: valkeys:// uses TLS, and a server that fails hostname verification is not used."""
     public, private = certificate(tmp_path)
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.load_cert_chain(public, private)
@@ -215,7 +215,7 @@ async def test_tls_with_an_authority_of_its_own(tmp_path: Path) -> None:
 
 
 async def test_a_unix_socket_and_a_database(tmp_path: Path) -> None:
-    """6.6: a store on the same machine needs no port; a numbered database is selected."""
+    """6.6: a local server needs no port, and the configured database is selected."""
     path = tmp_path / "v.sock"
     with Valkey("--unixsocket", str(path)) as server:
         places = Places("standalone", (StoreAddress(path=str(path)),), database=3)
@@ -226,7 +226,7 @@ async def test_a_unix_socket_and_a_database(tmp_path: Path) -> None:
 
 
 async def test_the_example_of_a_configuration_is_enough() -> None:
-    """Operations: a store with infra/valkey/valkey.conf lets a gateway in, and nobody else."""
+    """Operations: infra/valkey/valkey.conf admits only the gateway."""
     text = (REPO / "infra/valkey/valkey.conf").read_text()
     digest = hashlib.sha256(b"secret").hexdigest()
     with Valkey(config=text.replace("#" + "0" * 64, f"#{digest}")) as server:
@@ -242,7 +242,7 @@ async def test_the_example_of_a_configuration_is_enough() -> None:
     "answer", [b"*0\r\n", b":1\r\n", b"*2\r\n$1\r\n\xff\r\n$1\r\nx\r\n", b"*1\r\n*1\r\n:0\r\n"]
 )
 async def test_what_is_no_address(answer: bytes) -> None:
-    """6.6: a Sentinel or member that tells nonsense is a fault and no crash."""
+    """6.6: a malformed reply from a Sentinel or cluster node causes an error, not a crash."""
 
     async def say(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         await reader.read(1000)

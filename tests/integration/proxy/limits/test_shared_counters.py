@@ -1,4 +1,4 @@
-"""Counters shared through a real Valkey, and what becomes of them when it fails (6.6)."""
+"""Tests for counters that are shared through a real Valkey, including its failure modes (6.6)."""
 
 from __future__ import annotations
 
@@ -20,7 +20,9 @@ from tests.support.state_stores import until
 
 
 async def test_600_are_admitted_and_no_more() -> None:
-    """6.1: the store admits 600, then tells the wait, and one caller's window is his alone."""
+    """6.1: Redis admits 600 requests and then returns a wait time. Each caller has its
+    own window.
+    """
     with Valkey() as server:
         async with asking(at(server)) as asker:
             for _ in range(601):
@@ -33,7 +35,7 @@ async def test_600_are_admitted_and_no_more() -> None:
 
 
 async def test_checks_of_one_turn_travel_together() -> None:
-    """6.6: one round trip for all checks of one turn of the loop."""
+    """6.6: all checks from one loop iteration share one round trip."""
     with Valkey() as server:
         async with asking(at(server)) as asker:
             for number in range(200):
@@ -44,7 +46,7 @@ async def test_checks_of_one_turn_travel_together() -> None:
 
 
 async def test_50_callers_of_one_key_over_3_processes() -> None:
-    """R13: 50 callers at once over 3 connections with 600 left: exactly 600, 20 of 20."""
+    """R13: 50 concurrent callers on 3 connections get exactly 600 admissions in 20 of 20 runs."""
     with Valkey() as server:
         async with asking(at(server)) as a, asking(at(server)) as b, asking(at(server)) as c:
             for number in range(20):
@@ -58,8 +60,9 @@ async def test_50_callers_of_one_key_over_3_processes() -> None:
 
 
 async def test_nobody_waits_for_a_store_that_is_frozen() -> None:
-    """6.6: what is not answered in 50 ms is decided without, what comes after at once; a charge
-    that was given up counts as charged.
+    """6.6: a check falls back locally after 50 ms, and later checks fall back immediately.
+
+    A charge that timed out still counts as charged.
     """
     with Valkey() as server:
         async with asking(at(server)) as patient, asking(at(server), budget=0.05) as asker:
@@ -82,15 +85,15 @@ async def test_nobody_waits_for_a_store_that_is_frozen() -> None:
 
 
 def test_a_store_that_is_back_is_noticed_within_2_s() -> None:
-    """6.6: however long it was away, the next trial comes soon enough."""
+    """6.6: the next probe comes soon enough, however long the outage lasted."""
     breaker = StoreBreaker(60.0)
     longest = max(breaker.delay() for _ in range(1_000))
-    # With the spread of the trials, and one that is under way in vain when it returns.
+    # Allow for jitter and for a failing probe that is in flight when Redis returns.
     assert 1.2 * longest + shared_counters._CONNECT_SECONDS < 2
 
 
 async def test_a_killed_store_is_used_again_when_it_is_back() -> None:
-    """6.6: killed under load: what was under way is decided without."""
+    """6.6: when Redis is killed under load, checks in flight fall back locally."""
     with Valkey() as server:
         async with asking(at(server)) as asker:
             for _ in range(10):
@@ -107,7 +110,7 @@ async def test_a_killed_store_is_used_again_when_it_is_back() -> None:
 
 
 async def test_a_store_that_forgot_the_script_is_told_it_again() -> None:
-    """6.6: NOSCRIPT: nothing was charged, so it is asked once more, with the script."""
+    """6.6: nothing was charged on NOSCRIPT, so the check is retried with the script."""
     with Valkey() as server:
         async with asking(at(server)) as asker:
             server.ask("SCRIPT", "FLUSH")
@@ -137,7 +140,7 @@ async def test_a_store_that_forgot_the_script_is_told_it_again() -> None:
 async def test_a_store_that_refuses(
     break_it: Sequence[str], mend_it: Sequence[str], fault: StoreFault
 ) -> None:
-    """6.6: a store that was made a replica, or has no memory left, is as good as away."""
+    """6.6: this covers a server that has become a replica or is out of memory."""
     with Valkey() as server:
         async with asking(at(server)) as asker:
             server.ask(*break_it)
@@ -152,7 +155,7 @@ async def test_a_store_that_refuses(
 
 
 async def test_a_store_that_loads_is_waited_for() -> None:
-    """6.6: LOADING: not asked until it is done."""
+    """6.6: after a LOADING error, Redis is not queried until it has finished."""
     with Valkey("--key-load-delay", "1000", "--loading-process-events-interval-bytes", "1024") as s:
         for start in range(0, 2_000, 100):
             pairs = " ".join(f"key-{number} value" for number in range(start, start + 100))
@@ -167,7 +170,7 @@ async def test_a_store_that_loads_is_waited_for() -> None:
 
 
 async def test_a_store_that_wants_a_password() -> None:
-    """6.6: signed in with user and password; a wrong one is told by its reason, never shown."""
+    """6.6: the client logs in with a user and password. A wrong password is reported, not shown."""
     with Valkey("--requirepass", "right") as server:
         async with asking(at(server, password="right")) as asker:
             asker.ask("app x 1")
@@ -178,7 +181,7 @@ async def test_a_store_that_wants_a_password() -> None:
 
 
 async def test_a_slow_store_is_left_alone_until_it_is_quick() -> None:
-    """6.6: slow by 100 ms: not waited for, and asked again when it is quick."""
+    """6.6: with 100 ms of latency, requests do not wait for Redis."""
     with Valkey() as server, Relay(server.port) as relay:
         async with asking(through(relay), budget=0.05) as asker:
             relay.delay = 0.1
@@ -201,7 +204,7 @@ async def test_a_slow_store_is_left_alone_until_it_is_quick() -> None:
     ids=range(11),
 )
 async def test_an_answer_of_the_wrong_kind(answer: bytes) -> None:
-    """6.6: a server that answers something else is not asked, whatever that is."""
+    """6.6: a server that sends an unexpected reply is not used."""
     with Valkey() as server, Relay(server.port) as relay:
         async with asking(through(relay)) as asker:
             relay.answer = answer
@@ -213,7 +216,7 @@ async def test_an_answer_of_the_wrong_kind(answer: bytes) -> None:
 
 
 async def test_a_store_that_is_not_there() -> None:
-    """6.6: nobody is asked, and the reason is told: no server, no such name."""
+    """6.6: the reason distinguishes a refused connection from an unresolvable name."""
     for host, fault in (
         ("127.0.0.1", StoreFault.REFUSED),
         ("no-such-name.invalid", StoreFault.DNS),
@@ -226,7 +229,7 @@ async def test_a_store_that_is_not_there() -> None:
 
 
 async def test_a_store_whose_clock_was_set_forward_is_doubted() -> None:
-    """6.6: a jump of the store's clock empties its windows: our own counts hold beside them."""
+    """6.6: a clock jump empties the windows in Redis, so local counts are enforced as well."""
     with Valkey() as server, Relay(server.port) as relay:
         async with asking(through(relay)) as asker:
             for _ in range(2):
@@ -241,7 +244,7 @@ async def test_a_store_whose_clock_was_set_forward_is_doubted() -> None:
 
 
 async def test_too_many_waiting_are_decided_without_the_store() -> None:
-    """6.7: the queue is bounded; who finds it full does not wait."""
+    """6.7: the queue is bounded, and a check that finds it full does not wait."""
     with Valkey() as server:
         async with asking(at(server)) as asker:
             took = [asker.ask("app x 1", limit=10**6) for _ in range(10_000)]
