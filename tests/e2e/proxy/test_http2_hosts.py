@@ -1,4 +1,4 @@
-"""HTTP/2 to hosts: what the gateway makes of their frames, good and bad (contract 3.13)."""
+"""HTTP/2 to hosts: how the gateway handles valid and invalid frames (contract 3.13)."""
 
 from __future__ import annotations
 
@@ -26,8 +26,8 @@ _REFUSED, _CANCEL = 7, 8
 
 
 def test_what_a_host_has_not_begun_goes_again(gateway: Gateway, make_host: MakeHost) -> None:
-    """3.13: after REFUSED_STREAM, or a GOAWAY that leaves it out, a write is sent once more; after
-    any other reset it is not.
+    """3.13: a write is retried once after REFUSED_STREAM or a GOAWAY that excludes it, but not
+    after any other reset.
     """
     seen: Counter[bytes] = Counter()
     bodies: dict[int, bytes] = {}
@@ -63,7 +63,7 @@ def test_what_a_host_has_not_begun_goes_again(gateway: Gateway, make_host: MakeH
 
 
 def test_a_large_refused_request_is_safe_to_retry(gateway: Gateway, make_host: MakeHost) -> None:
-    """3.13: the gateway no longer has the body, so it tells the client that nothing was done."""
+    """3.13: the body is no longer buffered, so the client learns that nothing was processed."""
 
     def behavior(host: HostSide, event: ev.Event) -> None:
         if isinstance(event, ev.RequestReceived):
@@ -87,7 +87,9 @@ def test_a_large_refused_request_is_safe_to_retry(gateway: Gateway, make_host: M
 
 
 def test_what_has_not_left_goes_again(gateway: Gateway, make_host: MakeHost) -> None:
-    """13.9: a write that waits behind a full connection moves to another one when that breaks."""
+    """13.9: a write queued on a congested connection moves to another connection if the first
+    breaks.
+    """
     broken, seen = threading.Event(), Counter[bytes]()
 
     def behavior(host: HostSide, event: ev.Event) -> None:
@@ -124,7 +126,7 @@ def test_what_has_not_left_goes_again(gateway: Gateway, make_host: MakeHost) -> 
 
 
 def test_interim_answers_and_trailers_pass(gateway: Gateway, make_host: MakeHost) -> None:
-    """3.13: what HTTP/2 has and HTTP/1.1 has too reaches a client of either."""
+    """3.13: both HTTP/1.1 and HTTP/2 clients receive them."""
 
     def behavior(host: HostSide, event: ev.Event) -> None:
         if isinstance(event, ev.StreamEnded):
@@ -159,7 +161,7 @@ def test_interim_answers_and_trailers_pass(gateway: Gateway, make_host: MakeHost
 def test_a_response_that_comes_in_one_read(
     gateway: Gateway, make_host: MakeHost, parts: list[bytes], end: str, whole: bool
 ) -> None:
-    """3.13: it passes whole. With another length than it says, the client can tell that."""
+    """3.13: the response is forwarded in full, and the client can detect a length mismatch."""
 
     def behavior(host: HostSide, event: ev.Event) -> None:
         if isinstance(event, ev.StreamEnded):
@@ -180,9 +182,7 @@ def test_a_response_that_comes_in_one_read(
 
 
 def test_what_is_never_indexed_stays_so(gateway: Gateway, make_host: MakeHost) -> None:
-    """3.13: a secret that came outside of all compression leaves so, in both directions
-    (RFC 7541 7.1.3).
-    """
+    """3.13: a never-indexed header stays never-indexed in both directions (RFC 7541 7.1.3)."""
     asked: list[Any] = []
 
     def behavior(host: HostSide, event: ev.Event) -> None:
@@ -192,12 +192,13 @@ def test_what_is_never_indexed_stays_so(gateway: Gateway, make_host: MakeHost) -
             host.answer(event.stream_id, fields=[cookie, ("x-plain", "1")])
 
     def kept_out(fields: Iterable[Any]) -> list[bytes]:
-        # The gateway's own that differ each time stay out, too: they would only displace others.
+        # Per-request gateway headers are not indexed either, as they would only evict useful
+        # entries.
         own = b"x-request-id", b"x-ratelimit-remaining", b"ratelimit"
         return [field[0] for field in fields if not field.indexable and field[0] not in own]
 
     host = make_host(speaking(behavior), http2=True)
-    # The same first without the mark: what is remembered of it has none.
+    # First send the same header without the flag, so that the cached entry is indexable.
     marked: Any = NeverIndexedHeaderTuple("x-key", "abc")
     for field in (("x-key", "abc"), marked):
         with Http2Client(gateway, host.hostname) as client:
@@ -207,8 +208,8 @@ def test_what_is_never_indexed_stays_so(gateway: Gateway, make_host: MakeHost) -
 
 
 def test_streams_hold_back_only_themselves(gateway: Gateway, make_host: MakeHost) -> None:
-    """3.13: neither a client that reads nothing nor a host that takes nothing stops the others on
-    the connection, and little waits here.
+    """3.13: a stalled client or host does not block other streams on the connection, and the
+    gateway buffers little data.
     """
     left: dict[int, int] = {}
     sent: Counter[int] = Counter()
@@ -244,7 +245,7 @@ def test_streams_hold_back_only_themselves(gateway: Gateway, make_host: MakeHost
 
 
 def test_the_window_of_a_response_grows(gateway: Gateway, make_host: MakeHost) -> None:
-    """3.13: a long round trip to a host does not limit a download."""
+    """3.13: a long round-trip time to the host does not limit a download."""
     windows: list[int] = []
     ended = threading.Event()
 
@@ -271,7 +272,7 @@ def test_the_window_of_a_response_grows(gateway: Gateway, make_host: MakeHost) -
 def test_an_app_that_is_taken_from_a_host(
     gateway: Gateway, cluster: Cluster, make_host: MakeHost
 ) -> None:
-    """1.4: it loses its streams; those of the host's other app go on, on the same connection."""
+    """1.4: the app's streams are closed, while the host's other app keeps using the connection."""
 
     def behavior(host: HostSide, event: ev.Event) -> None:
         if isinstance(event, ev.RequestReceived):
@@ -292,8 +293,8 @@ def test_an_app_that_is_taken_from_a_host(
 
 
 def test_clients_who_leave_are_no_flood_to_a_host(gateway: Gateway, make_host: MakeHost) -> None:
-    """3.13: libraries of hosts end a connection on which 1,000 requests are given up at once, so
-    another one carries what follows.
+    """3.13: HTTP/2 servers close a connection after 1,000 rapid resets, so the gateway switches to
+    a new connection first.
     """
     asked: Counter[int] = Counter()
     borne: defaultdict[int, TokenBucket] = defaultdict(lambda: TokenBucket(33, 1_000))
@@ -324,7 +325,7 @@ def test_clients_who_leave_are_no_flood_to_a_host(gateway: Gateway, make_host: M
 
 
 def test_a_host_that_floods_is_let_go(gateway: Gateway, make_host: MakeHost) -> None:
-    """3.13: thousands of PINGs cost the host its connection, and what that carried."""
+    """3.13: a host that sends thousands of PINGs loses its connection and all streams on it."""
     calm = threading.Event()
 
     def behavior(host: HostSide, event: ev.Event) -> None:
@@ -343,7 +344,7 @@ def test_a_host_that_floods_is_let_go(gateway: Gateway, make_host: MakeHost) -> 
 
 
 def test_an_app_without_http2_gets_no_request(gateway: Gateway, make_host: MakeHost) -> None:
-    """3.13: an app that does not speak it is found out before anything is sent."""
+    """3.13: missing HTTP/2 support is detected before any request is sent."""
     host = make_host(serve, http2=True)
     assert (
         gateway.ask(host.hostname, "/", "POST", body=b"x").one("x-smartgw-request-sent") == "none"
@@ -353,7 +354,7 @@ def test_an_app_without_http2_gets_no_request(gateway: Gateway, make_host: MakeH
 
 
 def test_websockets_to_hosts(gateway: Gateway, make_host: MakeHost) -> None:
-    """3.13: RFC 8441, where the host offers it."""
+    """3.13: WebSockets use RFC 8441 if the host supports it."""
 
     def behavior(host: HostSide, event: ev.Event) -> None:
         if isinstance(event, ev.RequestReceived):
@@ -383,7 +384,9 @@ def test_websockets_to_hosts(gateway: Gateway, make_host: MakeHost) -> None:
 
 
 def test_a_refused_websocket_holds_no_stream(gateway: Gateway, make_host: MakeHost) -> None:
-    """3.13: a host need not reset it (RFC 9113 8.1), and its streams would run out."""
+    """3.13: the host is not required to reset the stream (RFC 9113 8.1), so streams could
+    run out.
+    """
 
     def behavior(host: HostSide, event: ev.Event) -> None:
         if isinstance(event, ev.RequestReceived):

@@ -1,4 +1,4 @@
-"""HTTPS in front of every app: certificates, redirects, and HTTP/1.1 over TLS (contract 9)."""
+"""HTTPS termination: certificates, redirects and HTTP/1.1 over TLS (contract 9)."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ def site(cluster: Cluster, tmp_path_factory: pytest.TempPathFactory) -> Iterator
 
 
 def test_an_app_over_tls(site: Site, make_host: MakeHost) -> None:
-    """9.4: an app is served as over plain HTTP, and told that its caller came by HTTPS."""
+    """9.4: the app is served as over plain HTTP, and can see that the client used HTTPS."""
     host = make_host()
     answer = ask(site.gateway, site.port, host.hostname, "/a%2Fb?")
     assert (answer.status, answer.complete) == (200, True)
@@ -59,7 +59,7 @@ def test_an_app_over_tls(site: Site, make_host: MakeHost) -> None:
 
 
 def test_large_bodies_pass_both_ways(site: Site, make_host: MakeHost) -> None:
-    """3.6: bodies of many TLS records stream both ways."""
+    """3.6: bodies that span many TLS records are streamed in both directions."""
     host = make_host()
     body = bytes(range(256)) * 4096 * 3
     with TlsDownstream(site.address, host.hostname) as client:
@@ -73,7 +73,7 @@ def test_large_bodies_pass_both_ways(site: Site, make_host: MakeHost) -> None:
 
 
 def test_a_name_without_a_certificate_gets_an_alert(site: Site) -> None:
-    """9.8: nobody is shown a stranger's certificate, and the metrics tell of it."""
+    """9.8: the gateway never presents an unrelated certificate, and a metric counts the failure."""
     for name in ("a.b.smart-app.test", "www.example.com"):
         with pytest.raises(ssl.SSLError, match=r"(?i)unrecognized.name"):
             TlsDownstream(site.address, name)
@@ -82,7 +82,7 @@ def test_a_name_without_a_certificate_gets_an_alert(site: Site) -> None:
 
 
 def test_the_exact_name_comes_first(site: Site) -> None:
-    """9.8: of several certificates for a name the one for it alone is shown."""
+    """9.8: an exact-name certificate takes precedence over a wildcard."""
     for name, shown in (("only", "only.smart-app.test"), ("shop", BASE_DOMAIN), ("", BASE_DOMAIN)):
         with TlsDownstream(site.address, f"{name}.{BASE_DOMAIN}" if name else "") as client:
             found = client.socket.getpeercert()
@@ -93,7 +93,7 @@ def test_the_exact_name_comes_first(site: Site) -> None:
 def test_a_name_that_the_certificate_has_not_is_misdirected(
     site: Site, make_host: MakeHost
 ) -> None:
-    """9.4: 421, so that a browser opens another connection; this one goes on."""
+    """9.4: the 421 makes a browser open a new connection. The existing connection stays usable."""
     host = make_host()
     request = "GET / HTTP/1.1\r\nHost: {}\r\n\r\n"
     with TlsDownstream(site.address, "only.smart-app.test") as client:
@@ -102,14 +102,14 @@ def test_a_name_that_the_certificate_has_not_is_misdirected(
         assert (answer.status, b"misdirected" in answer.body) == (421, True)
         client.send(request.format("only.smart-app.test").encode())
         assert client.answer().status == 404
-        # The connection now caches a covered hostname, which must not vouch for another.
+        # The connection has now cached a covered hostname, which must not validate a different one.
         client.send(request.format(host.hostname).encode())
         assert client.answer().status == 421
     assert not host.upstream.requests
 
 
 def test_plain_http_is_redirected(site: Site, make_host: MakeHost) -> None:
-    """9.4: to the same place over HTTPS, method and all; authorities ask by plain HTTP."""
+    """9.4: the redirect preserves the URL and method. ACME challenges stay on plain HTTP."""
     host = make_host()
     answer = site.gateway.ask(host.hostname, "/a?b=%20", "POST", body=b"x")
     assert answer.status == 308
@@ -123,8 +123,8 @@ def test_plain_http_is_redirected(site: Site, make_host: MakeHost) -> None:
 
 
 def test_an_app_may_have_both(cluster: Cluster, make_host: MakeHost, tmp_path: Path) -> None:
-    """9.4: an app that says so is served over plain HTTP, too, and preflights never go elsewhere:
-    browsers would take that for a refusal.
+    """9.4: an app can opt in to plain HTTP. Preflights are never redirected, because browsers treat
+    a redirect as a rejection.
     """
     listen, files = {"https": [f"127.0.0.1:{free_port()}"]}, [write_certificate(tmp_path)]
     plain, listed = make_host(), make_host()
@@ -145,7 +145,7 @@ def test_an_app_may_have_both(cluster: Cluster, make_host: MakeHost, tmp_path: P
 
 
 def test_old_and_weak_tls_is_refused(site: Site) -> None:
-    """9.4: TLS 1.2 and 1.3 with forward secrecy, and nothing else."""
+    """9.4: only TLS 1.2 and 1.3 with forward secrecy are accepted."""
     weak = trusting()
     weak.maximum_version = ssl.TLSVersion.TLSv1_2
     weak.set_ciphers("AES128-GCM-SHA256:AES256-SHA:ECDHE-ECDSA-AES128-SHA")
@@ -159,7 +159,9 @@ def test_old_and_weak_tls_is_refused(site: Site) -> None:
 
 
 def test_key_exchanges_are_cheap(site: Site) -> None:
-    """9.4: no client can choose a group that costs the gateway a multiple of others."""
+    """9.4: a client cannot choose a key exchange group that is much more expensive than
+    the others.
+    """
     for group, served in (("prime256v1", True), ("secp384r1", False), ("secp521r1", False)):
         context = trusting()
         context.set_ecdh_curve(group)
@@ -172,7 +174,9 @@ def test_key_exchanges_are_cheap(site: Site) -> None:
 
 
 def test_a_hello_may_come_in_pieces(site: Site) -> None:
-    """3.11, 9.4: byte by byte, or in several records; nobody waits for one that is too long."""
+    """3.11, 9.4: a ClientHello may arrive byte by byte or in several records. An oversized
+    ClientHello is rejected immediately.
+    """
     outgoing = ssl.MemoryBIO()
     client = trusting().wrap_bio(ssl.MemoryBIO(), outgoing, server_hostname=f"a.{BASE_DOMAIN}")
     with contextlib.suppress(ssl.SSLWantReadError):
@@ -190,7 +194,9 @@ def test_a_hello_may_come_in_pieces(site: Site) -> None:
 
 
 def test_a_changed_file_comes_into_force(site: Site, make_host: MakeHost) -> None:
-    """9.4, 9.7: without a restart; connections keep theirs, and a faulty file changes nothing."""
+    """9.4, 9.7: no restart is needed, open connections are unaffected, and invalid files are
+    ignored.
+    """
     host = make_host()
     with TlsDownstream(site.address, host.hostname) as client:
         before = client.socket.getpeercert(binary_form=True)
@@ -212,7 +218,7 @@ def test_a_changed_file_comes_into_force(site: Site, make_host: MakeHost) -> Non
 
 
 def test_a_reload_takes_in_other_certificates(site: Site) -> None:
-    """11.1, 9.4: SIGHUP puts the certificates in force that the settings name then."""
+    """11.1, 9.4: SIGHUP loads the certificates listed in the current settings."""
     text = site.gateway.config.read_text()
     files = write_certificate(site.folder, "later", ["later.smart-app.test"])
     site.gateway.config.write_text(text.replace(str(site.folder / "other"), files["key"][:-4]))
@@ -232,7 +238,7 @@ def test_a_reload_takes_in_other_certificates(site: Site) -> None:
 
 
 def test_websocket_over_tls(site: Site, make_host: MakeHost) -> None:
-    """3.6: a tunnel over TLS relays bytes, and ends when the client does."""
+    """3.6: a WebSocket over TLS relays bytes and closes when the client does."""
 
     def echo(connection: Connection, request: Request) -> None:
         accept(connection, request)
@@ -251,8 +257,8 @@ def test_websocket_over_tls(site: Site, make_host: MakeHost) -> None:
 
 
 def test_an_early_answer_reaches_who_is_still_sending(site: Site, make_host: MakeHost) -> None:
-    """3.6: over TLS as well the end is told first (close_notify), and the upload read on for a
-    while: a reset would take the answer away.
+    """3.6: the gateway sends close_notify and keeps reading the upload for a while, because a reset
+    would discard the response.
     """
 
     def refuse(connection: Connection, request: Request) -> None:
@@ -269,7 +275,7 @@ def test_an_early_answer_reaches_who_is_still_sending(site: Site, make_host: Mak
 
 
 def test_silent_clients_do_not_keep_others_out(site: Site, make_host: MakeHost) -> None:
-    """3.11: unfinished handshakes have a bound, and who is slowest of an address gives way."""
+    """3.11: pending handshakes are limited, and an address's slowest handshake is dropped first."""
     host = make_host()
     silent = []
     try:
@@ -285,7 +291,7 @@ def test_silent_clients_do_not_keep_others_out(site: Site, make_host: MakeHost) 
 
 
 def test_a_name_that_is_no_ascii_is_not_logged(site: Site) -> None:
-    """9.8: it gets an alert, and nobody can fill a disk with such names."""
+    """9.8: the client gets an alert, and cannot fill the disk by sending such names."""
     incoming, outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
     tls = trusting().wrap_bio(incoming, outgoing, server_hostname="aaaa.smart-app.test")
     with pytest.raises(ssl.SSLWantReadError):
@@ -297,7 +303,7 @@ def test_a_name_that_is_no_ascii_is_not_logged(site: Site) -> None:
 
 
 def test_workers_behind_a_balancer(cluster: Cluster, make_host: MakeHost, tmp_path: Path) -> None:
-    """11.1, 3.5: several processes serve TLS, and a PROXY header before it names the client."""
+    """11.1, 3.5: several workers serve TLS, and a preceding PROXY header identifies the client."""
     port = free_port()
     gateway = cluster.gateway(
         {

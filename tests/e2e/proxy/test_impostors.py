@@ -1,4 +1,4 @@
-"""Hosts that are not what they say: they get challenges at most, and status names why."""
+"""Hosts that fail identity verification receive only challenges, and the status explains why."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ Fields = Sequence[tuple[bytes, bytes]]
 
 
 class Forger(ChallengeResponder):
-    """Answers challenges with 200 and a signature that `forge` makes."""
+    """Answers challenges with a 200 and the signature that `forge` returns."""
 
     def __init__(self, host: Host) -> None:
         super().__init__(
@@ -31,7 +31,7 @@ class Forger(ChallengeResponder):
         self.last = bytes(64)
 
     def forge(self, asked: Challenge) -> bytes:
-        """The 64 bytes to send: by themselves none that any key has made."""
+        """Return the 64 signature bytes to send. The default is not a valid signature."""
         return bytes(64)
 
     def answer(
@@ -52,7 +52,7 @@ class Forger(ChallengeResponder):
 
 
 class Random(Forger):
-    """Cannot sign."""
+    """Sends random bytes instead of a signature."""
 
     def forge(self, asked: Challenge) -> bytes:
         return os.urandom(64)
@@ -73,14 +73,14 @@ class WrongThing(Forger):
 
 
 class WrongContext(Forger):
-    """Signs the right bytes under the context of a bus message."""
+    """Signs the correct bytes, but with the signing context for NATS messages."""
 
     def forge(self, asked: Challenge) -> bytes:
         return self.host.identity.sign(b"smartgw/bus/announce/v1", signed_bytes(asked))
 
 
 class Replayer(Forger):
-    """Answers with the good signature of the challenge before."""
+    """Replays the valid signature of the previous challenge."""
 
     def forge(self, asked: Challenge) -> bytes:
         before, self.last = self.last, self.host.identity.sign(CONTEXT, signed_bytes(asked))
@@ -88,7 +88,7 @@ class Replayer(Forger):
 
 
 class OtherAddress(Forger):
-    """Signs for an address that is not the one being verified."""
+    """Signs for a different address than the one being verified."""
 
     def forge(self, asked: Challenge) -> bytes:
         elsewhere = dataclasses.replace(asked, address="http://127.0.0.1:1")
@@ -96,7 +96,9 @@ class OtherAddress(Forger):
 
 
 def gets_nothing(gateway: Gateway, host: Host, reason: str) -> None:
-    """The host is dialed, never routed to, and status says `reason`."""
+    """Assert that the host is challenged but gets no traffic, and that its status
+    shows `reason`.
+    """
     wait_until(
         lambda: gateway.state(host.host_id) == "unhealthy",
         what=lambda: gateway.hosts().get(host.host_id),
@@ -116,15 +118,13 @@ def gets_nothing(gateway: Gateway, host: Host, reason: str) -> None:
     "forger", [Random, OtherKey, WrongThing, WrongContext, Replayer, OtherAddress]
 )
 def test_bad_signatures(gateway: Gateway, make_host: MakeHost, forger: type[Forger]) -> None:
-    """2.1, 2.3: a host that cannot sign, signs the wrong thing or replays gets challenges only."""
+    """2.1, 2.3: a host with a missing, wrong or replayed signature receives only challenges."""
     host = make_host(wait=False, responder=forger)
     gets_nothing(gateway, host, "bad_signature")
 
 
 def test_no_responder(gateway: Gateway, make_host: MakeHost) -> None:
-    """2.1: a program that answers 404 to the challenge is not routed to; status names
-    bad_status.
-    """
+    """2.1: a server that answers the challenge with 404 gets no traffic and shows as bad_status."""
     host = make_host(
         answering(b"HTTP/1.1 404 Not Found\r\nContent-Length: 0\r\n\r\n"),
         wait=False,
@@ -138,8 +138,8 @@ def test_no_responder(gateway: Gateway, make_host: MakeHost) -> None:
 
 
 def test_relayed_challenge(gateway: Gateway, make_host: MakeHost) -> None:
-    """2.1: binding the address stops a host that relays its challenges to another with the same
-    key.
+    """2.1: the signature covers the address, so a host cannot relay challenges to another host with
+    the same key.
     """
     honest = make_host()
     relaying = make_host(wait=False, responder=lambda host: honest.responder)
@@ -147,9 +147,7 @@ def test_relayed_challenge(gateway: Gateway, make_host: MakeHost) -> None:
 
 
 def test_app_that_it_may_not_serve(gateway: Gateway, make_host: MakeHost) -> None:
-    """1.4: an announcement for an app that its host may not serve is refused for that app, with
-    a reason.
-    """
+    """1.4: an announced app that the host is not authorized to serve is rejected with a reason."""
     honest = make_host()
     honest.cluster.enroll(honest.cluster.entry("narrow", ["narrow-*"]))
     host = make_host(app=("narrow-1", honest.app, "unclaimed"), host_id="narrow")
@@ -165,7 +163,7 @@ def test_app_that_it_may_not_serve(gateway: Gateway, make_host: MakeHost) -> Non
 
 
 def test_not_enrolled(gateway: Gateway, make_host: MakeHost) -> None:
-    """1.4: a key that is not enrolled stays provisional, is never dialed and never routed."""
+    """1.4: a host whose key is not enrolled stays provisional and is never dialed or routed to."""
     host = make_host(wait=False, host_id="stranger")
     wait_until(lambda: gateway.state("stranger") == "provisional")
     assert gateway.ask(host.hostname).status == 404
@@ -175,8 +173,8 @@ def test_not_enrolled(gateway: Gateway, make_host: MakeHost) -> None:
 
 
 def test_another_key_for_an_enrolled_host(gateway: Gateway, make_host: MakeHost) -> None:
-    """1.2, 1.4: a message of an enrolled host that another key signed changes nothing, a leave
-    neither.
+    """1.2, 1.4: messages for an enrolled host, including leave, are ignored if signed by another
+    key.
     """
     honest = make_host()
     forger = make_host(
@@ -191,7 +189,7 @@ def test_another_key_for_an_enrolled_host(gateway: Gateway, make_host: MakeHost)
 
 
 def test_expired_enrollment(gateway: Gateway, make_host: MakeHost) -> None:
-    """1.4: an enrollment that has expired serves nobody."""
+    """1.4: a host with an expired enrollment gets no traffic."""
     cluster = make_host().cluster
     cluster.enroll(cluster.entry("expired", ["*"], "2020-01-01T00:00:00Z"))
     host = make_host(wait=False, host_id="expired")
@@ -205,7 +203,7 @@ def test_expired_enrollment(gateway: Gateway, make_host: MakeHost) -> None:
 def test_removed_enrollment_ends_routing_and_connections(
     gateway: Gateway, make_host: MakeHost
 ) -> None:
-    """1.4: a removed enrollment ends routing and connections."""
+    """1.4: removing an enrollment stops routing to the host and closes its connections."""
     cluster = make_host().cluster
     entry = cluster.entry("removed", ["*"])
     cluster.enroll(entry)
@@ -230,8 +228,8 @@ def test_removed_enrollment_ends_routing_and_connections(
 
 
 def test_no_keepalive(gateway: Gateway, make_host: MakeHost) -> None:
-    """2.3: a host that closes after each answer is unhealthy, reason no_keepalive, the remedy
-    named.
+    """2.3: a host that closes after each response is unhealthy, with reason no_keepalive and a
+    suggested fix.
     """
 
     def script(connection: Connection) -> None:
@@ -246,9 +244,7 @@ def test_no_keepalive(gateway: Gateway, make_host: MakeHost) -> None:
 
 
 def test_port_takeover_100_of_100(gateway: Gateway, make_host: MakeHost) -> None:
-    """2.3: a foreign program that takes over the port of a killed host gets no request, 100 of
-    100.
-    """
+    """2.3: in 100 of 100 cases, a program that takes over a dead host's port gets no request."""
     hosts = [make_host(wait=False) for _ in range(100)]
     hosts[0].cluster.wait_healthy(*hosts)
     for host in hosts:

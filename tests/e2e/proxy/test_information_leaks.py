@@ -1,4 +1,4 @@
-"""What the gateway's own answers tell a client of the host that failed: nothing."""
+"""Gateway errors reveal nothing about the host that failed."""
 
 from __future__ import annotations
 
@@ -14,19 +14,19 @@ MARK = b"host-only-words"
 
 
 def refuses(host: Host) -> None:
-    """Nothing listens."""
+    """Stop listening, so that connections are refused."""
     host.upstream.kill()
 
 
 def closes(host: Host) -> None:
-    """It ends each connection before it has proven anything."""
+    """Close each connection before verification."""
     host.upstream.kill()
     host.upstream.script = Connection.close
     host.upstream.listen()
 
 
 def another_key(host: Host) -> None:
-    """It signs with a key that is not its own."""
+    """Sign challenges with the wrong key."""
     host.upstream.kill()
     cluster_id, other = host.cluster.cluster_id, identity_of("another")
     host.upstream.responder = ChallengeResponder(
@@ -36,7 +36,7 @@ def another_key(host: Host) -> None:
 
 
 def no_proof(host: Host) -> None:
-    """It answers the challenge with words of its own."""
+    """Answer the challenge with arbitrary text."""
     host.upstream.kill()
     host.upstream.responder = None
     host.upstream.script = says(b"HTTP/1.1 418 " + MARK + b"\r\nContent-Length: 15\r\n\r\n" + MARK)
@@ -44,7 +44,7 @@ def no_proof(host: Host) -> None:
 
 
 def says(raw: bytes) -> Script:
-    """A script that answers with these bytes and ends the connection."""
+    """Return a script that sends the given bytes and closes the connection."""
 
     def script(connection: Connection, request: Request) -> None:
         connection.read_body(request)
@@ -55,7 +55,7 @@ def says(raw: bytes) -> Script:
 
 
 def answers(raw: bytes) -> Callable[[Host], None]:
-    """It proves itself and then sends this."""
+    """Pass verification, then respond with the given bytes."""
 
     def fail(host: Host) -> None:
         host.upstream.script = says(raw)
@@ -84,8 +84,8 @@ def answers(raw: bytes) -> Callable[[Host], None]:
 def test_failures_tell_nothing_of_the_host(
     gateway: Gateway, make_host: MakeHost, fail: Callable[[Host], None], accept: str
 ) -> None:
-    """3.10: an answer of ours says which kind of failure it was; the address, the id, the key and
-    the words of the host stay in its status.
+    """3.10: a gateway error states only the kind of failure. The host's address, id, key and output
+    appear only in the host's status.
     """
     host = make_host(serve)
     fail(host)

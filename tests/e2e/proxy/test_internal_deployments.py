@@ -50,7 +50,9 @@ def bypasses(platform: Platform) -> dict[str, str]:
 
 
 def test_a_deployed_app_is_closed_until_it_is_opened(platform: Platform) -> None:
-    """13.14: its label, its hostnames and other apps' routes; `status` reports each opening."""
+    """13.14: this covers its label, its hostnames and other apps' routes. `status` reports each app
+    that is exposed.
+    """
     platform.cluster.host(serve, "gpu")
     record = {"hostnames": ["gpu.example"]}
     put(platform, "gpu", record)
@@ -110,7 +112,9 @@ def test_deleting_an_app_with_its_catalog_does_not_open_its_hosts(platform: Plat
 
 
 def test_a_tenant_neither_closes_nor_opens_an_app_of_others(platform: Platform) -> None:
-    """13.14, 16.16: naming an app is rejected, and dropping a granted deployment opens nothing."""
+    """13.14, 16.16: referencing the app is rejected, and removing a granted deployment does not
+    expose it.
+    """
     platform.done("PUT", "tenants/acme", {})
     for app in ("unregistered", "rival", "shared"):
         platform.cluster.host(serve, app)
@@ -130,7 +134,7 @@ def test_a_tenant_neither_closes_nor_opens_an_app_of_others(platform: Platform) 
 
 
 def test_a_catalog_passes_on_only_inference_operations(platform: Platform) -> None:
-    """14.10: Ollama's management API is out of reach, however its path is spelled."""
+    """14.10: Ollama's management API is unreachable, however its path is spelled."""
     host = platform.cluster.host(serve, "ollama")
     put(platform, "local", catalog("ollama"))
     assert status(platform, "local") == 200
@@ -148,7 +152,9 @@ def test_a_catalog_passes_on_only_inference_operations(platform: Platform) -> No
 
 
 def test_the_default_catalog_is_served_at_the_gateways_address(platform: Platform) -> None:
-    """13.14: only below /v1/, not for unknown names, and with the catalog's own access rules."""
+    """13.14: only under /v1/, not for unknown hostnames, and subject to the catalog's
+    access rules.
+    """
 
     def listing(authority: str, path: str = "/v1/models") -> int:
         return platform.gateway.ask(authority, path).status

@@ -1,4 +1,4 @@
-"""What a client may ask of TLS itself once its handshake is over (contract 3.12)."""
+"""Limits on TLS messages that a client sends after the handshake (contract 3.12)."""
 
 from __future__ import annotations
 
@@ -16,9 +16,10 @@ _MANY = 5_000
 
 
 def test_key_updates_have_a_bound(cluster: Cluster, tmp_path: Path) -> None:
-    """3.12: thousands of new keys at once would hold all others up; who asks for them is let go.
+    """3.12: a client that requests thousands of key updates is disconnected, because it would delay
+    other clients.
 
-    Python's `ssl` cannot ask, so this client is OpenSSL itself.
+    Python's `ssl` module cannot request a key update, so the test calls OpenSSL directly.
     """
     port = free_port()
     certs = {"files": [write_certificate(tmp_path)]}

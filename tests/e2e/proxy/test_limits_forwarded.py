@@ -1,4 +1,4 @@
-"""Limits of requests that one cluster forwards to another (contract 6.2, 6.5)."""
+"""Rate limits for requests that one cluster forwards to another (contract 6.2, 6.5)."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def three(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Federation]:
 
 
 def test_a_caller_is_charged_where_it_is_served(three: Federation) -> None:
-    """6.5: by whichever gateway it comes, a caller has one window in the cluster that serves it."""
+    """6.5: a caller has one window in the serving cluster, whichever gateway it connects to."""
     app = three.app("c2")
     three.host("c2", app)
     hostname = three.hostname(app)
@@ -42,19 +42,19 @@ def test_a_caller_is_charged_where_it_is_served(three: Federation) -> None:
         assert refused.status == 429
         assert numbers(refused)[:2] == (LIMIT, 0)
         assert int(refused.one("retry-after")) <= 60
-    # Another caller by the same gateways is another.
+    # A different caller on the same gateways has its own window.
     assert statuses(ask(three.gateways["c1"], hostname, "X-Forwarded-For: 192.0.2.2")) == [200]
 
 
 def test_clients_of_a_cluster_off_the_list_are_themselves(three: Federation) -> None:
-    """4.5, 6.5: its gateway's address never stands for them, on a link that was open either: each
-    is known to the app by its own, and has its own window.
+    """4.5, 6.5: clients are never identified by their gateway's address, even on an existing peer
+    connection. The app sees each client's address, and each client has its own window.
     """
     app = three.app("c2")
     hosts = [three.host(one, app) for one in ("c1", "c2")]
     gateway, hostname = three.gateways["c1"], three.hostname(app)
     callers = [f"198.51.100.{n}" for n in range(3 * LIMIT)]
-    assert gateway.ask(hostname).status == 200  # so that a link is open
+    assert gateway.ask(hostname).status == 200  # opens a peer connection
     try:
         three.follow("c1")
         for caller in callers:
@@ -68,7 +68,7 @@ def test_clients_of_a_cluster_off_the_list_are_themselves(three: Federation) -> 
 
 
 def test_no_gateway_is_a_free_amplifier(three: Federation) -> None:
-    """6.5: the entry gateway counts a forward in its own window, and stops what is too much."""
+    """6.5: the entry gateway also counts forwarded requests, and rejects those over the limit."""
     app = three.app("c2")
     host = three.host("c2", app)
     caller = "X-Forwarded-For: 192.0.2.3"

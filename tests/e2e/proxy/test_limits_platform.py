@@ -1,4 +1,4 @@
-"""Limits that the platform gives to apps while they are asked (contract 6.1)."""
+"""Changing an app's rate limit through the API while the app receives traffic (contract 6.1)."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from tests.support.gateway import Cluster, wait_until
 from tests.support.rate_limits import ask, numbers, statuses
 from tests.support.servers import Nats
 
-# Two seconds, and what a busy machine adds.
+# The two seconds of the contract, plus a margin for a busy machine.
 IN_FORCE = 6.0
 
 
@@ -30,7 +30,7 @@ def cluster() -> Iterator[Cluster]:
 def test_a_changed_limit_is_in_force_soon_and_forgets_nothing(
     cluster: Cluster, tmp_path_factory: pytest.TempPathFactory, workers: int
 ) -> None:
-    """6.1: per-app limits are in force within 2 s without resetting counts."""
+    """6.1: per-app limits take effect within 2 s without resetting the counters."""
     settings = issuing.settings(tmp_path_factory.mktemp("issuer"))
     gateway = cluster.gateway({**settings, "processes": {"workers": workers}})
     host = cluster.host()
@@ -39,7 +39,7 @@ def test_a_changed_limit_is_in_force_soon_and_forgets_nothing(
     admitted: Counter[int] = Counter()
 
     def limits(times: int = 8) -> set[int]:
-        """The limits that so many requests were told, at whichever worker each came to."""
+        """Send requests to arbitrary workers and return the limits that the responses report."""
         answers = ask(gateway, host.hostname, count=times)
         told = [numbers(answer)[0] for answer in answers]
         pairs = zip(told, statuses(answers), strict=True)
@@ -48,14 +48,14 @@ def test_a_changed_limit_is_in_force_soon_and_forgets_nothing(
 
     wait_until(lambda: limits(1) == {10}, IN_FORCE)
     limits(4)
-    # Lowered below what was used: refused until enough has left the window.
+    # After lowering the limit below current usage, requests are rejected until the window has room.
     service.put(host.app, limit=3)
     wait_until(lambda: limits() == {3}, IN_FORCE)
     assert statuses(ask(gateway, host.hostname, count=8)) == [429] * 8
     assert admitted[3] == 0
     before = admitted.total()
     assert before >= 5
-    # Raised: what was used counts on.
+    # After raising the limit, earlier usage still counts.
     service.put(host.app, limit=1000)
     wait_until(lambda: limits() == {1000}, IN_FORCE)
     left = numbers(ask(gateway, host.hostname)[0])[1]

@@ -1,4 +1,6 @@
-"""Several gateways that count together in a real Valkey, and without it (contract 6.1, 6.6)."""
+"""Rate limits shared by several gateways through a real Valkey, and the fallback when it is down
+(contract 6.1, 6.6).
+"""
 
 from __future__ import annotations
 
@@ -45,10 +47,11 @@ LISTED_APP = "shared-listed"
 
 @pytest.fixture(scope="module")
 def three(place: Cluster, relay: Relay) -> list[Gateway]:
-    """Three gateways with the usual limits and one store."""
+    """Three gateways with default limits that share one Redis server."""
     changes = {
         "rate_limits": {"requests": 600, "unknown_hostname_requests": 100, "api_requests": 600},
-        # A busy machine must not make a check late: what is late is counted by one process alone.
+        # Checks must not time out on a busy machine, because they would fall back to local
+        # counting.
         "redis": {"servers": [f"valkey://127.0.0.1:{relay.port}"], "timeout": 1},
         **BEHIND,
     }
@@ -58,30 +61,30 @@ def three(place: Cluster, relay: Relay) -> list[Gateway]:
 
 @pytest.fixture(autouse=True)
 def settled(three: list[Gateway]) -> None:
-    """Each test finds all gateways asking the store."""
+    """Wait before each test until all gateways are using Redis."""
     wait_until(lambda: all(metric(gateway, "smartgw_redis_up") for gateway in three))
 
 
 def decided_alone(gateways: list[Gateway]) -> float:
-    """How many requests these processes have decided without the store."""
+    """Return the number of rate limit decisions that the gateways made without Redis."""
     return sum(metric(gateway, "smartgw_rate_limit_local_fallbacks_total") for gateway in gateways)
 
 
 @pytest.mark.parametrize("time", range(2))
 def test_50_callers_over_3_processes(place: Cluster, three: list[Gateway], time: int) -> None:
-    """6.1, 6.6: 50 callers of one key over 3 processes with 600 left: exactly 600 are admitted, and
-    no more than one for each that did not hear of the store in time.
+    """6.1, 6.6: with 50 concurrent clients of one key on 3 processes and 600 requests remaining,
+    exactly 600 are admitted, plus at most one for each Redis timeout.
     """
     host = place.host()
     before = decided_alone(three)
     found = at_once(three, host, new_caller(), 50, 14)
     assert found.count(200) + found.count(429) == 700
-    # None is late but on a machine that holds the store up for a second.
+    # Checks time out only if the machine stalls Redis for a full second.
     assert 600 <= found.count(200) <= 600 + decided_alone(three) - before
 
 
 def test_what_one_admits_the_others_know(place: Cluster, three: list[Gateway]) -> None:
-    """6.1: the count is the cluster's, shared by its gateways; preflights are told it, too."""
+    """6.1: all gateways in the cluster share one counter, which preflights also report."""
     host = place.host(app=LISTED_APP)
     caller = new_caller()
     for number, gateway in enumerate(three * 2):
@@ -95,7 +98,7 @@ def test_what_one_admits_the_others_know(place: Cluster, three: list[Gateway]) -
 
 
 def test_unknown_names_are_the_clusters(three: list[Gateway]) -> None:
-    """6.4: one counter for all names that no app has, shared by the gateways."""
+    """6.4: the gateways share one counter for all unknown hostnames."""
     caller = new_caller()
     found = [
         ask(three[number % 3], f"none-{number}.smart-app.test", caller)[0].status
@@ -107,7 +110,7 @@ def test_unknown_names_are_the_clusters(three: list[Gateway]) -> None:
 def test_a_flood_of_refused_requests_never_reaches_the_store(
     place: Cluster, three: list[Gateway]
 ) -> None:
-    """6.6: who was refused is refused until the time that was told, without asking."""
+    """6.6: a rejected caller is rejected locally until its retry time, without querying Redis."""
     host = place.host()
     caller = new_caller()
     gateway = three[0]
@@ -120,8 +123,8 @@ def test_a_flood_of_refused_requests_never_reaches_the_store(
 def test_apps_are_served_while_the_store_is_away(
     place: Cluster, three: list[Gateway], valkey: Valkey
 ) -> None:
-    """R46: the store is down: apps are served, nobody waits, each process counts alone; it is
-    shown, and used again when it is back.
+    """R46: while Redis is down, each process counts locally and no request waits. The outage is
+    reported, and Redis is used again when it recovers.
     """
     host = place.host()
     caller = new_caller()
@@ -133,7 +136,7 @@ def test_apps_are_served_while_the_store_is_away(
         alone = metric(gateway, "smartgw_rate_limit_local_fallbacks_total")
         answers = ask(gateway, host.hostname, caller, count=100)
         assert statuses(answers) == [200] * 100
-        # What it had admitted itself, it has not forgotten.
+        # The gateway still counts the requests that it admitted earlier.
         assert numbers(answers[0])[1] == 596
         assert metric(gateway, "smartgw_rate_limit_local_fallbacks_total") == alone + 100, (
             "none has waited"
@@ -144,14 +147,16 @@ def test_apps_are_served_while_the_store_is_away(
     finally:
         valkey.start()
     wait_until(lambda: metric(gateway, "smartgw_redis_up") == 1)
-    # The store knows nothing of before: whoever admitted something still counts it.
+    # Redis has lost its data, but each gateway still counts the requests that it admitted.
     assert statuses(ask(gateway, host.hostname, caller, count=500)).count(200) == 497
 
 
 def test_a_store_that_is_slow_is_left_alone(
     place: Cluster, three: list[Gateway], relay: Relay
 ) -> None:
-    """6.6: slow beyond the budget: some wait for as long, then nobody."""
+    """6.6: when Redis is too slow, a few requests wait for the timeout and later requests skip
+    Redis.
+    """
     host = place.host()
     caller = new_caller()
     gateway = three[0]
@@ -172,7 +177,9 @@ def test_a_store_that_is_slow_is_left_alone(
 def test_a_client_that_leaves_while_it_waits(
     place: Cluster, three: list[Gateway], valkey: Valkey
 ) -> None:
-    """6.6: who goes away, or sends nonsense, while the store is asked harms nobody."""
+    """6.6: a client that disconnects or sends garbage during the Redis check affects no other
+    client.
+    """
     host = place.host()
     gateway = three[0]
     request = f"POST / HTTP/1.1\r\nHost: {host.hostname}\r\nTransfer-Encoding: chunked\r\n\r\n"

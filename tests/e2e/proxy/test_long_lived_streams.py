@@ -1,4 +1,6 @@
-"""Long-lived streams leave room for requests, and limits are named (contract 3.7, 3.11, 13.8)."""
+"""Long-lived streams do not starve other requests, and errors name the limit that was reached
+(contract 3.7, 3.11, 13.8).
+"""
 
 from __future__ import annotations
 
@@ -57,7 +59,7 @@ async def serve_streams(reader: asyncio.StreamReader, writer: asyncio.StreamWrit
 
 @pytest.fixture(scope="module")
 def app_port() -> Iterator[int]:
-    """The port of an app that needs no thread for each connection."""
+    """The port of an asyncio app, which can hold many connections without threads."""
     loop = asyncio.new_event_loop()
     server = loop.run_until_complete(asyncio.start_server(serve_streams, "127.0.0.1", 0))
     thread = threading.Thread(target=loop.run_forever)
@@ -159,7 +161,7 @@ def test_a_host_holds_5000_websockets(cluster: Cluster, app_port: int, kind: str
 
 
 def test_a_full_tunnel_names_its_limit(cluster: Cluster, gateway: Gateway) -> None:
-    """Event streams that have ended leave no extra room behind."""
+    """Finished event streams do not leave extra capacity behind."""
     release = threading.Event()
 
     def answer(connection: Connection, request: Request) -> None:

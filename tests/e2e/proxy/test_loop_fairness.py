@@ -1,4 +1,6 @@
-"""Nobody holds the loop: what one connection has to say is worked off in turns with the others."""
+"""No connection can monopolize the event loop: its input is processed in slices, interleaved with
+other connections.
+"""
 
 from __future__ import annotations
 
@@ -27,25 +29,25 @@ from tests.support.servers import PATIENCE
 from tests.support.upstreams import Connection, Request, each
 
 TINY = b"1\r\nx\r\n"
-# A read takes up to 256 KiB; in a turn of such a read no more chunks are decoded than this.
+# A read returns up to 256 KiB. One loop iteration decodes at most this many of its chunks.
 MANY = 6_000
 
 
 def paths(log: Path) -> list[str]:
-    """The targets in the access log, in the order of their answers."""
+    """Return the request targets in the access log, in response order."""
     return [json.loads(line)["uri"] for line in log.read_text().splitlines()]
 
 
 def test_pipelined_requests_take_turns_with_others(cramped: Gateway, access_log: Path) -> None:
-    """3.11: 1,500 pipelined requests are there first, another client's single one is answered
-    long before the last of them.
+    """3.11: a single request from another client is answered long before the last of 1,500
+    pipelined requests that arrived earlier.
     """
     many, one = cramped.downstream(), cramped.downstream()
     request = "GET /{} HTTP/1.1\r\nHost: q\r\n\r\n"
     for client in (many, one):
         client.send(request.format("known").encode())
         assert client.answer().status == 404
-    # Both are in the sockets before the gateway sees either.
+    # Both clients' data is in the socket buffers before the gateway reads either.
     cramped.signal(signal.SIGSTOP)
     try:
         many.send(request.format("many").encode() * 1_500)
@@ -63,7 +65,9 @@ def test_pipelined_requests_take_turns_with_others(cramped: Gateway, access_log:
 
 @pytest.mark.parametrize("before", [b"", b"4000\r\n" + bytes(0x4000) + b"\r\n"])
 def test_tiny_chunks_take_turns(before: bytes) -> None:
-    """3.11: of a read full of tiny chunks a turn decodes a part, wherever in it they begin."""
+    """3.11: one loop iteration decodes only part of a read full of tiny chunks, wherever they
+    start.
+    """
     body = ChunkedBody(Bounds())
     late = (before + TINY * 40_000)[: 256 * 1024]
     calls = 0
@@ -76,7 +80,7 @@ def test_tiny_chunks_take_turns(before: bytes) -> None:
 
 
 def test_large_chunks_need_no_turns() -> None:
-    """3.6: an ordinary upload is not slowed down by it."""
+    """3.6: slicing does not slow down an ordinary upload."""
     body = ChunkedBody(Bounds())
     data = (b"10000\r\n" + bytes(0x10000) + b"\r\n") * 4
     payload, end, late = turns.feed(body, data, 0)
@@ -86,7 +90,7 @@ def test_large_chunks_need_no_turns() -> None:
 def test_a_turn_resumes_no_upload_that_its_host_holds_back(
     gateway: Gateway, make_host: MakeHost
 ) -> None:
-    """3.6: with tiny chunks in each read, all of it would pile up in the gateway."""
+    """3.6: otherwise an upload with tiny chunks in every read would pile up in the gateway."""
     over = threading.Event()
     host = make_host(each(lambda *_: over.wait(PATIENCE)), small_buffers=True)
     part = TINY * 3_000 + b"8000\r\n" + bytes(0x8000) + b"\r\n"
@@ -102,7 +106,7 @@ def test_a_turn_resumes_no_upload_that_its_host_holds_back(
 
 
 def test_costly_work_takes_turns_by_address() -> None:
-    """3.11, 9.4: an iteration continues one connection, and each address in its turn."""
+    """3.11, 9.4: each loop iteration resumes one connection, rotating through client addresses."""
     soon: list[Callable[[], None]] = []
     seen: list[str] = []
     loop: Any = SimpleNamespace(call_soon=soon.append)
@@ -129,7 +133,9 @@ def test_costly_work_takes_turns_by_address() -> None:
 
 
 def test_work_that_leads_to_nothing_rests_between_its_turns() -> None:
-    """9.4: other addresses do not wait for that rest, and a result makes up for a few turns."""
+    """9.4: other addresses are not delayed by the backoff, and a result earns back a few
+    iterations.
+    """
     soon: list[Callable[[], None]] = []
     later: list[Callable[[], None]] = []
     seen: list[str] = []
@@ -161,7 +167,7 @@ def test_work_that_leads_to_nothing_rests_between_its_turns() -> None:
 
 
 def test_the_slow_lane_never_goes_first_twice() -> None:
-    """9.4: its turns may be so short that it never rests, though each takes an iteration."""
+    """9.4: its work can be too short to trigger a backoff, yet each item takes a loop iteration."""
     soon: list[Callable[[], None]] = []
     seen: list[str] = []
     loop: Any = SimpleNamespace(call_soon=soon.append)
@@ -178,7 +184,9 @@ def test_the_slow_lane_never_goes_first_twice() -> None:
 
 
 def test_a_connection_that_has_ended_waits_for_no_turn() -> None:
-    """3.12: it would keep its frames meanwhile, and no limit on connections counts it."""
+    """3.12: while queued, it would hold on to its frames without counting toward any connection
+    limit.
+    """
     listening = Mock(bounds=Bounds(), deadlines=TimeoutsConfig(), loop=Mock(time=lambda: 0.0))
     listening.turns = turns.TurnQueue(listening.loop)
     connection = Http2Connection(listening, Mock(peer="192.0.2.1"))
@@ -197,7 +205,9 @@ CHUNKS = st.lists(
 
 @given(CHUNKS, st.integers(0, 5), st.sampled_from([999, 16_384, 70_000]))
 def test_turns_change_nothing(chunks: list[bytes], start: int, size: int) -> None:
-    """3.5: in however many turns and reads it comes, the body is the same and ends there."""
+    """3.5: the decoded body and its end are the same, however reads and iterations split
+    the input.
+    """
     stream = b"".join(chunks) + b"0\r\n\r\n"
     whole = ChunkedBody(Bounds())
     expected, _ = whole.feed(stream, 0)
@@ -220,7 +230,7 @@ def test_turns_change_nothing(chunks: list[bytes], start: int, size: int) -> Non
 
 
 def test_floods_of_interim_answers_end(gateway: Gateway, make_host: MakeHost) -> None:
-    """3.11: a host that sends 1xx answers without end gets its exchange ended, and only that."""
+    """3.11: a host that sends endless 1xx responses has only that exchange aborted."""
 
     def script(connection: Connection, request: Request) -> None:
         connection.read_body(request)

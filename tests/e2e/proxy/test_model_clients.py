@@ -1,4 +1,6 @@
-"""Cache salts, and what model clients see: messages, token headers, model lists, no accounts."""
+"""Behavior visible to model clients: cache salts, error messages, token headers, model lists and
+removal of account headers.
+"""
 
 from __future__ import annotations
 
@@ -27,7 +29,9 @@ LISTED = {"data": [{"id": "small"}, {"id": "large"}], "models": [{"name": "large
 
 
 def serve(connection: Connection) -> None:
-    """Answer as a provider does. The query of `/v1/models` selects the kind of response."""
+    """Respond like a model provider. The query string of `/v1/models` selects the kind
+    of response.
+    """
     while True:
         request = connection.request()
         listed = json.dumps(LISTED).encode()
@@ -75,7 +79,7 @@ def get(metered: Metered, app: str, path: str, *lines: str) -> Answer:
 
 
 def key_for(metered: Metered, app: str, model: str) -> str:
-    """Return the header line with a new key for one model."""
+    """Return an Authorization header with a new key that is restricted to one model."""
     _, key = make_key(metered.gateway, app, models=[model])
     line = f"Authorization: Bearer {key}"
     wait_until(lambda: get(metered, app, "/v1/models", line).status == 200, what="the key")
@@ -87,7 +91,7 @@ def message(answer: Answer) -> str:
 
 
 def test_each_catalog_has_its_own_salt_in_the_body(metered: Metered, host: Host) -> None:
-    """13.19: in every format that an engine may cache."""
+    """13.19: the salt is added for every operation that an engine may cache."""
     salts = []
     for app in (catalog(metered, host), catalog(metered, host)):
         for operation in ("chat/completions", "completions", "responses", "messages", "embeddings"):
@@ -99,7 +103,7 @@ def test_each_catalog_has_its_own_salt_in_the_body(metered: Metered, host: Host)
 
 
 def test_a_client_cannot_choose_its_salt(metered: Metered, host: Host) -> None:
-    """13.19: in no spelling, position or type."""
+    """13.19: a client's salt is ignored regardless of its spelling, position or type."""
     app = catalog(metered, host)
     for body in (
         b'{"cache_salt": "mine"}',
@@ -138,7 +142,7 @@ def test_models_set_says_that_some_engines_share_their_cache(
 
 
 def test_error_messages_give_the_reason_with_actual_values(metered: Metered, host: Host) -> None:
-    """14.19: the SDKs show only `message`."""
+    """14.19: the details must be in `message`, because the SDKs show nothing else."""
     app = catalog(metered, host, callers=["keys"], budget={"caller": 5_000})
     key = key_for(metered, app, "small")
     for body, parts in (
@@ -154,7 +158,7 @@ def test_error_messages_give_the_reason_with_actual_values(metered: Metered, hos
 
 
 def test_token_headers_describe_the_tightest_budget(metered: Metered, host: Host) -> None:
-    """14.19: in OpenAI's format, on a 429 too."""
+    """14.19: the headers use OpenAI's format and are also set on a 429."""
     answer = post(metered, catalog(metered, host, budget={"app": 6_000}), {"max_tokens": 2_900})
     assert answer.one("x-ratelimit-limit-tokens") == "6000"
     assert 3_000 < int(answer.one("x-ratelimit-remaining-tokens")) < 3_100
@@ -175,7 +179,7 @@ def test_token_headers_describe_the_tightest_budget(metered: Metered, host: Host
 
 @pytest.mark.parametrize("is_catalog", [True, False])
 def test_a_key_sees_only_its_models(metered: Metered, host: Host, is_catalog: bool) -> None:
-    """14.9: another model looks like one that does not exist."""
+    """14.9: other models appear not to exist."""
     app = catalog(metered, host, callers=["anyone", "keys"]) if is_catalog else host.app
     key = key_for(metered, app, "sm*")
     for query in ("", "?chunked", "?long"):
@@ -195,7 +199,7 @@ def test_a_key_sees_only_its_models(metered: Metered, host: Host, is_catalog: bo
 
 @pytest.mark.parametrize("is_catalog", [True, False])
 def test_account_headers_do_not_pass(metered: Metered, host: Host, is_catalog: bool) -> None:
-    """14.25: in either direction."""
+    """14.25: account headers are removed from both requests and responses."""
     app = catalog(metered, host) if is_catalog else host.app
     sent = "OpenAI-Organization: other", "openai_project: other", "anthropic-beta: tools"
     answer = post(metered, app, {}, *sent)
@@ -206,7 +210,7 @@ def test_account_headers_do_not_pass(metered: Metered, host: Host, is_catalog: b
 
 
 def test_the_sticky_cookie_passes_and_other_apps_are_unaffected(metered: Metered) -> None:
-    """14.25: the operator has asked for that cookie."""
+    """14.25: the sticky cookie is allowed because the operator configured it."""
     host = metered.app(serve, sticky={"cookie": "server"})
     cookies = post(metered, host.app, {}).all("set-cookie")
     assert b"server=1" in cookies

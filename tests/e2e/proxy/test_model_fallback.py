@@ -123,7 +123,9 @@ class Models:
         return entry
 
     def spent(self, hostname: str, cluster: str = "c1") -> int:
-        """Return the units that a cluster has charged. A token count costs 1 unit to find out."""
+        """Return the units that a cluster has charged. The token count used to check costs
+        1 unit.
+        """
         self.failing = {name: refusing(503) for name, at in HOSTS.items() if at != cluster}
         gateway = self.clusters.gateways[cluster]
         answer = gateway.ask(hostname, "/v1/tokenize", "POST", body=b'{"model": "m"}')

@@ -1,4 +1,4 @@
-"""Upgrades to other protocols than WebSocket, on every way to an app (contract 3.6)."""
+"""Upgrades to protocols other than WebSocket, for every kind of upstream (contract 3.6)."""
 
 import sys
 from collections.abc import Iterator
@@ -26,7 +26,7 @@ def switch(connection: Connection, request: Request) -> None:
 
 
 class TunnelHost(Sidecar):
-    """A host that dials one gateway."""
+    """A sidecar that opens a tunnel to one gateway."""
 
     def __init__(self, gateway: Gateway, app: str, to_port: int) -> None:
         super().__init__(gateway.cluster, gateway.cluster.new_host_id(), [app], to_port, raw=False)
@@ -48,7 +48,7 @@ class TunnelHost(Sidecar):
 
 @pytest.fixture(scope="module")
 def site() -> Iterator[tuple[Gateway, dict[str, str]]]:
-    """A gateway, and the hostname of the same app for each way to it."""
+    """A gateway and the app's hostname for each kind of upstream."""
     app = Upstream(each(switch))
     with Nats(jetstream=True) as nats:
         cluster = Cluster(nats=nats, enrolled=4)
@@ -72,7 +72,7 @@ def site() -> Iterator[tuple[Gateway, dict[str, str]]]:
 
 
 def handshake(method: str, path: str, hostname: str) -> bytes:
-    """Return a request for the upgrade."""
+    """Build an upgrade request."""
     head = f"{method} {path} HTTP/1.1\r\nHost: {hostname}\r\nContent-Length: 0\r\n"
     return f"{head}Connection: upgrade\r\nUpgrade: {PROTOCOL}\r\n\r\n".encode()
 

@@ -1,4 +1,4 @@
-"""The PROXY protocol: the header's form, and whose word is taken."""
+"""The PROXY protocol: header parsing, and which senders are trusted."""
 
 import ipaddress
 from collections.abc import Iterator
@@ -36,7 +36,7 @@ GOOD = [
 
 @pytest.mark.parametrize(("header", "client"), GOOD)
 def test_headers(header: bytes, client: str | None) -> None:
-    """3.5: PROXY protocol v1 and v2 tell the client's address."""
+    """3.5: PROXY protocol v1 and v2 headers provide the client's address."""
     local = header == version_2("192.0.2.1", command=0)
     assert read(header + b"GET /") == ProxyHeader(client, len(header), local)
     for end in range(len(header)):
@@ -62,14 +62,14 @@ BAD = [
 
 @pytest.mark.parametrize("data", BAD)
 def test_malformed_headers(data: bytes) -> None:
-    """3.5: what is no PROXY header is refused."""
+    """3.5: anything that is not a valid PROXY header is rejected."""
     with pytest.raises(ProxyHeaderRefused):
         read(data)
 
 
 @given(st.binary(max_size=80), st.sampled_from([b"", b"PROXY ", b"PROXY TCP4 ", SIGNATURE]))
 def test_nothing_else_is_raised(data: bytes, start: bytes) -> None:
-    """3.5: whatever comes is a header, a part of one, or refused."""
+    """3.5: any input is parsed as a complete header, treated as incomplete, or rejected."""
     try:
         header = read(start + data)
     except ProxyHeaderRefused:
@@ -79,7 +79,7 @@ def test_nothing_else_is_raised(data: bytes, start: bytes) -> None:
 
 @pytest.fixture(scope="module")
 def behind_balancer(cluster: Cluster) -> Iterator[Gateway]:
-    """A gateway that hears of its clients from a load balancer on loopback."""
+    """A gateway that accepts PROXY headers from a load balancer on loopback."""
     gateway = cluster.gateway(
         {"listen": {"proxy_protocol": True}, "proxy": {"trusted_proxies": ["127.0.0.0/8"]}}
     )
@@ -104,7 +104,7 @@ def test_the_told_client_is_the_client(
 
 
 def test_without_a_header_nothing_is_served(behind_balancer: Gateway, make_host: MakeHost) -> None:
-    """3.5: a connection that does not begin with the header is no client's."""
+    """3.5: a connection that does not start with a PROXY header is not served."""
     host = make_host()
     with behind_balancer.downstream() as downstream:
         downstream.send(f"GET / HTTP/1.1\r\nHost: {host.hostname}\r\n\r\n".encode())
@@ -124,8 +124,8 @@ FORGED = (
 def test_whom_the_balancer_does_not_know_is_not_trusted(
     behind_balancer: Gateway, make_host: MakeHost, header: bytes
 ) -> None:
-    """3.5: a client whose address the balancer cannot tell is not the balancer: its own word on
-    where it comes from is replaced.
+    """3.5: a client whose address the load balancer does not know is not trusted like the load
+    balancer, so its forwarding headers are replaced.
     """
     host = make_host()
     with behind_balancer.downstream() as downstream:
@@ -143,11 +143,11 @@ def test_whom_the_balancer_does_not_know_is_not_trusted(
 def test_nothing_breaks_out_of_what_a_trusted_proxy_passes_on(
     behind_balancer: Gateway, make_host: MakeHost, told: str
 ) -> None:
-    """3.5: what a trusted proxy tells of the client's Host cannot add to Forwarded."""
+    """3.5: a Host value reported by a trusted proxy cannot inject parameters into Forwarded."""
     host = make_host()
     with behind_balancer.downstream() as downstream:
         downstream.send(
-            # The balancer speaks for itself, and is a trusted proxy.
+            # The load balancer connects on its own behalf and is a trusted proxy.
             version_2("127.0.0.1", command=0),
             f"GET / HTTP/1.1\r\nHost: {host.hostname}\r\nX-Forwarded-For: 1.2.3.4\r\n"
             f'X-Forwarded-Host: {told}\r\nForwarded: for=9.9.9.9;host="x\r\n\r\n'.encode(),

@@ -1,4 +1,4 @@
-"""Limits over real sockets: who passes, what every answer says, what a 429 tells (contract 6)."""
+"""Rate limiting over real sockets: admission, response headers and 429 errors (contract 6)."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from tests.support.rate_limits import ask, new_caller, numbers, statuses
 from tests.support.raw_http import Answer
 from tests.support.upstreams import HANDSHAKE, Connection, Request, accept, answering, each
 
-# Soon used up, and then for as long as a test takes.
+# These limits are exhausted quickly and stay exhausted for the rest of a test.
 SHORT: dict[str, Any] = {
     "requests": 20,
     "unknown_hostname_requests": 6,
@@ -32,7 +32,7 @@ SMALL_APP, LISTED_APPS = "limit-small", ("limit-listed-1", "limit-listed-2")
 
 @pytest.fixture(scope="module")
 def place() -> Iterator[Cluster]:
-    """A cluster of its own: the other tests' gateways need not see these hosts."""
+    """A separate cluster, so that other tests' gateways do not see these hosts."""
     cluster = Cluster("limits", enrolled=40)
     try:
         yield cluster
@@ -42,7 +42,7 @@ def place() -> Iterator[Cluster]:
 
 @pytest.fixture(scope="module")
 def usual(place: Cluster) -> Gateway:
-    """A gateway with the limits that there are by default."""
+    """A gateway with the default limits."""
     return place.gateway(
         {
             "rate_limits": {"requests": 600, "unknown_hostname_requests": 100, "api_requests": 600},
@@ -53,7 +53,7 @@ def usual(place: Cluster) -> Gateway:
 
 @pytest.fixture(scope="module")
 def short(place: Cluster, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Gateway]:
-    """A gateway with short windows, its own API, and one app with a limit of its own."""
+    """A gateway with low limits, a public API hostname, and one app with a custom limit."""
     keys = tmp_path_factory.mktemp("limits") / "keys.json"
     keys.write_bytes(issuing.key_set("k1"))
     changes = {
@@ -82,12 +82,14 @@ def short(place: Cluster, tmp_path_factory: pytest.TempPathFactory) -> Iterator[
 
 @pytest.fixture(scope="module")
 def brief(place: Cluster) -> Gateway:
-    """A gateway whose windows end while a test waits."""
+    """A gateway whose windows are short enough for a test to wait for."""
     return place.gateway({"rate_limits": {"requests": 5, "window": 2}, **BEHIND})
 
 
 def test_600_pass_and_the_next_is_told_how_long(place: Cluster, usual: Gateway) -> None:
-    """R01, R02: 600 pass while Remaining counts down; then 429, and the app sees nothing."""
+    """R01, R02: 600 requests pass as Remaining counts down. The next gets a 429 and is not
+    forwarded.
+    """
     host = place.host()
     caller = new_caller()
     answers = ask(usual, host.hostname, caller, count=600)
@@ -103,7 +105,7 @@ def test_600_pass_and_the_next_is_told_how_long(place: Cluster, usual: Gateway) 
 
 
 def used_up(gateway: Gateway, host: Host, caller: str) -> int:
-    """Ask until it is refused; return the seconds that it is told to wait."""
+    """Send requests until one is rejected, and return its Retry-After in seconds."""
     for _ in range(1_000):
         (answer,) = ask(gateway, host.hostname, caller)
         if answer.status == 429:
@@ -114,7 +116,7 @@ def used_up(gateway: Gateway, host: Host, caller: str) -> int:
 
 
 def test_the_promise_is_true(place: Cluster, brief: Gateway) -> None:
-    """R03: refused, then admitted after exactly the time it was told."""
+    """R03: a rejected caller is admitted after waiting exactly the Retry-After time."""
     host = place.host()
     caller = new_caller()
     time.sleep(used_up(brief, host, caller))
@@ -122,7 +124,7 @@ def test_the_promise_is_true(place: Cluster, brief: Gateway) -> None:
 
 
 def test_refused_requests_are_not_counted(place: Cluster, brief: Gateway) -> None:
-    """6.1: whoever keeps trying is let in as soon as whoever does not."""
+    """6.1: a caller that keeps retrying is admitted as early as a caller that waits."""
     host = place.host()
     caller = new_caller()
     until = used_up(brief, host, caller) + time.monotonic()
@@ -134,7 +136,7 @@ def test_refused_requests_are_not_counted(place: Cluster, brief: Gateway) -> Non
 
 
 def test_a_429_tells_a_program_and_a_person_what_to_do(place: Cluster, short: Gateway) -> None:
-    """6.3: the body says which limit it is and how long to wait, as JSON or as a page."""
+    """6.3: the JSON or HTML body names the limit and says how long to wait."""
     host = place.host()
     caller = new_caller()
     ask(short, host.hostname, caller, count=20)
@@ -153,7 +155,7 @@ def test_a_429_tells_a_program_and_a_person_what_to_do(place: Cluster, short: Ga
 
 
 def test_each_app_has_a_window(place: Cluster, short: Gateway) -> None:
-    """R05: who has used up one app's window has another's whole."""
+    """R05: exhausting the limit for one app does not affect the limit for another."""
     one, other = place.host(), place.host()
     caller = new_caller()
     assert statuses(ask(short, one.hostname, caller, count=21)) == [200] * 20 + [429]
@@ -173,7 +175,7 @@ def test_each_app_has_a_window(place: Cluster, short: Gateway) -> None:
 def test_who_is_one_caller(
     place: Cluster, usual: Gateway, one: str, other: str, shared: bool
 ) -> None:
-    """6.1: IPv6 per /48; IPv4-mapped and NAT64 addresses count as the IPv4 they hold."""
+    """6.1: IPv6 clients are grouped by /48. IPv4-mapped and NAT64 addresses count as IPv4."""
     host = place.host()
     ask(usual, host.hostname, f"X-Forwarded-For: {one}")
     (answer,) = ask(usual, host.hostname, f"X-Forwarded-For: {other}")
@@ -181,7 +183,7 @@ def test_who_is_one_caller(
 
 
 def test_a_client_cannot_say_that_it_is_another(place: Cluster) -> None:
-    """R09: X-Forwarded-For of whoever is no trusted proxy changes nothing."""
+    """R09: X-Forwarded-For is ignored unless it comes from a trusted proxy."""
     gateway = place.gateway({"rate_limits": SHORT})
     try:
         host = place.host()
@@ -193,7 +195,7 @@ def test_a_client_cannot_say_that_it_is_another(place: Cluster) -> None:
 
 
 def test_an_app_has_a_limit_of_its_own(place: Cluster, short: Gateway) -> None:
-    """6.1: the platform gives an app another limit."""
+    """6.1: an app's own limit overrides the default."""
     host = place.host(app=SMALL_APP)
     caller = new_caller()
     answers = ask(short, host.hostname, caller, count=4)
@@ -205,7 +207,7 @@ def test_an_app_has_a_limit_of_its_own(place: Cluster, short: Gateway) -> None:
 
 
 def test_unknown_hostnames_share_one_window(short: Gateway) -> None:
-    """R10: after so many names that no app has, 429, whatever the next name is."""
+    """R10: after too many requests for unknown hostnames, every unknown hostname gets a 429."""
     caller = new_caller()
     answers = [ask(short, f"no-{n}.{BASE_DOMAIN}", caller)[0] for n in range(8)]
     assert statuses(answers) == [404] * 6 + [429] * 2
@@ -215,7 +217,7 @@ def test_unknown_hostnames_share_one_window(short: Gateway) -> None:
 
 
 def test_malformed_requests_keep_their_400(short: Gateway) -> None:
-    """6.2: they are charged too, and are told what is wrong also when the window is full."""
+    """6.2: malformed requests are counted, but still get a 400 when the limit is exhausted."""
     caller = new_caller()
     request = f"GET / HTTP/1.1\r\nHost: a b\r\n{caller}\r\n\r\n".encode()
     for left in (5, 4, 3, 2, 1, 0, 0, 0):
@@ -223,16 +225,17 @@ def test_malformed_requests_keep_their_400(short: Gateway) -> None:
             client.send(request)
             answer = client.answer()
         assert answer.status == 400
-        # What is no request tells nothing of its client either: the proxy's own window counts.
+        # An unparsable request does not identify its client, so it counts against the proxy's
+        # address.
         assert numbers(answer)[0] == 6
         assert numbers(answer)[1] <= left or left == 0
 
 
 def test_a_million_names_are_one_window(place: Cluster, short: Gateway) -> None:
-    """R11: names of unknown hosts are neither remembered nor a label of a metric."""
+    """R11: unknown hostnames are neither stored nor used as metric labels."""
     caller = new_caller()
     ask(short, "first.example", caller)
-    time.sleep(1.1)  # it is brought up to date once a second
+    time.sleep(1.1)  # the metric is updated once per second
     callers = metric(short, "smartgw_rate_limit_callers")
     with ThreadPoolExecutor(4) as pool:
         names = (f"n{number}.unknown.example" for number in range(400))
@@ -243,7 +246,7 @@ def test_a_million_names_are_one_window(place: Cluster, short: Gateway) -> None:
     assert metric(short, 'smartgw_rate_limited_requests_total{window="unknown"}') > 0
 
 
-# ---- every answer ----
+# ---- rate limit headers ----
 
 
 def dripping(connection: Connection, request: Request) -> None:
@@ -280,7 +283,9 @@ ANSWERS = {
 def test_every_answer_of_an_app_says_what_is_left(
     place: Cluster, short: Gateway, name: str
 ) -> None:
-    """6.2: each answer carries the fields, ours alone, streams and failures included."""
+    """6.2: every response, including streams and failures, has only the gateway's rate limit
+    headers.
+    """
     script, status = ANSWERS[name]
     host = place.host(script)
     (answer,) = ask(short, host.hostname, new_caller())
@@ -290,7 +295,7 @@ def test_every_answer_of_an_app_says_what_is_left(
 
 
 def test_an_upgrade_says_what_is_left(place: Cluster, short: Gateway) -> None:
-    """6.2: a 101 carries the fields."""
+    """6.2: a 101 has rate limit headers."""
 
     def upgrade(connection: Connection, request: Request) -> None:
         accept(connection, request)
@@ -320,7 +325,7 @@ def test_an_upgrade_says_what_is_left(place: Cluster, short: Gateway) -> None:
 def test_every_answer_of_ours_says_what_is_left(
     place: Cluster, short: Gateway, request_line: str, fields: str, status: int
 ) -> None:
-    """6.2: our own errors carry the fields, before an app is known and after."""
+    """6.2: gateway errors have rate limit headers, whether or not the app has been identified."""
     host = place.host()
     host.stop()
     wait_until(lambda: short.state(host.host_id) != "healthy")
@@ -333,7 +338,7 @@ def test_every_answer_of_ours_says_what_is_left(
 
 
 def test_who_sends_no_request_in_time_is_told_too(place: Cluster) -> None:
-    """6.2: a 408 carries the fields, and so does the refusal of a connection too many."""
+    """6.2: a 408 has rate limit headers, as does the response to a connection over the limit."""
     gateway = place.gateway(
         {
             "rate_limits": SHORT,
@@ -354,7 +359,7 @@ def test_who_sends_no_request_in_time_is_told_too(place: Cluster) -> None:
 
 
 def test_a_preflight_is_free(place: Cluster, short: Gateway) -> None:
-    """6.2: preflights that the gateway answers are free, and say what is left."""
+    """6.2: preflights answered by the gateway are not counted, but report the remaining quota."""
     host = place.host(app=LISTED_APPS[0])
     caller = new_caller()
     fields = (caller, "Origin: https://a.example", "Access-Control-Request-Method: PUT")
@@ -375,7 +380,7 @@ def test_reset_is_0_when_nothing_is_counted(place: Cluster, short: Gateway) -> N
 
 
 def test_many_connections_at_once_take_no_more(place: Cluster, usual: Gateway) -> None:
-    """R13: 200 concurrent requests with 100 left: exactly 100 pass."""
+    """R13: of 200 concurrent requests with 100 remaining, exactly 100 pass."""
     host = place.host()
     caller = new_caller()
     ask(usual, host.hostname, caller, count=500)
@@ -398,7 +403,7 @@ def own(gateway: Gateway, target: str, *fields: str) -> Answer:
 
 
 def test_calls_to_our_own_hostnames_share_one_window(short: Gateway) -> None:
-    """6.2: calls to our own hostnames, 401s included, share one window per address."""
+    """6.2: requests to the gateway's hostnames, including 401s, share one window per address."""
     caller = new_caller()
     wrong = "Authorization: Bearer none"
     found = [own(short, "/healthz", caller) for _ in range(4)]
@@ -410,7 +415,7 @@ def test_calls_to_our_own_hostnames_share_one_window(short: Gateway) -> None:
 
 
 def test_services_have_a_window_of_their_own(short: Gateway) -> None:
-    """6.2: a service passes when its address has used up its window, and does not use it up."""
+    """6.2: a service is not affected by its address's limit and does not count toward it."""
     caller = new_caller()
     service = f"Authorization: Bearer {issuing.token()}"
     found = [own(short, "/api/v3/hosts", caller, service) for _ in range(10)]
@@ -429,7 +434,9 @@ def test_services_have_a_window_of_their_own(short: Gateway) -> None:
 
 
 def test_credentials_are_not_looked_at_without_end(place: Cluster) -> None:
-    """6.2: an address that has used up its window has few more credentials looked at."""
+    """6.2: once an address has exhausted its limit, only a few more of its credentials are
+    verified.
+    """
     rates = {**SHORT, "window": 60, "service_requests": 12}
     gateway = place.gateway({"rate_limits": rates, "hostnames": [OWN]})
     try:
@@ -437,7 +444,7 @@ def test_credentials_are_not_looked_at_without_end(place: Cluster) -> None:
         found = [own(gateway, "/api/v3/hosts", wrong) for _ in range(40)]
         assert statuses(found) == [401] * 8 + [429] * 32
         assert metric(gateway, 'smartgw_rate_limited_requests_total{window="gateway"}') == 32
-        # The last 20 never got as far as the API, where each would cost a signature.
+        # The last 20 never reached the API, where each would have cost a signature verification.
         assert metric(gateway, "smartgw_upstream_connections_total") < 40
     finally:
         gateway.stop()

@@ -1,6 +1,4 @@
-"""Real reports against systems of this kind, each as a request to a real gateway in front of a
-proven host.
-"""
+"""Bugs reported against other proxies, replayed against a real gateway and a verified host."""
 
 from __future__ import annotations
 
@@ -26,7 +24,7 @@ def echo(cluster: Cluster, gateway: Gateway) -> Any:
 
 
 def raw_exchange(gateway: Gateway, raw: bytes) -> tuple[int, bool]:
-    """Status of the first answer to raw bytes, and whether the gateway closed."""
+    """Send raw bytes. Return the first response's status and whether the connection was closed."""
     with gateway.downstream() as client:
         client.send(raw)
         answer = client.answer()
@@ -34,7 +32,7 @@ def raw_exchange(gateway: Gateway, raw: bytes) -> tuple[int, bool]:
 
 
 def seen(host: Host, mark: str) -> list[Request]:
-    """Requests of a host whose raw target holds `mark`."""
+    """Return the host's requests whose raw target contains `marker`."""
     return [r for r in host.upstream.requests if mark.encode() in r.raw_target]
 
 
@@ -61,8 +59,8 @@ def test_r02_upper_case_hostname(gateway: Gateway, echo: Host) -> None:
 def test_r03_empty_address_and_port(
     gateway: Gateway, echo: Host, hostname: str, status: int
 ) -> None:
-    """R03, 3.2, 3.4: an empty Host is 400 and not cacheable, an IP address unknown, a port
-    ignored.
+    """R03, 3.2, 3.4: an empty Host gets an uncacheable 400, an IP address is an unknown hostname,
+    and a port is ignored.
     """
     answer = gateway.ask(hostname.format(app=echo.hostname), "/r03")
     assert answer.status == status
@@ -73,7 +71,7 @@ def test_r03_empty_address_and_port(
 
 
 def test_r04_raw_utf8_hostname(gateway: Gateway, echo: Host) -> None:
-    """R04, 3.2: raw UTF-8 on the wire is 400 and close."""
+    """R04, 3.2: raw UTF-8 in the hostname gets a 400 and closes the connection."""
     raw = f"GET / HTTP/1.1\r\nHost: münchen.{BASE_DOMAIN}\r\n\r\n".encode()
     assert raw_exchange(gateway, raw) == (400, True)
 
@@ -96,14 +94,16 @@ def test_r04_raw_utf8_hostname(gateway: Gateway, echo: Host) -> None:
     ],
 )
 def test_r06_invalid_hosts(gateway: Gateway, echo: Host, line: str) -> None:
-    """R06, 3.2: no Host, several or an invalid one: 400 and close, nothing forwarded."""
+    """R06, 3.2: a missing, duplicate or invalid Host gets a 400 and closes the connection."""
     raw = f"GET /r06bad HTTP/1.1\r\n{line.format(app=echo.hostname)}\r\n\r\n".encode()
     assert raw_exchange(gateway, raw) == (400, True)
     assert seen(echo, "/r06bad") == []
 
 
 def test_r06_absolute_form_wins(gateway: Gateway, echo: Host) -> None:
-    """R06, 3.2: an absolute-form target wins over Host, and the forwarded Host is its own."""
+    """R06, 3.2: an absolute-form target overrides the Host header, also in the
+    forwarded request.
+    """
     raw = (
         f"GET http://{echo.hostname}/r06abs HTTP/1.1\r\nHost: other.{BASE_DOMAIN}\r\n"
         "Connection: close\r\n\r\n"
@@ -115,16 +115,14 @@ def test_r06_absolute_form_wins(gateway: Gateway, echo: Host) -> None:
 
 
 def test_r06_absolute_form_needs_one_host(gateway: Gateway, echo: Host) -> None:
-    """R06, 3.2: with an absolute-form target too, HTTP/1.1 needs exactly one Host."""
+    """R06, 3.2: HTTP/1.1 requires exactly one Host header, even with an absolute-form target."""
     raw = f"GET http://{echo.hostname}/r06none HTTP/1.1\r\n\r\n".encode()
     assert raw_exchange(gateway, raw) == (400, True)
     assert seen(echo, "/r06none") == []
 
 
 def test_r07_wildcard_covers_one_label(gateway: Gateway, make_host: MakeHost) -> None:
-    """R07, 3.3: `a.b.<base>` is unknown, and so is the bare base domain whatever app is called
-    `*`.
-    """
+    """R07, 3.3: `a.b.<base>` and the bare base domain are unknown, even if an app is named `*`."""
     host = make_host(app="*")
     plain = make_host()
     assert gateway.ask(f"a.{plain.hostname}").status == 404
@@ -137,8 +135,8 @@ def test_r07_wildcard_covers_one_label(gateway: Gateway, make_host: MakeHost) ->
 
 
 def test_r11_stale_hosts_without_a_leave(gateway: Gateway, make_host: MakeHost) -> None:
-    """R11, 3.7: three hosts die without a leave, three live: every request is answered
-    200.
+    """R11, 3.7: when three of six hosts die without a leave message, every request
+    still succeeds.
     """
     first = make_host()
     hosts = [first, *(make_host(app=first.app) for _ in range(5))]
@@ -147,13 +145,13 @@ def test_r11_stale_hosts_without_a_leave(gateway: Gateway, make_host: MakeHost) 
         host.upstream.kill()
     statuses = [gateway.ask(first.hostname).status for _ in range(30)]
     assert statuses == [200] * 30
-    # a host that refuses connections is suspect: challenged at once, and out
+    # A host that refuses connections is challenged immediately and removed from rotation.
     wait_until(lambda: all(gateway.state(h.host_id) != "healthy" for h in hosts[:3]))
 
 
 def test_r13_port_of_a_dead_host_is_reused(gateway: Gateway, make_host: MakeHost) -> None:
-    """R13, 2.3: a program that took over a dead host's port never sees a request; the next host
-    does.
+    """R13, 2.3: a program that takes over a dead host's port gets no request. The next host gets
+    it.
     """
     dead = make_host()
     gateway.ask(dead.hostname)
@@ -172,7 +170,7 @@ def test_r13_port_of_a_dead_host_is_reused(gateway: Gateway, make_host: MakeHost
 
 
 def test_r18_refused_connection_takes_the_next_host(gateway: Gateway, make_host: MakeHost) -> None:
-    """R18, 3.7: the first host refuses TCP, the second gets the whole POST: 200."""
+    """R18, 3.7: when the first host refuses the connection, the second gets the complete POST."""
     gone = make_host()
     alive = make_host(app=gone.app)
     gone.upstream.refuse()
@@ -185,8 +183,8 @@ def test_r18_refused_connection_takes_the_next_host(gateway: Gateway, make_host:
 
 
 def test_r19_a_write_is_not_sent_again(gateway: Gateway, make_host: MakeHost) -> None:
-    """R19, 5, 5.5: the host dies after it took a POST: one 502 that says so, the other host
-    sees nothing.
+    """R19, 5, 5.5: if the host dies after receiving a POST, the client gets a 502 that says so, and
+    the other host gets nothing.
     """
 
     def die(connection: Connection, request: Request) -> None:
@@ -202,8 +200,8 @@ def test_r19_a_write_is_not_sent_again(gateway: Gateway, make_host: MakeHost) ->
 
 
 def test_r21_early_413(gateway: Gateway, make_host: MakeHost) -> None:
-    """R21, 3.6: an upstream answers 413 in the middle of a 28 MB upload: the client reads it
-    whole, no RST.
+    """R21, 3.6: a 413 sent in the middle of a 28 MB upload reaches the client in full, without a
+    RST.
     """
 
     def refuse(connection: Connection, request: Request) -> None:
@@ -234,7 +232,7 @@ def test_r21_early_413(gateway: Gateway, make_host: MakeHost) -> None:
 
 
 def hold(connection: Connection, request: Request) -> None:
-    """Take everything, answer nothing."""
+    """Read everything and never respond."""
     connection.ended()
 
 
@@ -242,8 +240,8 @@ def hold(connection: Connection, request: Request) -> None:
 def test_r22_deadline_in_the_middle_of_a_body(
     impatient: Gateway, make_host: MakeHost, drip: bool
 ) -> None:
-    """R22, 5.1: the deadline passes in the middle of the body of a chunked GET: 504, no second
-    attempt at the other host.
+    """R22, 5.1: a timeout in the middle of a chunked GET body results in a 504, without a retry on
+    the other host.
     """
     first = make_host(each(hold))
     second = make_host(each(hold), app=first.app)
@@ -262,7 +260,9 @@ def test_r22_deadline_in_the_middle_of_a_body(
 
 
 def test_r23_hosts_that_swallow_syns(impatient: Gateway, make_host: MakeHost) -> None:
-    """R23, 5.1: three hosts whose connect never finishes: 504 or 502 within the one deadline."""
+    """R23, 5.1: with three hosts that never accept, the 504 or 502 arrives within a single
+    deadline.
+    """
     hosts = [make_host()]
     hosts += [make_host(app=hosts[0].app) for _ in range(2)]
     assert impatient.ask(hosts[0].hostname).status == 200
@@ -278,7 +278,7 @@ def test_r23_hosts_that_swallow_syns(impatient: Gateway, make_host: MakeHost) ->
 
 @pytest.fixture(scope="module")
 def impatient(cluster: Cluster, gateway: Gateway) -> Any:
-    """A gateway with a deadline of 2 s to the response head and 0.5 s to connect."""
+    """A gateway with a 2 s response header timeout and a 0.5 s connect timeout."""
     made = cluster.gateway(
         {"timeouts": {"response_headers": 2.0}, "upstream": {"connect_timeout": 0.5}}
     )
@@ -290,7 +290,7 @@ def impatient(cluster: Cluster, gateway: Gateway) -> Any:
 
 
 def test_r24_one_100_and_only_when_asked(gateway: Gateway, make_host: MakeHost) -> None:
-    """R24, 3.5: `Expect: 100-continue` gives exactly one 100, then the final answer."""
+    """R24, 3.5: `Expect: 100-continue` produces exactly one 100, followed by the final response."""
 
     def script(connection: Connection) -> None:
         while True:
@@ -314,9 +314,7 @@ def test_r24_one_100_and_only_when_asked(gateway: Gateway, make_host: MakeHost) 
 
 
 def test_r24_final_answer_instead_of_100(gateway: Gateway, make_host: MakeHost) -> None:
-    """R24: after a final answer no 100 is ever sent, and what follows is not taken for a
-    request.
-    """
+    """R24: no 100 is sent after a final response, and the body is not parsed as another request."""
     refuse = each(lambda connection, request: connection.reply(b"no", "403 Forbidden"))
     host = make_host(refuse)
     with gateway.downstream() as client:
@@ -331,15 +329,15 @@ def test_r24_final_answer_instead_of_100(gateway: Gateway, make_host: MakeHost) 
 
 
 def test_r24_unknown_expectation(gateway: Gateway, echo: Host) -> None:
-    """R24: an unknown expectation is 417 (RFC 9110 10.1.1), nothing forwarded."""
+    """R24: an unknown expectation gets a 417 (RFC 9110 10.1.1) and is not forwarded."""
     assert gateway.ask(echo.hostname, "/r24u", "POST", "Expect: 200-ok", body=b"x").status == 417
     assert seen(echo, "/r24u") == []
 
 
 @pytest.mark.parametrize("announced", [True, False])
 def test_r26_trailers(gateway: Gateway, make_host: MakeHost, announced: bool) -> None:
-    """R26, 3.5: trailers pass, announced or not, with a body or without; framing and routing
-    never.
+    """R26, 3.5: trailers are forwarded whether or not they were declared or follow a body, except
+    for framing and routing headers.
     """
     trailer = b"Trailer: X-Sum\r\n" if announced else b""
     raw = (
@@ -353,7 +351,7 @@ def test_r26_trailers(gateway: Gateway, make_host: MakeHost, announced: bool) ->
 
 
 def test_r26_request_trailers(gateway: Gateway, make_host: MakeHost) -> None:
-    """R26, 3.5: request trailers meet the same removals as fields, the rest arrives."""
+    """R26, 3.5: request trailers are filtered by the same rules as headers."""
     host = make_host()
     with gateway.downstream() as client:
         client.send(
@@ -377,7 +375,9 @@ def test_r26_request_trailers(gateway: Gateway, make_host: MakeHost) -> None:
 def test_r27_connection_cannot_name_ours(
     gateway: Gateway, echo: Host, fields: tuple[str, ...]
 ) -> None:
-    """R27, 3.5: naming framing fields, Host or fields of ours in Connection never removes those."""
+    """R27, 3.5: listing framing headers, Host or gateway headers in Connection does not remove
+    them.
+    """
     mark = f"/r27/{len(echo.upstream.requests)}"
     answer = gateway.ask(echo.hostname, mark, "POST", *fields, body=b"body")
     assert answer.status == 200
@@ -390,7 +390,9 @@ def test_r27_connection_cannot_name_ours(
 
 
 def test_r34_conflicting_framing(gateway: Gateway, echo: Host) -> None:
-    """R34: CL with TE, differing and equal duplicates of CL: 400 and close, nothing forwarded."""
+    """R34: Content-Length that is duplicated or combined with Transfer-Encoding gets a 400 and
+    closes the connection.
+    """
     for lines in (
         "Content-Length: 5\r\nTransfer-Encoding: chunked",
         "Content-Length: 5\r\nContent-Length: 6",
@@ -403,8 +405,8 @@ def test_r34_conflicting_framing(gateway: Gateway, echo: Host) -> None:
 
 @pytest.mark.parametrize("size", ["0x3", "1_0", "+3", "-3", "", "3;a\rb", " 3", "3\n", "g"])
 def test_r35_chunk_sizes(gateway: Gateway, make_host: MakeHost, size: str) -> None:
-    """R35: a chunk size that is not hexadecimal digits: 400 and close, no whole request
-    upstream.
+    """R35: a non-hexadecimal chunk size gets a 400 and closes the connection. The host never
+    receives a complete request.
     """
     host = make_host()
     raw = (
@@ -419,7 +421,7 @@ def test_r35_chunk_sizes(gateway: Gateway, make_host: MakeHost, size: str) -> No
     "length", ["+3", "1_0", "", "3 3", "3,3", "0x3", "-0", "99999999999999999999"]
 )
 def test_r35_content_lengths(gateway: Gateway, echo: Host, length: str) -> None:
-    """R35: a Content-Length that is not digits: 400 and close."""
+    """R35: a non-numeric Content-Length gets a 400 and closes the connection."""
     raw = f"POST /r35l HTTP/1.1\r\nHost: {echo.hostname}\r\nContent-Length: {length}\r\n\r\nabc"
     assert raw_exchange(gateway, raw.encode()) == (400, True)
     assert seen(echo, "/r35l") == []
@@ -441,7 +443,9 @@ def test_r35_content_lengths(gateway: Gateway, echo: Host, length: str) -> None:
     ],
 )
 def test_r36_field_lines(gateway: Gateway, echo: Host, line: bytes) -> None:
-    """R36: control characters, odd names, no colon, folding, a bare LF: 400 and close."""
+    """R36: control characters, invalid names, a missing colon, line folding and a bare LF get a 400
+    and close the connection.
+    """
     raw = b"GET /r36 HTTP/1.1\r\nHost: %s\r\n%s\r\n\r\n" % (echo.hostname.encode(), line)
     assert raw_exchange(gateway, raw) == (400, True)
     assert seen(echo, "/r36") == []
@@ -459,8 +463,8 @@ def test_r36_field_lines(gateway: Gateway, echo: Host, line: bytes) -> None:
     ],
 )
 def test_r37_transfer_codings(gateway: Gateway, echo: Host, lines: str, version: str) -> None:
-    """R37: two codings, an empty element, an unknown coding, a coding in 1.0: 400 or 501 and
-    close.
+    """R37: duplicate, empty or unknown transfer codings, and any coding in HTTP/1.0, get a 400 or
+    501 and close the connection.
     """
     raw = f"POST /r37 HTTP/{version}\r\nHost: {echo.hostname}\r\n{lines}\r\n\r\n0\r\n\r\n"
     status, closed = raw_exchange(gateway, raw.encode())
@@ -470,7 +474,7 @@ def test_r37_transfer_codings(gateway: Gateway, echo: Host, lines: str, version:
 
 @pytest.mark.parametrize("method", ["CONNECT", "TRACE"])
 def test_r38_connect_and_trace(gateway: Gateway, echo: Host, method: str) -> None:
-    """R38, 3.5: CONNECT and TRACE are 405, nothing tunneled."""
+    """R38, 3.5: CONNECT and TRACE get a 405 and are not forwarded."""
     raw_target, hostname = "/r38", echo.hostname
     if method == "CONNECT":
         raw_target = hostname = f"{echo.hostname}:80"
@@ -501,7 +505,7 @@ def test_r39_raw_target(gateway: Gateway, echo: Host, raw_target: str) -> None:
 
 
 def test_r41_duplicates_keep_order(gateway: Gateway, make_host: MakeHost) -> None:
-    """R41, 3.5: duplicate fields keep their order and stay apart, both ways."""
+    """R41, 3.5: duplicate headers stay separate and in order, in both directions."""
     host = make_host(
         answering(
             b"HTTP/1.1 200 OK\r\nSet-Cookie: a=1\r\nX-A: 1\r\nSet-Cookie: b=2; Path=/\r\n"

@@ -1,4 +1,4 @@
-"""Clients that reset their connections, beside others; for longer it is the drill `resets`."""
+"""Connection resets do not affect other clients. The `resets` drill is a longer version."""
 
 from __future__ import annotations
 
@@ -12,8 +12,8 @@ def _enough(drill: resets.Drill) -> bool:
 
 
 def test_resets_cost_nobody_else_an_answer(tmp_path: Path) -> None:
-    """3.6, 6.1: at whatever moment clients reset, and whichever gateway they asked, the others get
-    their answers, each request is known by its sender's address, and every window is exact.
+    """3.6, 6.1: whenever and on whichever gateway clients reset, other clients get their responses,
+    each request is attributed to the right address, and rate limit counts stay exact.
     """
     drill = resets.run(tmp_path, _enough)
     assert not drill.lost

@@ -1,4 +1,4 @@
-"""Hosts that are healthy by their last verification and useless by now."""
+"""Hosts that passed their last verification but have started failing since."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from tests.support.upstreams import Connection, serve
 
 
 class Turncoat:
-    """A host that serves until `turned`, then ends each proven connection after `seconds`."""
+    """Serves normally until `failing` is set, then closes verified connections after `seconds`."""
 
     def __init__(self, seconds: float) -> None:
         self.seconds = seconds
@@ -35,7 +35,7 @@ class Turncoat:
 
 
 def failures(gateway: Gateway, hostname: str, method: str) -> int:
-    """How many of 40 requests did not get the healthy host's answer."""
+    """Send 40 requests and return how many failed."""
     return sum(gateway.ask(hostname, "/", method).status != 200 for _ in range(40))
 
 
@@ -44,9 +44,9 @@ def failures(gateway: Gateway, hostname: str, method: str) -> int:
 def test_a_host_that_ends_proven_connections_is_avoided(
     gateway: Gateway, make_host: MakeHost, seconds: float, lost: int, method: str
 ) -> None:
-    """3.7: a host that will not carry requests is suspect and chosen last; the other serves.
+    """3.7: a host that drops requests becomes suspect and is chosen last.
 
-    What was sent and died is not tried again, so the first few may be lost.
+    Requests that were already sent are not retried, so the first few may fail.
     """
     script = Turncoat(seconds)
     host = make_host(script)
@@ -61,8 +61,8 @@ def test_a_host_that_ends_proven_connections_is_avoided(
     "said", [b"", b"HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n"], ids=["ends", "speaks"]
 )
 async def test_a_read_goes_again_if_its_connection_fails_before_it_leaves(said: bytes) -> None:
-    """3.7: a host that ends an idle connection as a read comes gets no part of it. What one says
-    without being asked is the answer to nobody's request.
+    """3.7: a host that closes an idle connection just as a read request arrives receives none of
+    it. Unsolicited data from a host is never used as a response.
     """
     loop = asyncio.get_running_loop()
     received: asyncio.Future[bytes] = loop.create_future()

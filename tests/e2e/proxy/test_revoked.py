@@ -1,4 +1,4 @@
-"""A host that lost its enrollment: what was open to it ends, and nothing more is begun with it."""
+"""A host whose enrollment is revoked loses its open connections and gets no new requests."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from tests.support.upstreams import HANDSHAKE, Connection, Request, accept, each
 
 
 def endless(connection: Connection, request: Request) -> None:
-    """A WebSocket and a download that never end by themselves."""
+    """Serve WebSockets and downloads that never finish."""
     if request.all("upgrade"):
         accept(connection, request)
     elif request.raw_target == b"/download":
@@ -29,7 +29,7 @@ def endless(connection: Connection, request: Request) -> None:
 
 
 def open_both(gateway: Gateway, hostname: str) -> list[Downstream]:
-    """A WebSocket and a download through the gateway, both under way."""
+    """Open a WebSocket and start a download through the gateway."""
     socket, download = gateway.downstream(), gateway.downstream()
     socket.send(HANDSHAKE.format(hostname=hostname).encode())
     assert socket.final_head().status == 101
@@ -39,11 +39,11 @@ def open_both(gateway: Gateway, hostname: str) -> list[Downstream]:
 
 
 def nothing(gateway: Gateway, host: Host) -> None:
-    """Between opening and removal nothing happens."""
+    """Do nothing between opening the streams and revoking the host."""
 
 
 def another_weight(gateway: Gateway, host: Host) -> None:
-    """The host is another entry of the table now, and a request has used it."""
+    """Change the weight, which replaces the host's routing entry, and send a request to it."""
     host.weight = 50
     host.publish()
     wait_until(lambda: gateway.hosts()[host.host_id]["weight"] == 50)
@@ -52,7 +52,7 @@ def another_weight(gateway: Gateway, host: Host) -> None:
 
 
 def left(gateway: Gateway, host: Host) -> None:
-    """The host has left and is not in the table any more; what it carries goes on (3.8)."""
+    """Make the host leave the routing table. Its open streams continue (3.8)."""
     host.cluster.beating.discard(host)
     host.publish(MessageKind.LEAVE)
     wait_until(lambda: gateway.state(host.host_id) == "unhealthy")
@@ -67,8 +67,8 @@ def test_a_removed_host_loses_what_it_carries(
     make_host: MakeHost,
     between: Callable[[Gateway, Host], None],
 ) -> None:
-    """1.4: one that is taken off the list loses its connections: a WebSocket and a
-    download, also after its weight has changed and after it has left the table.
+    """1.4: a revoked host loses its WebSocket and its download, even after its weight has changed
+    or it has left the routing table.
     """
     host = make_host(each(endless))
     streams = open_both(gateway, host.hostname)
@@ -81,7 +81,7 @@ def test_a_removed_host_loses_what_it_carries(
 
 
 def claims_one(gateway: Gateway, host: Host) -> None:
-    """The host announces its first app only; what it carries of the other goes on (3.8)."""
+    """Announce only the host's first app. Open streams of the other app continue (3.8)."""
     host.apps = host.apps[:1]
     host.publish()
     wait_until(lambda: gateway.hosts()[host.host_id]["apps"] == list(host.apps))
@@ -95,8 +95,8 @@ def test_an_app_that_is_taken_from_a_host_loses_its_streams(
     make_host: MakeHost,
     between: Callable[[Gateway, Host], None],
 ) -> None:
-    """1.4, 3.8: an app that a host's enrollment no longer allows loses its streams at that host
-    within 2 s, whatever the host claims; its other app's streams go on.
+    """1.4, 3.8: when an enrollment no longer allows an app, that app's streams to the host close
+    within 2 s, regardless of what the host announces. The other app's streams continue.
     """
     apps = cluster.new_app(), cluster.new_app()
     host = make_host(each(endless), app=apps)
@@ -113,7 +113,9 @@ def test_an_app_that_is_taken_from_a_host_loses_its_streams(
 def test_a_write_whose_host_is_removed(
     gateway: Gateway, cluster: Cluster, make_host: MakeHost
 ) -> None:
-    """5.5: a write that was sent whole to a host that is then cut off: 502, and `full`."""
+    """5.5: a write that was fully sent before the host was revoked gets a 502 that
+    reports `full`.
+    """
     taken = threading.Event()
 
     def silent(connection: Connection, request: Request) -> None:
@@ -136,8 +138,8 @@ def test_a_write_whose_host_is_removed(
 def test_a_removed_host_gets_nothing_from_before(
     cramped: Gateway, cluster: Cluster, make_host: MakeHost
 ) -> None:
-    """1.4, 3.8: a request that began when a host was on the list is not given to it when it is
-    off; another one of the app may have it.
+    """1.4, 3.8: a request queued before the revocation is not sent to the revoked host, but may go
+    to another host of the app.
     """
     release = threading.Event()
 
@@ -154,7 +156,7 @@ def test_a_removed_host_gets_nothing_from_before(
     with ThreadPoolExecutor(28) as pool:
         answers = [pool.submit(ask, number) for number in range(28)]
         try:
-            # Each has 14, 8 of them on a connection and 6 that wait for one.
+            # Each host has 14 requests: 8 on a connection and 6 waiting for a connection.
             both = first.upstream.requests, second.upstream.requests
             wait_until(lambda: [len(requests) for requests in both] == [8, 8], what=str(both))
             wait_until(lambda: in_flight(cramped) >= 28)
@@ -172,6 +174,6 @@ def test_a_removed_host_gets_nothing_from_before(
 
 
 def in_flight(gateway: Gateway) -> int:
-    """Requests that are under way."""
+    """Return the number of in-flight requests."""
     text = gateway.internal("/metrics")[1].decode()
     return int(text.partition("\nsmartgw_requests_in_flight ")[2].split("\n")[0])

@@ -119,7 +119,7 @@ def fail(connection: Connection) -> None:
 
 
 def test_a_read_that_fails_over_is_charged_once(clusters: Federation) -> None:
-    """The owner charges it, so the cluster that serves the retry does not."""
+    """The owner charges the read, so the cluster that serves the retry does not."""
     app = clusters.app("c2")
     register(clusters.gateways["c1"], app, budget={"day": 10})
     failing = clusters.clusters["c2"].host(fail, app)
@@ -137,5 +137,6 @@ def test_a_read_that_fails_over_is_charged_once(clusters: Federation) -> None:
         assert clusters.gateways[entry].ask(hostname, "/").one("x-failover-cluster") == "c3"
     assert cost("c2")["budgets"][0]["remaining"] == 8
     clusters.leaves(failing)
-    # No host of the owner gets this one, so it is the first that the third cluster charges.
+    # This request reaches none of the owner's hosts, so it is the first that the third cluster
+    # charges.
     assert left_of(clusters.gateways["c1"].ask(hostname, "/"), "caller-day") == 9

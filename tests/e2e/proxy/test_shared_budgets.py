@@ -1,4 +1,4 @@
-"""14.11, 14.16, 14.21: two gateways charge the same budgets, in one Valkey."""
+"""14.11, 14.16, 14.21: two gateways share budgets through one Valkey server."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def metered(valkey: Valkey, tmp_path_factory: pytest.TempPathFactory) -> Iterato
 
 
 def test_many_at_once_reserve_no_more_than_there_is(metered: Metered) -> None:
-    """14.11, 14.16: 200 calls at two gateways; what is left after them is right to the unit."""
+    """14.11, 14.16: after 200 calls across two gateways, the remaining budget is exact."""
     gate = threading.Event()
 
     def slow(connection: Connection, request: Request) -> None:
@@ -68,7 +68,9 @@ def test_many_at_once_reserve_no_more_than_there_is(metered: Metered) -> None:
 
 
 def test_without_the_store(metered: Metered, valkey: Valkey) -> None:
-    """14.21: calls of apps with budgets are refused before a host hears of them, others go on."""
+    """14.21: calls to apps with budgets are rejected before reaching a host. Other apps keep
+    working.
+    """
     host, free = metered.app(), metered.cluster.host()
     gateway = metered.gateway
     assert gateway.ask(host.hostname, "/v1/models").status == 200
