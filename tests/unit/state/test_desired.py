@@ -1,4 +1,4 @@
-"""The desired state as one value, and who holds which name (smartgw/state/desired.py)."""
+"""Tests the shared state as an immutable value, including name ownership."""
 
 from collections.abc import Iterable, Sequence
 
@@ -20,7 +20,7 @@ APPS = ["a", "b", "c", "D"]
 
 
 def entry(record: Record, revision: int) -> KeyValueEntry:
-    """What the store says of a record that was written at a revision."""
+    """Build the store entry for a record written at the given revision."""
     return KeyValueEntry(key_of(record), encode(record), revision, float(revision))
 
 
@@ -30,7 +30,7 @@ def taken(
     sweep: FullSync | None = None,
     bucket: str = "b",
 ) -> tuple[Desired, StateDifference]:
-    """Take all in as one change."""
+    """Apply all entries as a single change."""
     draft = Draft(base)
     revision = base.revision
     for some in entries:
@@ -44,7 +44,7 @@ def taken(
 
 
 def same(one: Desired, other: Desired) -> bool:
-    """Whether the two say the same of everything."""
+    """Return whether two states are equal in every respect."""
     return (
         dict(one.records.items()) == dict(other.records.items())
         and dict(one.claims.items()) == dict(other.claims.items())
@@ -54,7 +54,7 @@ def same(one: Desired, other: Desired) -> bool:
 
 
 def names_of(desired: Desired) -> dict[str, str]:
-    """Who has which name, as routes are made of it."""
+    """Map each routable name to the app that owns it."""
     found: dict[str, str] = {}
     for app in desired.all_of(App):
         label, hostnames = app_names(desired, app)
@@ -66,7 +66,7 @@ def names_of(desired: Desired) -> dict[str, str]:
 
 @st.composite
 def writes(draw: st.DrawFn) -> list[KeyValueEntry]:
-    """A history of the bucket: revisions rise."""
+    """Generate a bucket history with increasing revisions."""
     found = []
     for revision in range(1, draw(st.integers(1, 25)) + 1):
         app_id = draw(st.sampled_from(APPS))
@@ -86,14 +86,14 @@ def writes(draw: st.DrawFn) -> list[KeyValueEntry]:
 
 
 def last(history: Sequence[KeyValueEntry]) -> list[KeyValueEntry]:
-    """What a bucket gives to who asks for the last of each key, in its order."""
+    """Return the latest entry for each key, in the order the bucket would send them."""
     by_key = {some.key: some for some in history}
     return sorted(by_key.values(), key=lambda some: some.revision)
 
 
 @given(writes())
 def test_the_way_to_a_state_does_not_matter(history: list[KeyValueEntry]) -> None:
-    """1.9, 7.5: the same records are the same state, with one digest, at every gateway."""
+    """1.9, 7.5: the same records give the same state and digest at every gateway."""
     at_once, _ = taken(Desired(), history)
     from_the_end, _ = taken(Desired(), last(history))
     one_by_one = Desired()
@@ -119,7 +119,7 @@ def test_the_way_to_a_state_does_not_matter(history: list[KeyValueEntry]) -> Non
 
 @given(writes())
 def test_of_two_that_claim_a_name_the_first_has_it(history: list[KeyValueEntry]) -> None:
-    """3.3, 5: one label, one app; all gateways give it to the same one."""
+    """3.3, 5: every gateway assigns a contested name to the same app."""
     desired, _ = taken(Desired(), history)
     claims: dict[str, list[tuple[int, str]]] = {}
     for app in desired.all_of(App):
@@ -134,13 +134,12 @@ def test_of_two_that_claim_a_name_the_first_has_it(history: list[KeyValueEntry])
 
 @given(writes(), st.data())
 def test_a_missed_message_heals_itself(history: list[KeyValueEntry], data: st.DataObject) -> None:
-    """Control plane: periodic full reconciliation, so that a missed message heals itself."""
     truth, _ = taken(Desired(), history)
     lost = data.draw(st.sets(st.sampled_from(history)))
     began = data.draw(st.integers(0, len(history)))
     heard = [some for some in history if some not in lost]
     desired, _ = taken(Desired(), [some for some in heard if some.revision <= began])
-    # While the whole is read, single changes come in, before and after what is read of their key.
+    # Individual changes arrive during the full read, both before and after their key is read.
     sweep = FullSync("b", began, replace=False)
     whole = last(history) if data.draw(st.booleans()) else last(history[:began])
     new = [some for some in history if some.revision > began]
@@ -160,9 +159,7 @@ def test_a_missed_message_heals_itself(history: list[KeyValueEntry], data: st.Da
 def test_another_bucket_takes_the_place_of_the_one_before(
     before: list[KeyValueEntry], after: list[KeyValueEntry]
 ) -> None:
-    """Control plane: a bucket restored from a backup is taken in as one change, whatever its
-    revisions are.
-    """
+    """A bucket restored from a backup is applied as one change, regardless of revisions."""
     old, _ = taken(Desired(), before)
     moved = [KeyValueEntry(some.key, some.value, some.revision, some.time + 0.5) for some in after]
     truth, _ = taken(Desired(), moved)
@@ -174,7 +171,7 @@ def test_another_bucket_takes_the_place_of_the_one_before(
 
 
 def test_reading_the_same_again_changes_nothing() -> None:
-    """R09: a full resync of what is known already touches no route."""
+    """R09: a full resync of unchanged records affects no route."""
     history = [entry(register(app_id=app_id), n) for n, app_id in enumerate(APPS, 1)]
     desired, _ = taken(Desired(), history)
     for replace in (False, True):
@@ -185,7 +182,7 @@ def test_reading_the_same_again_changes_nothing() -> None:
 
 
 def test_an_older_message_does_not_undo_a_newer_one() -> None:
-    """1.2's sister: what comes late does not win."""
+    """1.2's sister: ."""
     new = entry(register(app_id="a", limit=5), 7)
     desired, _ = taken(Desired(), [new])
     for some in (entry(register(app_id="a"), 3), KeyValueEntry(new.key, None, 3, 3.0), new):
@@ -195,7 +192,7 @@ def test_an_older_message_does_not_undo_a_newer_one() -> None:
 
 
 def test_a_name_goes_to_the_next_when_its_holder_lets_go() -> None:
-    """3.3: one label, one app, also when contradicting records are resolved."""
+    """3.3: a name has one owner even while conflicts are being resolved."""
     first = register(app_id="a", hostnames=["one.example"])
     second = register(app_id="b", hostnames=["one.example", "two.example"])
     desired, difference = taken(Desired(), [entry(first, 1), entry(second, 2)])
@@ -207,7 +204,7 @@ def test_a_name_goes_to_the_next_when_its_holder_lets_go() -> None:
 
 
 def test_what_is_stored_is_found() -> None:
-    """2.4: an app by its id, an enrollment by its key."""
+    """2.4: apps are found by ID, and enrollments by key."""
     enrollment = Enrollment("h", KEY, "eu-1", ())
     desired, _ = taken(Desired(), [entry(register(app_id="aa"), 1), entry(enrollment, 2)])
     found = desired.stored(enrollment_key("eu-1", "h"))

@@ -1,4 +1,4 @@
-"""Records and their form in the store (smartgw/state/kinds.py)."""
+"""Tests records and their stored format."""
 
 import json
 
@@ -31,7 +31,7 @@ ENROLLMENT_KEY = enrollment_key("eu-1", "shop-1")
 
 
 def test_an_app_is_registered_in_one_form() -> None:
-    """3.2, 3.9: what was written differently and means the same is the same record."""
+    """3.2, 3.9: equivalent inputs produce the same record."""
     assert (
         App(
             "shop",
@@ -55,7 +55,7 @@ def test_an_app_is_registered_in_one_form() -> None:
     ("app_id", "label"), [("shop", "shop"), ("Shop", None), ("a_b", None), ("x" * 64, None)]
 )
 def test_the_label_is_by_default_the_app_id(app_id: str, label: str | None) -> None:
-    """Ids, 3.3: an app's label is by default the app id where that is one."""
+    """An app's label defaults to its ID if that is a valid DNS label (contract 3.3)."""
     assert default_label(app_id) == label
     assert register(app_id=app_id).served_label == label
     assert register(app_id=app_id, label="other").served_label == "other"
@@ -63,12 +63,12 @@ def test_the_label_is_by_default_the_app_id(app_id: str, label: str | None) -> N
 
 @pytest.mark.parametrize("record", [SHOP, register(app_id="ä b"), ENROLLMENT])
 def test_a_record_comes_back_as_it_was_stored(record: App | Enrollment) -> None:
-    """7.5: what was written at one gateway is the same at all."""
+    """7.5: a record written at one gateway reads the same at all others."""
     assert decode(key_of(record), encode(record)) == record
 
 
 def test_keys_are_safe_in_a_subject_and_sort_as_ids_do() -> None:
-    """Ids: `*`, `>` and `.` would do harm in NATS subjects."""
+    """`*`, `>` and `.` are unsafe in NATS subjects."""
     ids = sorted(["a", "ab", "b", "A", "0", "é", "a.b", "*", ">", " ", "x" * 256, "~", "a" * 30])
     keys = [app_key(app_id) for app_id in ids]
     assert all(key.removeprefix("apps.").isalnum() and key.isascii() for key in keys)
@@ -78,7 +78,7 @@ def test_keys_are_safe_in_a_subject_and_sort_as_ids_do() -> None:
 
 
 def changed(record: App | Enrollment, **members: object) -> bytes:
-    """The stored form of a record, with other members."""
+    """Return the stored form of a record with some fields overridden."""
     found = json.loads(encode(record)) | members
     return json.dumps({k: v for k, v in found.items() if v is not ...}).encode()
 
@@ -131,7 +131,7 @@ def changed(record: App | Enrollment, **members: object) -> bytes:
 def test_what_this_version_cannot_read_is_not_read_in_part(
     key: str, value: bytes, newer: bool
 ) -> None:
-    """11.2: a record of a newer version, or a broken one, is skipped and kept as it is."""
+    """11.2: a newer or corrupt record is skipped and left unchanged."""
     with pytest.raises(Unreadable) as refused:
         decode(key, value)
     assert refused.value.newer is newer
@@ -139,7 +139,7 @@ def test_what_this_version_cannot_read_is_not_read_in_part(
 
 
 def test_deadlines_are_kept_where_there_are_some() -> None:
-    """5.1: an app's own deadlines; a record without them is as it always was."""
+    """5.1: a record without custom timeouts keeps its original format."""
     assert decode(app_key("slow"), encode(SLOW)) == SLOW
     assert (SLOW.policy.head, SLOW.policy.gap) == (300, None)
     assert json.loads(encode(SLOW))["deadlines"] == {"head": 300, "gap": None}
@@ -148,7 +148,7 @@ def test_deadlines_are_kept_where_there_are_some() -> None:
 
 @pytest.mark.parametrize("sticky", ["cookie", {"cookie": "sid"}, {"header": "x-a"}, "address"])
 def test_who_keeps_a_host_is_kept_where_it_is_said(sticky: object) -> None:
-    """3.7: how callers keep their host; a record that says nothing of it is as it always was."""
+    """3.7: a record without sticky sessions keeps its original format."""
     app = register(app_id="chat", sticky=sticky)
     assert decode(app_key("chat"), encode(app)) == app
     assert app.policy.sticky == app.sticky is not None
@@ -160,6 +160,6 @@ def test_who_keeps_a_host_is_kept_where_it_is_said(sticky: object) -> None:
 
 @given(st.binary(max_size=200))
 def test_no_bytes_do_more_than_be_skipped(value: bytes) -> None:
-    """11.2: a record that cannot be read is never a crash."""
+    """11.2: an unreadable record never causes a crash."""
     with pytest.raises(Unreadable):
         decode(app_key("shop"), value)

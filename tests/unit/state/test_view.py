@@ -1,4 +1,4 @@
-"""When changes of the bucket come into force (smartgw/state/view.py)."""
+"""Tests when changes in the bucket are applied."""
 
 import asyncio
 
@@ -11,7 +11,7 @@ from tests.e2e.drills.fast_clock import FastClock
 
 
 def test_a_write_that_is_awaited_is_in_force_at_once() -> None:
-    """7.5: changes are gathered for a moment, but for one whose writer waits already."""
+    """7.5: changes are batched briefly unless their writer is waiting."""
     clock = FastClock()
     app = register(app_id="shop")
     entry = KeyValueEntry(key_of(app), encode(app), 1, 0.0)
@@ -24,7 +24,7 @@ def test_a_write_that_is_awaited_is_in_force_at_once() -> None:
             await cache.in_force(1, 60.0)
         else:
             cache.take(entry, swept=False)
-            while get_app(cache.desired, "shop") is None:  # noqa: ASYNC110 - it has no event
+            while get_app(cache.desired, "shop") is None:  # noqa: ASYNC110 - there is no event to wait for
                 await asyncio.sleep(GATHER / 10)
         return clock.now - began
 

@@ -1,4 +1,4 @@
-"""timeouts.py on a clock of its own: nothing expires early, late, twice or after the end."""
+"""Tests with a fake clock that nothing expires early, late, twice or after removal."""
 
 from __future__ import annotations
 
@@ -19,11 +19,11 @@ from smartgw.transport.exchange import Exchange
 from smartgw.transport.timeouts import NEVER, Deadlines, TimedDownstream
 
 EARLY = 0.001
-"""A timer of the loop may fire this much before its time."""
+"""How many seconds early an event loop timer may fire."""
 
 
 class Clock:
-    """The part of an event loop that the sweeps use; time passes when it is told to."""
+    """The subset of an event loop that sweeps use, with manually advanced time."""
 
     def __init__(self, late: Callable[[], float] = lambda: 0.0) -> None:
         self.now = 1000.0
@@ -54,7 +54,7 @@ class Clock:
             self._entry.clear()
 
     def run(self, seconds: float) -> None:
-        """Let time pass and fire what is due, each as late as `late` says."""
+        """Advance time and fire due timers, each delayed by `late()`."""
         until = self.now + seconds
         while self._queue and self._queue[0][0] <= until:
             when, _, entry = heapq.heappop(self._queue)
@@ -66,7 +66,7 @@ class Clock:
 
 
 class Item:
-    """Something that expires; it notes when, and waits for what it is told to wait for next."""
+    """Records when it expires, then sets its next deadline."""
 
     def __init__(self, clock: Clock, deadline: float, then: float = NEVER) -> None:
         self.clock = clock
@@ -81,7 +81,7 @@ class Item:
 
 
 def watch(clock: Clock, shortest: float = 5.0) -> Deadlines:
-    """Sweeps that have begun."""
+    """Return a running deadline sweeper."""
     deadlines = Deadlines(cast("asyncio.AbstractEventLoop", clock), shortest)
     deadlines.start()
     return deadlines
@@ -91,7 +91,7 @@ def watch(clock: Clock, shortest: float = 5.0) -> Deadlines:
     st.lists(st.floats(0.5, 20.0), min_size=1, max_size=30), st.floats(0.5, 5.0), st.floats(0, 2)
 )
 def test_each_in_its_time(delays: list[float], shortest: float, before: float) -> None:
-    """3.11: a deadline is kept to the loop's precision, whenever in a round it was set."""
+    """3.11: deadlines are as precise as the loop, whenever they were set."""
     clock = Clock()
     deadlines = watch(clock, shortest)
     clock.run(before)
@@ -106,7 +106,7 @@ def test_each_in_its_time(delays: list[float], shortest: float, before: float) -
 
 
 def test_a_moved_deadline() -> None:
-    """3.11: progress moves a deadline by an assignment; the old one never fires."""
+    """3.11: assigning a new deadline cancels the old one."""
     clock = Clock()
     deadlines = watch(clock, 1.0)
     item = Item(clock, clock.now + 1.0)
@@ -120,7 +120,7 @@ def test_a_moved_deadline() -> None:
 
 
 def test_an_expired_item_may_expire_again() -> None:
-    """3.11: who sets a new deadline on expiry is told once for each."""
+    """3.11: an item that sets a new deadline on expiry expires once per deadline."""
     clock = Clock()
     deadlines = watch(clock, 2.0)
     item = Item(clock, clock.now + 3.0, then=2.0)
@@ -131,7 +131,7 @@ def test_an_expired_item_may_expire_again() -> None:
 
 
 def test_discarded() -> None:
-    """3.11: what has ended is not told, not even by a timer that was set before; nor is it held."""
+    """3.11: a discarded item never expires, even with a pending timer, and is released."""
     clock = Clock()
     deadlines = watch(clock, 1.0)
     early, late = Item(clock, clock.now + 1.0), Item(clock, clock.now + 1.0)
@@ -147,7 +147,7 @@ def test_discarded() -> None:
 
 
 def test_stopped() -> None:
-    """11.1: after the end nothing expires, not even what had its timer already."""
+    """11.1: nothing expires after stopping, even with a pending timer."""
     clock = Clock()
     deadlines = watch(clock, 1.0)
     item = Item(clock, clock.now + 1.0)
@@ -160,7 +160,7 @@ def test_stopped() -> None:
 
 
 def test_never() -> None:
-    """3.11: what has no deadline is never told and costs no timer."""
+    """3.11: an item without a deadline never expires and needs no timer."""
     clock = Clock()
     deadlines = watch(clock)
     items = [Item(clock, NEVER) for _ in range(1000)]
@@ -168,13 +168,13 @@ def test_never() -> None:
         deadlines.add(item)
     before = clock.timers
     clock.run(100)
-    # Ten slots, each looked at about once a second.
+    # Ten slots, each checked about once a second.
     assert clock.timers - before <= 1001
     assert not any(item.expired for item in items)
 
 
 def test_many_cost_few_timers() -> None:
-    """3.11: 10,000 connections whose deadlines keep moving cost the sweeps and nothing else."""
+    """3.11: 10,000 connections with moving deadlines need only the sweep timers."""
     clock = Clock()
     deadlines = watch(clock, 10.0)
     items = [Item(clock, clock.now + 75.0) for _ in range(10_000)]
@@ -191,7 +191,7 @@ def test_many_cost_few_timers() -> None:
 
 @given(st.lists(st.floats(0, 0.03), min_size=1, max_size=50), st.floats(1.0, 4.0))
 def test_on_a_busy_loop(lateness: list[float], delay: float) -> None:
-    """3.11: a loop that is late makes deadlines no later than itself, and none is lost."""
+    """3.11: a lagging loop delays deadlines by no more than its lag and loses none."""
     clock = Clock(itertools.cycle(lateness).__next__)
     deadlines = watch(clock, 1.0)
     item = Item(clock, clock.now + delay)
@@ -203,7 +203,7 @@ def test_on_a_busy_loop(lateness: list[float], delay: float) -> None:
 
 
 def test_after_a_stall() -> None:
-    """1.7: what became due while the loop stood still is told at the next sweep."""
+    """1.7: deadlines that passed during a stall fire at the next sweep."""
     clock = Clock()
     deadlines = watch(clock, 1.0)
     item = Item(clock, clock.now + 6.0)
@@ -215,9 +215,7 @@ def test_after_a_stall() -> None:
 
 
 def test_whoever_talks_keeps_an_exchange_alive() -> None:
-    """3.11: once an answer has begun, more of the request's body counts as progress, too: in gRPC
-    both sides talk at once.
-    """
+    """3.11: request data counts as progress during a response, as gRPC streams need."""
     clock, unused = Clock(), Mock()
     others = dict.fromkeys(TimedDownstream.__abstractmethods__, unused)
     timing = SimpleNamespace(loop=clock, deadlines=TimeoutsConfig(response_body_idle=60.0))

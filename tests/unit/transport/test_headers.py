@@ -1,4 +1,4 @@
-"""headers.py: what passes, what goes, what is ours, against those who would speak in our name."""
+"""Tests which headers are forwarded, removed or set by the gateway, including spoofing attempts."""
 
 from __future__ import annotations
 
@@ -28,18 +28,18 @@ FORWARDING = ForwardedHeaders("eu-1", ())
 
 
 def request(*lines: bytes, line: bytes = b"GET /p?q HTTP/1.1") -> RequestHead:
-    """Parse a request with the gateway's field names."""
+    """Parse a request using the gateway's header names."""
     return parse_request(b"\r\n".join([line, HOST, *lines]), NAMES, Bounds())
 
 
 def spellings(name: str) -> list[bytes]:
-    """A name as it might be sent to get past us."""
+    """Return spellings of a header name that might bypass filtering."""
     forms = (name, name.lower(), name.upper(), name.swapcase(), name.replace("-", "_"))
     mixed = name.replace("-", "_", 1).lower()
     return sorted({form.encode() for form in (*forms, mixed)})
 
 
-# ---- which request fields pass ----
+# ---- request header filtering ----
 
 
 @pytest.mark.parametrize(
@@ -53,7 +53,7 @@ def spellings(name: str) -> list[bytes]:
     ],
 )
 def test_fields_that_do_not_pass(name: str) -> None:
-    """3.5: hop-by-hop fields, ours, reserved and removed ones go; in all of this `_` is `-`."""
+    """3.5: hop-by-hop, gateway, reserved and configured headers are removed; `_` equals `-`."""
     values = {"Transfer-Encoding": b"chunked", "Expect": b"100-continue"}
     for spelling in spellings(name):
         sent = request(b"X-A: 1", spelling + b": " + values.get(name, b"evil"), b"X-B: 2")
@@ -77,7 +77,7 @@ def test_fields_that_do_not_pass(name: str) -> None:
     ],
 )
 def test_fields_that_pass(name: str) -> None:
-    """3.5: everything else passes unchanged, in order and with its duplicates."""
+    """3.5: all other headers pass unchanged, in order and with duplicates."""
     lines = [name.encode() + b": 1", b"X-B: 2", name.lower().encode() + b":  3 "]
     assert request(*lines).lines == [HOST, *lines]
 
@@ -97,7 +97,7 @@ def test_framing_in_disguise() -> None:
     ],
 )
 def test_answer_fields_that_do_not_pass(name: str) -> None:
-    """3.5: no app speaks in our name: reserved names, limits and hop-by-hop fields go."""
+    """3.5: reserved, rate limit and hop-by-hop headers from an app are removed."""
     for spelling in spellings(name):
         lines = [b"HTTP/1.1 200 OK", b"X-A: 1", spelling + b": 1", b"X-B: 2"]
         answer = parse_response(b"\r\n".join(lines), ANSWER_NAMES, Bounds(), b"GET")
@@ -105,7 +105,7 @@ def test_answer_fields_that_do_not_pass(name: str) -> None:
 
 
 def test_answer_fields_that_pass() -> None:
-    """3.5, R41: three Set-Cookie lines stay three, in order, each marked; the rest is unchanged."""
+    """3.5, R41: Set-Cookie lines stay separate and in order, and the rest is unchanged."""
     lines = [b"Set-Cookie: a=1", b"X-A: 1", b"set-cookie: b=2", b"X-A: 2", b"SET-COOKIE: c=3"]
     lines += [b"Server: x", b"Via: 1.1 app", b"Retry-After: 1", b"X-Rate: 1", b"Trailer: X-T"]
     head = b"\r\n".join([b"HTTP/1.1 200 OK", *lines, b"Set_Cookie: d=4"])
@@ -114,11 +114,11 @@ def test_answer_fields_that_pass() -> None:
     assert answer.marked == [0, 2, 4]
 
 
-# ---- what is sent on ----
+# ---- the upstream request ----
 
 
 def sent_on(sent: RequestHead, upgrade: bytes | None = None) -> list[bytes]:
-    """The lines that a host gets for a request of 203.0.113.9."""
+    """Return the lines that a host receives for a request from 203.0.113.9."""
     lines = FORWARDING.lines("203.0.113.9", b"http", sent.authority)
     head = headers.upstream_head(sent, lines, b"id-1", upgrade)
     assert head.endswith(b"\r\n\r\n")
@@ -135,7 +135,7 @@ OURS = [
 
 
 def test_head() -> None:
-    """3.5: the client's own claims are replaced by what we know; Via is appended to."""
+    """3.5: the client's forwarding headers are replaced, and Via is appended to."""
     sent = request(b"X-Forwarded-For: 6.6.6.6", b"Via: 1.1 c", b"Forwarded: for=x", b"X-A: 1")
     assert sent_on(sent) == [
         *(b"GET /p?q HTTP/1.1", HOST, b"Via: 1.1 c", b"X-A: 1"),
@@ -162,7 +162,7 @@ def test_head() -> None:
 def test_what_the_next_connection_needs(
     line: bytes, lines: list[bytes], added: list[bytes]
 ) -> None:
-    """3.5: framing, TE and Expect are said anew for the connection to the host."""
+    """3.5: framing, TE and Expect are set again for the upstream connection."""
     sent = sent_on(request(*lines, line=line))
     assert sent == [line[:-1] + b"1", HOST, *OURS, *added, b"X-Request-Id: id-1"]
 
@@ -187,7 +187,7 @@ FRAMING = st.sampled_from([b"X-N: 1", b"Content-Length: 3", b"Transfer-Encoding:
 
 @given(st.lists(FIELDS, max_size=8), FRAMING)
 def test_a_host_reads_what_we_read(lines: list[bytes], framing: bytes) -> None:
-    """3.5: what goes out is one well-formed head with the same framing, and no word of theirs."""
+    """3.5: the head is well formed, keeps its framing and has no spoofed headers."""
     sent = request(*lines, framing, line=b"POST /p HTTP/1.1")
     head = b"\r\n".join(sent_on(sent))
     again = parse_request(head, NAMES, Bounds())
@@ -219,12 +219,12 @@ def test_a_host_reads_what_we_read(lines: list[bytes], framing: bytes) -> None:
     ],
 )
 def test_request_id(text: bytes, kept: bool) -> None:
-    """3.5: `X-Request-Id` is kept if it matches `[A-Za-z0-9._:-]{1,64}`, else made."""
+    """3.5: `X-Request-Id` is kept if it matches `[A-Za-z0-9._:-]{1,64}`, or else generated."""
     assert headers.is_request_id(text) is kept
 
 
 def test_first_value() -> None:
-    """3.10: a field is found in any case, its value without the spaces around it."""
+    """3.10: header lookup is case-insensitive and trims whitespace."""
     lines = [b"X-Accept: no", b"ACCEPT:\t text/html ", b"Accept: x"]
     assert headers.first_value(lines, b"accept") == b"text/html"
     assert headers.first_value(lines, b"origin") is None
@@ -234,7 +234,7 @@ def test_first_value() -> None:
 
 
 def test_trailers() -> None:
-    """3.5: trailers meet the same removals and never carry framing or routing fields."""
+    """3.5: trailers are filtered like headers and never carry framing or routing headers."""
     passing = [b"X-T: 1", b"x-t:", b"Server-Timing: a", b"Digest: x", b"ETag: y", b"grpc-status: 0"]
     stopped = [
         *(b"Content-Length: 3", b"Transfer-Encoding: chunked", b"Host: evil", b"TE: trailers"),
@@ -293,7 +293,7 @@ ALLOWED = frozenset((b"websocket", b"custom/1"))
     ],
 )
 def test_upgrade_to_try(line: bytes, lines: list[bytes], protocol: bytes | None) -> None:
-    """3.6: only `websocket` upgrades unless configured, never h2c or TLS, R30."""
+    """3.6: only `websocket` is upgraded by default, and never h2c or TLS (R30)."""
     sent = request(b"Connection: Upgrade", *lines, line=line)
     assert headers.upgrade_to_try(sent, ALLOWED) == protocol
     head = sent_on(sent, upgrade=protocol)
@@ -304,11 +304,11 @@ def test_upgrade_to_try(line: bytes, lines: list[bytes], protocol: bytes | None)
 
 
 def test_websocket_accept() -> None:
-    """3.6: a 101 is correct when it answers the key (the example of RFC 6455 1.3)."""
+    """3.6: a valid 101 has the accept value for the key (the example in RFC 6455 1.3)."""
     assert headers.websocket_accept(request(KEY)) == b"s3pPLMBiTxaQ9kYGzzhZRbK+xOo="
 
 
-# ---- responses of peers ----
+# ---- peer responses ----
 
 LIMIT_LINES = (
     *(b"X-RateLimit-Remaining: 599", b"X-RateLimit-Reset: 60"),
@@ -324,7 +324,7 @@ ODD_LINES = (
 @pytest.mark.parametrize("odd", ODD_LINES, ids=range(len(ODD_LINES)))
 @pytest.mark.parametrize("status", [b"200 OK", b"204 No Content"])
 def test_a_peers_response_is_read_like_any_other(status: bytes, odd: bytes) -> None:
-    """3.5, 6.2: also when it comes again, wherever a line stands among those of the rate limit."""
+    """3.5, 6.2: this holds for cached heads and any position among the rate limit headers."""
     names, bounds = headers.peer_response_names(), Bounds()
 
     def read(parse: Callable[..., ResponseHead], head: bytes) -> object:
@@ -343,7 +343,7 @@ def test_a_peers_response_is_read_like_any_other(status: bytes, odd: bytes) -> N
 
 
 def test_the_numbers_of_a_peer_leave_no_trace_in_the_parser() -> None:
-    """4.5: they differ in each response, and would displace the lines that come again."""
+    """4.5: they differ in every response and would evict reusable lines."""
     names, bounds = headers.peer_response_names(), Bounds()
     head = b"\r\n".join((b"HTTP/1.1 200 OK", b"Content-Length: 3", *LIMIT_LINES))
     headers.parse_peer_response(head, names, bounds, b"GET")

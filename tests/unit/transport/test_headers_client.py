@@ -1,4 +1,4 @@
-"""headers.py: who the client is, to us and to the host, when proxies stand in between."""
+"""Tests determining and forwarding the client's identity behind proxies."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ NAMES = headers.request_names(())
 
 
 def request(*lines: bytes) -> RequestHead:
-    """Parse a request with these fields."""
+    """Parse a request with the given header lines."""
     head = b"\r\n".join([b"GET / HTTP/1.1", b"Host: shop.apps.test", *lines])
     return parse_request(head, NAMES, Bounds())
 
@@ -41,7 +41,7 @@ def request(*lines: bytes) -> RequestHead:
     ],
 )
 def test_who_is_trusted(peer: str, trusted: bool) -> None:
-    """3.5: a configured proxy is known by its address, an IPv4-mapped one by the IPv4 in it."""
+    """3.5: proxies are matched by address, including IPv4-mapped addresses."""
     assert TRUSTING.trusts(peer) is trusted
     assert not ForwardedHeaders("eu-1", ()).trusts(peer)
 
@@ -55,21 +55,21 @@ def test_who_is_trusted(peer: str, trusted: bool) -> None:
         ([b"203.0.113.9, 10.9.9.9"], "203.0.113.9"),
         ([b"203.0.113.9,10.9.9.9,2001:db8::7 , 192.0.2.7"], "203.0.113.9"),
         ([b"203.0.113.9", b"10.9.9.9"], "203.0.113.9"),
-        # What stands to the left of the last one that is not trusted may be anyone's invention.
+        # Entries to the left of the last untrusted address may be forged.
         ([b"6.6.6.6, 203.0.113.9"], "203.0.113.9"),
         ([b"6.6.6.6", b"203.0.113.9, 10.9.9.9"], "203.0.113.9"),
         ([b"10.6.6.6, 203.0.113.9, 10.9.9.9"], "203.0.113.9"),
-        # All of them trusted: the farthest.
+        # If all entries are trusted, the leftmost is the client.
         ([b"10.8.8.8, 10.9.9.9"], "10.8.8.8"),
         ([b"2001:db8::9"], "2001:db8::9"),
-        # One client, one spelling: what is counted is the address.
+        # Addresses are normalized, so each client is counted once.
         ([b"::ffff:203.0.113.9"], "203.0.113.9"),
         ([b"::FFFF:cb00:7109, ::ffff:10.9.9.9"], "203.0.113.9"),
         ([b"2001:DB9:0:0::A"], "2001:db9::a"),
         ([b"203.0.113.9:55123"], "203.0.113.9"),
         ([b"[2001:db9::a]:55123"], "2001:db9::a"),
         ([b"[2001:db9::a]"], "2001:db9::a"),
-        # Garbage: the last one known for sure.
+        # After an invalid entry, the last valid address is used.
         ([b"garbage"], "10.0.0.1"),
         ([b"203.0.113.9, garbage"], "10.0.0.1"),
         ([b"garbage, 10.9.9.9"], "10.9.9.9"),
@@ -92,13 +92,13 @@ def test_who_is_trusted(peer: str, trusted: bool) -> None:
     ],
 )
 def test_client_of_a_trusted_proxy(told: list[bytes], client: str) -> None:
-    """3.5: a trusted proxy's word is taken, from the right, up to the first that is not trusted."""
+    """3.5: X-Forwarded-For is read from the right up to the first untrusted address."""
     sent = request(*[b"X-Forwarded-For: " + value for value in told])
     assert TRUSTING.told("10.0.0.1", b"http", b"a", sent.noted)[0] == client
 
 
 def told_by(noted: dict[int, bytes]) -> str:
-    """The client of a trusted proxy."""
+    """Return the client address for a request from a trusted proxy."""
     return TRUSTING.told("10.0.0.1", b"http", b"shop.apps.test", noted)[0]
 
 
@@ -107,7 +107,7 @@ ADDRESSES = st.one_of(st.ip_addresses().map(str), st.sampled_from(["10.0.0.2", "
 
 @given(st.lists(ADDRESSES, max_size=5), st.text(st.characters(max_codepoint=255), max_size=20))
 def test_client_is_an_address(hops: list[str], garbage: str) -> None:
-    """3.5: whatever a proxy says, the client is an address; what a client adds changes nothing."""
+    """3.5: the result is always an IP address and is unaffected by entries that the client adds."""
     told = ",".join(hops).encode()
     client = told_by({headers.FORWARDED_FOR: told})
     assert str(ipaddress.ip_address(client)) == client
@@ -125,7 +125,7 @@ def test_client_is_an_address(hops: list[str], garbage: str) -> None:
     ],
 )
 def test_lines_of_a_client(peer: str, authority: bytes, node: bytes, host: bytes) -> None:
-    """3.5: X-Forwarded-* and Forwarded say what we know, in the forms of RFC 7239."""
+    """3.5: X-Forwarded-* and Forwarded carry the gateway's own values, as in RFC 7239."""
     assert TRUSTING.lines(peer, b"https", authority) == [
         b"X-Forwarded-For: " + peer.encode(),
         b"X-Forwarded-Proto: https",
@@ -192,7 +192,7 @@ BALANCERS = {
 def test_balancers_are_understood(
     lines: Sequence[bytes], scheme: bytes, host: bytes | None
 ) -> None:
-    """3.5, P05: client, scheme and host, in each form in which a trusted balancer tells them."""
+    """3.5, P05: the client, scheme and host are read in each format that load balancers use."""
     head = b"\r\n".join([b"GET / HTTP/1.1", b"Host: shop.apps.test", *lines])
     sent = parse_request(head, headers.trusted_request_names(), Bounds())
     told = TRUSTING.told("10.0.0.1", b"http", sent.authority, sent.noted)
@@ -210,7 +210,7 @@ def test_balancers_are_understood(
     ],
 )
 def test_what_a_trusted_proxy_does_not_tell(lines: Sequence[bytes]) -> None:
-    """3.5: it is the client itself then, by its own connection; what is malformed is not told."""
+    """3.5: the gateway falls back to the connection's own values."""
     sent = request(*lines)
     told = TRUSTING.told("10.0.0.1", b"http", sent.authority, sent.noted)
     assert told == ("10.0.0.1", b"http", b"shop.apps.test")

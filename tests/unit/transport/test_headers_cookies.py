@@ -1,4 +1,4 @@
-"""headers.py: one tenant's cookie must not reach another."""
+"""Tests that one tenant's cookies never reach another tenant."""
 
 from __future__ import annotations
 
@@ -43,10 +43,7 @@ BASES = (b"smart-app.test", b"apps.example.co.uk")
 )
 @pytest.mark.parametrize("name", ["Domain", "domain", "DOMAIN", " Domain ", "\tdomain\t"])
 def test_wide_cookies(domain: str, name: str) -> None:
-    """3.5: Domain goes from a Set-Cookie that names a base domain or one above it.
-
-    And from one of which a browser might make such a name.
-    """
+    """3.5: Domain is removed if a browser could read it as a base domain or a parent of one."""
     line = f"Set-Cookie: a=b;{name}={domain}; Path=/; Secure".encode()
     assert headers.without_wide_domain(line, BASES) == b"Set-Cookie: a=b; Path=/; Secure"
 
@@ -93,14 +90,14 @@ def test_cookies_that_pass(line: str) -> None:
     ],
 )
 def test_cookies_with_several_domains(line: str, expected: str) -> None:
-    """3.5: each Domain is judged: browsers take the last, and quotes mean nothing to them."""
+    """3.5: every Domain attribute is checked, because browsers use the last and ignore quotes."""
     cookie = b"Set-Cookie: " + line.encode()
     assert headers.without_wide_domain(cookie, BASES) == b"Set-Cookie: " + expected.encode()
 
 
 @given(st.text('domain=;. \t"tesabr-pT%', max_size=40))
 def test_no_cookie_reaches_a_base(attributes: str) -> None:
-    """3.5: read as RFC 6265 5.2 says, no cookie that is left names a base domain or above."""
+    """3.5: parsed as in RFC 6265 5.2, no remaining cookie covers a base domain."""
     line = headers.without_wide_domain(b"Set-Cookie: a=b;" + attributes.encode(), BASES)
     for attribute in line.decode().split(";")[1:]:
         name, _, value = attribute.partition("=")

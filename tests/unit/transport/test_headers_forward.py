@@ -1,4 +1,4 @@
-"""headers.py: the head of a forward, and what its receiver reads out of it."""
+"""Tests building and parsing the head of a request forwarded to a peer."""
 
 from __future__ import annotations
 
@@ -19,12 +19,12 @@ LINES = FORWARDING.lines("203.0.113.9", b"https", b"shop.test")
 
 
 def request(*lines: bytes, line: bytes = b"GET /p?q HTTP/1.1") -> RequestHead:
-    """Parse a client's request with the gateway's field names."""
+    """Parse a client request using the gateway's header names."""
     return parse_request(b"\r\n".join([line, b"Host: shop.test", *lines]), NAMES, Bounds())
 
 
 def received(head: bytes) -> RequestHead:
-    """What the receiver of a forward reads."""
+    """Parse a forwarded head as the receiving peer does."""
     assert head.endswith(b"\r\n\r\n")
     assert b"\r\n\r\n" not in head[:-4]
     return headers.parse_forward(head[:-4], NAMES, Bounds())
@@ -32,20 +32,20 @@ def received(head: bytes) -> RequestHead:
 
 @pytest.mark.parametrize("line", [b"GET http://a.test/x%2F? HTTP/1.1", b"OPTIONS * HTTP/1.1"])
 def test_method_target_and_authority_arrive_as_they_were_marked(line: bytes) -> None:
-    """4.5: the tag is over method, authority and target, so both sides read the same."""
+    """4.5: the tag covers the method, authority and target, so they must not change."""
     sent = request(b"X-A: 1", b"Via: 1.1 cdn", b"X-A: 2", line=line)
     lines = FORWARDING.lines("203.0.113.9", b"https", sent.authority)
     there = received(headers.forward_head(sent, b"bWFyaw==", lines, b"id-1", None))
     assert (there.method, there.target) == (sent.method, sent.target)
     assert there.authority == sent.authority
     assert (there.noted[FORWARD], there.noted[REQUEST_ID]) == (b"bWFyaw==", b"id-1")
-    # 3.5: order and duplicates; Via goes on; who the client is, only the mark says.
+    # 3.5: order, duplicates and Via are preserved; only the forward token identifies the client.
     assert there.lines == [*sent.lines, b"Via: 1.1 eu-1"]
     assert set(there.noted) == {FORWARD, REQUEST_ID, VIA}
 
 
 def test_the_host_that_the_client_asked_for_arrives() -> None:
-    """15.11: where a route has changed Host, the receiver tells the app the client's."""
+    """15.11: if a route rewrites Host, the peer still passes the original host to the app."""
     sent = request()
     changed = sent.again(sent.method, sent.target, b"pay.test", [b"Host: pay.test"])
     there = received(headers.forward_head(changed, b"m", LINES, b"i", None))
@@ -54,7 +54,7 @@ def test_the_host_that_the_client_asked_for_arrives() -> None:
 
 
 def test_framing_upgrade_and_trailers_go_along() -> None:
-    """4.5: streams and upgrades through a forward are as locally."""
+    """4.5: streams and upgrades work the same through a peer as locally."""
     posted = request(b"Transfer-Encoding: chunked", b"Expect: 100-continue", b"TE: trailers")
     head = headers.forward_head(posted, b"m", LINES, b"i", None)
     there = received(head)
@@ -67,7 +67,7 @@ def test_framing_upgrade_and_trailers_go_along() -> None:
 
 
 def test_what_differs_is_cut_out_so_that_the_rest_is_the_same() -> None:
-    """4.5: a mark of its own on each request, and the fields of a client are parsed once."""
+    """4.5: each request has its own token, but client headers are parsed only once."""
     names = headers.trusted_request_names()
     sent = request(b"X-A: 1", line=b"GET / HTTP/1.1")
     for number in range(3):
@@ -83,7 +83,7 @@ _SOME_LINES = (b"x-smartgw-forward: m", b"X-Request-Id: i", b"Host: a", b"X-A: 1
 
 @given(st.lists(st.sampled_from(_SOME_LINES), max_size=5))
 def test_a_head_of_a_peer_is_read_like_any_other(lines: list[bytes]) -> None:
-    """4.5: wherever its marks stand, and however many they are. Without one it has an empty one."""
+    """4.5: this holds for any number and position of forward tokens, including none."""
     assume(lines.count(b"X-Request-Id: i") < 2)
 
     def read(parse: Callable[..., RequestHead]) -> object:
@@ -99,7 +99,7 @@ def test_a_head_of_a_peer_is_read_like_any_other(lines: list[bytes]) -> None:
 
 @pytest.mark.parametrize("name", [b"x-smartgw-forward", b"X-SmartGW-Link"])
 def test_marks_elsewhere_are_noted_and_go_no_further(name: bytes) -> None:
-    """4.5: wherever it stands, a mark reaches no host."""
+    """4.5: forward tokens never reach a host."""
     sent = request(b"X-A: 1", name + b": x", name + b": y", b"X-B: 2")
     assert sent.lines == [b"Host: shop.test", b"X-A: 1", b"X-B: 2"]
     assert list(sent.noted) == [FORWARD if b"forward" in name else LINK]

@@ -1,4 +1,4 @@
-"""What is remembered of HTTP/2 field sections changes nothing (contract 3.5, 3.6)."""
+"""Tests that caching HTTP/2 header blocks does not change the result (contract 3.5, 3.6)."""
 
 import pytest
 from ngh2 import NeverIndexedHeader
@@ -43,7 +43,7 @@ def outcome(fields: Fields, names: FieldNames, done: bool) -> object:
     ],
 )
 def test_a_request_whose_fields_are_known(fields: Fields, done: bool) -> None:
-    """3.6: fields that came before are not parsed again, and the head is read as strictly."""
+    """3.6: cached headers are validated as strictly."""
     http2_fields._sections.clear()
     first = outcome(fields, headers.request_names(()), done)
     known = headers.request_names(())
@@ -52,7 +52,7 @@ def test_a_request_whose_fields_are_known(fields: Fields, done: bool) -> None:
 
 
 def test_a_secret_field_stays_one() -> None:
-    """3.5: what came as never indexed leaves so, whether or not the same line came without."""
+    """3.5: the flag is preserved even if the same line was also sent without it."""
     plain = http2_fields.plain_fields([b"X-Key: abc", b"Connection: close", b"X-Key: abc"])
     assert plain == [(b"x-key", b"abc")] * 2
     assert not any(isinstance(field, NeverIndexedHeader) for field in plain)

@@ -1,4 +1,4 @@
-"""What is seen of HTTP/2 frames before the library gets them (contract 3.11, 3.12)."""
+"""Tests inspecting HTTP/2 frames before the library parses them (contract 3.11, 3.12)."""
 
 import struct
 from collections.abc import Container
@@ -19,14 +19,14 @@ def frame(kind: int, flags: int, payload: bytes = b"", stream: int = 1) -> bytes
     [
         (frame(4, 0, bytes(6)), range(9, 15)),
         (frame(1, 4, b"abc"), range(9, 12)),
-        # A head goes on until its last frame says so.
+        # A header block continues until a frame has END_HEADERS.
         (frame(1, 0, b"abc") + frame(9, 0, b"") + frame(9, 4, b"de"), range(9, 32)),
-        # What is missing of a body is not missing of a head.
+        # An incomplete body does not count as an incomplete head.
         (frame(0, 0, b"abc"), ()),
     ],
 )
 def test_what_is_half_sent(sent: bytes, half: Container[int]) -> None:
-    """3.11: the deadline for a head holds until the last byte of its last frame."""
+    """3.11: the header timeout applies until the last byte of the last frame."""
     before = PREFACE + frame(4, 0, b"")
     for size in (1, 2, 7, len(sent)):
         frames = ReceivedFrames()
@@ -42,7 +42,7 @@ def test_what_is_half_sent(sent: bytes, half: Container[int]) -> None:
 
 @pytest.mark.parametrize("size", [1, 5, 1_000, 60_000])
 def test_many_frames_take_turns(size: int) -> None:
-    """3.11: of a read full of tiny frames a turn takes a part, and none is lost or cut."""
+    """3.11: tiny frames are spread over loop iterations without loss."""
     sent = PREFACE + frame(6, 0, bytes(8)) * 500
     frames, seen, most = ReceivedFrames(), b"", 0
     for place in range(0, len(sent), size):
@@ -57,12 +57,12 @@ def test_many_frames_take_turns(size: int) -> None:
 
 
 def test_a_new_client_begins_few_requests_at_once() -> None:
-    """3.11: its other requests wait for their turn. A reset stays with its request."""
+    """3.11: the remaining requests are deferred, and each reset stays with its request."""
     pairs = [frame(1, 5, stream=n) + frame(3, 0, bytes(4), n) for n in range(1, 21, 2)]
     first, rest = b"".join(pairs[:FIRST_REQUESTS]), b"".join(pairs[FIRST_REQUESTS:])
     frames = ReceivedFrames()
     assert frames.feed(PREFACE + first + rest) == len(PREFACE + first)
-    # One response buys one request, and no flood.
+    # Each response allows only one more request.
     frames.credit()
     taken = frames.feed(rest)
     assert taken == len(first + pairs[0])
@@ -75,21 +75,19 @@ GET, POST, END, RESET = frame(1, 5), frame(1, 4), frame(0, 1), frame(3, 0, bytes
 @pytest.mark.parametrize(
     ("sent", "error"),
     [
-        # What h2spec tries and the library lets pass.
+        # Invalid input from h2spec that the library accepts.
         (frame(2, 0, bytes(5), 0), 1),
         (POST + RESET + GET, 5),
         (GET + GET, 5),
         (frame(1, 5, stream=5) + frame(1, 5, stream=3), 5),
-        # What is right: trailers, priorities, and streams that only the gateway has ended.
+        # Valid input: trailers, priorities and streams that only the gateway has closed.
         (POST + frame(0, 0) + GET, 0),
         (POST + END + frame(2, 0, bytes(5)) + frame(1, 5, stream=3), 0),
         (b"".join(frame(1, 4, stream=n) for n in range(1, 5_001, 2)) + frame(1, 5, stream=7), 0),
     ],
 )
 def test_frames_on_closed_streams(sent: bytes, error: int) -> None:
-    """3.12: a client that begins a stream again, or gives the connection a priority, is at fault
-    (RFC 9113 5.1, 5.1.1, 6.3).
-    """
+    """3.12: reusing a stream or prioritizing stream 0 is an error (RFC 9113 5.1, 5.1.1, 6.3)."""
     frames, late = ReceivedFrames(), PREFACE + frame(4, 0) + sent
     while late:
         late = late[frames.feed(late) :]

@@ -1,4 +1,4 @@
-"""limit_fields.py: the fields that tell what is left."""
+"""Tests the rate limit response headers."""
 
 import pytest
 
@@ -6,7 +6,7 @@ from smartgw.transport.limit_headers import LimitFields, LimitPolicy
 
 
 def lines_of(fields: LimitFields) -> list[bytes]:
-    """Return the lines behind one that a host has sent."""
+    """Return the headers that are appended after a host's own header."""
     lines = [b"Server: a"]
     fields.add_to(lines)
     assert lines[0] == b"Server: a"
@@ -15,7 +15,7 @@ def lines_of(fields: LimitFields) -> list[bytes]:
 
 @pytest.mark.parametrize(("used", "left"), [(1, b"599"), (600, b"0"), (601, b"0")])
 def test_the_fields_of_a_window(used: int, left: bytes) -> None:
-    """6.2: also if more is used than a lowered limit allows."""
+    """6.2: the headers stay valid when usage exceeds a lowered limit."""
     assert lines_of(LimitFields(LimitPolicy("app", 600, 120), used, 61)) == [
         b"X-RateLimit-Limit: 600",
         b"X-RateLimit-Remaining: " + left,
@@ -26,7 +26,7 @@ def test_the_fields_of_a_window(used: int, left: bytes) -> None:
 
 
 def test_budgets_join_the_window() -> None:
-    """14.19: each is a member of the lists, and some have fields of their own."""
+    """14.19: each budget appears in the list headers, and some also have their own headers."""
     fields = LimitFields(LimitPolicy("app", 600, 60), 1, 60)
     fields.budgets = [LimitPolicy("own", 50, 60, b"X-Own"), LimitPolicy("all", 900, 60, b"")]
     fields.results = (7, 1_000_001, 0, 0)

@@ -1,4 +1,4 @@
-"""certificate.py: TLS between gateways proves the identity key, and nothing else is asked."""
+"""Tests that TLS between gateways authenticates the cluster's identity key."""
 
 import datetime
 import ssl
@@ -17,7 +17,7 @@ _C1 = Identity.from_seed(b"1" * 32)
 
 
 def _meet(server: ssl.SSLContext, client: ssl.SSLContext) -> tuple[ssl.SSLObject, ssl.SSLObject]:
-    """Do a handshake in memory; returns the client's and the server's end."""
+    """Perform an in-memory handshake and return the client and server ends."""
     to_server, to_client = ssl.MemoryBIO(), ssl.MemoryBIO()
     ends = (
         client.wrap_bio(to_client, to_server),
@@ -36,16 +36,16 @@ def _meet(server: ssl.SSLContext, client: ssl.SSLContext) -> tuple[ssl.SSLObject
 
 
 def test_the_other_side_shows_its_identity_key() -> None:
-    """4.5: TLS with the peer's key pinned by the directory: the certificate is of that very key."""
+    """4.5: the certificate has the key that the directory pins for the peer."""
     client, server = _meet(receiving(_C1, "c1"), sending())
     assert key_of(client) == _C1.public_key
     assert client.version() == "TLSv1.3"
-    # The sender shows none: its marks prove it.
+    # The sender presents no certificate, because its forward tokens authenticate it.
     assert key_of(server) is None
 
 
 def test_older_versions_are_refused() -> None:
-    """4.5: TLS 1.3, of which the key is a signed part, or no link."""
+    """4.5: peer connections require TLS 1.3."""
     old = sending()
     old.minimum_version = ssl.TLSVersion.TLSv1_2
     old.maximum_version = ssl.TLSVersion.TLSv1_2
@@ -54,7 +54,7 @@ def test_older_versions_are_refused() -> None:
 
 
 def test_a_certificate_of_another_kind_of_key_proves_nothing(tmp_path: Path) -> None:
-    """4.5: whoever answers at a gateway's address with some certificate is not the gateway."""
+    """4.5: an arbitrary certificate at a gateway's address does not authenticate the gateway."""
     key = ec.generate_private_key(ec.SECP256R1())
     name = x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, "c1")])
     day = datetime.datetime(2025, 1, 1, tzinfo=datetime.UTC)

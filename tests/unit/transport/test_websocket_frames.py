@@ -1,4 +1,4 @@
-"""Frames of a WebSocket stream, however it is cut (RFC 6455 5.2)."""
+"""Tests tracking WebSocket frame boundaries across arbitrary reads (RFC 6455 5.2)."""
 
 from hypothesis import given
 from hypothesis import strategies as st
@@ -7,7 +7,7 @@ from smartgw.transport.websocket import GOING_AWAY, FrameTracker
 
 
 def frame(opcode: int, size: int, mask: bool = False) -> bytes:
-    """A whole frame of a server, or of a client with `mask`."""
+    """Build a complete server frame, or a client frame if `mask` is set."""
     bit = 0x80 if mask else 0
     if size < 126:
         head = bytes((0x80 | opcode, bit | size))
@@ -31,7 +31,7 @@ FRAMES = st.lists(
 
 @given(FRAMES, st.data())
 def test_boundaries_are_found(frames: list[bytes], data: st.DataObject) -> None:
-    """11.1: a close frame of ours stands between two frames, never in one."""
+    """11.1: the gateway's close frame is inserted only between frames."""
     stream = b"".join(frames)
     ends = {0}
     for each in frames:
@@ -49,7 +49,7 @@ def test_boundaries_are_found(frames: list[bytes], data: st.DataObject) -> None:
 def test_the_frame_under_way_is_finished(
     frames: list[bytes], size: int, data: st.DataObject
 ) -> None:
-    """11.1: what the app goes on sending is cut where the frame under way ends."""
+    """11.1: the app's data is cut off at the end of the current frame."""
     last = frame(2, size)
     stream = b"".join([*frames, last])
     start = data.draw(st.integers(len(stream) - len(last) + 1, len(stream)))
@@ -60,7 +60,7 @@ def test_the_frame_under_way_is_finished(
 
 
 def test_a_goodbye_of_the_app_is_seen() -> None:
-    """11.1: an app that has sent a close frame itself gets no second one behind it."""
+    """11.1: the gateway adds no close frame if the app has already sent one."""
     tracker = FrameTracker()
     tracker.feed(frame(1, 10) + GOING_AWAY[:1])
     assert not tracker.closing

@@ -1,4 +1,4 @@
-"""The bytes of a snapshot: what is written is read back, and nothing else is read."""
+"""Tests that host snapshots round-trip and that invalid files are rejected."""
 
 from dataclasses import replace
 
@@ -53,14 +53,14 @@ regions = texts.filter(lambda text: text.isprintable() and len(text.encode()) <=
 
 @given(apps=st.lists(texts, max_size=4, unique=True), region=regions, weight=st.integers(1, 1000))
 def test_any_host_is_read_back(apps: list[str], region: str, weight: int) -> None:
-    """11.2: Whatever a host said of itself survives a restart unchanged."""
+    """11.2: A host's description survives a restart unchanged."""
     described = replace(HOST.description, apps=tuple(apps), region=region, weight=weight)
     host = replace(HOST, description=described)
     assert read(written(host)).hosts == (host,)
 
 
 def test_truncated_at_every_byte() -> None:
-    """11.2: A snapshot that ends early is refused, wherever it ends."""
+    """11.2: A truncated snapshot is rejected at any length."""
     for length in range(len(DATA)):
         assert fault(DATA[:length]) in (FileFault.TRUNCATED, FileFault.MALFORMED)
     assert fault(DATA[:-1]) is FileFault.TRUNCATED
@@ -68,7 +68,7 @@ def test_truncated_at_every_byte() -> None:
 
 
 def test_every_bit_altered() -> None:
-    """11.2: A snapshot in which any bit is another one is refused."""
+    """11.2: A snapshot with any flipped bit is rejected."""
     faults = set()
     for index in range(len(DATA)):
         for bit in range(8):
@@ -86,7 +86,7 @@ def test_every_bit_altered() -> None:
 
 
 def test_foreign() -> None:
-    """11.2: A snapshot of another cluster, or by another key, is refused."""
+    """11.2: A snapshot from another cluster or signed by another key is rejected."""
     assert fault(written(HOST, cluster="c2")) is FileFault.FOREIGN_CLUSTER
     with pytest.raises(SnapshotRefused) as refused:
         decode(DATA, cluster="c1", key=identity_of("another").public_key, seen=0)
@@ -102,13 +102,13 @@ def test_newer_format(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_older_generation() -> None:
-    """11.2: An older snapshot that was put back is refused."""
+    """11.2: A restored older snapshot is rejected."""
     assert fault(DATA, seen=8) is FileFault.ROLLED_BACK
     assert read(DATA, seen=7).generation == 7
 
 
 def test_oversize(monkeypatch: pytest.MonkeyPatch) -> None:
-    """11.2: A file that no gateway wrote cannot fill the memory."""
+    """11.2: An oversized file is rejected before it can exhaust memory."""
     monkeypatch.setattr(cache, "FORM", replace(cache.FORM, most=len(DATA)))
     assert read(DATA)
     monkeypatch.setattr(cache, "FORM", replace(cache.FORM, most=len(DATA) - 1))
@@ -116,7 +116,7 @@ def test_oversize(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_signed_but_of_other_rules() -> None:
-    """11.2: What our key signed but no version of ours can mean is refused, never a crash."""
+    """11.2: A validly signed but malformed body is rejected without a crash."""
     for bad in ('{"id": "a.b"}', "[]", "7", '{"id": "h1", "boot": true}'):
         data = encode([bad], cluster="c1", generation=1, time=0, identity=OURS)
         assert fault(data) is FileFault.MALFORMED
@@ -124,5 +124,5 @@ def test_signed_but_of_other_rules() -> None:
 
 @given(st.binary(max_size=300))
 def test_any_bytes_are_refused(data: bytes) -> None:
-    """11.2: Whatever stands in the file, it is refused for a reason."""
+    """11.2: Arbitrary file content is rejected with a reason."""
     assert fault(data) in FileFault

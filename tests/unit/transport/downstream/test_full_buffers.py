@@ -1,4 +1,4 @@
-"""What waits in the gateway for a client of HTTP/1.1, and of it, is bounded (contract 3.6)."""
+"""Tests that buffering to and from an HTTP/1.1 client is bounded (contract 3.6)."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from smartgw_hosts.http.heads import Bounds
 
 @pytest.fixture
 def listening() -> Mock:
-    """A listener whose handler does nothing."""
+    """Return a mock listener whose handler does nothing."""
     made = Mock(deadlines=TimeoutsConfig(), bounds=Bounds(), retiring=False)
     made.loop.time.return_value = 0.0
     made.address.return_value = Mock(hsts=None, link=None, trusted=False)
@@ -27,9 +27,10 @@ def listening() -> Mock:
 
 @pytest.fixture
 def client(listening: Mock) -> Any:
-    """Its exchange has got an upstream since its buffer is full. The event loop tells that once.
+    """Return a connection whose exchange got its upstream after the write buffer filled up.
 
-    The response to a pipelined request has filled it, while this one waited for a store or plugin.
+    The event loop reports a full buffer only once. Here, the response to an earlier pipelined
+    request filled it while this request waited for Redis or a plugin.
     """
     listening.new_relay.return_value = Relay(
         listening.loop, Mock(), 1.0, (Mock(), Mock()), Mock(), websocket=True
@@ -42,13 +43,13 @@ def client(listening: Mock) -> Any:
 
 
 def test_a_response_is_held_back(client: Any) -> None:
-    """3.6: else all of a download would pile up in the gateway."""
+    """3.6: otherwise an entire download would be buffered in the gateway."""
     client.send_head(client.exchange, 200, b"", [], 1 << 40, b"", False)
     assert client.exchange.upstream.pause_reading.called
 
 
 def test_a_websocket_is_held_back(client: Any) -> None:
-    """3.6: as is all that its app sends."""
+    """3.6: the same backpressure applies to WebSocket data from the app."""
     upstream, transport = Mock(), Mock(is_closing=lambda: False)
     upstream.take_over.return_value = transport, b""
     client.upgrade(client.exchange, Mock(status=101, phrase=b"", lines=[]), upstream)
@@ -57,7 +58,9 @@ def test_a_websocket_is_held_back(client: Any) -> None:
 
 @pytest.mark.parametrize("chunks", [0, 10_000])
 def test_pipelined_requests_stay_in_the_socket(listening: Mock, chunks: int) -> None:
-    """3.11: else each response lets in another read, and each request copies all that waits."""
+    """3.11: otherwise each response would trigger a read, and each request would copy
+    the backlog.
+    """
     request = b"POST / HTTP/1.1\r\nHost: a\r\nTransfer-Encoding: chunked\r\n\r\n"
     request += b"1\r\nx\r\n" * chunks + b"0\r\n\r\n"
     read = request * (262_144 // len(request))
@@ -76,7 +79,7 @@ def test_pipelined_requests_stay_in_the_socket(listening: Mock, chunks: int) -> 
 
 
 def test_chunks_that_wait_let_in_no_more(listening: Mock) -> None:
-    """3.11: the reader of a model call resumes after each step, and may be faster than they are."""
+    """3.11: the body reader of a model call may resume faster than chunks are parsed."""
     client = Http1Downstream(listening, b"http")
     client.connection_made(Mock(is_closing=lambda: False))
     head = b"POST / HTTP/1.1\r\nHost: a\r\nTransfer-Encoding: chunked\r\n\r\n"

@@ -1,4 +1,4 @@
-"""What a TLS connection keeps of its input, and how much it decrypts at once (contract 3.12)."""
+"""Tests how much input a TLS connection buffers and decrypts at once (contract 3.12)."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from tests.support.tls import trusting, write_certificate
 
 
 class Watched:
-    """TLS that notes how much its buffers ever held, which they never give back."""
+    """A TLS wrapper that records peak buffer sizes, since the buffers never shrink."""
 
     def __init__(
         self, tls: ssl.SSLObject, incoming: ssl.MemoryBIO, outgoing: ssl.MemoryBIO
@@ -42,7 +42,7 @@ class Watched:
 
 
 class Ends:
-    """A client and the gateway's side of its connection, before the handshake."""
+    """The client and gateway ends of a connection, before the handshake."""
 
     def __init__(self, folder: Path) -> None:
         files = write_certificate(folder)
@@ -71,7 +71,7 @@ class Ends:
         )
 
     def send(self) -> None:
-        """Pass all that the client has written as one read."""
+        """Deliver everything the client has written in a single read."""
         self.transport.data_received(self.outgoing.read())
 
     def rest(self) -> None:
@@ -86,7 +86,7 @@ class Ends:
 
 @pytest.fixture
 def ends(tmp_path: Path) -> Ends:
-    """Both ends after the handshake."""
+    """Return both ends after the handshake."""
     made = Ends(tmp_path)
     while not made.above.connection_made.called:
         with contextlib.suppress(ssl.SSLWantReadError):
@@ -99,7 +99,7 @@ def ends(tmp_path: Path) -> Ends:
 
 
 def test_buffers_stay_small(ends: Ends) -> None:
-    """3.12: a megabyte that comes or leaves at once passes through them in a few records."""
+    """3.12: a megabyte in either direction passes through a few records at a time."""
     ends.client.write(bytes(1_000_000))
     ends.send()
     # The first large read is decrypted only as far as the protocol wants it.
@@ -124,7 +124,7 @@ def test_buffers_stay_small(ends: Ends) -> None:
 
 @pytest.mark.parametrize("before", [0, 1_000_000])
 def test_tiny_records_take_turns(ends: Ends, before: int) -> None:
-    """3.11: a read holds 10,000 of them, and the event loop makes 32 reads in a row."""
+    """3.11: one read can hold 10,000 records, and the loop makes 32 reads in a row."""
     ends.client.write(bytes(before))
     ends.send()
     ends.rest()
@@ -141,7 +141,7 @@ def test_tiny_records_take_turns(ends: Ends, before: int) -> None:
 
 
 def test_nothing_is_kept_after_close_notify(ends: Ends) -> None:
-    """3.11: a WebSocket stays open for what its app still sends, and its socket is read."""
+    """3.11: the socket is still read while a WebSocket stays open for the app's remaining data."""
     ends.above.eof_received.return_value = True
     with contextlib.suppress(ssl.SSLWantReadError):
         ends.client.unwrap()
@@ -154,7 +154,7 @@ def test_nothing_is_kept_after_close_notify(ends: Ends) -> None:
 
 
 def test_close_notify_after_our_own_loses_nothing(ends: Ends) -> None:
-    """3.6: a slow receiver that ends its direction still gets what the socket has not taken yet."""
+    """3.6: a slow receiver that half-closes still gets the buffered data."""
     ends.above.eof_received.return_value = False
     ends.transport.write_eof()
     with contextlib.suppress(ssl.SSLWantReadError):
@@ -165,7 +165,7 @@ def test_close_notify_after_our_own_loses_nothing(ends: Ends) -> None:
 
 
 def test_half_a_hello_takes_no_turn(tmp_path: Path) -> None:
-    """9.4: it would count against an honest address, and a stranger's would fill the queue."""
+    """9.4: it would count against a legitimate address and let attackers fill the queue."""
     ends = Ends(tmp_path)
     with contextlib.suppress(ssl.SSLWantReadError):
         ends.client.do_handshake()

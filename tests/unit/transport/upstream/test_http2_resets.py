@@ -1,6 +1,7 @@
-"""What clients give up ends no connection that they share with others (contract 3.13, 13.10).
+"""Tests that client cancellations never close a shared connection (contract 3.13, 13.10).
 
-The other end is the library of node and of our own hosts, with its limits. Time stands still.
+The server side is the library that Node.js and the host SDK use, with its real limits. The
+clock is frozen.
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ POST = ((b":method", b"POST"), (b":scheme", b"http"), (b":authority", b"a"), (b"
 
 
 class Wire:
-    """An event loop, and a connection to `server`. `ended`: the streams that have ended there."""
+    """A fake event loop and a connection to `server`. `ended` holds the streams closed there."""
 
     client: TunnelClient | AppSession
 
@@ -47,7 +48,7 @@ class Wire:
         self.transport.get_extra_info.return_value.fileno.return_value = 0
 
     def tunnel(self, resets: int | None) -> TunnelClient:
-        """Make it the tunnel of a host that allows so many resets."""
+        """Set up the connection as a tunnel to a host with the given reset limit."""
         opened = Mock(loop=self.loop, bounds=Bounds(), keep=5.0, deadlines=Mock(answer=2.0))
         opened.handler.flush_queue = self.flushes
         opened.hand_over.return_value = self.transport
@@ -56,21 +57,20 @@ class Wire:
         return self.client
 
     def pass_on(self) -> None:
-        """Let both sides speak once."""
+        """Deliver pending data once in each direction."""
         self.flushes.end()
         self.ended |= {one.stream_id for one in self.server.events() if type(one) is StreamClosed}
         self.client.data_received(self.server.data_to_send())
 
 
 def ask(tunnel: TunnelClient, *, done: bool = True) -> Any:
-    """Begin a request on a tunnel."""
     stream = tunnel.new_stream()
     stream.number = tunnel.begin(stream, list(POST), done)
     return stream
 
 
 def test_heads_that_cross_a_reset_are_no_flood() -> None:
-    """13.10: the library ends a connection after 10,000 heads for streams that are gone."""
+    """13.10: the library closes a connection after 10,000 heads for closed streams."""
     wire = Wire(resets=1 << 30)
     tunnel = wire.tunnel(0)
     for _ in range(220):
@@ -86,7 +86,7 @@ def test_heads_that_cross_a_reset_are_no_flood() -> None:
 
 
 def test_websockets_that_end_count_as_resets() -> None:
-    """13.10: the gateway resets their streams, and a host takes too many of that for an attack."""
+    """13.10: the gateway resets their streams, and hosts treat too many resets as an attack."""
     wire = Wire()
     tunnel = wire.tunnel(None)
     wire.pass_on()
@@ -101,7 +101,7 @@ def test_websockets_that_end_count_as_resets() -> None:
 
 
 def test_a_reset_waits_for_no_stream_that_has_ended() -> None:
-    """13.10: else strangers could delay all resets without bound, and so keep all streams busy."""
+    """13.10: otherwise attackers could delay resets indefinitely and keep all streams busy."""
     wire = Wire()
     tunnel = wire.tunnel(None)
     for _ in range(1_000):
@@ -122,7 +122,7 @@ def test_a_reset_waits_for_no_stream_that_has_ended() -> None:
 
 
 def test_a_sidecar_spares_its_app() -> None:
-    """13.10: after many resets another connection to the app carries what follows."""
+    """13.10: later requests use a new connection to the app."""
     wire = Wire()
     wire.client = session = AppSession(Mock(), wire.flushes, wire.loop)
     session.connection_made(wire.transport)

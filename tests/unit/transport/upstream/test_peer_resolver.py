@@ -1,4 +1,4 @@
-"""whereabouts.py: where the directory's gateways are, by address and by name."""
+"""Tests resolving the addresses of the gateways in the directory."""
 
 import asyncio
 from collections.abc import Callable
@@ -22,7 +22,7 @@ async def _until(condition: Callable[[], bool]) -> None:
 
 
 async def test_gateways_are_known_by_address_at_once_and_by_name_soon() -> None:
-    """2.5: never an address that a gateway of the directory listens on."""
+    """2.5: the gateway never dials an address that a listed gateway listens on."""
     told: list[Endpoints] = []
     places = GatewayResolver(told.append, CachingResolver())
     try:
