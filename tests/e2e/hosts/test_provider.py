@@ -1,4 +1,4 @@
-"""A model at a provider's: the real `smartgw host` puts the key in, over real TLS (14.23)."""
+"""`smartgw host` adds the API key for an external model provider, over real TLS (14.23)."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def metered(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Metered]:
 
 
 def provider(folder: Path) -> Upstream:
-    """Return a model at `localhost` over TLS. Its authority is `root.pem` in the folder."""
+    """Start a model server on `localhost` with TLS. Its CA is `root.pem` in the folder."""
     authority = new_authority("provider", "localhost", time.time())
     (folder / "root.pem").write_bytes(authority.root)
     (folder / "site.pem").write_bytes(b"".join(authority.sign(["localhost"], time.time())))
@@ -55,7 +55,7 @@ def provider(folder: Path) -> Upstream:
 
 @pytest.mark.parametrize("dials", [False, True])
 def test_the_host_puts_the_key_in(metered: Metered, tmp_path: Path, dials: bool) -> None:
-    """14.23: also a new one. The provider learns nothing of callers, and must prove its name."""
+    """14.23: a rotated key is used too. The provider is verified and sees no caller data."""
     cluster, gateway, key = metered.cluster, metered.gateway, tmp_path / "provider.key"
     host_id, app = cluster.new_host_id(), cluster.new_app()
     hostname = f"{app}.{BASE_DOMAIN}"
@@ -114,7 +114,7 @@ def test_the_host_puts_the_key_in(metered: Metered, tmp_path: Path, dials: bool)
 def test_the_cache_salt_is_omitted_where_it_would_be_rejected(
     url: str, option: bool | None, is_sent: bool
 ) -> None:
-    """13.19: wherever the body is split."""
+    """13.19: the salt is removed no matter where the body is split."""
     parts, line = with_salt([b" ", b' {"model": "m"}'], "secret")
     body = b"".join(parts)
     request = parse_request(b"POST / HTTP/1.1\r\nHost: a\r\n" + line, NAMES, BOUNDS)
@@ -129,7 +129,10 @@ def test_the_cache_salt_is_omitted_where_it_would_be_rejected(
 def test_a_broken_file_leaves_the_last_key(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """14.23, 14.20: that is logged once, without the value. A near app gets all other fields."""
+    """14.23, 14.20: the error is logged once, without the value.
+
+    A local app receives all other headers.
+    """
     key = tmp_path / "key"
     key.write_text("first")
     near = Provider(parse_address("http://127.0.0.1:1"), [FieldFile(b"X-Api-Key", key)])
@@ -144,7 +147,7 @@ def test_a_broken_file_leaves_the_last_key(
 
 @pytest.mark.parametrize("text", ["secret", "Host=secret", "a b=secret", "Authorization=secret"])
 def test_a_wrong_option_is_not_repeated(text: str) -> None:
-    """14.20: it may be the key itself."""
+    """14.20: the option's value might be the key itself."""
     with pytest.raises(ValueError, match="file") as refused:
         FieldFile(*read_field(text))
     assert "secret" not in str(refused.value)

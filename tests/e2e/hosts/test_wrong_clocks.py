@@ -1,4 +1,4 @@
-"""Hosts whose clock is wrong: status and their own log say so (contract 1.2)."""
+"""Clock skew is reported in the status and in the host's own log (contract 1.2)."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def record(speaker: Speaker, state: HostState, reason: str) -> HostRecord:
 
 
 def test_a_host_that_nobody_could_get_to_know_is_shown() -> None:
-    """1.2: with its reason, as long as it speaks, and without anything that it claims to serve."""
+    """1.2: the host is listed with the reason, but no apps, while it keeps sending messages."""
     clocks, speaker = WrongClocks(), Speaker()
     assert clocks.note(speaker.message(MessageKind.ANNOUNCE), AHEAD, 100.0)
     assert not clocks.note(speaker.message(), AHEAD, 105.0)
@@ -51,7 +51,7 @@ def test_a_host_that_nobody_could_get_to_know_is_shown() -> None:
 
 
 def test_it_is_the_reason_of_who_is_not_routed() -> None:
-    """1.5: a host that serves is shown as it is; one that fell silent for its clock says why."""
+    """1.5: a serving host is unchanged; one that expired because of skew shows that reason."""
     clocks, speaker = WrongClocks(), Speaker()
     clocks.note(speaker.message(), AHEAD, 0.0)
     healthy = record(speaker, HostState.HEALTHY, "verified")
@@ -61,7 +61,7 @@ def test_it_is_the_reason_of_who_is_not_routed() -> None:
 
 
 def test_they_are_few() -> None:
-    """House rule: whatever is said, memory is bounded; the newest are kept."""
+    """Only the newest entries are kept, no matter how many hosts report."""
     clocks = WrongClocks()
     for n in range(3 * MOST):
         clocks.note(Speaker(f"h{n}").message(), AHEAD, 1.0)
@@ -92,7 +92,7 @@ def gateway(cluster: Cluster) -> Gateway:
 
 
 def test_status_and_the_hosts_own_log_say_so(cluster: Cluster, gateway: Gateway) -> None:
-    """1.2: a host whose clock is off by more than 30 s is refused as stale, and all can see why."""
+    """1.2: a host more than 30 s off is rejected as stale, and the reason is visible."""
     app, host_id = Upstream(serve), cluster.new_host_id()
     wrong = Wrong(cluster, host_id, ["shop"], app.port, raw=False)
     try:
@@ -101,7 +101,7 @@ def test_status_and_the_hosts_own_log_say_so(cluster: Cluster, gateway: Gateway)
         assert "clock is +9" in gateway.hosts()[host_id]["detail"]
         wait_until(lambda: "synchronize the clock" in wrong.log(), what=wrong.log)
         assert "s ahead of the clock of gateway" in wrong.log()
-        # What it claims to serve counts for nothing.
+        # The apps that the host announces are ignored.
         assert gateway.ask("shop.smart-app.test").status == 404
     finally:
         wrong.stop()

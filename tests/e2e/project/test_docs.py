@@ -1,7 +1,7 @@
-"""README and docs/: what they show works, what they name exists, and what exists is named.
+"""Checks that the README and docs/ are accurate and complete.
 
-Shell blocks (```sh) are read by the real command line; those of the README's tour and of "Join the
-demo" are run against a real demo. Tables are compared with the closed sets of the code.
+Shell blocks (```sh) are parsed by the real CLI, and those in the README's tour and in "Join the
+demo" run against a real demo. Tables are compared with the enumerations in the code.
 """
 
 import ast
@@ -66,16 +66,16 @@ from tests.support.walkthroughs import (
 PAGES = [REPO / f"{name}.md" for name in ("README", "CHANGELOG", "CONTRIBUTING", "SECURITY")]
 PAGES += tracked(REPO / "docs", ".md")
 RUN = (REPO / "run").read_text()
-# Names of files that look like settings.
+# File names that could be mistaken for settings.
 FILES = {"identity.seed"}
-# Programs of the system that pages may show.
+# System programs that the docs may use.
 SYSTEM = {"curl", "sed", "sleep", "sudo", "touch", "python3", "nats-server", "kill", "uvicorn"}
 SYSTEM |= {"gunicorn", "node", "sh", "ssh", "git", "mkdir", "sha256sum", "head", "cd", "."}
 SYSTEM |= {"jupyter", "vite", "openssl", "for", "done"}
 
 
 def rows(text: str) -> list[list[str]]:
-    """The cells of all table rows but heads, backticks kept."""
+    """Return the cells of all table rows except header rows, keeping backticks."""
     lines = [line for line in text.splitlines() if line.startswith("|")]
     heads = [place - 1 for place, line in enumerate(lines) if re.match(r"\|[-|]+\|$", line)]
     body = [
@@ -87,12 +87,12 @@ def rows(text: str) -> list[list[str]]:
 
 
 def named(text: str) -> list[str]:
-    """All that stands in backticks in the first column of the tables of `text`."""
+    """Return every backticked name in the first column of the tables in `text`."""
     return [name for row in rows(text) for name in re.findall(r"`([^`]+)`", row[0])]
 
 
 def commands(text: str) -> Iterator[list[str]]:
-    """The commands of a shell block as words, without comments, redirections and `&`."""
+    """Split a shell block into commands, dropping comments, redirections and `&`."""
     for line in text.replace("\\\n", " ").splitlines():
         words = shlex.split(line, comments=True)
         if ">" in words or ">>" in words:
@@ -115,20 +115,19 @@ SHELL = [
 
 
 def slug(heading: str) -> str:
-    """The anchor that a heading gets."""
+    """Return the anchor for a heading."""
     text = re.sub(r"[`*]", "", heading.strip().lower())
     return re.sub(r"[^\w\- ]", "", text).replace(" ", "-")
 
 
 def anchors(path: Path) -> set[str]:
-    """All anchors of a page."""
+    """Return all anchors on a page."""
     text = re.sub(r"```.*?```", "", path.read_text(), flags=re.DOTALL)
     return {slug(heading) for heading in re.findall(r"^#+ (.+)$", text, re.MULTILINE)}
 
 
 @pytest.mark.parametrize("path", PAGES, ids=lambda path: path.name)
 def test_links_lead_somewhere(path: Path) -> None:
-    """Docs: every link to a file or an anchor of ours resolves."""
     text = re.sub(r"```.*?```", "", path.read_text(), flags=re.DOTALL)
     broken = []
     for link in re.findall(r"\]\(([^)\s]+)\)", text):
@@ -142,7 +141,6 @@ def test_links_lead_somewhere(path: Path) -> None:
 
 
 def test_the_index_names_every_page() -> None:
-    """Docs: each page can be found from docs/README.md."""
     index = REPO / "docs/README.md"
     linked = {index.name, *re.findall(r"\]\((.+?)\)", index.read_text())}
     assert {path.name for path in PAGES if path.parent == index.parent} <= linked
@@ -156,14 +154,14 @@ def test_what_code_makes_is_up_to_date(page: str) -> None:
 
 @pytest.mark.parametrize("path", PAGES, ids=lambda path: path.name)
 def test_python_in_pages_compiles(path: Path) -> None:
-    """Docs: each Python block is a whole module."""
+    """Docs: each Python block is a complete module."""
     for text in blocks(path, "python"):
         compile(text, path.name, "exec")
 
 
 @pytest.mark.parametrize("text", blocks(REPO / "docs/hosts.md", "python"))
 def test_python_in_hosts_runs(tmp_path: Path, text: str) -> None:
-    """Docs: each app of docs/hosts.md can be imported as printed, beside a key."""
+    """Docs: each app in docs/hosts.md can be imported as written, given a key file."""
     keyfile.generate(tmp_path / "host.seed")
     done = subprocess.run(
         [sys.executable, "-W", "error", "-c", f"__name__ = 'app'\n{text}\nassert app"],
@@ -176,7 +174,9 @@ def test_python_in_hosts_runs(tmp_path: Path, text: str) -> None:
 
 @pytest.mark.parametrize("path", PAGES, ids=lambda path: path.name)
 def test_toml_in_pages_is_accepted(path: Path) -> None:
-    """11.5, 1.4, 15.1, 16.2: each TOML block is enrollments, rules, a change or a configuration."""
+    """11.5, 1.4, 15.1, 16.2: each TOML block is valid as enrollments, rules, a change
+    or settings.
+    """
     for text in blocks(path, "toml"):
         if text.startswith("[[host]]"):
             assert parse_enrollments(text)
@@ -194,7 +194,7 @@ def test_toml_in_pages_is_accepted(path: Path) -> None:
 
 @pytest.mark.parametrize(("path", "words"), SHELL)
 def test_commands_in_pages_exist(path: Path, words: list[str]) -> None:
-    """12.4, 12.6: what a page shows to type, the real programs accept."""
+    """12.4, 12.6: the real programs accept every documented command."""
     program, *argv = words
     if program == "sudo":
         program, *argv = argv
@@ -215,7 +215,7 @@ def test_commands_in_pages_exist(path: Path, words: list[str]) -> None:
 
 
 def test_the_configuration_of_the_readme_is_enough(tmp_path: Path) -> None:
-    """README: `check` finds no fault in it."""
+    """README: `smartgw check` accepts the example configuration."""
     (text,) = re.findall(r"```toml\n(.*?)```", section("README.md", "## Run a gateway"), re.DOTALL)
     (tmp_path / "smartgw.toml").write_text(text)
     command = [sys.executable, "-m", "smartgw", "check", "--config", "smartgw.toml"]
@@ -225,7 +225,7 @@ def test_the_configuration_of_the_readme_is_enough(tmp_path: Path) -> None:
 
 
 def test_owners_in_pages_are_the_real_ones(capsys: pytest.CaptureFixture[str]) -> None:
-    """12.4: what docs/clusters.md shows as output of `smartgw owner` is its output."""
+    """12.4: the `smartgw owner` output in docs/clusters.md matches the real output."""
     text = (REPO / "docs/clusters.md").read_text()
     shown = re.findall(
         r"```sh\n\./run smartgw (owner [^\n]*)\n```\n\n```\n(.*?)```", text, re.DOTALL
@@ -237,7 +237,7 @@ def test_owners_in_pages_are_the_real_ones(capsys: pytest.CaptureFixture[str]) -
 
 
 def test_the_list_of_clusters_in_pages_is_one() -> None:
-    """4.3: the list that docs/clusters.md shows, and that of infra/, are taken."""
+    """4.3: the cluster lists in docs/clusters.md and infra/ both parse."""
     (text,) = blocks(REPO / "docs/clusters.md", "json")
     assert parse_clusters(text.encode(), by_hand=True).voters == ("eu-1",)
     example = (REPO / "infra/clusters/clusters.json").read_bytes()
@@ -247,12 +247,12 @@ def test_the_list_of_clusters_in_pages_is_one() -> None:
 
 
 def check_smartgw(argv: list[str]) -> None:
-    """Have the command line read `argv`."""
+    """Check that the CLI accepts `argv`."""
     _parser(argv[0]).parse_args(argv)
 
 
 def check_run(argv: list[str]) -> None:
-    """`./run` has the command, or it is a program of the environment with what is named."""
+    """Check that `argv` is a `./run` command, or an installed program with valid targets."""
     name, *rest = argv
     if name == "smartgw":
         check_smartgw(rest)
@@ -268,7 +268,7 @@ def check_run(argv: list[str]) -> None:
 
 
 def check_pip(argv: list[str]) -> None:
-    """What is installed is this folder or a release in it, with extras that it has."""
+    """Check that pip installs this project or a local release, with extras that exist."""
     project = tomllib.loads((REPO / "pyproject.toml").read_text())["project"]
     assert argv[0] == "install"
     if argv[1:] == ["--no-deps", "-r", "requirements.txt"]:
@@ -280,7 +280,7 @@ def check_pip(argv: list[str]) -> None:
 
 
 def test_inline_commands_exist() -> None:
-    """12.4, 12.6: so do those in the text: `smartgw X`, `./run X`, `python -m X`."""
+    """12.4, 12.6: inline `smartgw X`, `./run X` and `python -m X` commands exist."""
     for path in PAGES:
         for command in re.findall(r"`((?:\./run|smartgw|python -m) [^`]+)`", path.read_text()):
             name = command.split()[2 if command.startswith("python") else 1]
@@ -298,7 +298,7 @@ def test_inline_commands_exist() -> None:
 
 
 def test_paragraphs_that_tests_name_exist() -> None:
-    """Docs: what a docstring cites before its colon is a paragraph of the contract."""
+    """Docs: each number before the colon in a test docstring is a contract paragraph."""
     there = set(re.findall(r"^\*\*(\d+\.\d+)\*\*", read("contract.md"), re.MULTILINE))
     cited = re.compile(r'"""(\d+\.\d+(?:(?:, | and )\d+\.\d+)*): ')
     for path in tracked(REPO / "tests", ".py"):
@@ -307,16 +307,16 @@ def test_paragraphs_that_tests_name_exist() -> None:
 
 
 def test_every_command_is_described() -> None:
-    """12.4: the table of commands is the list of commands."""
+    """12.4: the command table lists exactly the commands that exist."""
     table = section("operations.md", "## The command line")
     assert sorted(name.removeprefix("smartgw ") for name in named(table)) == sorted(COMMANDS)
 
 
-# ---- what exists is named, and what is named exists ----
+# ---- names in the docs match the code ----
 
 
 def literals(where: Callable[..., object]) -> set[str]:
-    """All strings in the source of a function, of formatted ones what is not."""
+    """Return the string literals in a function, including the fixed parts of f-strings."""
     tree = ast.parse(textwrap.dedent(inspect.getsource(where)))
     return {
         node.value
@@ -326,7 +326,7 @@ def literals(where: Callable[..., object]) -> set[str]:
 
 
 def host_reasons() -> set[str]:
-    """Every reason that the gateway gives a host, beside the refusals and the proofs."""
+    """Return every host state reason, except rejection and verification reasons."""
     trees = [ast.parse(inspect.getsource(module)) for module in (pool, dialed)]
     found: set[str] = set()
     for node in (node for tree in trees for node in ast.walk(tree)):
@@ -356,20 +356,20 @@ CLOSED_SETS: list[tuple[str, str, set[str]]] = [
 ]
 
 
-# A set's own order is another one in each process, and an id must not be.
+# Set order differs between processes, but test IDs must be stable.
 @pytest.mark.parametrize(
     ("page", "heading", "members"), CLOSED_SETS, ids=[heading for _, heading, _ in CLOSED_SETS]
 )
 def test_a_closed_set_is_described_member_by_member(
     page: str, heading: str, members: set[str]
 ) -> None:
-    """Docs: a table over a closed set has each member once, and no other."""
+    """Docs: a table for an enumeration lists each value exactly once, and nothing else."""
     text = section(page, heading).partition("\n### ")[0]
     assert sorted(named(text)) == sorted(members)
 
 
 def test_reasons_of_hosts_are_described() -> None:
-    """1.5: every state shows its reason, and the page says what each means."""
+    """1.5: the docs explain every reason that a host state can have."""
     given = {"verification: ..." if r.startswith("verification") else r for r in host_reasons()}
     assert {"verified", "lease_expired", "left", "verification: ..."} <= given
     shown = set(named(section("hosts.md", "### Reasons of a host")))
@@ -378,14 +378,14 @@ def test_reasons_of_hosts_are_described() -> None:
 
 
 def test_errors_have_their_status_and_fault() -> None:
-    """3.10: the table says of each reason the status and fault that it has."""
+    """3.10: the table gives the correct status and responsible party for each reason."""
     for row in rows(section("operations.md", "## Errors")):
         answer = ANSWERS[Reason(row[0].strip("`"))]
         assert row[1:3] == [str(answer.status), answer.fault.value], row[0]
 
 
 def test_metrics_that_are_named_exist() -> None:
-    """11.3: no page names a metric that a scrape does not have."""
+    """11.3: every metric mentioned in the docs appears in a scrape."""
     names = {metric.name for metric in exposition()}
     for page in ("README.md", "hosts.md", "operations.md", "links.md"):
         packages = set(re.findall(r"`(smartgw_hosts)(?:\.\w+)?`", read(page)))
@@ -394,7 +394,7 @@ def test_metrics_that_are_named_exist() -> None:
 
 
 def test_fields_of_the_access_log_are_described() -> None:
-    """11.3: one JSON line a request, each of its fields described."""
+    """11.3: each request produces one JSON line, and all of its fields are documented."""
     entry = (
         0.0,
         0.0,
@@ -427,7 +427,7 @@ def test_fields_of_the_access_log_are_described() -> None:
 
 
 def test_what_readiness_says_is_described() -> None:
-    """11.3: each part that `/readyz` may name as missing is in the table."""
+    """11.3: the table lists every component that `/readyz` can report as missing."""
     said: set[str] = set()
     speakers: list[Callable[..., object]] = [
         readiness.judge,
@@ -441,19 +441,19 @@ def test_what_readiness_says_is_described() -> None:
 
 
 def test_each_problem_has_a_section() -> None:
-    """17.1: whoever reads a problem finds under its id what it means and what to do."""
+    """17.1: the runbook has a section for every problem ID."""
     headings = re.findall(r"^## (.+)$", read("runbooks.md"), re.MULTILINE)
     assert sorted(headings) == [one.id for one in problem_types(feature_classes())]
 
 
 def test_faults_of_the_snapshot_are_described() -> None:
-    """11.2: so is each reason for which a snapshot is refused."""
+    """11.2: every reason for rejecting a snapshot is documented."""
     text = section("operations.md", "## What outlives a restart")
     assert set(FileFault) == set(named(text.partition("Such a file is refused")[2]))
 
 
 def test_phases_and_fixed_settings_are_described() -> None:
-    """11.1: the phases of an end, and what a reload leaves as it is."""
+    """11.1: shutdown phases and settings that cannot be reloaded are documented."""
     text = section("operations.md", "## End, reload, upgrade, drain")
     assert [phase for phase in Phase if f"`{phase}`" not in text] == []
     for place in fixed_settings(settings_model()):
@@ -462,7 +462,7 @@ def test_phases_and_fixed_settings_are_described() -> None:
 
 
 def test_settings_that_are_named_exist() -> None:
-    """11.5: `section.key` in any page is a setting."""
+    """11.5: every `section.key` in the docs is a real setting."""
     sections = {
         name: {
             one.alias or key for key, one in getattr(field.annotation, "model_fields", {}).items()
@@ -476,7 +476,7 @@ def test_settings_that_are_named_exist() -> None:
 
 
 def test_files_that_are_named_exist() -> None:
-    """Layout: a path in backticks is one of the repository, or of a package."""
+    """Layout: every backticked path exists in the repository or one of its packages."""
     packages = ("smartgw", "hosts/smartgw_hosts", "dns/smartgw_dns", "certs/smartgw_certs")
     roots = (REPO, REPO / "hosts", *(REPO / package for package in packages))
     for path in (REPO / "docs/architecture.md", REPO / "README.md", REPO / "docs/operations.md"):
@@ -499,20 +499,20 @@ def demo(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Demo]:
 
 
 def test_the_tour_of_the_readme_works(demo: Demo) -> None:
-    """README, docs/tour.md: each line of the tour does what its page says, as printed."""
+    """README, docs/tour.md: every command in the tour works as documented."""
     follow_tour(demo)
 
 
 def test_the_model_quickstart_works(demo: Demo) -> None:
-    """13.14, docs/models-quickstart.md: three commands, then only the key within its budget.
+    """13.14, docs/models-quickstart.md: after three commands, calls need a key and budget.
 
-    It follows the tour, which calls the same catalog without a key.
+    This test runs after the tour, which calls the same catalog without a key.
     """
     follow_model_quickstart(demo)
 
 
 def test_an_own_app_joins_by_one_command_as_printed(demo: Demo) -> None:
-    """17.30, docs/hosts.md: any app, one command, and the hostname answers."""
+    """17.30, docs/hosts.md: one command makes any app reachable at its hostname."""
     start, join = shell(section("hosts.md", "## Join the demo by one command"))
     assert demo.type(start) == (0, "")
     assert demo.type(f"{join} &") == (0, "")
@@ -522,7 +522,7 @@ def test_an_own_app_joins_by_one_command_as_printed(demo: Demo) -> None:
 
 
 def test_an_app_joins_the_demo_as_printed(demo: Demo) -> None:
-    """docs/hosts.md: key, entry, app, sidecar, and the hostname answers; then 503 without it."""
+    """docs/hosts.md: the five steps serve the app, and stopping the sidecar gives 503."""
     *before, ask, status = shell(section("hosts.md", "## Join the demo in five steps"))
     demo.ports |= {"3000": str(free_port())}
     assert len(before) == 4
@@ -537,7 +537,7 @@ def test_an_app_joins_the_demo_as_printed(demo: Demo) -> None:
 
 
 def test_an_app_of_fastapi_joins_the_demo_as_printed(demo: Demo) -> None:
-    """12, docs/hosts.md: the app of the page joins by the lines below it, whatever the ports."""
+    """12, docs/hosts.md: the example app joins with the documented commands, on any port."""
     page = section("hosts.md", "### With the SDK: Python")
     app = re.findall(r"```python\n(.*?)```", page, re.DOTALL)[0]
     demo.ports |= {"9000": str(free_port()), "4222": demo.cluster["nats"].rpartition(":")[2]}
@@ -550,7 +550,7 @@ def test_an_app_of_fastapi_joins_the_demo_as_printed(demo: Demo) -> None:
 
 
 def test_the_readme_joins_the_demo_in_the_same_way() -> None:
-    """17.30, README: an own app joins by the command that docs/hosts.md explains."""
+    """17.30, README: the README uses the same join command as docs/hosts.md."""
     typed = [words for line in shell(section("README.md", "## Try it")) for words in commands(line)]
     demo, join = typed
     assert demo == ["./run", "demo"]
@@ -559,5 +559,5 @@ def test_the_readme_joins_the_demo_in_the_same_way() -> None:
 
 
 def test_a_gateway_runs_as_the_readme_shows(tmp_path: Path) -> None:
-    """README: from an empty folder to an app that is served, by the lines that stand there."""
+    """README: the documented commands go from an empty directory to a served app."""
     follow_gateway_setup(tmp_path)

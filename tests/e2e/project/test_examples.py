@@ -1,4 +1,4 @@
-"""The examples in docs/examples.md and docs/apps.md, applied to a real gateway as printed."""
+"""The examples in docs/examples.md and docs/apps.md, applied verbatim to a real gateway."""
 
 import gzip
 import json
@@ -22,13 +22,13 @@ SERVICE_ADDRESS = re.compile(r"10\.0\.0\.\d+:(\d+)")
 
 
 def code_block(page: str, heading: str, language: str) -> str:
-    """Return the first code block in a language below a heading."""
+    """Return the first code block in the given language under a heading."""
     text = (REPO / "docs" / page).read_text().split(f"\n## {heading}\n")[1].split("\n## ")[0]
     return text.split(f"```{language}\n")[1].split("```")[0]
 
 
 def stand_in(connection: Connection, request: Request) -> None:
-    """Answer as an app or, on the forward auth path, as authentik's outpost."""
+    """Respond as an app or, on the forward auth path, as authentik's outpost."""
     if request.one("upgrade"):
         accept(connection, request)
     elif request.one("expect"):

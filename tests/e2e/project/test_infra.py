@@ -1,6 +1,6 @@
-"""infra/: the examples name commands, settings, files and metrics that exist.
+"""Checks that the examples in infra/ use commands, settings, files and metrics that exist.
 
-What only a Docker engine could show is not shown here; the files say so themselves.
+Behavior that requires a Docker engine is not tested here, as the files themselves note.
 """
 
 import os
@@ -27,13 +27,13 @@ UNITS = sorted((INFRA / "systemd").glob("*.service"))
 
 
 def accepts(argv: list[str]) -> None:
-    """Have the real command line read `argv` (without `smartgw`); SystemExit when it does not."""
+    """Parse `argv` (without `smartgw`) with the real CLI, raising SystemExit if invalid."""
     _parser(argv[0]).parse_args(argv)
 
 
 @pytest.mark.parametrize("unit", UNITS, ids=lambda path: path.name)
 def test_units_call_commands_that_exist(unit: Path) -> None:
-    """Operations: what systemd starts, `smartgw` accepts."""
+    """Operations: `smartgw` accepts every command that the systemd units run."""
     lines = re.findall(r"^ExecStart(?:Pre)?=(.+)$", unit.read_text(), re.MULTILINE)
     assert lines
     for line in lines:
@@ -44,7 +44,7 @@ def test_units_call_commands_that_exist(unit: Path) -> None:
 
 @pytest.mark.parametrize("unit", UNITS, ids=lambda path: path.name)
 def test_units_are_systemds(unit: Path, tmp_path: Path) -> None:
-    """Operations: `systemd-analyze verify` has nothing to say but that we are not installed."""
+    """Operations: `systemd-analyze verify` only complains that smartgw is not installed."""
     verify = find_binary("systemd-analyze")
     instance = tmp_path / unit.name.replace("@", "@x")
     shutil.copy(unit, instance)
@@ -60,7 +60,7 @@ def test_units_are_systemds(unit: Path, tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("unit", UNITS, ids=lambda path: path.name)
 def test_units_are_closed(unit: Path) -> None:
-    """17.28: what a unit may do, `systemd-analyze security` rates as 2.0 of 10 at most."""
+    """17.28: `systemd-analyze security` gives each unit an exposure of at most 2.0 of 10."""
     analyze = find_binary("systemd-analyze")
     argv = [analyze, "security", "--offline=yes", "--threshold=20", "--no-pager", str(unit)]
     done = subprocess.run(argv, capture_output=True, text=True)
@@ -68,12 +68,12 @@ def test_units_are_closed(unit: Path) -> None:
 
 
 def test_the_charts_schema_is_that_of_the_settings() -> None:
-    """17.28: the chart refuses what is not a known setting; generate_docs.py writes its schema."""
+    """17.28: the chart rejects unknown settings, using the schema from generate_docs.py."""
     assert chart.SCHEMA.read_text() == chart.schema()
 
 
 def composed(folder: Path) -> Settings:
-    """The settings that compose.yaml's variables make, with its volumes in `folder`."""
+    """Return the settings from compose.yaml's variables, with its volumes in `folder`."""
     for name in ("secrets", "var/lib/smartgw"):
         (folder / name).mkdir(parents=True)
     (folder / "secrets/enrollment.toml").touch()
@@ -82,9 +82,7 @@ def composed(folder: Path) -> Settings:
 
 
 def test_a_unit_waits_until_the_gateway_has_ended(tmp_path: Path) -> None:
-    """11.1: systemd and Docker give more than processes.shutdown_delay and stream_drain_timeout
-    together.
-    """
+    """11.1: systemd and Docker wait longer than the shutdown delay plus the stream drain."""
     processes = composed(tmp_path).processes
     text = (INFRA / "systemd/smartgw@.service").read_text()
     found = re.findall(r"(?:TimeoutStopSec=|stop_grace_period: )(\d+)", text + COMPOSE)
@@ -97,14 +95,14 @@ ENVIRONMENT = dict(re.findall(r"^ +(SMARTGW_\w+): (\S+)$", COMPOSE, re.MULTILINE
 
 
 def test_the_composed_gateways_settings_are_accepted(tmp_path: Path) -> None:
-    """11.5: the variables of compose.yaml are a configuration."""
+    """11.5: the variables in compose.yaml form a valid configuration."""
     settings = composed(tmp_path)
     assert settings.cluster == "eu-1"
     assert len(ENVIRONMENT) == 12
 
 
 def test_the_composed_commands_are_accepted() -> None:
-    """12.4: the commands of compose.yaml and the Dockerfile are ones of `smartgw`."""
+    """12.4: `smartgw` accepts the commands in compose.yaml and the Dockerfile."""
     accepts(["serve", "--json"])
     assert 'command: ["serve", "--json"]' in COMPOSE
     _, _, shop = COMPOSE.partition("      - host\n")
@@ -117,7 +115,6 @@ def test_the_composed_commands_are_accepted() -> None:
 
 
 def test_the_image_is_made_of_files_that_exist() -> None:
-    """Operations: what the Dockerfile copies from the repository is there."""
     dockerfile = (INFRA / "docker/Dockerfile").read_text()
     copied = [line.split()[1:-1] for line in dockerfile.splitlines() if line.startswith("COPY ")]
     names = [name for line in copied for name in line if not name.startswith(("--", "/"))]
@@ -126,7 +123,7 @@ def test_the_image_is_made_of_files_that_exist() -> None:
 
 
 def test_the_image_takes_no_package_without_its_hash() -> None:
-    """17.34: pip checks the hashes of a lock file, or asks no index."""
+    """17.34: pip either checks lock file hashes or runs without an index."""
     dockerfile = (INFRA / "docker/Dockerfile").read_text().replace("\\\n", "")
     calls = re.findall(r"/pip [^&\n]+", dockerfile)
     assert calls
@@ -134,7 +131,7 @@ def test_the_image_takes_no_package_without_its_hash() -> None:
 
 
 def test_alerts_and_dashboards_ask_for_metrics_that_exist() -> None:
-    """11.3, 17.26: they name real metrics, labels and label values."""
+    """11.3, 17.26: alerts and dashboards use real metrics, labels and label values."""
     families = {family.name: family for family in exposition()}
     files = [INFRA / "prometheus/rules.yml", *(INFRA / "grafana").glob("*.json")]
     text = "".join(path.read_text().replace('\\"', '"') for path in files)
@@ -147,7 +144,7 @@ def test_alerts_and_dashboards_ask_for_metrics_that_exist() -> None:
     for name, selector in asked:
         assert name in families
         for label, pattern in re.findall(r'(\w+)=~?"([^"]+)"', selector):
-            # Prometheus adds the cluster, and a reader of the dashboard chooses the app.
+            # Prometheus adds the cluster label, and the dashboard user selects the app.
             if label not in ("cluster", "app", "gen_ai_request_model"):
                 assert label in families[name].labels
                 assert any(re.fullmatch(pattern, value) for value in values), pattern

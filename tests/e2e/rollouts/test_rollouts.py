@@ -1,4 +1,4 @@
-"""Rollouts through two real gateways. The second has two workers, and reviews its changes."""
+"""Rollouts across two real gateways. The second has two workers and requires reviews."""
 
 import json
 import subprocess
@@ -72,7 +72,10 @@ def sides(rollout: Rolling, share: int) -> dict[str, str]:
 
 
 def test_waves_reach_gateways_and_callers(pair: Pair, app: str) -> None:
-    """16.10, 16.12, 16.14, 16.17: callers have one side everywhere; the state gets it last."""
+    """16.10, 16.12, 16.14, 16.17: each caller gets the same variant on every gateway.
+
+    The change reaches the shared state only when the rollout completes.
+    """
     first, second = pair
     waves = [{"gateways": [name_of(second)], "callers": 20}, *HALF["waves"]]
     rollout = Rolling(first, {"waves": waves}, rules={app: marked("new")})
@@ -93,9 +96,9 @@ def test_waves_reach_gateways_and_callers(pair: Pair, app: str) -> None:
 
 
 def test_requests_that_go_wrong_roll_it_back(pair: Pair, app: str) -> None:
-    """16.13, 16.14: nothing brings the change back, and a mended one can follow at once.
+    """16.13, 16.14: a rolled-back change cannot resume, and a fix can follow immediately.
 
-    Argo Rollouts 2929 and 3578.
+    See Argo Rollouts 2929 and 3578.
     """
     rollout = Rolling(pair[0], HALF, rules={app: NOWHERE})
     begun = rollout.reach("paused", "start")
@@ -109,7 +112,7 @@ def test_requests_that_go_wrong_roll_it_back(pair: Pair, app: str) -> None:
 
 
 def test_a_refusal_stops_it_until_it_is_mended(pair: Pair, app: str, plugins: Path) -> None:
-    """16.13, 16.14: the gateway keeps the old rules, and says why."""
+    """16.13, 16.14: the gateway keeps the old rules and reports the reason."""
     rules = {"plugins": [{"python": {"file": "late.py"}}]}
     rollout = Rolling(pair[0], only(pair[1], on_failure="stop"), rules={app: rules})
     assert "missing_plugin: no file late.py" in rollout.reach("stopped", "start")["reason"]
@@ -121,7 +124,7 @@ def test_a_refusal_stops_it_until_it_is_mended(pair: Pair, app: str, plugins: Pa
 
 
 def test_records_are_pinned_but_facts_are_not(pair: Pair, app: str) -> None:
-    """16.3, 16.11: a suspension reaches both sides at once, and outlives the rollout."""
+    """16.3, 16.11: a suspension applies to both variants at once and outlasts the rollout."""
     first = pair[0]
     record = {**STICKY, "label": "renamed"}
     rollout = Rolling(first, only(pair[1]), apps={app: record}, rules={app: marked("new")})
@@ -142,7 +145,7 @@ def test_records_are_pinned_but_facts_are_not(pair: Pair, app: str) -> None:
 
 
 def test_apps_come_and_go_by_waves(pair: Pair, app: str) -> None:
-    """16.10, 16.11: and nothing may begin to point at an app that is about to go."""
+    """16.10, 16.11: new references to an app that is being removed are rejected."""
     fresh = pair[0].cluster.host().app
     gone = [f"apps/{app}", f"rules/{app}"]
     rollout = Rolling(
@@ -159,7 +162,7 @@ def test_apps_come_and_go_by_waves(pair: Pair, app: str) -> None:
 
 
 def test_an_abort_leaves_nothing_of_a_new_closed_app(pair: Pair) -> None:
-    """16.14: where only registered apps are served, a record would serve it before its rules."""
+    """16.14: a leftover record would expose the registered app without its rules."""
     fresh = pair[0].cluster.host().app
     change = {"apps": {fresh: {"callers": ["keys"]}}, "rules": {fresh: marked("new")}}
     rollout = Rolling(pair[0], only(pair[1]), **change)
@@ -168,14 +171,14 @@ def test_an_abort_leaves_nothing_of_a_new_closed_app(pair: Pair) -> None:
     assert served(pair, fresh) == [{"404"}, {"401"}]
     asked = f"{fresh}.{BASE_DOMAIN}", "/", "GET", f"Authorization: Bearer {key}"
     assert [one.ask(*asked).status for one in pair] == [404, 200]
-    # Its default callers would be the app's for good.
+    # Otherwise the app would keep the default caller settings permanently.
     assert reason(call(pair[0], "PUT", f"apps/{fresh}", {"state": "suspended"})) == "in_rollout"
     rollout.reach("rolled_back", "abort")
     assert reason(call(pair[0], "GET", f"apps/{fresh}")) == "unknown_app"
 
 
 def test_two_rollouts_have_their_own_callers(pair: Pair, app: str) -> None:
-    """16.10, 16.11: one of the plugins for all apps, and one of an app's rules."""
+    """16.10, 16.11: one rollout changes platform-wide plugins, the other an app's rules."""
     own = Rolling(pair[0], HALF, rules={app: marked("new")})
     common = Rolling(pair[0], HALF, **marked("platform"))
     for rollout in (own, common):
@@ -188,7 +191,7 @@ def test_two_rollouts_have_their_own_callers(pair: Pair, app: str) -> None:
 
 
 def test_a_key_or_our_cookie_keeps_a_caller_on_its_side(pair: Pair, app: str) -> None:
-    """16.10, 15.12: the cookie counts from the request that it is made for."""
+    """16.10, 15.12: the cookie already applies to the request that creates it."""
     first, hostname = pair[0], f"{app}.{BASE_DOMAIN}"
     keys = [call(first, "POST", "keys", {"apps": [app]}) for _ in range(10)]
     register(first, app, {"sticky": "cookie"})
@@ -207,7 +210,7 @@ def test_a_key_or_our_cookie_keeps_a_caller_on_its_side(pair: Pair, app: str) ->
 
 
 def test_review(pair: Pair, app: str) -> None:
-    """16.15: no plain write, no start without an approval, and none by the author."""
+    """16.15: direct writes are rejected, and starting needs approval from a non-author."""
     strict = pair[1]
     assert reason(call(strict, "PUT", f"apps/{app}/rules", NOWHERE)) == "needs_rollout"
     assert reason(call(strict, "DELETE", f"apps/{app}/rules")) == "needs_rollout"
@@ -229,13 +232,13 @@ def test_review(pair: Pair, app: str) -> None:
     ],
 )
 def test_a_wrong_strategy_is_pointed_at(pair: Pair, rollout: object, pointer: str) -> None:
-    """16.10: a mistyped gateway would make the last wave the first."""
+    """16.10: a mistyped gateway name would otherwise make the last wave the first."""
     answer = call(pair[0], "POST", "changes", {"apps": {"never": {}}, "rollout": rollout})
     assert answer["error"]["pointer"] == pointer
 
 
 def test_the_commands(pair: Pair, app: str, tmp_path: Path) -> None:
-    """16.10, 16.12: `apply --rollout` starts it and says what to do next."""
+    """16.10, 16.12: `apply --rollout` starts a rollout and prints the next step."""
     file = tmp_path / "change.json"
     file.write_text(json.dumps({"rules": {app: marked("new")}}))
 
@@ -250,13 +253,13 @@ def test_the_commands(pair: Pair, app: str, tmp_path: Path) -> None:
     assert rollout_id in smartgw("rollouts")
     assert "rolled back" in smartgw("rollouts", "abort", rollout_id)
     assert "aborted by" in smartgw("rollouts", "show", rollout_id, "--watch", code=1)
-    # The aborted one does not hold the next one up (Argo Rollouts 2048).
+    # The aborted rollout does not block the next one (Argo Rollouts 2048).
     automatic = ("--rollout", "staged", "--promote-after", "0", "--min-requests", "5")
     with ThreadPoolExecutor(1) as pool:
         applying = pool.submit(smartgw, "apply", str(file), *automatic)
         wait_until(lambda: served(pair, app) and applying.done(), 120)
     out = applying.result()
-    # A success shows nothing that looks like a failure (flyctl 72).
+    # Successful output contains nothing that suggests a failure (flyctl 72).
     assert ": complete" in out
     assert out.count("acked") == len(pair)
     assert not any(word in out for word in ("reason", "pending", "refused", "silent"))
@@ -266,7 +269,7 @@ def test_the_commands(pair: Pair, app: str, tmp_path: Path) -> None:
 
 
 def test_an_untried_wave_is_not_promoted(pair: Pair, app: str, tmp_path: Path) -> None:
-    """16.12: broken rules that no request has tried wait, and every interface says why."""
+    """16.12: a wave that has had no requests waits, and every interface shows the reason."""
     file = tmp_path / "change.json"
     file.write_text(json.dumps({"rules": {app: NOWHERE}}))
     endpoint = ("--endpoint", f"127.0.0.1:{pair[0].internal_port}")
@@ -309,7 +312,7 @@ def test_an_untried_wave_is_not_promoted(pair: Pair, app: str, tmp_path: Path) -
 
 
 async def test_the_page_promotes_and_aborts(pair: Pair, app: str, chromium: Chromium) -> None:
-    """16.1: the page shows a rollout as it goes, and does what the command does."""
+    """16.1: the dashboard shows rollout progress and offers the same actions as the CLI."""
     rollout = Rolling(pair[0], {"waves": [{"gateways": 1}, *HALF["waves"]]}, rules={app: NOWHERE})
     link = run("dashboard", "--write", "--endpoint", f"127.0.0.1:{pair[0].internal_port}")[
         1
@@ -332,7 +335,7 @@ async def test_the_page_promotes_and_aborts(pair: Pair, app: str, chromium: Chro
 
 
 def test_a_thousand_records(pair: Pair) -> None:
-    """16.2, 16.10: the largest change can be rolled out."""
+    """16.2, 16.10: a change of the maximum size can be rolled out."""
     apps = {f"many-{number}": {"limit": 7} for number in range(1000)}
     Rolling(pair[0], "immediate", apps=apps).reach("complete", "start")
     assert call(pair[0], "POST", "changes", {"apps": apps})["unchanged"] == 1000

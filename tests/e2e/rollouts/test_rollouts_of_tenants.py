@@ -1,4 +1,4 @@
-"""Rollouts where not everybody is trusted: tenants, their gateways, and closed apps."""
+"""Rollouts with untrusted parties: tenants, their remote gateways, and restricted apps."""
 
 from collections.abc import Iterator
 from typing import Any
@@ -33,7 +33,7 @@ def platform() -> Iterator[Platform]:
 
 
 def test_others_approve_and_strangers_see_nothing(platform: Platform) -> None:
-    """16.15, 16.16, 16.17: each act needs its right; the audit log has who has approved."""
+    """16.15, 16.16, 16.17: each action needs its permission, and approvals are audited."""
 
     def acme(name: str, *may: str) -> str:
         return issuing.token(sub=name, tenants=["acme"], permissions=may)
@@ -54,7 +54,7 @@ def test_others_approve_and_strangers_see_nothing(platform: Platform) -> None:
 
 
 def test_a_tenant_has_few_rollouts_and_no_more_apps(platform: Platform) -> None:
-    """16.16: apps that are on their way count."""
+    """16.16: apps that are still rolling out count toward the quota."""
 
     def add(number: int) -> tuple[int, str]:
         change = {"apps": {f"small-{number}": {}}, "rollout": "canary"}
@@ -67,7 +67,7 @@ def test_a_tenant_has_few_rollouts_and_no_more_apps(platform: Platform) -> None:
 
 
 def test_no_rollout_opens_an_app(platform: Platform) -> None:
-    """16.3: neither before its new guards are there, nor by deleting one that was suspended."""
+    """16.3: an app is never exposed before its new rules apply, or by a pending deletion."""
     gateway = platform.gateway
     rollout = Rolling(gateway, MOST, delete=["apps/blog", "rules/blog"])
     rollout.reach("paused", "start")
@@ -81,7 +81,7 @@ def test_no_rollout_opens_an_app(platform: Platform) -> None:
 
 
 def test_a_secret_of_new_rules_stays(platform: Platform) -> None:
-    """16.11, 16.17."""
+    """16.11, 16.17: a secret is protected while rules in a rollout refer to it."""
     platform.done("PUT", "secrets/pay?tenant=beta", {"value": "v"})
     rules = {"plugins": [{"headers": {"request": {"set": {"X-Key": "secret:pay"}}}}]}
     rollout = Rolling(platform.gateway, "canary", rules={"hidden": rules})
@@ -90,7 +90,7 @@ def test_a_secret_of_new_rules_stays(platform: Platform) -> None:
 
 
 def test_a_catalog_keeps_its_deployments(platform: Platform) -> None:
-    """16.11, 16.16: or it would open the next app with that id, whoever registers it."""
+    """16.11, 16.16: a dangling deployment would expose the next app that takes the ID."""
     catalog = {"llm": {}, "catalog": {"models": {"m": [{"id": "d", "app": "gpu"}]}}}
     platform.done("PUT", "apps/gpu", {})
     rollout = Rolling(platform.gateway, "canary", apps={"models": catalog})
@@ -104,7 +104,7 @@ def test_a_catalog_keeps_its_deployments(platform: Platform) -> None:
 def test_a_tenant_does_not_see_the_names_of_the_platforms_gateways(
     platform: Platform, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """16.4, 16.16: they are counted, so a healthy rollout does not look abandoned."""
+    """16.4, 16.16: the gateways are still counted, so a healthy rollout shows progress."""
     token = issuing.token(tenants=["gamma"])
     assert platform.done("PUT", "apps/quiet?wait=30", {}, token)["acked"] == ["platform/1"]
     change = {"rules": {"quiet": marked("new")}, "rollout": "canary"}
@@ -120,7 +120,10 @@ def test_a_tenant_does_not_see_the_names_of_the_platforms_gateways(
 
 
 def test_a_gateway_apart_is_in_the_rollouts_of_its_tenants(platform: Platform) -> None:
-    """16.9, 16.11, 16.18: those of others neither reach it nor count on it. It answers probes."""
+    """16.9, 16.11, 16.18: other tenants' rollouts neither reach nor wait for the gateway.
+
+    The remote gateway also responds to probes.
+    """
     (edge,) = platform.cluster.start(platform.apart("edge-1", "acme"))
     both = [edge, platform.gateway]
     wait_until(
@@ -147,7 +150,7 @@ def test_a_gateway_apart_is_in_the_rollouts_of_its_tenants(platform: Platform) -
 
 
 def test_it_completes_without_a_removed_gateway() -> None:
-    """16.11: one that was killed would hold it up for an hour."""
+    """16.11: a killed gateway would otherwise block the rollout for an hour."""
     with platform_of() as own:
         other = own.cluster.gateway(own.settings)
         acquainted([own.gateway, other])

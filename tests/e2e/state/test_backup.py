@@ -126,7 +126,7 @@ class Installation:
         )
 
     def data(self) -> dict[str, object]:
-        """Return what the API shows of each kind of data."""
+        """Return each kind of data as the API reports it."""
 
         def field(path: str, name: str) -> object:
             return json.loads(self.gateway.internal(path)[1]).get(name)
@@ -169,7 +169,7 @@ def test_everything_is_back_after_losing_all_disks(
     site: Installation, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """The gateway loses its own copies too, and registers a new ACME account before the restore."""
-    # Several records in one change are an atomic batch, whose entries carry more than others.
+    # A multi-record change is an atomic batch, whose entries carry extra metadata.
     site.call("/api/v3/changes", "POST", {"apps": {"batch-1": {}, "batch-2": {}}})
     data, accounts = site.data(), site.accounts()
     assert all(data.values())

@@ -1,4 +1,4 @@
-"""Gateways that share the platform's decisions, from outside: `smartgw serve`, a real bus."""
+"""Black-box tests of the shared state, with `smartgw serve` and a real NATS server."""
 
 import json
 import threading
@@ -21,7 +21,7 @@ from tests.support.state_stores import BUCKET, delete, put
 
 @pytest.fixture
 def cluster() -> Iterator[Cluster]:
-    """A cluster of one test, whose bus keeps a state."""
+    """A per-test cluster whose NATS server has JetStream."""
     cluster = Cluster(nats=Nats(jetstream=True).start())
     try:
         yield cluster
@@ -31,7 +31,7 @@ def cluster() -> Iterator[Cluster]:
 
 
 def sharing(cluster: Cluster, **changes: Any) -> Gateway:
-    """A gateway that shares the state, not started."""
+    """Create a gateway that uses the shared state, without starting it."""
     state = {"bucket": BUCKET, **changes.pop("state", {})}
     return Gateway(cluster, {"state": state, **changes})
 
@@ -43,9 +43,7 @@ def readiness(gateway: Gateway) -> dict[str, Any]:
 
 @pytest.mark.parametrize("workers", [1, 2])
 def test_what_is_decided_of_an_app(cluster: Cluster, workers: int) -> None:
-    """3.3, 3.4: an app has the names that it registered; suspended or retired it answers 503, in
-    every gateway.
-    """
+    """3.3, 3.4: every gateway serves the registered names, or 503 if suspended or retired."""
     gateways = cluster.start(sharing(cluster, processes={"workers": workers}), sharing(cluster))
     host = cluster.host(app="shop")
     names = ["shop", "store"]
@@ -56,7 +54,7 @@ def test_what_is_decided_of_an_app(cluster: Cluster, workers: int) -> None:
     wait_reason(gateways, hostnames[1], "")
     for gateway in gateways:
         assert [reason(gateway, name) for name in hostnames] == ["unknown_host", "", ""]
-    # R04: registered in Unicode, asked for as A-labels; raw UTF-8 on the wire is no hostname.
+    # R04: names are registered in Unicode and requested as A-labels; raw UTF-8 is not a hostname.
     put(cluster, register(app_id="shop", label="store", hostnames=["münchen.example"]))
     wait_reason(gateways, "xn--mnchen-3ya.example", "")
     assert gateways[0].ask("münchen.example".encode().decode("latin1")).status == 400
@@ -77,8 +75,9 @@ def test_what_is_decided_of_an_app(cluster: Cluster, workers: int) -> None:
 
 
 def test_who_is_enrolled_by_the_platform(cluster: Cluster) -> None:
-    """1.4: a host that the platform enrolled is routed to; a removed enrollment ends routing and
-    connections. The file's entry counts where both name a host.
+    """1.4: an enrolled host gets traffic, and unenrolling it ends routing and connections.
+
+    If the enrollment file also lists the host, the file's entry takes precedence.
     """
     (gateway,) = cluster.start(sharing(cluster))
     ours, file_host = Host(cluster, "late", ["shop"]), cluster.host(app="mail")
@@ -100,7 +99,7 @@ def test_who_is_enrolled_by_the_platform(cluster: Cluster) -> None:
 
 
 def test_only_registered_apps(cluster: Cluster) -> None:
-    """5: an app hosted but never registered follows the configured policy."""
+    """5: an app that has hosts but was never registered follows the configured policy."""
     (gateway,) = cluster.start(sharing(cluster, apps="registered"))
     host = cluster.host(app="shop")
     assert reason(gateway, host.hostname) == "unknown_host"
@@ -109,7 +108,7 @@ def test_only_registered_apps(cluster: Cluster) -> None:
 
 
 def test_the_bus_is_away(cluster: Cluster) -> None:
-    """Control plane: the bus down: traffic goes on by what was decided, `/readyz` says why."""
+    """The gateway keeps serving the last known state, and `/readyz` reports the outage."""
     (gateway,) = cluster.start(sharing(cluster))
     put(cluster, register(app_id="shop", state="suspended"))
     host, other = cluster.host(app="shop"), cluster.host(app="mail")
@@ -124,9 +123,7 @@ def test_the_bus_is_away(cluster: Cluster) -> None:
 
 
 def test_a_full_resync_under_load(cluster: Cluster) -> None:
-    """R09: the whole table read anew, again and again, and a bucket restored from a backup: no
-    request by a label or an exact hostname is refused meanwhile.
-    """
+    """R09: repeated full resyncs and a bucket restore cause no rejected requests."""
     (gateway,) = cluster.start(sharing(cluster, state={"resync_interval": 0.2}))
     host = cluster.host(app="shop")
     hostnames = [host.hostname, "www.shop.example"]
@@ -158,8 +155,10 @@ def test_a_full_resync_under_load(cluster: Cluster) -> None:
 
 
 def test_nothing_is_served_before_it_is_known_what_was_decided() -> None:
-    """11.2: not ready without a state to serve by; never "unknown host" for lack of knowledge, and
-    never an app that may be suspended.
+    """11.2: a gateway without the shared state is not ready.
+
+    It never responds with "unknown host" just because the state is missing, and never serves an app
+    that might be suspended.
     """
     with Nats() as nats:
         cluster = Cluster(nats=nats)
@@ -173,7 +172,7 @@ def test_nothing_is_served_before_it_is_known_what_was_decided() -> None:
             assert not found["ready"]
             assert "JetStream is not enabled" in str(found["missing"])
             assert reason(gateway, host.hostname) == "not_ready"
-            # With JetStream it goes on by itself.
+            # Once JetStream is available, the gateway recovers automatically.
             nats.enable_jetstream()
             nats.kill()
             nats.start()
@@ -185,8 +184,10 @@ def test_nothing_is_served_before_it_is_known_what_was_decided() -> None:
 
 
 def test_the_state_is_on_wherever_the_bus_has_jetstream() -> None:
-    """11.1: nobody sets it. Without JetStream a gateway serves what hosts announce, and says why
-    nothing can be registered; with it an app can be, and nothing is served before it is known.
+    """11.1: the shared state needs no configuration.
+
+    Without JetStream, a gateway serves announced apps and explains why registration is unavailable.
+    With JetStream, apps can be registered, and nothing is served until the state has loaded.
     """
     with Nats() as nats:
         cluster = Cluster(nats=nats)
@@ -208,7 +209,7 @@ def test_the_state_is_on_wherever_the_bus_has_jetstream() -> None:
 
 
 def suspend(gateway: Gateway) -> int:
-    """Have the API suspend the app `shop`; returns the status."""
+    """Suspend the app `shop` through the API and return the status code."""
     return gateway.internal("/api/v3/apps/shop", "PUT", {"state": "suspended"})[0]
 
 

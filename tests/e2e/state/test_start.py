@@ -1,4 +1,4 @@
-"""A gateway that starts while the bus is away, and one whose disk fails."""
+"""Starting a gateway while NATS is unavailable, and running with a failing disk."""
 
 import time
 from collections.abc import Iterator
@@ -24,7 +24,7 @@ IMPOSTOR = answering(b"HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n")
 
 @pytest.fixture
 def cluster() -> Iterator[Cluster]:
-    """A cluster of one test, whose bus may be killed."""
+    """A per-test cluster whose NATS server can be killed."""
     cluster = Cluster()
     try:
         yield cluster
@@ -33,7 +33,7 @@ def cluster() -> Iterator[Cluster]:
 
 
 def started_once(cluster: Cluster, folder: Path, hosts: int) -> tuple[KeepingGateway, list[Host]]:
-    """A gateway that knew `hosts` and ended, and a bus that is away."""
+    """Run a gateway until it has saved `hosts` hosts, then stop both it and NATS."""
     gateway = KeepingGateway(cluster, folder)
     gateway.start()
     made = [cluster.host() for _ in range(hosts)]
@@ -43,10 +43,13 @@ def started_once(cluster: Cluster, folder: Path, hosts: int) -> tuple[KeepingGat
 
 
 def test_without_a_bus(cluster: Cluster, tmp_path: Path) -> None:
-    """11.2: Started without a bus it serves from the last good snapshot, each host challenged
-    first, and says so; when the bus is back, leases begin and nothing else has to be done."""
+    """11.2: without NATS, the gateway serves from its last good snapshot and reports that.
+
+    Each host is challenged first. When NATS returns, leases start automatically.
+    """
     gateway, (good, stolen, gone, moved) = started_once(cluster, tmp_path / "state", 4)
-    # While nobody looked: a program took a port, a host went away, another lost its enrollment.
+    # While the gateway was down, another program took one host's port, a second host stopped, and a
+    # third lost its enrollment.
     stolen.upstream.responder = None
     stolen.upstream.script = IMPOSTOR
     gone.upstream.close()
@@ -67,7 +70,7 @@ def test_without_a_bus(cluster: Cluster, tmp_path: Path) -> None:
         request.raw_target == b"/.well-known/smartgw/challenge"
         for request in stolen.upstream.requests
     )
-    # 11.2: never "unknown host" for lack of knowledge.
+    # 11.2: missing information must never result in "unknown host".
     assert gateway.ask(f"nobody.{BASE_DOMAIN}").status == 503
     assert gateway.snapshot()["restored"]["hosts"] == 4
     assert gateway.snapshot()["generation"] == 1
@@ -81,11 +84,13 @@ def test_without_a_bus(cluster: Cluster, tmp_path: Path) -> None:
 
 
 def test_activated_without_a_bus(cluster: Cluster, tmp_path: Path) -> None:
-    """11.2: With sockets that were passed to it too it serves as soon as the last good hosts have
-    proven themselves, and does not first wait for a table that cannot come."""
+    """11.2: a socket-activated gateway also serves as soon as its saved hosts are verified.
+
+    It does not wait for a host table that cannot arrive.
+    """
     changes: Config = {
         "state": {"dir": str(tmp_path / "state")},
-        # The table that cannot come would be waited for as long as a client waits here.
+        # Waiting for the host table would take as long as the client's timeout.
         "discovery": {"heartbeat_interval": 1.0, "max_missed_heartbeats": round(PATIENCE)},
         "processes": {"shutdown_delay": 0.0, "drain_timeout": 1.0},
     }
@@ -102,8 +107,10 @@ def test_activated_without_a_bus(cluster: Cluster, tmp_path: Path) -> None:
 
 
 def test_without_bus_and_snapshot(cluster: Cluster, tmp_path: Path) -> None:
-    """11.2: With no table yet it is not ready and says what is missing; a snapshot that is refused
-    is set aside and told, and the gateway is right again once the bus is there."""
+    """11.2: without a host table, the gateway is not ready and reports what is missing.
+
+    A rejected snapshot is renamed and reported, and the gateway recovers when NATS returns.
+    """
     folder = tmp_path / "state"
     gateway, (host,) = started_once(cluster, folder, 1)
     data = bytearray((folder / "snapshot").read_bytes())
@@ -124,8 +131,10 @@ def test_without_bus_and_snapshot(cluster: Cluster, tmp_path: Path) -> None:
 
 
 def test_a_bus_that_goes_away_before_all_was_heard(cluster: Cluster, tmp_path: Path) -> None:
-    """11.2: Complete is what has listened to the bus for one whole heartbeat interval: when the
-    bus goes away before, the interval begins anew when it is back."""
+    """11.2: the host table is complete after one full heartbeat interval of listening.
+
+    If NATS goes down before then, the interval restarts when it returns.
+    """
     gateway = KeepingGateway(cluster, tmp_path / "state", discovery={"heartbeat_interval": 1.0})
     whole = 1.0
     gateway.spawn_and_wait()
@@ -143,8 +152,10 @@ def test_a_bus_that_goes_away_before_all_was_heard(cluster: Cluster, tmp_path: P
 
 
 def test_a_disk_that_fails(cluster: Cluster, tmp_path: Path) -> None:
-    """11.2: When nothing can be written traffic goes on, readiness says so, the log is not filled,
-    and writing goes on when the disk is right again."""
+    """11.2: write failures show up in readiness without stopping traffic or flooding logs.
+
+    Writing resumes when the disk recovers.
+    """
     (tmp_path / "in").mkdir()
     gateway = KeepingGateway(cluster, tmp_path / "in/state", busy=True)
     gateway.start()
@@ -163,7 +174,7 @@ def test_a_disk_that_fails(cluster: Cluster, tmp_path: Path) -> None:
 
 @pytest.fixture(scope="module", autouse=True)
 def kills(tmp_path_factory: pytest.TempPathFactory) -> Iterator["Future[None]"]:
-    """Five kills, which happen beside the other tests: they take long and wait most of it."""
+    """Kill a gateway five times in the background, because this is slow and mostly idle."""
     folder = tmp_path_factory.mktemp("kills") / "state"
 
     def kill() -> None:
@@ -178,5 +189,5 @@ def kills(tmp_path_factory: pytest.TempPathFactory) -> Iterator["Future[None]"]:
 
 
 def test_killed_while_it_writes(kills: "Future[None]") -> None:
-    """11.2: kill -9 while it writes its snapshot: always a good start, from the hosts it had."""
+    """11.2: after kill -9 during a snapshot write, the gateway restarts with its hosts."""
     kills.result()

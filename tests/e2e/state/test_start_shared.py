@@ -1,4 +1,4 @@
-"""A gateway that starts by what the platform had decided, while the bus is away."""
+"""Starting a gateway from its saved copy of the shared state while NATS is unavailable."""
 
 import shutil
 from collections.abc import Callable, Iterator
@@ -18,7 +18,7 @@ from tests.support.state_stores import BUCKET, put
 
 @pytest.fixture
 def cluster() -> Iterator[Cluster]:
-    """A cluster of one test, whose bus keeps a state and may be killed."""
+    """A per-test cluster whose NATS server has JetStream and can be killed."""
     cluster = Cluster(nats=Nats(jetstream=True).start())
     try:
         yield cluster
@@ -28,14 +28,15 @@ def cluster() -> Iterator[Cluster]:
 
 
 def keeping(cluster: Cluster, folder: Path, **more: Any) -> KeepingGateway:
-    """A gateway that shares the state and keeps it on disk."""
+    """Create a gateway that uses the shared state and saves it to disk."""
     return KeepingGateway(cluster, folder, state={"dir": str(folder), "bucket": BUCKET}, **more)
 
 
 @pytest.mark.parametrize("workers", [1, 2])
 def test_it_serves_by_what_was_decided(cluster: Cluster, tmp_path: Path, workers: int) -> None:
-    """11.2: Started without a bus it serves from the last good snapshot, which holds the desired
-    state and the last healthy hosts; its age is shown.
+    """11.2: without NATS, the gateway serves its last good snapshot and reports its age.
+
+    The snapshot contains the shared state and the last healthy hosts.
     """
     gateway = keeping(
         cluster, tmp_path / "state", processes={"workers": workers, "drain_timeout": 1.0}
@@ -66,7 +67,7 @@ def test_it_serves_by_what_was_decided(cluster: Cluster, tmp_path: Path, workers
     assert reason(gateway, "store.smart-app.test") == ""
     assert reason(gateway, mail.hostname) == "app_suspended"
     assert reason(gateway, late.hostname) == ""
-    # Registered meanwhile, for all that is known here.
+    # As far as this gateway knows, the app could have been registered in the meantime.
     assert reason(gateway, "other.example") == "not_ready"
     assert reason(gateway, shop.hostname) == "not_ready"
     bus_back(cluster)
@@ -96,8 +97,9 @@ def _alter(path: Path) -> None:
 def test_a_spoilt_state_is_never_served(
     cluster: Cluster, tmp_path: Path, spoil: Callable[[Path], None], why: str
 ) -> None:
-    """11.2, control plane: a truncated or altered snapshot is never served; without any the
-    gateway is not ready and says why, until the bus gives back what was lost.
+    """11.2, control plane: a truncated or modified snapshot is never served.
+
+    The gateway stays unready and reports the reason until it reloads the state from NATS.
     """
     folder = tmp_path / "state"
     gateway = keeping(cluster, folder)
