@@ -276,7 +276,7 @@ async def join(gateway: Gateway, name: str, app_id: str = "shop") -> AdmittedTun
 
 
 async def test_concurrent_joins_at_two_gateways_use_a_token_exactly(tmp_path: Path) -> None:
-    """13.5: write conflicts reject nobody, and a host's second tunnel takes no second use."""
+    """13.5: write conflicts cause no rejections, and a host's second tunnel is not a second use."""
     first = await with_token(tmp_path / "a", uses=100)
     second = Gateway(tmp_path / "b", "required")
     second.durable = first.durable
