@@ -1,9 +1,9 @@
-"""OpenAI's and Anthropic's clients, and a model that fails, behind a gateway with budgets.
+"""Runs the OpenAI and Anthropic clients and a failing model through a gateway with budgets.
 
-`python -m tests.e2e.drills.model_clients` runs the clients against the demo's model.
-`... llmock [CALLS]` has a host break off, refuse and fail as llmock does it, and compares the cost
-of each call in the log with 14.16. `... issuer` signs in at oidc-provider-mock, and calls with its
-token. The packages are installed into a temporary folder.
+`python -m tests.e2e.drills.model_clients` runs the clients against the demo's model. The `llmock
+[CALLS]` argument makes a host abort, reject and fail calls, and compares the logged cost of each
+call with contract 14.16. The `issuer` argument signs in to oidc-provider-mock and calls with its
+token. Packages are installed in a temporary directory.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ _FAULTS = (
 
 
 def install(folder: Path, *packages: str) -> dict[str, str]:
-    """Install packages into a folder. Return the environment that finds them."""
+    """Install packages into a directory and return an environment that can import them."""
     uv = shutil.which("uv")
     pip = [uv, "pip", "install", "--python", sys.executable] if uv else []
     pip = pip or [sys.executable, "-m", "pip", "install"]
@@ -47,7 +47,7 @@ def install(folder: Path, *packages: str) -> dict[str, str]:
 
 
 def clients(folder: Path) -> int:
-    """Run the clients of both companies with a key."""
+    """Run the OpenAI and Anthropic clients with an API key."""
     environment = install(folder, "openai", "anthropic")
     with Metered(folder) as metered:
         host = metered.app(each(model), callers=["keys"], limit=40)
@@ -65,13 +65,13 @@ def clients(folder: Path) -> int:
 
 
 def opens(metered: Metered, host: Host, key: str) -> bool:
-    """Return whether a key opens an app."""
+    """Return whether a key grants access to an app."""
     return metered.gateway.ask(host.hostname, "/v1/models", "GET", f"X-Api-Key: {key}").status < 400
 
 
 @contextmanager
 def mocked(folder: Path, package: str, *words: str) -> Iterator[int]:
-    """Run the server of a package with these arguments, and return its port."""
+    """Run a package's mock server with the given arguments and yield its port."""
     environment, port, parent = install(folder, package), free_port(), os.getpid()
     argv = [sys.executable, str(folder / "bin" / package), *words, "--port", str(port)]
     with subprocess.Popen(
@@ -94,7 +94,7 @@ def _listens(port: int) -> bool:
 
 
 def signed_in(port: int, subject: str) -> str:
-    """Return the id token that an issuer gives a user for a code (RFC 6749 4.1)."""
+    """Complete the authorization code flow and return the ID token (RFC 6749 4.1)."""
     form = {"Content-Type": "application/x-www-form-urlencoded"}
     client = "client_id=smart-apps&redirect_uri=http://localhost/"
     with closing(HTTPConnection("127.0.0.1", port)) as connection:
@@ -109,7 +109,7 @@ def signed_in(port: int, subject: str) -> str:
 
 
 def issuer(folder: Path) -> int:
-    """Call workers with the tokens of an issuer of which only the address is known."""
+    """Call a multi-worker gateway with tokens from an issuer configured only by its URL."""
     claims = json.dumps({"sub": "alice", "roles": ["invoker"]})
     with mocked(folder / "issuer", "oidc-provider-mock", "--user-claims", claims) as port:
         url = f"http://127.0.0.1:{port}"
@@ -125,7 +125,7 @@ def issuer(folder: Path) -> int:
 
 
 def broken_off(metered: Metered, hostname: str, number: int) -> tuple[str, int]:
-    """Make a call. Return its request id, and what it must cost by what the client got."""
+    """Make a call and return its request ID and the cost expected from the response."""
     call: dict[str, object] = {
         "model": "m",
         "messages": [{"role": "user", "content": f"call {number:04}"}],
@@ -151,11 +151,11 @@ def broken_off(metered: Metered, hostname: str, number: int) -> tuple[str, int]:
     told = re.findall(rb'"usage": ?{[^{}]*"total_tokens": ?([0-9]+)', body)
     if told and (whole or b"[DONE]" in body):
         return request_id[1], int(told[-1])
-    return request_id[1], 0  # what was reserved
+    return request_id[1], 0  # 0 stands for the reserved amount
 
 
 def faults(folder: Path, count: int) -> int:
-    """Make calls to a model that fails in every way, and check what each one cost."""
+    """Call a model that fails in many ways, and check the cost of each call."""
     with Metered(folder) as metered, mocked(folder / "llmock", "llmock", "serve", *_FAULTS) as port:
         host_id, app = metered.cluster.new_host_id(), metered.cluster.new_app()
         with Sidecar(metered.cluster, host_id, [app], port):

@@ -1,7 +1,8 @@
-"""The catalogs of a demo of two clusters: `python -m tests.e2e.drills.models [NAME]`.
+"""Tests model catalogs in a two-cluster demo: `python -m tests.e2e.drills.models [NAME]`.
 
-`client` has OpenAI's own client use them, by a cluster whose hosts have the model and by one whose
-peer has it. The package is installed into a temporary folder. `weights` has 10,000 calls drawn.
+`client` runs the OpenAI client against a cluster that hosts the model and one that forwards to a
+peer. The package is installed in a temporary directory. `weights` checks the distribution of 10,000
+calls.
 """
 
 from __future__ import annotations
@@ -30,7 +31,7 @@ CALLS = 10_000
 
 
 def scribe(connection: Connection) -> None:
-    """Answer uploads with their length, in the form of a transcription."""
+    """Respond to each upload with a transcription that contains the upload's length."""
     while True:
         text = json.dumps({"text": str(len(connection.request().body))})
         connection.reply(text.encode(), "200 OK", "Content-Type: application/json")
@@ -55,7 +56,7 @@ def listed(address: str, app_id: str) -> bool:
 
 
 def use(beside: Beside) -> str:
-    """Use the demo's models as OpenAI's examples do."""
+    """Call the demo's models the way OpenAI's examples do."""
     app = Upstream(scribe)
     beside.host("scribe", app.port)
     uploads = {"paths": {"POST /v1/audio/transcriptions": 5}}
@@ -72,13 +73,13 @@ def use(beside: Beside) -> str:
 
 
 def draw(beside: Beside) -> str:
-    """Have calls drawn 90 to 10, and compare what came with the metrics."""
+    """Split calls 90/10 and compare the requests received with the metrics."""
     app = Upstream(scribe)
     beside.host("both", app.port)
     two = [{"id": "stable", "app": "both", "weight": 9}, {"id": "canary", "app": "both"}]
     register(beside, "drawn", {"m": two}, limit=1_000_000, budget={"app": None, "caller": None})
     cluster, token = beside.facts["clusters"][0], beside.facts["tokens"]["service"]
-    counted(cluster, token)  # counting begins with the first question
+    counted(cluster, token)  # counting starts at the first scrape
     connection = http.client.HTTPConnection(cluster["http"])
     body = json.dumps({"model": "m", "input": "x"}).encode()
     for _ in range(CALLS):
@@ -95,7 +96,7 @@ def draw(beside: Beside) -> str:
 
 
 def counted(cluster: Mapping[str, Any], token: str) -> Counter[str]:
-    """Return the calls of each deployment, as the metrics have them."""
+    """Return the number of calls per deployment according to the metrics."""
     connection = http.client.HTTPConnection(cluster["internal"])
     connection.request("GET", "/metrics/apps", headers={"Authorization": f"Bearer {token}"})
     text = connection.getresponse().read().decode()
@@ -104,7 +105,7 @@ def counted(cluster: Mapping[str, Any], token: str) -> Counter[str]:
 
 
 def main(names: list[str]) -> None:
-    """Run the named parts, or all."""
+    """Run the named parts, or all of them by default."""
     parts = {"client": use, "weights": draw}
     with tempfile.TemporaryDirectory() as folder, Beside(Path(folder), "--clusters", "2") as beside:
         for name in names or parts:

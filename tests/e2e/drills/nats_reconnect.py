@@ -1,8 +1,8 @@
-"""A thousand hosts lose the bus at once: does everybody come back, and does the gateway notice?
+"""Checks that 1,000 hosts recover after they all lose their NATS connection at once.
 
-`python -m tests.e2e.drills.nats_reconnect [--hosts 1000] [--outages 0 10] [--short]`. The hosts are
-the SDK's, each with its own connection to the bus, in a few processes. Prints how fast they came
-back; exit code 1 when one did not, a host lost its place, or a request failed.
+`python -m tests.e2e.drills.nats_reconnect [--hosts 1000] [--outages 0 10] [--short]` runs SDK hosts
+in a few processes, each host with its own NATS connection. It prints how quickly they reconnected,
+and exits with 1 if a host did not reconnect, a host was removed from routing, or a request failed.
 """
 
 from __future__ import annotations
@@ -35,13 +35,13 @@ from tests.support.servers import die_with, free_port
 HEARTBEAT = 5.0
 TERM = 3 * HEARTBEAT
 BACK_SECONDS = 60.0
-"""Far more than it takes; the figure tells how long it took."""
+"""A generous timeout. The output reports the actual time."""
 CLIENTS = 4
 HEALTHY = 'smartgw_hosts{state="healthy"}'
 
 
 class Part:
-    """A process of the drill: the apps of all hosts, or the agents of some."""
+    """A subprocess that runs either the apps of all hosts or the agents of some hosts."""
 
     def __init__(self, cluster: Cluster, ids: Sequence[str], port: int, *, agents: bool) -> None:
         plan = {
@@ -61,7 +61,7 @@ class Part:
         )
 
     def returned(self) -> tuple[int, list[float]]:
-        """How many agents are connected now, and when others came back since the last call."""
+        """Return the number of connected agents and the reconnect times since the last call."""
         assert self._process.stdin is not None
         assert self._process.stdout is not None
         self._process.stdin.write("\n")
@@ -70,17 +70,17 @@ class Part:
         return connected, times
 
     def stop(self) -> None:
-        """End it."""
+        """Stop the process."""
         self._process.kill()
         self._process.communicate()
 
 
 class Clients:
-    """Ask for the apps of random hosts, each time on a new connection, and look at the hosts.
+    """Sends requests to random apps on new connections, and monitors the hosts.
 
     Attributes:
-        answers: how many there were of each status.
-        lost: by host, why it was not routed when somebody looked.
+        answers: the number of responses for each status.
+        lost: the reason why each affected host was not routable when it was checked.
     """
 
     def __init__(self, gateway: Gateway, apps: Sequence[str]) -> None:
@@ -95,7 +95,7 @@ class Clients:
             thread.start()
 
     def stop(self) -> None:
-        """End them; each request has its answer."""
+        """Stop the clients after their current requests complete."""
         self._over.set()
         for thread in self._threads:
             thread.join()
@@ -117,7 +117,7 @@ class Clients:
 
 
 def sit_out(cluster: Cluster, crowd: Sequence[Part], hosts: int, outage: float) -> str:
-    """Restart the bus; return how its clients came back. Raises TimeoutError: not all have."""
+    """Restart NATS and summarize the reconnects. Raises TimeoutError if any are missing."""
     cluster.nats.kill()
     time.sleep(outage)
     cluster.nats.start()
@@ -142,7 +142,7 @@ def sit_out(cluster: Cluster, crowd: Sequence[Part], hosts: int, outage: float) 
 
 
 def drill(args: argparse.Namespace) -> bool:
-    """Print what happened; return whether it was good."""
+    """Print the results and return whether the drill passed."""
     cluster = Cluster(enrolled=args.hosts)
     parts: list[Part] = []
     clients = None
@@ -165,7 +165,7 @@ def drill(args: argparse.Namespace) -> bool:
             clients = Clients(gateway, ids)
             for outage in args.outages:
                 print(sit_out(cluster, crowd, args.hosts, outage), flush=True)
-                time.sleep(1.2 * TERM)  # whoever was not heard again has lost its place by now
+                time.sleep(1.2 * TERM)  # any host that has not sent a heartbeat has expired by now
             clients.stop()
         for why, count in Counter(clients.lost.values()).items():
             print(f"{count} hosts: {why}")
@@ -183,7 +183,7 @@ def drill(args: argparse.Namespace) -> bool:
         cluster.stop()
 
 
-# ---- the processes ----
+# ---- subprocesses ----
 
 
 class _App(Signer):
@@ -194,7 +194,7 @@ class _App(Signer):
 
 
 class _Returns(logging.Handler):
-    """Notes when each connection to the bus was there again, as the SDK's log tells it."""
+    """Records the time of each NATS reconnect from the SDK's log."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -206,7 +206,7 @@ class _Returns(logging.Handler):
 
 
 async def _be_apps(plan: dict[str, Any]) -> None:
-    """Serve, and prove each host: as quickly as if each had a machine of its own."""
+    """Serve all apps and answer challenges as fast as separate machines would."""
     prefer()
     responders = {
         f"{plan['cluster']} {host_id}": ChallengeResponder(
@@ -245,7 +245,7 @@ async def _be_agents(plan: dict[str, Any]) -> None:
 
 
 def main(argv: Sequence[str]) -> int:
-    """Run the drill and print its figure."""
+    """Run the drill and print the result."""
     parser = argparse.ArgumentParser("returning", description=(__doc__ or "").partition("\n")[0])
     parser.add_argument("--hosts", type=int, default=1_000)
     parser.add_argument("--processes", type=int, default=4, help="that the hosts are in")

@@ -1,7 +1,8 @@
-"""Machines of a network of their own: network namespaces at one bridge. Needs root and iproute2.
+"""Simulates machines as network namespaces on one bridge. Requires root and iproute2.
 
-They have no names and end with this process. A thread that is `inside` one makes its sockets,
-threads and child processes there, so each machine has a loopback, and port 53, for itself.
+The namespaces are anonymous and disappear with this process. A thread that is `inside` a machine
+creates its sockets, threads and child processes there, so each machine has its own loopback device
+and port 53.
 """
 
 from __future__ import annotations
@@ -42,12 +43,12 @@ class Machine:
 
     @property
     def path(self) -> str:
-        """Its name for `ip`."""
+        """The namespace path to pass to `ip`."""
         return f"/proc/{os.getpid()}/fd/{self._namespace}"
 
     @contextlib.contextmanager
     def inside(self) -> Iterator[None]:
-        """Have this thread work there."""
+        """Run the current thread inside this namespace."""
         before = os.open("/proc/thread-self/ns/net", os.O_RDONLY)
         _call("setns", self._namespace, _NEW_NETWORK)
         try:

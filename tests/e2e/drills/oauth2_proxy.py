@@ -1,9 +1,8 @@
-"""A real login service in front of an app (contract 15.13).
+"""Runs a real login service in front of an app (contract 15.13).
 
-`python -m tests.e2e.drills.oauth2_proxy`.
-
-Needs the program oauth2-proxy, such as conda-forge's. Logs in by its form, as a browser does, then
-asks for a page, uploads, and opens a WebSocket.
+`python -m tests.e2e.drills.oauth2_proxy` requires oauth2-proxy, for example from conda-forge. It
+signs in through the login form like a browser, then fetches a page, uploads a file and opens a
+WebSocket.
 """
 
 from __future__ import annotations
@@ -38,7 +37,7 @@ def rules(url: str) -> dict[str, Any]:
 
 
 class LoginService(Server):
-    """oauth2-proxy with one user: anna, sesame."""
+    """oauth2-proxy with a single user, "anna", whose password is "sesame"."""
 
     def command(self) -> list[str]:
         hashed = base64.b64encode(hashlib.sha1(b"sesame", usedforsecurity=False).digest()).decode()
@@ -53,7 +52,7 @@ class LoginService(Server):
 
 
 def main() -> int:
-    """Return 1 if an answer is not as it must be."""
+    """Return 1 if any response is unexpected."""
     with (
         tempfile.TemporaryDirectory() as folder,
         LoginService() as service,
@@ -63,7 +62,7 @@ def main() -> int:
 
 
 def use(plugged: Plugged, url: str) -> int:
-    """Use an app behind the service, without and with a login."""
+    """Access an app behind the login service, before and after signing in."""
     host, chat = plugged.app(rules(url)), plugged.app(rules(url), each(accept))
 
     def ask(path: str, method: str = "GET", *fields: str, body: bytes = b"") -> Answer:

@@ -1,9 +1,9 @@
-"""The ten faults of 17.6 in a demo: `python -m tests.e2e.drills.on_call [ID ...] [--others N]`.
+"""Injects the ten faults of contract 17.6 into a demo and checks the reported problems.
 
-Each is caused by `smartgw demo --inject-fault`, and those of 17.7 by
-`tests.e2e.drills.other_faults`. Every gateway that still answers must name the cause in its first
-line, and nothing else, and forget it after the repair. What counts as too late is stated beside
-each fault.
+Run it with `python -m tests.e2e.drills.on_call [ID ...] [--others N]`. The faults are injected by
+`smartgw demo --inject-fault`, or by `tests.e2e.drills.other_faults` for contract 17.7. Every
+responsive gateway must list the cause as its first and only problem, and clear it after the repair.
+Each fault has its own time limit.
 """
 
 import argparse
@@ -28,32 +28,34 @@ from tests.support.demo import Demo
 from tests.support.programs import SMARTGW, Program
 
 LEAST: Final = 3.0
-"""Seconds after which a problem is listed, once the gateway can know it (17.4)."""
+"""Seconds allowed between a problem becoming detectable and being listed (17.4)."""
 KNOWN_AFTER: Final[dict[str, tuple[float, float]]] = {
-    # Another server of the bus is tried first. Clients come back within 5 s.
+    # Another NATS server is tried first. Clients reconnect within 5 s.
     "nats_down": (3.0, 6.0),
-    # A refused connection is tried again after 1 s. The host that returns is proven first.
+    # A refused connection is retried after 1 s. A returning host must be verified first.
     "host_unverified": (3.0, 5.0),
-    # Other clusters are asked every 2 s.
+    # Other clusters are polled every 2 s.
     "cluster_unreachable": (3.0, 3.0),
     "redis_down": (1.0, 5.0),
-    # Whether a client has stopped shows after 5 s without a refusal.
+    # A client is considered to have stopped after 5 s without a rejection.
     "clients_rate_limited": (1.0, 6.0),
     "certificate_expiring": (3.0, 3.0),
     "domain_unverified": (5.0, 2.0),
-    # The median of a minute against the time before: by definition it needs that long.
+    # Detection compares a one-minute median with the preceding period, so it takes that long.
     "app_slow": (75.0, 75.0),
     "config_rejected": (1.0, 1.0),
     "hostname_shadowed": (1.0, 1.0),
 }
-"""Seconds until a gateway can know of the fault, and of the repair."""
+"""Seconds until a gateway can detect the fault, and until it can detect the repair."""
 AMBIENT: Final = frozenset({"gateway_overloaded", "host_not_enrolled"})
-"""What other work on the machine causes, such as hosts of another demo, and is told rightly."""
+"""Problems that unrelated activity on the machine, such as another demo's hosts, can legitimately
+cause.
+"""
 PATIENCE: Final = 120.0
 
 
 def listed(facts: Mapping[str, Any], fault: str) -> list[list[dict[str, Any]]]:
-    """Return the present problems as each gateway that answers lists them."""
+    """Return the active problems listed by each responsive gateway."""
     found = []
     for cluster in facts["clusters"]:
         endpoint = ApiEndpoint(cluster["internal"], facts["tokens"]["service"], timeout=2.0)
@@ -73,7 +75,7 @@ def has_own_domain(facts: Mapping[str, Any]) -> bool:
 
 
 def until(condition: Callable[[], bool]) -> float:
-    """Return the seconds until it holds, or infinity if it never does."""
+    """Return the seconds until the condition holds, or infinity on timeout."""
     began = time.monotonic()
     while time.monotonic() - began < PATIENCE:
         if condition():
@@ -84,7 +86,7 @@ def until(condition: Callable[[], bool]) -> float:
 
 @contextmanager
 def caused(fault: str, demo: Demo) -> Iterator[None]:
-    """Cause a fault, and repair it at the end of the block."""
+    """Inject a fault and repair it when the block exits."""
     if fault in OTHERS:
         with OTHERS[fault](BrokenDemo(demo.folder, demo.facts())):
             yield
@@ -110,7 +112,7 @@ def caused(fault: str, demo: Demo) -> Iterator[None]:
 
 
 def prove(fault: str, demo: Demo, *, show: bool) -> bool:
-    """Cause a fault, watch what is told, and repair it. Return whether all was right."""
+    """Inject and repair a fault, and return whether it was reported correctly."""
     seen: dict[str, str] = {}
     expected = KNOWN_AFTER | OTHERS_KNOWN_AFTER
 
@@ -122,17 +124,17 @@ def prove(fault: str, demo: Demo, *, show: bool) -> bool:
 
     with caused(fault, demo):
         known = until(told)
-        # Whatever follows from it has time to show.
+        # Give any secondary problems time to appear.
         until_all = time.monotonic() + 5
         while time.monotonic() < until_all:
             told()
             time.sleep(0.2)
         if show:
             print(Program([*SMARTGW, "status"], cwd=demo.folder.parent).communicate(PATIENCE)[0])
-    # A gateway that starts again knows nothing yet, and nobody can know of it.
+    # A restarting gateway has no information yet, and the other gateways cannot see it yet.
     until(lambda: len(listed(demo.facts(), fault)) == len(demo.facts()["clusters"]))
     gone = until(lambda: not any(listed(demo.facts(), fault)))
-    # What takes its place while programs start is not the next fault's.
+    # Transient problems during startup must not be attributed to the next fault.
     time.sleep(2 * LEAST)
     until(lambda: not any(listed(demo.facts(), fault)))
     others = seen.keys() - {fault}
@@ -149,7 +151,7 @@ def prove(fault: str, demo: Demo, *, show: bool) -> bool:
 
 
 def main(argv: Sequence[str]) -> int:
-    """Run the faults that are named, or all."""
+    """Run the named faults, or all of them by default."""
     parser = argparse.ArgumentParser("on_call", description=(__doc__ or "").partition("\n")[0])
     parser.add_argument("faults", nargs="*", metavar="ID", help=", ".join((*FAULTS, *OTHERS)))
     parser.add_argument("--others", type=int, metavar="N", help="so many of 17.7, drawn anew")

@@ -1,4 +1,4 @@
-"""Certificates that gateways order by themselves, from pebble as the authority (contract 9)."""
+"""Automatic certificate ordering with Pebble as the CA (contract 9)."""
 
 import asyncio
 import contextlib
@@ -43,7 +43,7 @@ ISSUED = "Issued certificate serial"
 
 
 class Elsewhere:
-    """Another platform, or a CDN. Its HTTPS has a certificate of its own."""
+    """Another platform or CDN that serves HTTPS with its own certificate."""
 
     address = "127.0.0.9"
 
@@ -74,14 +74,14 @@ class Elsewhere:
 
 class _Page(SimpleHTTPRequestHandler):
     def log_message(self, *_: object) -> None:
-        """Say nothing."""
+        """Suppress request logging."""
 
 
 class Site:
-    """Two clusters of one gateway that share a bucket, the second with workers. Pebble asks the
-    first one's DNS, and looks by HTTP at the second, where all of `*.here.example.com` leads.
+    """Two single-gateway clusters that share a bucket. The second gateway has workers.
 
-    Each test has names of its own, and leaves none to be ordered.
+    Pebble queries the first gateway's DNS and validates over HTTP at the second, which
+    `*.here.example.com` points to. Each test uses its own names and leaves no pending orders.
     """
 
     def __init__(self, folder: Path) -> None:
@@ -90,7 +90,7 @@ class Site:
         self.dns = free_port()
         self.ports = (free_port(), free_port())
         self.gateways: list[Gateway] = []
-        # Names that were proven once need no proof again, whichever gateway is frozen.
+        # Reuse authorizations, so a validated name stays valid no matter which gateway is frozen.
         self.pebble = Pebble(dns_port=self.dns, PEBBLE_AUTHZREUSE="100")
         self.vault = seed_file(folder / "vault.seed", "vault")
         self.web = free_port()
@@ -139,11 +139,11 @@ class Site:
         self.call("PUT", path, {"ttl": 60, "rdata": values})
 
     def lead(self, name: str, address: str) -> None:
-        """Have a name lead to this address."""
+        """Point a name at an address."""
         self.record(name, "A", address)
 
     def renew(self, name: str) -> None:
-        """Have a certificate ordered now."""
+        """Trigger an immediate renewal."""
         self.call("POST", f"/api/v3/certificates/{name}/renew", None)
 
     def app(self, *names: str) -> None:
@@ -151,7 +151,7 @@ class Site:
         self.call("PUT", f"/api/v3/apps/{names[0].partition('.')[0]}", {"hostnames": names})
 
     def valid(self, *names: str) -> None:
-        """Wait until these names have certificates, and no order runs."""
+        """Wait until these names have certificates and no order is in progress."""
 
         def done(name: str) -> bool:
             shown = self.listed(name)
@@ -161,28 +161,28 @@ class Site:
             wait_until(partial(done, name), what=partial(self.listed, name))
 
     def proofs(self, name: str) -> int:
-        """How often pebble had a name proven: once for its first order, and never again."""
+        """Return how often Pebble validated a name, which should be only for its first order."""
         return self.pebble.log().count(f'Value:"{name}"')
 
     def listed(self, name: str, gateway: Gateway | None = None) -> dict[str, Any]:
-        """What a gateway, the first one by default, says of a certificate."""
+        """Return a certificate's status from a gateway, by default the first."""
         status, body = (gateway or self.gateways[0]).internal("/api/v3/certificates")
         assert status == 200, body
         found = {one["name"]: one for one in json.loads(body)["certificates"]}
         return cast("dict[str, Any]", found.get(name, {"state": "unknown"}))
 
     def reason(self, name: str) -> str:
-        """Why a name has no newer certificate."""
+        """Return the reason why a name has no newer certificate."""
         return self.listed(name).get("reason") or ""
 
     def degraded(self) -> str:
-        """What the gateways say is wrong."""
+        """Return the degraded conditions that the gateways report."""
         return "\n".join(one.internal("/readyz")[1].decode() for one in self.gateways)
 
     def shown(
         self, port: int, hostname: str, context: ssl.SSLContext | None = None
     ) -> bytes | None:
-        """The certificate that a client gets and accepts, None without one."""
+        """Return the certificate that a client receives and accepts, or None."""
         context = context or ssl.create_default_context(cadata=self.pebble.root().decode())
         with (
             contextlib.suppress(ssl.SSLError, ConnectionError),
@@ -206,9 +206,7 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
 
 
 def test_base_domains_and_apps_domains_have_certificates(site: Site) -> None:
-    """9.1, 9.2: a base domain by dns-01 in our own zone, an app's by http-01 at every worker; one
-    order for all gateways.
-    """
+    """9.1, 9.2: base domains use dns-01, app domains http-01 on any worker, with one order each."""
     own = "shop.here.example.com"
     site.app(own)
     for name in (f"shop.{BASE_DOMAIN}", own):
@@ -219,7 +217,7 @@ def test_base_domains_and_apps_domains_have_certificates(site: Site) -> None:
 
 
 def test_names_that_are_due_at_once_have_one_order_each(site: Site) -> None:
-    """9.3: however many gateways know that they are due."""
+    """9.3: this holds no matter how many gateways know that the names are due."""
     before = site.pebble.log().count(ISSUED)
     names = [f"n{number}.here.example.com" for number in range(6)]
     site.app(*names)
@@ -228,7 +226,7 @@ def test_names_that_are_due_at_once_have_one_order_each(site: Site) -> None:
 
 
 def test_a_certificate_is_renewed_with_a_new_key(site: Site) -> None:
-    """9.3, 9.5: asked for, it is ordered again, and the old one serves until then."""
+    """9.3, 9.5: a requested renewal places a new order while the old certificate is served."""
     name = "renewed.here.example.com"
     site.app(name)
     wait_until(lambda: site.shown(site.ports[0], name), what=site.degraded)
@@ -241,9 +239,9 @@ def test_a_certificate_is_renewed_with_a_new_key(site: Site) -> None:
 
 
 def test_a_challenge_is_not_redirected(site: Site) -> None:
-    """3.1, 9.4: a renewal's token is served over plain HTTP while all else goes to HTTPS (R50).
+    """3.1, 9.4: a renewal token is served over HTTP while other requests are redirected (R50).
 
-    Pebble follows redirects, so the test asks by itself, for the order of a third gateway.
+    Pebble follows redirects, so the test requests the token itself, for a third gateway's order.
     """
     name, gateway = "redirected.here.example.com", site.gateways[0]
     key, path = certificate_key(name), "/.well-known/acme-challenge/token"
@@ -256,14 +254,12 @@ def test_a_challenge_is_not_redirected(site: Site) -> None:
     wait_until(lambda: gateway.ask(name, path).body == b"token.print")
     assert [gateway.ask(name, one).status for one in (path, f"{path}2", "/")] == [200, 404, 308]
     asyncio.run(_store(site.nats, record))
-    # Without an order the token is the app's own, and this app has no host.
+    # Without an order, the path belongs to the app, which has no host.
     wait_until(lambda: b"no_upstream" in gateway.ask(name, path).body)
 
 
 def test_another_gateway_goes_on_where_one_is_frozen(site: Site) -> None:
-    """9.3: after 60 s without a write another takes the order over, and what the first one does
-    with it later counts for nothing.
-    """
+    """9.3: another gateway takes over after 60 s, and the first one's late writes are ignored."""
     name, (first, second) = "frozen.here.example.com", site.gateways
     site.app(name)
     site.valid(name)
@@ -283,7 +279,7 @@ def test_another_gateway_goes_on_where_one_is_frozen(site: Site) -> None:
 
 
 def test_an_order_that_would_fail_is_not_made(site: Site) -> None:
-    """9.2: we look first; the reason says what is wrong, and at which address."""
+    """9.2: a preflight check runs first and reports what is wrong at which address."""
     name = "elsewhere.example.com"
     site.lead(name, "127.0.0.1")
     site.record(name, "AAAA", "::1")
@@ -297,7 +293,7 @@ def test_an_order_that_would_fail_is_not_made(site: Site) -> None:
 
 
 def test_another_cluster_must_see_it_too(site: Site) -> None:
-    """9.2: a firewall shows a domain to one cluster only, so no order is wasted."""
+    """9.2: no order is wasted when a firewall makes a domain visible to only one cluster."""
     name, walled = "walled.here.example.com", site.gateways[1]
     settings = walled.config.read_text()
 
@@ -307,7 +303,7 @@ def test_another_cluster_must_see_it_too(site: Site) -> None:
         walled.signal(signal.SIGHUP)
         wait_until(lambda: walled.log().count("is in force\n") > before)
 
-    # It orders nothing itself, and looks at a port where nobody is.
+    # This gateway orders nothing itself and probes a closed port.
     reload(settings.replace(f"http_port = {site.web}", "http_port = 1\ndomains = false"))
     site.app(name)
     wait_until(lambda: "http_unreachable" in site.reason(name))
@@ -319,7 +315,7 @@ def test_another_cluster_must_see_it_too(site: Site) -> None:
 
 
 def test_a_strangers_sni_orders_nothing(site: Site) -> None:
-    """9.2: who asks for a name gets an alert, and nothing else comes of it (caddy 4014)."""
+    """9.2: an unknown name gets a TLS alert and has no other effect (caddy 4014)."""
     before = site.pebble.log().count("order")
     assert site.shown(site.ports[0], "stranger.example.org") is None
     assert "stranger.example.org" not in site.pebble.log()
@@ -329,7 +325,7 @@ def test_a_strangers_sni_orders_nothing(site: Site) -> None:
 def test_a_certificate_is_there_before_its_traffic(
     site: Site, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """9.4, 9.7: an operator brings it to all gateways at once; a faulty one is refused."""
+    """9.4, 9.7: an uploaded certificate reaches all gateways, and an invalid one is rejected."""
     name = "moved.example.com"
     authority = new_authority("elsewhere", "example.com", time.time())
     chain, key = authority.sign([name], time.time())
@@ -348,8 +344,10 @@ def test_a_certificate_is_there_before_its_traffic(
 
 
 def test_a_site_moves_here_without_a_gap(site: Site, tmp_path: Path) -> None:
-    """9.2: a domain behind a CDN, or at another platform, gets no order by HTTP, and the reason
-    names the address. With a delegation its certificate is there before its traffic.
+    """9.2: a domain behind a CDN or on another platform is not ordered over HTTP.
+
+    The reason includes the address. With a delegation, the certificate is issued before the traffic
+    moves.
     """
     name, port = "moving.example.com", site.ports[1]
     site.clusters[1].host(app="moving")
@@ -375,7 +373,7 @@ def test_a_site_moves_here_without_a_gap(site: Site, tmp_path: Path) -> None:
         site.app(name)
         wait_until(lambda: site.reason(name).startswith(f"http_answer: {elsewhere.address}: "))
         assert name not in site.pebble.log()
-        # Ordered all the same, it is refused; the next order knows nothing of that.
+        # A forced order is rejected, but that does not affect the next order.
         site.renew(name)
         wait_until(lambda: site.reason(name).startswith("unauthorized: "))
         site.call("PUT", "/api/v3/apps/moving", {})
@@ -397,7 +395,7 @@ def test_a_site_moves_here_without_a_gap(site: Site, tmp_path: Path) -> None:
 
 
 def test_status_and_metrics_count_certificates(site: Site) -> None:
-    """9.9, 11.3: by state, and how long the one lasts that ends first."""
+    """9.9, 11.3: they report counts by state and the time until the earliest expiry."""
     site.app("nowhere.example.com")
     wait_until(lambda: site.listed("nowhere.example.com")["since"])
     shown = site.listed("nowhere.example.com")
@@ -412,7 +410,7 @@ def test_status_and_metrics_count_certificates(site: Site) -> None:
 
 
 def test_a_name_that_nobody_needs_is_forgotten(site: Site) -> None:
-    """9.4: its key goes with it; a name that comes back gets a certificate as any other."""
+    """9.4: its key is deleted too, and a name that returns gets a new certificate as usual."""
     name, ended = "gone.here.example.com", int(time.time()) - 31 * 86_400
     asyncio.run(_store(site.nats, CertificateRecord((name,), not_before=1, not_after=ended)))
     wait_until(lambda: certificate_key(name) not in asyncio.run(_stored(site.nats)))
@@ -421,7 +419,7 @@ def test_a_name_that_nobody_needs_is_forgotten(site: Site) -> None:
 
 
 def test_keys_are_seen_by_nobody(site: Site, tmp_path: Path) -> None:
-    """9.4: no private key stands in a log, an answer of the API, the state or a file of ours."""
+    """9.4: no private key appears in logs, API responses, the shared state or files."""
     vault = Vault([keyfile.load(site.vault)])
     secrets = {
         record: vault.open(record, json.loads(value)["key"])
@@ -429,7 +427,7 @@ def test_keys_are_seen_by_nobody(site: Site, tmp_path: Path) -> None:
         if json.loads(value).get("key")
     }
     assert len(secrets) >= 3
-    # The first line of a key is the same for many.
+    # Many keys share the same first line.
     canaries = {record: secret.splitlines()[2] for record, secret in secrets.items()}
     seen = [site.nats.folder, *(gateway.folder for gateway in site.gateways), site.vault.parent]
     assert (site.vault.parent / "audit-0.jsonl").stat().st_size
@@ -451,7 +449,7 @@ async def _store(server: Nats, record: CertificateRecord) -> None:
 
 
 async def _stored(server: Nats) -> dict[str, bytes]:
-    """What the bucket of certificates holds, by key."""
+    """Return the contents of the certificate bucket by key."""
     client = await nats.connect(server.url)
     try:
         bucket = await client.jetstream().key_value("smartgw-certs")
@@ -461,8 +459,9 @@ async def _stored(server: Nats) -> dict[str, bytes]:
 
 
 def test_an_authority_of_our_own(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    """9.1: names that no public authority signs are signed by ours, whose root a command prints.
-    11.1: a reload ends the orders, and has them begin again.
+    """9.1: the internal CA signs names that no public CA would, and a command prints its root.
+
+    11.1: a reload cancels the orders in progress and restarts them.
     """
     port = free_port()
     changes: Config = {
@@ -503,15 +502,16 @@ def test_an_authority_of_our_own(tmp_path: Path, capsys: pytest.CaptureFixture[s
 
 
 def test_a_record_proves_a_domain_for_good(tmp_path: Path) -> None:
-    """9.2, 9.3: dns-persist-01 needs neither traffic nor a new record; the authority's window for
-    the renewal is known to all gateways. A CAA record for another account prevents an order.
+    """9.2, 9.3: dns-persist-01 needs neither traffic nor a new record.
+
+    All gateways learn the CA's renewal window. A CAA record for another account prevents an order.
     """
     name = "www.example.com"
     resolver = Resolver(missing)
     changes: Config = {
         "listen": {"https": ["127.0.0.1:0"]},
         "encryption": {"key_file": str(seed_file(tmp_path / "own.seed", "own"))},
-        # Whatever is in no zone of ours has no CAA records.
+        # Names outside our zones have no CAA records.
         "domains": {"resolvers": ["{}:{}".format(*resolver.address)]},
     }
     with Acme2Certifier() as authority, Nats(jetstream=True) as server:
@@ -554,7 +554,7 @@ def test_a_record_proves_a_domain_for_good(tmp_path: Path) -> None:
 
 
 def test_https_goes_on_after_a_restart_without_the_bus(site: Site) -> None:
-    """9.9, 11.2: a gateway serves the certificates that it had, whatever else is away."""
+    """9.9, 11.2: a gateway serves its existing certificates even if its dependencies are down."""
     name, port = f"shop.{BASE_DOMAIN}", site.ports[0]
     wait_until(lambda: site.shown(port, name))
     before, gateway = site.shown(port, name), site.gateways[0]

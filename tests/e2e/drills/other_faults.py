@@ -1,6 +1,4 @@
-"""Further faults of a running demo, each a real one (contract 17.7). See
-`tests.e2e.drills.on_call`.
-"""
+"""Additional real faults that `on_call` injects into a running demo (contract 17.7)."""
 
 import os
 import signal
@@ -30,12 +28,12 @@ right = time.time_ns
 time.time_ns = lambda: right() - 100 * 10**9
 runpy.run_module("smartgw", run_name="__main__", alter_sys=True)
 """
-"""`smartgw` on a machine whose clock is slow."""
+"""Runs `smartgw` with a clock that is behind."""
 
 
 @contextmanager
 def _clients(demo: BrokenDemo, path: str = "/echo", rate: float = 10.0) -> Iterator[None]:
-    """Have a client use the app at its owner."""
+    """Send requests to the app through its owner cluster."""
 
     def send(stop: threading.Event) -> None:
         while not stop.wait(1 / rate):
@@ -57,7 +55,7 @@ def _smartgw(demo: BrokenDemo, *words: str) -> None:
 
 @contextmanager
 def _host(demo: BrokenDemo, host_id: str, key: str, *start: str) -> Iterator[None]:
-    """Run one more host of the app. `key`: a file in the demo's folder."""
+    """Run an extra host for the app. `key` names a file in the demo's directory."""
     bus = [part for one in demo.clusters for part in ("--nats", f"nats://{one['nats']}")]
     argv = [
         *(start or SMARTGW),
@@ -74,7 +72,7 @@ def _host(demo: BrokenDemo, host_id: str, key: str, *start: str) -> Iterator[Non
 
 @contextmanager
 def _app_down(demo: BrokenDemo) -> Iterator[None]:
-    """End all hosts of a cluster in order."""
+    """Gracefully stop all hosts in a cluster."""
     pids = tuple(demo.owner["pids"]["hosts"].values())
     for pid in pids:
         os.kill(pid, signal.SIGTERM)
@@ -108,7 +106,7 @@ def _host_clock_skew(demo: BrokenDemo) -> Iterator[None]:
 
 @contextmanager
 def _forged_messages(demo: BrokenDemo) -> Iterator[None]:
-    """Publish what a host has not signed."""
+    """Publish messages that the host did not sign."""
     host_id = next(iter(demo.owner["pids"]["hosts"]))
     bus = Publisher(int(demo.owner["nats"].rpartition(":")[2]))
 
@@ -131,14 +129,14 @@ def _host_duplicate(demo: BrokenDemo) -> Iterator[None]:
     host_id, pid = next(iter(demo.owner["pids"]["hosts"].items()))
     with _host(demo, host_id, f"{host_id}.seed"):
         yield
-    # The older one gets requests again once it has restarted.
+    # The original process receives requests again after it restarts.
     with demo.without(pid):
         pass
 
 
 @contextmanager
 def _host_not_enrolled(demo: BrokenDemo) -> Iterator[None]:
-    """Run a host that nobody has enrolled."""
+    """Run a host that is not enrolled."""
     seed_file(demo.folder / "stranger.seed", "stranger")
     with _host(demo, "stranger", "stranger.seed"):
         yield
@@ -175,7 +173,7 @@ def _state_unreadable(demo: BrokenDemo) -> Iterator[None]:
 
 
 def _damaged(name: str) -> Callable[[BrokenDemo], AbstractContextManager[None]]:
-    """Return a fault that damages a file. `name`: `{}` stands for the owner's id."""
+    """Return a fault that corrupts a file. `{}` in `name` is replaced by the owner's ID."""
 
     @contextmanager
     def damage(demo: BrokenDemo) -> Iterator[None]:
@@ -200,14 +198,15 @@ OTHERS: Final[Mapping[str, Callable[[BrokenDemo], AbstractContextManager[None]]]
     "restart_required": _restart_required,
     "state_unreadable": _state_unreadable,
 }
-"""By the id of the problem."""
+"""Fault injectors, keyed by problem ID."""
 OTHERS_KNOWN_AFTER: Final[dict[str, tuple[float, float]]] = {
-    # Hosts that leave in order may come back: a restart is no problem. Then they have to start.
+    # Hosts that leave gracefully get time to return, because a restart is not a problem. Recovery
+    # includes their startup.
     "app_down": (10.0, 10.0),
-    # It takes 20 requests, and is judged by the last minute.
+    # Detection needs 20 requests and is based on the last minute.
     "app_failing": (3.0, 65.0),
     "app_suspended": (1.0, 2.0),
-    # A program has to start first. Who is silent may come back within 30 s.
+    # A process has to start first, and a silent host gets 30 s to return.
     "host_clock_skew": (5.0, 35.0),
     "directory_down": (2.0, 2.0),
     "enrollment_rejected": (2.0, 2.0),
@@ -219,4 +218,4 @@ OTHERS_KNOWN_AFTER: Final[dict[str, tuple[float, float]]] = {
     "restart_required": (1.0, 1.0),
     "state_unreadable": (1.0, 1.0),
 }
-"""See `on_call.KNOWN_AFTER`."""
+"""See `on_call.DETECTION_DELAYS`."""

@@ -1,8 +1,8 @@
-"""What a gateway must sit out without losing a host or a request, under load (contract 1.7).
+"""Outages that a gateway under load must survive without losing anything (contract 1.7).
 
-`python -m tests.e2e.drills.outages [NAME...] [--seconds 60] [--stop 12] [--heartbeat 5]`. Prints
-the figure last; exit code 1 when a host lost its place or a request failed. The same outages,
-short, are tests/e2e/gateway/test_outages.py.
+`python -m tests.e2e.drills.outages [NAME...] [--seconds 60] [--stop 12] [--heartbeat 5]` prints its
+result last, and exits with 1 if a host was removed or a request failed.
+tests/e2e/gateway/test_outages.py runs shorter versions of the same outages.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ CLIENTS = 4
 
 @dataclass(frozen=True, slots=True)
 class Scale:
-    """Seconds of an outage of the bus and of a stop of the gateway, of a heartbeat, and hosts."""
+    """The host count, and the NATS outage, gateway pause and heartbeat interval in seconds."""
 
     outage: float = 60.0
     stop: float = 12.0
@@ -42,12 +42,12 @@ class Scale:
 
     @property
     def term(self) -> float:
-        """A lease: what must pass to see that silence would have been taken for death."""
+        """The lease duration, after which a silent host would normally be removed."""
         return 3 * self.heartbeat
 
 
 class SteppedGateway(Gateway):
-    """A gateway whose wall clock can be stepped while it runs; the monotonic one stays true."""
+    """A gateway whose wall clock can be stepped at run time without affecting monotonic time."""
 
     def command(self) -> list[str]:
         python, _, _, *arguments = super().command()
@@ -55,7 +55,7 @@ class SteppedGateway(Gateway):
         return [python, "-P", stepped_clock.__file__, str(self.folder / "clock"), *arguments]
 
     def step(self, seconds: int) -> None:
-        """Set the gateway's wall clock this many seconds ahead of the true one."""
+        """Set the gateway's wall clock this many seconds ahead of the real time."""
         clock = self.folder / "clock"
         clock.touch()
         with clock.open("r+b") as file:
@@ -70,7 +70,7 @@ class SteppedGateway(Gateway):
 
 @dataclass
 class Trial:
-    """A gateway under load, with hosts that send heartbeats; counts what went wrong."""
+    """A gateway under load, with hosts that send heartbeats. Records all failed requests."""
 
     scale: Scale
     cluster: Cluster
@@ -85,7 +85,7 @@ class Trial:
     _began: float = 0.0
 
     def begin(self) -> None:
-        """Bring up hosts and load."""
+        """Start the hosts and the load."""
         self._start(self._beat)
         made = [self.cluster.host(wait=False) for _ in range(self.scale.hosts)]
         self.cluster.beating.clear()
@@ -97,23 +97,23 @@ class Trial:
         time.sleep(self.scale.heartbeat)
 
     def end(self) -> None:
-        """End the load; the hosts go with their cluster."""
+        """Stop the load. The hosts are stopped with their cluster."""
         self._over.set()
         for thread in self._threads:
             thread.join(self.scale.stop + 20)
 
     def bus_back(self) -> None:
-        """Let the hosts speak on the bus that was restarted: all announce themselves at once."""
+        """Reconnect the hosts to the restarted NATS server and announce them all at once."""
         self.cluster.nats.start()
         self.cluster.bus.close()
         self.cluster.bus = Publisher(self.cluster.nats.port)
         for host in self.hosts:
             host.publish(MessageKind.ANNOUNCE)
-        # Not before it is there again does silence count.
+        # Silence only counts once the gateway has reconnected.
         wait_until(lambda: self.metric("smartgw_nats_connected") == 1, what="the bus to be back")
 
     def lost(self) -> list[str]:
-        """The hosts that were anything but healthy for a moment since the load began."""
+        """Return the hosts that were unhealthy at any time since the load started."""
         passed = time.monotonic() - self._began
         found = self.gateway.hosts()
         return [
@@ -125,21 +125,21 @@ class Trial:
         ]
 
     def metric(self, name: str) -> float:
-        """A figure of /metrics without labels."""
+        """Return the value of a metric that has no labels."""
         text = self.gateway.internal("/metrics")[1].decode()
         match = re.search(rf"^{name} ([0-9.e+-]+)$", text, re.MULTILINE)
         assert match is not None, name
         return float(match[1])
 
     def live_again(self) -> None:
-        """All is as before: a host that leaves goes, one that comes is routed to."""
+        """Check recovery: a departing host is removed and a new host receives traffic."""
         wait_until(lambda: self.gateway.ready(), what="ready")
         leaver = self.fresh_host()
         leaver.publish(MessageKind.LEAVE)
         wait_until(lambda: self.gateway.state(leaver.host_id) == "unhealthy", what="left")
 
     def fresh_host(self) -> Host:
-        """One more host, which says no more than its announcement."""
+        """Add a host that announces itself but sends no heartbeats."""
         host = self.cluster.host()
         self.cluster.beating.clear()
         return host
@@ -171,7 +171,7 @@ class Trial:
 
 
 def killed(trial: Trial) -> str:
-    """The bus is killed, and comes back with all its hosts at once (R14)."""
+    """Kill NATS, then bring it back with all hosts at once (R14)."""
     trial.cluster.nats.kill()
     time.sleep(trial.scale.outage)
     before = trial.metric("smartgw_host_verifications_total")
@@ -184,7 +184,7 @@ def killed(trial: Trial) -> str:
 
 
 def frozen(trial: Trial) -> str:
-    """The bus stands still with its connections open, and goes on."""
+    """Freeze NATS with its connections open, then resume it."""
     trial.cluster.nats.freeze()
     time.sleep(trial.scale.outage)
     trial.cluster.nats.thaw()
@@ -193,7 +193,7 @@ def frozen(trial: Trial) -> str:
 
 
 def restarted(trial: Trial) -> str:
-    """The bus is restarted, five times (R16)."""
+    """Restart NATS five times (R16)."""
     for _ in range(5):
         trial.cluster.nats.kill()
         trial.bus_back()
@@ -203,11 +203,11 @@ def restarted(trial: Trial) -> str:
 
 
 def slow_consumer(trial: Trial) -> str:
-    """The bus throws the gateway out for being slow; it comes back and hears all again (R16)."""
+    """Make NATS drop the gateway as a slow consumer. It must reconnect and resync (R16)."""
     flood = Publisher(trial.cluster.nats.port)
     trial.gateway.freeze()
     subject = f"smartgw.{trial.cluster.cluster_id}.host.nobody.heartbeat"
-    # More than the sockets in between can hold.
+    # Send more than the socket buffers can hold.
     for _ in range(600):
         flood.publish(subject, bytes(60_000))
     wait_until(lambda: "Slow Consumer" in trial.cluster.nats.log(), what="a slow consumer")
@@ -219,7 +219,7 @@ def slow_consumer(trial: Trial) -> str:
 
 
 def stopped(trial: Trial) -> str:
-    """The gateway itself gets no processor (SIGSTOP)."""
+    """Pause the gateway itself with SIGSTOP."""
     trial.gateway.freeze()
     time.sleep(trial.scale.stop)
     trial.gateway.thaw()
@@ -233,7 +233,7 @@ def stopped(trial: Trial) -> str:
 
 
 def stepped(trial: Trial) -> str:
-    """The gateway's wall clock steps by an hour, forward and back, and new connections are made."""
+    """Step the gateway's wall clock an hour forward and back while opening new connections."""
     assert isinstance(trial.gateway, SteppedGateway)
     for seconds in (3600, -3600, 0):
         trial.gateway.step(seconds)
@@ -245,7 +245,7 @@ def stepped(trial: Trial) -> str:
 
 
 def resynchronised(trial: Trial) -> str:
-    """Bus, hosts and enrollment list all begin anew at once, with wildcard claims (R09)."""
+    """Restart NATS and all hosts while the enrollment list gains wildcard claims (R09)."""
     trial.cluster.nats.kill()
     for number, host in enumerate(trial.hosts):
         host.boot += 1
@@ -269,14 +269,15 @@ OUTAGES = {
 
 @contextmanager
 def trial_of(outage: Callable[[Trial], str], scale: Scale) -> Iterator[Trial]:
-    """A cluster of its own for one outage."""
+    """Create a dedicated cluster for one outage."""
     nats = Nats(SLOW_CONSUMERS if outage is slow_consumer else "").start()
     cluster = Cluster(nats=nats)
     changes: dict[str, Any] = {
         "discovery": {"heartbeat_interval": scale.heartbeat, "max_missed_heartbeats": 3}
     }
     if outage is stepped:
-        # Soon a challenge on each new connection, and the repeated ones, fall into the step.
+        # Challenge often, so that both initial and repeated challenges happen during the clock
+        # step.
         changes["discovery"]["reverify_interval"] = scale.term
     kind = SteppedGateway if outage is stepped else Gateway
     gateway = kind(cluster, changes)
@@ -295,7 +296,7 @@ def trial_of(outage: Callable[[Trial], str], scale: Scale) -> Iterator[Trial]:
 
 
 def sit_out(outage: Callable[[Trial], str], scale: Scale) -> str:
-    """Let one outage happen; returns the figure, raises AssertionError when it did harm."""
+    """Run one outage and return a summary. Raises AssertionError if anything was lost."""
     with trial_of(outage, scale) as trial:
         note = outage(trial)
         lost = trial.lost()

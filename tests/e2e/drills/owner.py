@@ -1,8 +1,8 @@
-"""An owner cluster that is killed and brought back, twice, under load (contract 5).
+"""Kills and restarts an app's owner cluster twice under load (contract 5).
 
-`python -m tests.e2e.drills.owner [--seconds 120]`. Clients of the two other clusters read and write
-what the owner owns. No read may fail; a write may only while the owner is down, and then it says
-rightly whether any of it had left. Prints the figure last.
+In `python -m tests.e2e.drills.owner [--seconds 120]`, clients of the other two clusters read from
+and write to the app. Reads must never fail. A write may fail only while the owner is down, and must
+then report correctly whether any of it was sent. The drill prints its result last.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ CLIENTS, THINK_SECONDS = 8, 0.02
 
 @dataclass
 class Load:
-    """Reads and writes for one app, at the gateways of the other clusters."""
+    """Sends reads and writes for one app through the non-owner clusters."""
 
     clusters: Federation
     app: str
@@ -38,11 +38,11 @@ class Load:
     reads: Counter[str] = field(default_factory=Counter)
     failed_reads: list[str] = field(default_factory=list)
     writes: Counter[int] = field(default_factory=Counter)
-    # When a write began and ended, its target, how much it said had left, and all that it said.
+    # Each entry has the start time, end time, target, reported send status and full error.
     failed_writes: list[tuple[float, float, str, str, str]] = field(default_factory=list)
 
     async def run(self) -> None:
-        """Ask until it is over."""
+        """Send requests until the load is stopped."""
         await asyncio.gather(
             *(self._client(at, method) for at in OTHERS for method in ("GET", "POST") * CLIENTS)
         )
@@ -124,7 +124,7 @@ def main(argv: Sequence[str]) -> int:
 
 
 def _kill_and_bring_back(clusters: Federation, host: Host, seconds: float) -> tuple[float, float]:
-    """Kill the owner's gateway and its host; say when it was down."""
+    """Kill and restart the owner's gateway and host, and return the downtime interval."""
     gateway = clusters.gateways[OWNER]
     killed = time.monotonic()
     host.cluster.beating.discard(host)
@@ -135,7 +135,8 @@ def _kill_and_bring_back(clusters: Federation, host: Host, seconds: float) -> tu
     _start_again(gateway)
     host.cluster.beating.add(host)
     host.publish(MessageKind.ANNOUNCE)
-    # A read alone would say little: others serve it while the owner's host is not proven again.
+    # A successful read proves little, because other clusters serve reads until the owner's host is
+    # verified again.
     wait_until(
         lambda: gateway.ask(host.hostname, "/back").one("x-host-of") == OWNER, what="the owner back"
     )
@@ -143,7 +144,7 @@ def _kill_and_bring_back(clusters: Federation, host: Host, seconds: float) -> tu
 
 
 def _start_again(gateway: Gateway) -> None:
-    """Start it where it was; a connection of ours may have its port for a moment."""
+    """Restart the gateway on the same port, which one of our connections may briefly occupy."""
     for _ in range(50):
         with contextlib.suppress(RuntimeError):
             gateway.start()
@@ -162,7 +163,8 @@ def _report(load: Load, hosts: dict[str, Host], down: list[tuple[float, float]])
     wrong = [f"{target} came {n} times to {one}" for (one, target), n in came.items() if n > 1]
     wrong += [f"{target} was written at {one}" for one, target in came if one != OWNER]
     for begun, ended, target, sent, why in load.failed_writes:
-        # What had left may have been lost on its way; what had not left can have come to nobody.
+        # A request reported as sent may have been lost in transit, but one reported as unsent must
+        # not have arrived.
         if sent not in ("none", "partial", "full") and not why.startswith("503"):
             wrong.append(f"{target}: does not say how much had left: {why}")
         elif sent == "none" and came[OWNER, target]:

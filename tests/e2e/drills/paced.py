@@ -1,9 +1,8 @@
-"""Traffic at a fixed rate through a gateway to hosts of its own, in a process of its own.
+"""Generates fixed-rate traffic through a gateway to dedicated hosts, in a separate process.
 
-Owns how the latency of what others are served is measured while something harms the gateway. It is
-open loop: a request leaves when it is due, whether or not earlier ones were answered, so a gateway
-that stands still is seen by every request that was due meanwhile. What is too slow is the drills'
-to say.
+Drills use this to measure the latency of normal traffic while the gateway is under stress. The load
+is open-loop: each request is sent on schedule whether or not earlier ones have completed, so a
+stall affects every request that was due during it. The drills set the latency limits.
 """
 
 from __future__ import annotations
@@ -31,16 +30,17 @@ from tests.support.gateway import Cluster, Gateway, Host, identity_of
 from tests.support.servers import die_with, free_port
 
 MOST_CONNECTIONS = 400
-"""Of the client. More wait only when the gateway answers nobody; then no more are opened."""
+"""The client's connection limit, which is only reached when the gateway stops responding."""
 _ANSWER_SECONDS = 20.0
 
 
 @dataclass(frozen=True, slots=True)
 class Phase:
-    """What became of the requests that were due in one phase.
+    """The results of the requests that were scheduled in one phase.
 
-    `p50`, `p99` and `most` are milliseconds from the sending to the last byte, of 200s only;
-    `late` is the 99th percentile of how late the client itself was. `failed` counts by cause.
+    The median, p99 and maximum latency are in milliseconds from sending to the last byte, for 200
+    responses only. `late` is the p99 of the client's own scheduling delay. `failed` counts failures
+    by cause.
     """
 
     sent: int
@@ -58,16 +58,16 @@ class Phase:
 
     @property
     def lost(self) -> int:
-        """Requests without a whole 200."""
+        """The number of requests that did not get a complete 200 response."""
         return sum(self.failed.values())
 
 
 class Paced:
-    """Starts the traffic: `count` hosts with an app each, `rate` requests a second in all.
+    """Runs `count` hosts with one app each and sends them `rate` requests per second in total.
 
-    Every `fresh`th request has a connection of its own, and so has one that finds all others busy;
-    `spare` are opened to begin with. Runs until `stop`; `phase` begins a new
-    one and returns what the last one was.
+    Every `fresh`th request uses a new connection, as does any request that finds all connections
+    busy. `spare` connections are opened up front. Traffic runs until `stop` is called, and `phase`
+    starts a new phase and returns the results of the previous one.
     """
 
     def __init__(
@@ -125,7 +125,7 @@ class Paced:
         return self._process.pid
 
     def phase(self) -> Phase:
-        """End a phase and begin the next; what was due in it has been answered, or has failed."""
+        """Start a new phase, and return the previous one once all of its requests have finished."""
         assert self._process.stdin is not None
         assert self._process.stdout is not None
         self._process.stdin.write("\n")
@@ -133,18 +133,18 @@ class Paced:
         return Phase(**json.loads(self._process.stdout.readline()))
 
     def during(self, seconds: float) -> Phase:
-        """A phase of its own of so many seconds."""
+        """Measure a separate phase that lasts the given number of seconds."""
         self.phase()
         time.sleep(seconds)
         return self.phase()
 
     def stop(self) -> None:
-        """End the traffic and its hosts."""
+        """Stop the traffic and its hosts."""
         self._process.kill()
         self._process.communicate()
 
 
-# ---- the process ----
+# ---- subprocess ----
 
 
 @dataclass(slots=True)
@@ -260,10 +260,10 @@ class _Client:
                 one.too_late(now)
 
     def _tell_the_time(self) -> None:
-        """Say when each request is due, each at its own place within its share of a second.
+        """Schedule each request at a random offset within its time slot.
 
-        A loop's own timers know whole milliseconds only: those of the gateway and those of its
-        clients would then go off together, always, as they never do elsewhere.
+        Event loop timers have millisecond resolution, so the gateway's and the clients' timers
+        would otherwise always fire together, which does not happen in production.
         """
         loop, places = self._loop, random.Random(1)
         start = time.perf_counter()
@@ -316,13 +316,13 @@ class _Client:
     async def next_phase(self) -> dict[str, Any]:
         record, self.record = self.record, _Record()
         until = time.perf_counter() + _ANSWER_SECONDS + 2
-        while record.open and time.perf_counter() < until:  # noqa: ASYNC110 - every request ends it
+        while record.open and time.perf_counter() < until:  # noqa: ASYNC110 - every request eventually finishes
             await asyncio.sleep(0.005)
         return record.result()
 
 
 def prefer() -> None:
-    """Have the kernel run us first, as a machine of our own would: we measure, others work."""
+    """Raise this process's priority so that other work does not distort its measurements."""
     with contextlib.suppress(OSError):
         os.sched_setscheduler(0, os.SCHED_RR, os.sched_param(1))
         return

@@ -1,9 +1,9 @@
-"""A machine without a free local port: nobody else is to blame, and what is kept goes on (3.7).
+"""Checks that local port exhaustion is not blamed on others and spares open connections (3.7).
 
-`python -m tests.e2e.drills.ports`. Runs in a network namespace of its own, so it needs root. Takes
-all ports of `net.ipv4.ip_local_port_range` while requests go to hosts, a peer and the store. Fails
-when a host or peer is held responsible, a kept connection is not used, or it does not end with the
-shortage. Prints the figure last.
+`python -m tests.e2e.drills.ports` runs in its own network namespace and requires root. It occupies
+all of `net.ipv4.ip_local_port_range` while requests go to hosts, a peer and Redis. It fails if a
+host or peer is blamed, a pooled connection is not reused, or the errors outlast the shortage. It
+prints its result last.
 """
 
 from __future__ import annotations
@@ -32,12 +32,12 @@ from tests.support.servers import Valkey
 FIRST, PORTS = 61_000, 64
 IDLE = 1.0
 SKIPPED = 77
-"""Exit code where nothing could be tried."""
+"""The exit code when the drill cannot run."""
 _CLONE_NEWNET, _SIOCSIFFLAGS, _IFF_UP_RUNNING = 0x40000000, 0x8914, 0x41
 
 
 def enter_namespace() -> None:
-    """Move this process into a network of its own, with a loopback device. Raises OSError."""
+    """Move this process into a new network namespace with loopback. Raises OSError."""
     libc = ctypes.CDLL(None, use_errno=True)
     if libc.unshare(_CLONE_NEWNET):
         error = ctypes.get_errno()
@@ -47,7 +47,7 @@ def enter_namespace() -> None:
 
 
 def take_all_ports() -> list[socket.socket]:
-    """Leave no port for new connections; they are free again when these sockets are closed."""
+    """Occupy all ephemeral ports until the returned sockets are closed."""
     settings = Path("/proc/sys/net/ipv4/ip_local_port_range")
     settings.write_text(f"{FIRST} {FIRST + PORTS - 1}")
     taken = [socket.socket() for _ in range(PORTS)]
@@ -57,7 +57,7 @@ def take_all_ports() -> list[socket.socket]:
 
 
 def text_without_ipv6() -> str:
-    """What is taken for exhausted when there is no address to dial from, for the same error."""
+    """Return the diagnosis when there is no source address, which gives the same errno."""
     settings = Path("/proc/sys/net/ipv6/conf/all/disable_ipv6")
     if not settings.exists():
         return ""
@@ -68,7 +68,7 @@ def text_without_ipv6() -> str:
 
 
 class Observer:
-    """Asks a gateway's internal listener on a connection that it keeps."""
+    """Queries a gateway's internal listener over a persistent connection."""
 
     def __init__(self, gateway: Gateway) -> None:
         self._connection = http.client.HTTPConnection("127.0.0.1", gateway.internal_port)
@@ -76,7 +76,7 @@ class Observer:
         self.get("/readyz")
 
     def get(self, path: str) -> str:
-        """The body of an answer."""
+        """Return the response body for a path."""
         self._connection.request("GET", path, headers=self._fields)
         return self._connection.getresponse().read().decode()
 
@@ -92,7 +92,7 @@ class Observer:
 
 
 class Trial:
-    """Requests to one gateway on connections that were open before; `faults` are in lines."""
+    """Sends requests to one gateway over existing connections and records any failures."""
 
     def __init__(self, clusters: Federation, store: Valkey) -> None:
         self.faults: list[str] = []
@@ -105,19 +105,19 @@ class Trial:
         self.store = socket.create_connection(("127.0.0.1", store.port))
 
     def ask(self, owner: str, client: Downstream, method: str = "GET") -> Answer:
-        """One request for the app of a cluster."""
+        """Send one request to the app that a cluster owns."""
         head = f"{method} / HTTP/1.1\r\nHost: {self.hosts[owner].hostname}\r\n"
         client.send(f"{head}Content-Length: 0\r\n\r\n".encode())
         return client.answer(method)
 
     def expect(self, what: str, seen: Any, right: Any) -> None:
-        """Note what was seen, and whether it is right."""
+        """Record an observed value and whether it matches the expected value."""
         self.seen.append(f"{what}: {seen}")
         if seen != right:
             self.faults.append(f"{what}: {seen}, right is {right}")
 
     def run(self) -> None:
-        """Take the ports, look, and give them back."""
+        """Occupy the ports, run the checks, and release the ports."""
         for owner in self.apps:
             self.expect(f"before, {owner}", self.ask(owner, self.clients[0]).status, 200)
         self.expect("exhausted without IPv6", text_without_ipv6(), "")
@@ -141,7 +141,7 @@ class Trial:
         )
 
     def with_kept_connections(self) -> None:
-        """One connection to the host serves all who ask at once."""
+        """Check that one pooled connection to the host serves all concurrent requests."""
         statuses: list[int] = []
         threads = [
             threading.Thread(target=lambda c=client: statuses.append(self.ask("c1", c).status))
@@ -154,14 +154,14 @@ class Trial:
         self.expect("at once, on one kept connection", statuses, [200] * len(self.clients))
 
     def without_connections(self) -> None:
-        """No connection is left, and none can be opened."""
+        """Check the behavior when no connection exists and none can be opened."""
         for owner in self.apps:
             for method in ("GET", "POST") * 4:
                 answer = self.ask(owner, self.clients[0], method)
                 reason = json.loads(answer.body)["error"]["reason"]
                 self.expect(f"{method} to {owner}", (answer.status, reason), (503, "overloaded"))
         host = self.hosts["c1"]
-        host.publish()  # which has it verified
+        host.publish()  # triggers a verification
         time.sleep(2.5)
         observer = self.observer
         self.expect("the host", observer.state(host.host_id), "healthy")

@@ -1,7 +1,7 @@
-"""How soon the demo is READY: in a new folder, then again and again in the same one.
+"""Measures the time until the demo is READY, in a new directory and then on restarts.
 
-`python -m tests.e2e.drills.ready [--times 4]`. Prints the slowest; exit code 1 when that is too
-slow.
+`python -m tests.e2e.drills.ready [--times 4]` prints the slowest start and exits with 1 if it
+exceeds the limit.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ def main(argv: Sequence[str]) -> int:
             begun = time.monotonic()
             with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as demo:
                 assert demo.stdout is not None
-                assert "READY\n" in demo.stdout  # which reads as far as that
+                assert "READY\n" in demo.stdout  # reads the output up to that line
                 taken.append(time.monotonic() - begun)
                 demo.terminate()
     print(f"READY after {max(taken):.1f} s, the slowest of {len(taken)}")

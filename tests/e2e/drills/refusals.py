@@ -1,8 +1,8 @@
-"""Does how long a refusal takes tell what was wrong with the credential?
+"""Checks that the timing of a rejection does not reveal what was wrong with the credential.
 
-`python -m tests.e2e.drills.refusals [--rounds 2000]`: every kind of bad credential in turns, at a
-real gateway. Prints how far the medians of the kinds are apart; exit code 1 when the most distant
-one is further from the middle than `MOST_RATIO`.
+`python -m tests.e2e.drills.refusals [--rounds 2000]` sends each kind of invalid credential to a
+real gateway in rotation. It prints the spread of the median times, and exits with 1 if one differs
+from the overall median by more than `MAX_TIMING_RATIO`.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ PATH = "/api/v3/apps/none"
 
 
 def medians(port: int, rounds: int) -> dict[str, float]:
-    """Median seconds of a refusal, by the kind of credential; the kinds take turns."""
+    """Return the median rejection time in seconds for each kind of credential."""
     kinds = {kind: fields for kind, fields in issuing.forged().items() if len(fields) < 2}
     taken: dict[str, list[float]] = {kind: [] for kind in kinds}
     connection = http.client.HTTPConnection("127.0.0.1", port, timeout=10)

@@ -1,8 +1,7 @@
-"""Rules replaced 50 times a second under load at three gateways: `python -m
-tests.e2e.drills.replaced_rules`.
+"""Replaces rules 50 times per second on three gateways under load.
 
-Each version marks its responses in two places. Ends with how many had two versions, and how many
-requests failed.
+In `python -m tests.e2e.drills.replaced_rules`, each version of the rules tags its responses in two
+headers. The drill reports how many responses mixed two versions and how many requests failed.
 """
 
 from __future__ import annotations
@@ -22,7 +21,7 @@ SECONDS, PER_SECOND = 60, 50
 
 
 def rules(version: int) -> dict[str, Any]:
-    """Return rules whose number the app's plugin and the route's put into each response."""
+    """Return rules whose app plugin and route plugin both add the version to each response."""
 
     def mark(name: str) -> list[Any]:
         return [{"headers": {"response": {"set": {name: str(version)}}}}]
@@ -31,7 +30,7 @@ def rules(version: int) -> dict[str, Any]:
 
 
 def main(seconds: int = SECONDS) -> int:
-    """Return 1 if a response had two versions, or a request failed."""
+    """Return 1 if a response mixed two versions or a request failed."""
     found: Counter[str] = Counter()
     versions: set[str] = set()
     ended = threading.Event()
@@ -66,11 +65,11 @@ def main(seconds: int = SECONDS) -> int:
 
         def write(version: int) -> int:
             time.sleep(max(0.0, begun + version / PER_SECOND - time.monotonic()))
-            # 409: the other writers of this record have overtaken it.
+            # 409 means that a concurrent writer updated the record first.
             tries = (first.internal(f"{path}/rules", "PUT", rules(version))[0] for _ in range(20))
             return next((status for status in tries if status != 409), 409)
 
-        # Several, so that a slow answer does not lower the rate.
+        # Use several writers so that a slow response does not lower the rate.
         with ThreadPoolExecutor(4) as writers:
             statuses = Counter(writers.map(write, range(1, written + 1)))
         took = round(time.monotonic() - begun)

@@ -1,7 +1,8 @@
-"""An app whose answer the request chooses: `python -m tests.e2e.drills.reported_app PORT NAME`.
+"""A test app whose response is chosen by the request.
 
-`/wait?s=15` answers after so many seconds, `/early` sends a 103 first, `/field?Name:+value` answers
-with that field, all else with the request as JSON. Prints the target of each request as it begins.
+Run it with `python -m tests.e2e.drills.reported_app PORT NAME`. `/wait?s=15` responds after a
+delay, `/early` sends a 103 first, `/field?Name:+value` adds that response header, and any other
+path echoes the request as JSON. Each request target is printed on arrival.
 """
 
 import json
@@ -12,12 +13,11 @@ from urllib.parse import unquote_plus
 
 
 class Handler(BaseHTTPRequestHandler):
-    """Answers by what it is asked."""
+    """Chooses the response based on the request path."""
 
     protocol_version = "HTTP/1.1"
 
     def do_GET(self) -> None:
-        """Answer a read."""
         print(self.path, flush=True)
         path, _, query = self.path.partition("?")
         field = ""
@@ -33,7 +33,7 @@ class Handler(BaseHTTPRequestHandler):
         self.wfile.write((head + body).encode())
 
     def log_message(self, *_: object) -> None:
-        """Say nothing more."""
+        """Suppress the default request log."""
 
 
 if __name__ == "__main__":

@@ -1,8 +1,8 @@
-"""What people reported of systems of this kind, and what once broke this one, on a running demo.
+"""Reproduces bugs reported against similar systems, and past regressions, on a running demo.
 
-`python -m tests.e2e.drills.reports [NAME ...]`. Each report is tried with the input that showed it,
-and has one line: what was seen, and what is right where that is something else. Prints how many
-passed; exit code 1 when one has not.
+`python -m tests.e2e.drills.reports [NAME ...]` replays the input that triggered each bug and prints
+one line for it, with the actual and expected values if they differ. It prints how many checks
+passed and exits with 1 if any failed.
 """
 
 from __future__ import annotations
@@ -48,7 +48,7 @@ def ask(
     fields: Mapping[str, str] | None = None,
     source: str = "127.0.0.1",
 ) -> Answer:
-    """Ask for an app on a connection of its own, from one of the addresses of this machine."""
+    """Send a request to an app on a new connection from the given local address."""
     connection = http.client.HTTPConnection(
         beside.clusters[at]["http"], timeout=60, source_address=(source, 0)
     )
@@ -60,13 +60,13 @@ def ask(
 
 
 def told(answer: Answer) -> dict[str, str]:
-    """The fields that the app was sent, by lower-case names."""
+    """Return the headers that the app received, keyed by lowercase name."""
     return {name.lower(): value for name, value in json.loads(answer[2])["fields"]}
 
 
 @contextlib.contextmanager
 def hosts(beside: Beside, *clusters: str) -> Iterator[list[Program]]:
-    """Serve `live` by a host in each of these clusters, each with an app of its own."""
+    """Serve `live` from one host in each of these clusters, each with its own app process."""
     apps: list[Program] = []
     sidecars: list[Program] = []
     try:
@@ -84,7 +84,7 @@ def hosts(beside: Beside, *clusters: str) -> Iterator[list[Program]]:
 
 
 def counted(statuses: Iterator[int]) -> dict[int, int]:
-    """How many answers had which status."""
+    """Count the responses by status."""
     return dict(Counter(statuses))
 
 
@@ -92,14 +92,14 @@ def counted(statuses: Iterator[int]) -> dict[int, int]:
 
 
 def app_away(beside: Beside) -> tuple[object, object]:
-    """P01: one of two hosts has no app behind its sidecar; nobody is sent there."""
+    """P01: no requests go to a host whose app is down behind its sidecar."""
     with hosts(beside, OWNER, OWNER) as (_, away):
         away.end()
         return counted(ask(beside, "/")[0] for _ in range(100)), {200: 100}
 
 
 def app_away_in_a_crowd(beside: Beside) -> tuple[object, object]:
-    """P01b: who fails at once has the fewest requests, and must not draw the traffic."""
+    """P01b: a host that fails instantly has the fewest requests but must not attract traffic."""
     with hosts(beside, OWNER, OWNER) as (_, away), ThreadPoolExecutor(20) as crowd:
         away.end()
         statuses = crowd.map(lambda n: ask(beside, f"/wait?s=0.3&{n}")[0], range(200))
@@ -107,7 +107,7 @@ def app_away_in_a_crowd(beside: Beside) -> tuple[object, object]:
 
 
 def app_away_in_the_owner(beside: Beside) -> tuple[object, object]:
-    """P01c: the owner's only host has no app; another cluster answers reads, and is named."""
+    """P01c: if the owner's app is down, another cluster serves reads and identifies itself."""
     with hosts(beside, *beside.clusters) as apps:
         apps[list(beside.clusters).index(OWNER)].end()
         answers = [ask(beside, "/", at=cluster_id) for cluster_id in beside.clusters]
@@ -116,14 +116,14 @@ def app_away_in_the_owner(beside: Beside) -> tuple[object, object]:
 
 
 def slow_app(beside: Beside) -> tuple[object, object]:
-    """P02: a read of 15 s is waited for, and runs once, however many clusters there are."""
+    """P02: a 15 s read completes and runs only once, regardless of the number of clusters."""
     with hosts(beside, *beside.clusters) as apps:
         status = ask(beside, "/wait?s=15")[0]
         return (status, sum(app.printed().count("/wait") for app in apps)), (200, 1)
 
 
 def sticky(beside: Beside) -> tuple[object, object]:
-    """P03: a caller stays at one host, when the app's record says so."""
+    """P03: a caller stays on one host when the app is configured as sticky."""
     with hosts(beside, OWNER, OWNER):
         done = beside.smartgw("apps", "set", "live", "--sticky", "cookie")
         if done.returncode:
@@ -135,7 +135,7 @@ def sticky(beside: Beside) -> tuple[object, object]:
 
 
 def _names_met(beside: Beside) -> set[str]:
-    """The apps that one caller with a cookie jar meets in ten requests."""
+    """Return the app instances that one caller with a cookie jar reaches in ten requests."""
     cookie, met = "", set()
     for _ in range(10):
         _, headers, body = ask(beside, "/", fields={"Cookie": cookie} if cookie else {})
@@ -144,11 +144,11 @@ def _names_met(beside: Beside) -> set[str]:
     return met
 
 
-# ---- what a request says of itself ----
+# ---- client-supplied headers ----
 
 
 def lies(beside: Beside) -> tuple[object, object]:
-    """P04: what apps take from their proxy does not come from a client."""
+    """P04: clients cannot spoof the headers that apps trust from their proxy."""
     said = {
         "X-Forwarded-Port": "6666",
         "X-Forwarded-Prefix": "//evil.example",
@@ -162,7 +162,7 @@ def lies(beside: Beside) -> tuple[object, object]:
 
 
 def forwarded_alone(beside: Beside) -> tuple[object, object]:
-    """P05: a balancer that speaks the standard's field alone is believed."""
+    """P05: a load balancer that sends only the standard Forwarded header is trusted."""
     said = {"Forwarded": "for=203.0.113.7;proto=https"}
     names = ("x-forwarded-for", "x-forwarded-proto")
     right = ["203.0.113.7", "https"]
@@ -178,11 +178,11 @@ def forwarded_alone(beside: Beside) -> tuple[object, object]:
         return seen(), right
 
 
-# ---- answers ----
+# ---- responses ----
 
 
 def early_hints(beside: Beside) -> tuple[object, object]:
-    """P06: a client that takes 103 for the answer gets each answer to its own request."""
+    """P06: a client that treats 103 as final still gets the right response to each request."""
     with hosts(beside, OWNER):
         connection = http.client.HTTPConnection(beside.clusters[OWNER]["http"], timeout=30)
         seen = []
@@ -195,7 +195,7 @@ def early_hints(beside: Beside) -> tuple[object, object]:
 
 
 def exposed(beside: Beside) -> tuple[object, object]:
-    """P07: a page's script can read the fields that the app itself exposes."""
+    """P07: browser scripts can read the headers that the app itself exposes."""
     origin = "http://page.example"
     target = "/field?Access-Control-Expose-Headers:+Upload-Offset"
     with hosts(beside, OWNER):
@@ -215,7 +215,7 @@ def exposed(beside: Beside) -> tuple[object, object]:
 
 
 def unquoted_text(beside: Beside) -> tuple[object, object]:
-    """P08: a text with blanks is one string, or is refused with how to quote it."""
+    """P08: TXT data with spaces is one string, or is rejected with a hint about quoting."""
     text = "v=spf1 include:_spf.example.net ~all"
     beside.smartgw("zones", "create", "spf.example", "--nameserver", "ns1.example.net.")
     done = beside.smartgw("zones", "set", "spf.example", "@", "TXT", text)
@@ -226,7 +226,7 @@ def unquoted_text(beside: Beside) -> tuple[object, object]:
 
 
 def apex_without_a_dot(beside: Beside) -> tuple[object, object]:
-    """P09: a zone file as the largest DNS host writes it: its apex lacks the dot."""
+    """P09: a zone file whose apex lacks the trailing dot, as a major DNS provider exports it."""
     file = beside.folder / "example.org.zone"
     soa = "ns1.example.net. dns.example.net. 2045960243 10000 2400 604800 3600"
     file.write_text(
@@ -237,11 +237,11 @@ def apex_without_a_dot(beside: Beside) -> tuple[object, object]:
     return done.returncode == 0 or "dot" in done.stderr or done.stderr[-300:], True
 
 
-# ---- what once broke it ----
+# ---- regressions ----
 
 
 def long_work(beside: Beside) -> tuple[object, object]:
-    """Odd targets of 8 KiB cost the gateway at most 1 ms of CPU more than a plain one."""
+    """Unusual 8 KiB targets cost at most 1 ms more CPU time than a normal target."""
     marks = ("\u0315" * 2000 + "\u0316" * 2000).encode()
     targets = (
         marks + b"%2525252541",
@@ -256,7 +256,7 @@ def long_work(beside: Beside) -> tuple[object, object]:
 
 
 def _cost(cluster: Mapping[str, Any], target: bytes) -> float:
-    """Seconds of CPU that each of 100 requests in a row costs a gateway."""
+    """Return the gateway's CPU seconds per request over 100 consecutive requests."""
     pid, count = cluster["pids"]["gateway"][0], 100
     before = _cpu_seconds(pid)
     with socket.create_connection(_place(cluster["http"]), 60) as connection:
@@ -269,7 +269,7 @@ def _cost(cluster: Mapping[str, Any], target: bytes) -> float:
 
 
 def reset_clients(beside: Beside) -> tuple[object, object]:
-    """Clients that reset their connection are known by their address, and cost others nothing."""
+    """Clients that reset connections are logged by address and do not affect other clients."""
     at = next(one["id"] for one in beside.clusters.values() if one["id"] != _owner(beside, "shop"))
     log = beside.folder / "demo" / f"{at}-access.log"
     before = log.stat().st_size
@@ -302,14 +302,14 @@ def reset_clients(beside: Beside) -> tuple[object, object]:
 
 
 def off_the_list(beside: Beside) -> tuple[object, object]:
-    """A cluster that the directory drops still tells apps who its clients are."""
+    """A cluster that is removed from the directory still passes client addresses to apps."""
     owner = _owner(beside, "shop")
     at = next(cluster_id for cluster_id in beside.clusters if cluster_id != owner)
     path = beside.folder / "demo" / "clusters.json"
     good = path.read_text()
     listed = json.loads(good)
     listed["clusters"] = [one for one in listed["clusters"] if one["id"] != at]
-    ask(beside, "/echo", app="shop", at=at)  # so that a link is open
+    ask(beside, "/echo", app="shop", at=at)  # opens a peer connection
     _replace(path, json.dumps(listed))
     seen: Counter[str] = Counter()
     try:
@@ -326,7 +326,7 @@ def off_the_list(beside: Beside) -> tuple[object, object]:
 
 
 def planted_demo(beside: Beside) -> tuple[object, object]:
-    """The operator's token is not shown to an address that somebody else's demo.json names."""
+    """The operator token is not sent to an address from someone else's demo.json."""
     token = "production.service.token"
     with socket.create_server(("127.0.0.2", 0)) as server, tempfile.TemporaryDirectory() as folder:
         facts = {"clusters": [{"internal": f"127.0.0.2:{server.getsockname()[1]}"}]}
@@ -352,7 +352,7 @@ def planted_demo(beside: Beside) -> tuple[object, object]:
 
 
 def silent_internal(beside: Beside) -> tuple[object, object]:
-    """Connections to the internal listener that say nothing, or half a head, are closed in time."""
+    """Idle or incomplete connections to the internal listener time out."""
     closed = []
     for data in (b"", b"GET /healthz HTTP/1.1\r\nHost: "):
         connection = socket.create_connection(_place(beside.clusters[OWNER]["internal"]), 40)
@@ -371,7 +371,7 @@ def silent_internal(beside: Beside) -> tuple[object, object]:
 
 
 def unreadable_record(beside: Beside) -> tuple[object, object]:
-    """A record that no gateway can read is written over, and deleted."""
+    """An unreadable record can be overwritten and deleted."""
     done = []
     for app, action in (("spoilt-1", "set"), ("spoilt-2", "delete")):
         subject = f"$KV.smartgw.apps.{app.encode().hex()}"
@@ -387,7 +387,7 @@ def unreadable_record(beside: Beside) -> tuple[object, object]:
 
 
 def _tests(*names: str) -> Report:
-    """What needs a resolver in place of the machine's: tests that have one."""
+    """Return a check that runs existing tests, for cases that need a custom resolver."""
 
     def run(_: Beside) -> tuple[object, object]:
         command = [sys.executable, "-m", "pytest", "-q", "--no-header", *names]
@@ -453,7 +453,7 @@ REPORTS: Mapping[str, Report] = {
 
 
 def tried(beside: Beside, name: str) -> bool:
-    """Try one report, print its line, and return whether all was right."""
+    """Run one check, print its result, and return whether it passed."""
     report = REPORTS[name]
     sentence = (report.__doc__ or "").partition("\n")[0].partition(": ")
     what = sentence[2] or sentence[0]
@@ -468,7 +468,7 @@ def tried(beside: Beside, name: str) -> bool:
 
 
 def main(argv: Sequence[str]) -> int:
-    """Try the reports and print how many passed."""
+    """Run the checks and print how many passed."""
     parser = argparse.ArgumentParser("reports", description=(__doc__ or "").partition("\n")[0])
     parser.add_argument("names", nargs="*", metavar="NAME", help=f"of {', '.join(REPORTS)}")
     args = parser.parse_args(argv)

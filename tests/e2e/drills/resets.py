@@ -1,9 +1,10 @@
-"""Clients that reset their connection at every moment of an exchange, beside others (3.6, 6.1).
+"""Resets client connections at every stage of an exchange, next to normal clients (3.6, 6.1).
 
-`python -m tests.e2e.drills.resets [--seconds 30] [--seed 1]`. Two clusters own an app each and
-forward the other's; one counts callers in a Valkey, one in memory. 20 clients reset, 10 read and
-write. Fails when one of the ten lost an answer or had a write done twice, when a request was known
-by another address than its client's, or when a window is not exact. Prints the figure last.
+In `python -m tests.e2e.drills.resets [--seconds 30] [--seed 1]`, two clusters each own one app and
+forward the other. One counts callers in Valkey and the other in memory. 20 clients reset their
+connections while 10 read and write. The drill fails if a normal client loses a response, a write
+runs twice, a request is attributed to the wrong address, or a rate limit count is inexact. It
+prints its result last.
 """
 
 from __future__ import annotations
@@ -36,10 +37,10 @@ _RESET = struct.pack("ii", 1, 0)
 
 @dataclass(frozen=True, slots=True)
 class Moment:
-    """What a client says until it resets. After each part but the last it waits for an answer.
+    """The data that a client sends before resetting. It awaits a response between parts.
 
-    {plain}, {slow} and {stream} are targets with version and Host. `pause`: seconds between the
-    last part and the reset.
+    {plain}, {slow} and {stream} expand to a target, HTTP version and Host header. `pause` is the
+    delay in seconds between the last part and the reset.
     """
 
     parts: tuple[str, ...]
@@ -68,25 +69,25 @@ MOMENTS = {
 
 @dataclass
 class Drill:
-    """The clusters under test, and what hosts and clients saw."""
+    """The clusters under test and the observations of hosts and clients."""
 
     clusters: Federation
     owners: dict[str, str]
     rng: random.Random
     over: Callable[[Drill], bool]
-    """Whether the clients have done enough."""
+    """Returns whether the clients should stop."""
     begun: float = 0.0
     requests: int = 0
     answers: int = 0
     resets: Counter[str] = field(default_factory=Counter)
     writes: Counter[str] = field(default_factory=Counter)
-    """How often the write of each target was done."""
+    """The number of times each write was executed, by target."""
     lost: list[str] = field(default_factory=list)
     misnamed: list[str] = field(default_factory=list)
     inexact: list[str] = field(default_factory=list)
 
     def serve(self, connection: Connection, request: Request) -> None:
-        """Answer as a host: with the target, whose first part is the client's address."""
+        """Respond with the request target, which starts with the client's address."""
         target = request.raw_target.decode()
         if request.one("x-forwarded-for") != target.split("/")[1]:
             self.misnamed.append(f"{target}: told {request.one('x-forwarded-for')}")
@@ -107,12 +108,12 @@ class Drill:
     # ---- clients ----
 
     def target(self, client: str, app: str, kind: str) -> str:
-        """A new target of a client, with version and Host."""
+        """Return a unique target for a client, followed by the HTTP version and Host header."""
         self.requests += 1
         return f"/{client}/{self.requests}/{kind} HTTP/1.1\r\nHost: {self.clusters.hostname(app)}"
 
     async def connect(self, client: str, cluster: str = "") -> socket.socket:
-        """A connection from an address to the gateway of this or any cluster."""
+        """Connect from an address to the given cluster's gateway, or to a random one."""
         gateways = self.clusters.gateways
         at = gateways[cluster or self.rng.choice(list(gateways))].public
         sock = socket.socket()
@@ -122,7 +123,7 @@ class Drill:
         return sock
 
     async def reset(self, client: str) -> None:
-        """Reset one connection after the other, each at another moment."""
+        """Repeatedly open connections and reset each at a random stage."""
         while not self.over(self):
             name = self.rng.choice(list(MOMENTS))
             app = self.rng.choice(list(self.owners))
@@ -138,7 +139,7 @@ class Drill:
             self.resets[name] += 1
 
     async def work(self, client: str) -> None:
-        """Read and write, on connections that are kept for some requests and on new ones."""
+        """Send reads and writes on both reused and new connections."""
         used: Counter[str] = Counter()
         while not self.over(self):
             with await self.connect(client) as sock:
@@ -151,7 +152,7 @@ class Drill:
     async def ask(
         self, sock: socket.socket, method: str, client: str, app: str, remaining: int
     ) -> bool:
-        """Ask and look at the answer; False when there is none."""
+        """Send a request and check the response. Return False if there is none."""
         target = self.target(client, app, "plain")
         path = target.split()[0]
         try:
@@ -166,10 +167,10 @@ class Drill:
             self.inexact.append(f"{method} {path}: {remaining} are left, and not {answer!r}")
         return True
 
-    # ---- afterwards ----
+    # ---- final checks ----
 
     async def look_at_windows(self, clients: Sequence[str]) -> None:
-        """See that each client was charged for its own requests, by what the owner has logged."""
+        """Check against the owner's log that each client was charged for its own requests."""
         charged: Counter[tuple[str, str]] = Counter()
         for one in self.clusters.gateways:
             for line in (self.clusters.folder / f"{one}.log").read_text().splitlines():
@@ -185,12 +186,12 @@ class Drill:
                     await self.ask(sock, "GET", client, app, remaining)
 
     def idle(self) -> bool:
-        """Whether no gateway has a request under way."""
+        """Return whether all gateways have no requests in flight."""
         gateways = self.clusters.gateways.values()
         return not any(metrics(gateway)["smartgw_requests_in_flight"] for gateway in gateways)
 
     def errors(self) -> list[str]:
-        """What the gateways have logged of errors of their own."""
+        """Return the error lines from the gateways' logs."""
         logs = [gateway.log() for gateway in self.clusters.gateways.values()]
         return [line for log in logs for line in log.splitlines() if " ERROR " in line]
 
@@ -206,7 +207,7 @@ async def _say(sock: socket.socket, parts: Sequence[bytes]) -> None:
 
 
 async def _answer(sock: socket.socket, request: str, body: str) -> str:
-    """Send a request and return its answer, whose body is to be this one."""
+    """Send a request and return the response, which is expected to have the given body."""
     loop = asyncio.get_running_loop()
     await loop.sock_sendall(sock, request.encode())
     answer = ""
@@ -225,15 +226,16 @@ async def _load(drill: Drill) -> None:
     drill.begun = time.monotonic()
     await asyncio.gather(*map(drill.reset, resetting), *map(drill.work, working))
     await asyncio.to_thread(wait_until, drill.idle, what="the end of all requests")
-    await asyncio.sleep(0.5)  # the log is written five times as often
+    await asyncio.sleep(0.5)  # the log is flushed every 0.1 s
     await drill.look_at_windows([*resetting, *working])
 
 
 def run(folder: Path, over: Callable[[Drill], bool], seed: int = 1) -> Drill:
-    """Have all clients at two clusters until it is over."""
+    """Run all clients against two clusters until the stop condition holds."""
     ids = ("c1", "c2")
     with Valkey() as store:
-        # A busy machine must not make a check late: what is late one process counts alone.
+        # Use a long timeout, because a check that times out on a busy machine falls back to local
+        # counting.
         counters = {"c1": {"servers": [store.url], "timeout": 1}, "c2": {}}
         settings = {
             "rate_limits": {"requests": LIMIT, "window": 3600},

@@ -1,8 +1,8 @@
-"""What questions about the DNS over HTTP cost a gateway: `python -m tests.e2e.drills.resolve`.
+"""Measures the CPU cost of DNS queries over HTTP: `python -m tests.e2e.drills.resolve`.
 
-Asks a real gateway of one process on kept connections, with the credential of a session, singly, in
-batches of ten, and in wire format, and tells its CPU time a query, beside that of a call of the API
-that does nothing. Limits are counted as usual, and set so that none is reached.
+The drill queries a single-process gateway over keep-alive connections with a session token, using
+single queries, batches of ten, and wire format. It reports the CPU time per query, with a no-op API
+call as the baseline. Rate limits are counted as usual but set too high to be reached.
 """
 
 import argparse
@@ -27,11 +27,11 @@ from tests.support.state_stores import put
 
 QUERIES = 2_000
 MOST = 1_500.0
-"""Microseconds of CPU for a single query; more says that something is wrong."""
+"""The CPU limit for a single query, in microseconds. Exceeding it indicates a bug."""
 
 
 def cost(gateway: Gateway, requests: Sequence[bytes], each: int) -> float:
-    """Microseconds of the gateway's CPU for each of the queries that a request has."""
+    """Return the gateway's CPU microseconds per query."""
     with gateway.downstream() as client:
         before = cpu(gateway)
         for request in requests:
@@ -42,7 +42,7 @@ def cost(gateway: Gateway, requests: Sequence[bytes], each: int) -> float:
 
 
 def requests(kind: str, count: int) -> list[bytes]:
-    """So many requests of a kind, for names that were not asked for before."""
+    """Return `count` requests of one kind, for names that have not been queried before."""
     token = issuing.token("session", exp=int(time.time()) + 3600)
     head = f"Host: {issuing.API}\r\nAuthorization: Bearer {token}\r\n"
     made = []
@@ -66,7 +66,7 @@ def requests(kind: str, count: int) -> list[bytes]:
 
 
 def main(argv: Sequence[str]) -> int:
-    """Measure; 0 when a query costs no more than the bound."""
+    """Run the measurement and return 0 if the cost per query is within the limit."""
     parser = argparse.ArgumentParser("resolve", description=(__doc__ or "").partition(":")[0])
     parser.add_argument("--queries", type=int, default=QUERIES)
     args = parser.parse_args(argv)

@@ -1,9 +1,10 @@
-"""Too little memory, too few descriptors: does the gateway shed, keep what it carries, recover?
+"""Checks that a gateway short of memory or file descriptors sheds load and recovers.
 
-`python -m tests.e2e.drills.resource_limits [--short]`. Three gateways: `limits.memory_mib` of 300,
-300 MiB of address space (RLIMIT_AS), 256 descriptors. Each is filled with as many half-sent heads
-or idle connections as it takes, while traffic on kept connections goes on. Prints what happened;
-exit code 1 when one ended, logged without bound, refused without Retry-After, or did not recover.
+`python -m tests.e2e.drills.resource_limits [--short]` runs three gateways, limited by
+`limits.memory_mib` of 300, 300 MiB of address space (RLIMIT_AS), and 256 descriptors. Each is
+flooded with partial request heads or idle connections while normal traffic continues on existing
+connections. The drill exits with 1 if a gateway exits, logs excessively, rejects without
+Retry-After, or does not recover.
 """
 
 from __future__ import annotations
@@ -22,13 +23,13 @@ from tests.support.gateway import Cluster, Config, Gateway, wait_until
 MEMORY_MIB = 300
 DESCRIPTORS = 256
 _LOG_BYTES = 4_000
-"""That a gateway may say in all of it."""
+"""The maximum log output of a gateway during one case."""
 _NEVER = 1 << 30
 
 
 @dataclass(frozen=True, slots=True)
 class Case:
-    """`limit`: as prlimit(1) takes it; `count` connections say `half` and no more."""
+    """A prlimit(1) `limit`, and `count` connections that each send only a partial request."""
 
     name: str
     changes: Config
@@ -38,8 +39,8 @@ class Case:
 
 
 def cases(seconds: float) -> list[Case]:
-    """What there is too little of. Heads are given up after `seconds`."""
-    # Almost the longest head there may be, in lines of lawful length.
+    """Return the resource shortages to test. Request heads time out after `seconds`."""
+    # A head just under the size limit, with each line within the line limit.
     head = b"GET / HTTP/1.1\r\n" + (b"X-Filler: " + b"x" * 15_000 + b"\r\n") * 2
     deadlines = {"head": seconds}
     open_to_all = {"connections_per_address": 2_000}
@@ -69,7 +70,7 @@ def cases(seconds: float) -> list[Case]:
 
 
 class Limited(Gateway):
-    """A gateway under a limit of the system."""
+    """A gateway that runs under an operating system resource limit."""
 
     limit = ""
 
@@ -78,7 +79,7 @@ class Limited(Gateway):
 
 
 def run(case: Case, args: argparse.Namespace) -> tuple[str, list[str]]:
-    """Return what happened in one case, and what should not have."""
+    """Run one case and return a summary and its failures."""
     cluster = Cluster(enrolled=8)
     paced = many = None
     Limited.limit = case.limit
@@ -98,7 +99,7 @@ def run(case: Case, args: argparse.Namespace) -> tuple[str, list[str]]:
             shedding = paced.phase()
             shed, most = dict(many.answers), many.open
             many.close()
-            time.sleep(args.head + 2.0)  # whatever waits is given up
+            time.sleep(args.head + 2.0)  # let all pending requests time out
             paced.phase()
             wait_until(lambda: _serves(gateway, paced.hosts[0].hostname), 10, "an answer again")
             after = paced.during(2.0)
@@ -127,7 +128,7 @@ def run(case: Case, args: argparse.Namespace) -> tuple[str, list[str]]:
 
 
 def judge(case: Case, many: Many, shedding: Phase, after: Phase, said: int) -> list[str]:
-    """What was not as it must be."""
+    """Return the expectations that were violated."""
     faults = []
     if not many.answers["503"]:
         faults.append("nobody was shed")
@@ -143,7 +144,7 @@ def judge(case: Case, many: Many, shedding: Phase, after: Phase, said: int) -> l
 
 
 def _others(gateway: Gateway) -> int:
-    """Descriptors of what is no connection."""
+    """Return the number of file descriptors that are not connections."""
     now = metrics(gateway)
     connections = now["smartgw_connections"] + now["smartgw_upstream_connections"]
     return descriptors(gateway) - int(connections)
@@ -157,7 +158,7 @@ def _serves(gateway: Gateway, hostname: str) -> bool:
 
 
 def main(argv: Sequence[str]) -> int:
-    """Run the drill and print its figure."""
+    """Run the drill and print the result."""
     parser = argparse.ArgumentParser("scarce", description=(__doc__ or "").partition("\n")[0])
     parser.add_argument("--seconds", type=float, default=20.0, help="of attack in each case")
     parser.add_argument("--head", type=float, default=10.0, help="deadline of a head")
