@@ -26,7 +26,7 @@ def test_without_the_bus_reads_go_on_and_writes_are_refused(tmp_path: Path) -> N
         def age() -> int:
             return int(service.call("GET", f"/api/v3/apps/{host.app}").one("Age"))
 
-        wait_until(lambda: age() > 0, what="reads say how old they are")
+        wait_until(lambda: age() > 0, what="reads to report their age")
         answer = service.call("PUT", f"/api/v3/apps/{host.app}", {"limit": 80})
         assert (answer.status, reason(answer)) == (503, "state_unavailable")
         assert answer.one("Retry-After")

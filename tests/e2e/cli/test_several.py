@@ -52,7 +52,7 @@ def test_all_and_all_but_one(
             assert max(map(len, out.splitlines())) <= 80, out
             assert "\x1b" not in out
         os.kill(gone["pids"]["gateway"][0], signal.SIGKILL)
-        wait_until(lambda: not is_open(gone["internal"]), what="the gateway's end")
+        wait_until(lambda: not is_open(gone["internal"]), what="the gateway to stop")
         for words in ASKING:
             code, out, err = smartgw(words)
             named = f"cannot reach a gateway at {gone['internal']} (Connection refused)"

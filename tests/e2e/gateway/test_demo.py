@@ -134,7 +134,7 @@ def test_its_apps_can_be_suspended_and_stay_so(tmp_path: Path) -> None:
         return output
 
     def status(facts: dict[str, Any]) -> int:
-        wait_until(lambda: ask(facts, "/echo")[0] != 200, what="the suspension in force")
+        wait_until(lambda: ask(facts, "/echo")[0] != 200, what="the suspension to apply")
         return ask(facts, "/echo")[0]
 
     for again in (False, True):

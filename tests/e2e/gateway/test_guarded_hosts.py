@@ -113,7 +113,7 @@ def started(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Two]:
         made.tell("theirs")
         made.tell("knowing")
         for gateway in (made.theirs, made.knowing):
-            wait_until(partial(knows, gateway, IDS), what="the list of both in force")
+            wait_until(partial(knows, gateway, IDS), what="the full list to load")
         for host in made.hosts.values():
             host.start()
         yield made
@@ -125,7 +125,7 @@ def started(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Two]:
 def two(started: Two) -> Two:
     """Reset the clusters so that the c1 host and all gateways but `stale` know the owner."""
     started.tell("stale", BEFORE)
-    wait_until(partial(knows, started.stale, BEFORE), what="the stale list in force")
+    wait_until(partial(knows, started.stale, BEFORE), what="the stale list to load")
     wait_until(lambda: started.hosts["c1"].write().status == 421, what="the host has the list")
     started.done()
     return started

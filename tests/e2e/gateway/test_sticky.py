@@ -44,7 +44,7 @@ def register(gateways: list[Gateway], app: str, sticky: object) -> None:
     for gateway in gateways:
         wait_until(
             lambda gateway=gateway: explained(gateway, app)["policy"]["sticky"] == sticky,  # type: ignore[misc]
-            what="the record in force",
+            what="the record to apply",
         )
 
 

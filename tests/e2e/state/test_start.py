@@ -138,9 +138,9 @@ def test_a_bus_that_goes_away_before_all_was_heard(cluster: Cluster, tmp_path: P
     gateway = KeepingGateway(cluster, tmp_path / "state", discovery={"heartbeat_interval": 1.0})
     whole = 1.0
     gateway.spawn_and_wait()
-    wait_until(lambda: not gateway.says("bus: not connected"), what="on the bus")
+    wait_until(lambda: not gateway.says("bus: not connected"), what="NATS to connect")
     cluster.nats.kill()
-    wait_until(lambda: gateway.says("bus: not connected"), what="off the bus")
+    wait_until(lambda: gateway.says("bus: not connected"), what="NATS to disconnect")
     time.sleep(2 * whole + 1)
     assert gateway.says("table: waiting one heartbeat interval to discover hosts")
     assert gateway.ask(f"nobody.{BASE_DOMAIN}").status == 503
