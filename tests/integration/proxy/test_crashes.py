@@ -1,6 +1,6 @@
-"""Errors of the gateway's own code: who else feels them.
+"""Tests that an exception in the gateway's own code affects only one request.
 
-Two data paths in this process, and clients of which some raise in the middle of their exchange.
+Two data planes run in this process, and some clients raise in the middle of their exchange.
 """
 
 from __future__ import annotations
@@ -33,9 +33,7 @@ ANSWER = (b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n5\r\nfirst\r\n"
 
 
 class Client:
-    """A downstream (`smartgw.transport.exchange.Downstream`) and its address, which raise in the
-    method `raises`.
-    """
+    """A fake `Downstream` and client address that raises in the method named by `raises`."""
 
     def __init__(self, traffic: DataPlane, app: str, raises: str = "") -> None:
         self._path = traffic.local.proxy
@@ -58,7 +56,7 @@ class Client:
         self.exchange.request_done = True
 
     def begin(self) -> Client:
-        """Have the path take the request, as a connection does."""
+        """Submit the request to the proxy, as a connection would."""
         self._path.run(self.exchange, self._path.accept)
         return self
 
@@ -68,7 +66,7 @@ class Client:
 
     def forwarding(self, request: Any) -> tuple[str, list[bytes]]:
         self._call("forwarding")
-        # The second is no address: it is in the head of a forward that this raises.
+        # The second value is not an address, so building the forwarded request's head raises.
         lines = ForwardedHeaders("c1", ()).lines(self.peer, b"http", request.authority)
         return ("nobody" if self._raises == "head" else self.peer), lines
 
@@ -110,14 +108,16 @@ class Client:
 
 
 class Rig:
-    """Data paths of c1 and c2, which may open one connection to each host and peer, and two apps
-    of one host program: c1 owns `here`, c2 owns `there`.
+    """Data planes for c1 and c2, each limited to one connection per host and peer.
+
+    One host serves two apps, one owned by each cluster.
     """
 
     def __init__(self, folder: Path) -> None:
         self._sockets = [socket.create_server(("127.0.0.1", 0)) for _ in range(2)]
         for sock in self._sockets:
-            # A gateway's loop does so. Without it each answer in pieces takes 40 ms.
+            # The gateway's event loop sets this too. Without it, each multipart response takes 40
+            # ms.
             sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         ports = [sock.getsockname()[1] for sock in self._sockets]
         ids = ("c1", "c2")
@@ -153,7 +153,7 @@ class Rig:
         return data_plane(settings, sock)
 
     async def start(self, port: int) -> None:
-        """Serve with the host program at this port."""
+        """Start serving, with the host listening on `port`."""
         host = HostUpdate(
             host_id="h",
             address=f"http://127.0.0.1:{port}",
@@ -175,7 +175,7 @@ class Rig:
 
 
 class Host(asyncio.Protocol):
-    """Answers in two parts, so slowly that others wait for the connection."""
+    """Responds in two parts, slowly enough that other requests wait for the connection."""
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast("asyncio.Transport", transport)
@@ -189,7 +189,7 @@ class Host(asyncio.Protocol):
 
 @pytest.fixture
 async def rig(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Rig]:
-    # It would set this process's garbage collector for a gateway's sake.
+    # Otherwise the data plane would retune this process's garbage collector.
     monkeypatch.setattr("smartgw.base.os.memory.keep_for_traffic", lambda: None)
     made = Rig(tmp_path)
     server = await asyncio.get_running_loop().create_server(Host, "127.0.0.1", 0)
@@ -208,8 +208,9 @@ async def rig(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[
     ],
 )
 async def test_an_error_costs_one_request(rig: Rig, app: str, raises: str) -> None:
-    """3.6: whatever one request raises, and whenever, the others on the same connection get their
-    answers, and nothing stays taken: no connection, no place of the app, no count.
+    """3.6: whenever a request raises, the others on the same connection still get responses.
+
+    No connection, concurrency slot or counter is leaked.
     """
     app = getattr(rig, app)
     clients = [Client(rig.traffic, app, raises if n % 3 else "").begin() for n in range(60)]
@@ -219,7 +220,7 @@ async def test_an_error_costs_one_request(rig: Rig, app: str, raises: str) -> No
     good = clients[::3]
     assert [(client.status, client.got) for client in good] == [(200, b"first")] * len(good)
     assert all(client.exchange.over for client in clients)
-    # With one connection to each, one that was lost would leave nobody an answer.
+    # With one connection per upstream, a leaked connection would block all further requests.
     last = [Client(rig.traffic, app).begin() for _ in range(5)]
     async with asyncio.timeout(PATIENCE):
         for client in last:
@@ -231,7 +232,7 @@ async def test_an_error_costs_one_request(rig: Rig, app: str, raises: str) -> No
 
 
 async def test_who_fails_is_told(rig: Rig) -> None:
-    """3.6, 3.10: an error of ours is an answer of ours, with its reason, counted and logged."""
+    """3.6, 3.10: an internal error produces an error response and is counted and logged."""
     told: list[str] = []
     loop = asyncio.get_running_loop()
     loop.set_exception_handler(lambda _, context: told.append(str(context["exception"])))
@@ -245,5 +246,5 @@ async def test_who_fails_is_told(rig: Rig) -> None:
     assert rig.traffic.local.counters.gateway_errors[Reason.INTERNAL_ERROR] == 3
     assert len(told) == 3
     assert "'nobody'" in told[0]
-    # The peer that they would have gone to is not to blame.
+    # The peer that the requests would have gone to is not marked as failing.
     assert rig.traffic.local.proxy.router.failover.aside() == ()

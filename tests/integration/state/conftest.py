@@ -1,4 +1,4 @@
-"""What holds for the tests of the shared state."""
+"""Shared fixtures for the tests of the shared state."""
 
 from collections.abc import AsyncIterator
 
@@ -10,7 +10,7 @@ from tests.support.state_stores import Gateways
 
 @pytest.fixture(autouse=True)
 def patient_writes(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Let a write take as long as everything else here: the suite may share two cores."""
+    """Give writes the same generous timeout as other waits, because the machine may be busy."""
     monkeypatch.setattr("smartgw.state.store.LONGEST", PATIENCE)
 
 

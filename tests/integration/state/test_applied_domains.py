@@ -39,7 +39,7 @@ async def test_applying_a_verified_domain_again_stores_nothing(gateways: Gateway
 
 
 async def test_a_domain_moves_and_moves_back(gateways: Gateways) -> None:
-    """It stays verified in both directions, and `from` can stay in the file."""
+    """The domain stays verified in both directions, and `from` can stay in the file."""
     writes = await verified(gateways)
     moved = files(app="new", **{"from": "old"})
     assert await writes.apply("acme", moved) == OK
@@ -52,7 +52,7 @@ async def test_a_domain_moves_and_moves_back(gateways: Gateways) -> None:
 
 
 async def test_a_domain_cannot_be_taken(gateways: Gateways) -> None:
-    """Neither from a suspended app, nor from another tenant, who cannot tell which app has it."""
+    """A domain cannot be taken from a suspended app or another tenant, and its app stays hidden."""
     writes = await verified(gateways)
     for guess in ("old", "new", "missing"):
         theft = {"apps": {"thief": {}}, "domains": {DOMAIN: {"app": "thief", "from": guess}}}
@@ -69,7 +69,7 @@ async def test_a_domain_cannot_be_taken(gateways: Gateways) -> None:
 
 
 async def test_a_rollback_does_not_verify_a_domain(gateways: Gateways) -> None:
-    """The proof may be gone by then."""
+    """The proof may no longer exist at the time of the rollback."""
     writes = await verified(gateways)
     assert await writes.apply(OPERATOR, {"delete": [f"domains/old/{DOMAIN}"]}) == OK
     assert await writes.roll_back(OPERATOR, writes.desired.generation) == OK

@@ -1,4 +1,4 @@
-"""Changes of many records in a real bucket (contract 16.2)."""
+"""Tests for multi-record changes in a real bucket (contract 16.2)."""
 
 import asyncio
 import json
@@ -25,14 +25,14 @@ def limited(count: int, limit: int) -> StateChange:
 
 
 def watch_limits(gateway: OneGateway) -> list[list[int | None]]:
-    """Return a list that gets the limits of all apps in each state of a gateway."""
+    """Return a list that records the limits of all apps for each state that a gateway applies."""
     seen: list[list[int | None]] = []
     gateway.follow = lambda desired, _: seen.append([app.limit for app in desired.all_of(App)])
     return seen
 
 
 async def test_no_state_has_a_part_of_a_change(gateways: Gateways) -> None:
-    """16.2: with two writers, and while the whole bucket is read again and again."""
+    """16.2: this holds with two writers and during repeated full resyncs."""
     writers = await gateways.add(), await gateways.add()
     seen = watch_limits(await gateways.add(reconcile=0.01))
 
@@ -47,7 +47,7 @@ async def test_no_state_has_a_part_of_a_change(gateways: Gateways) -> None:
 
 
 async def test_the_largest_change(gateways: Gateways) -> None:
-    """16.2: 1,000 records and 8 MiB are stored, 1,001 are not, and the same again is no change."""
+    """16.2: 1,000 records and 8 MiB are accepted, 1,001 are not, and a repeat changes nothing."""
     store = (await gateways.add()).store
     large = change_of(*(RulesHead(f"app-{n}", b"x" * MOST_CONTENT) for n in range(200)))
     with pytest.raises(ChangeRefused, match="1,001"):
@@ -58,7 +58,7 @@ async def test_the_largest_change(gateways: Gateways) -> None:
 
 
 async def test_a_stream_of_writes_starves_no_change(gateways: Gateways) -> None:
-    """16.2: new apps need the bucket unchanged for longer than the others pause."""
+    """16.2: creating apps needs the bucket to be unchanged for longer than other writers pause."""
     one, other = (await gateways.add()).store, (await gateways.add()).store
     change, plans = limited(500, 1), []
 
@@ -76,7 +76,7 @@ async def test_a_stream_of_writes_starves_no_change(gateways: Gateways) -> None:
 
 
 async def test_names_move_within_a_change(gateways: Gateways) -> None:
-    """16.2, 3.3: two apps swap their labels; they cannot both have one."""
+    """16.2, 3.3: two apps can swap labels but cannot share one."""
     store = (await gateways.add()).store
 
     async def label(of_a: str, of_b: str) -> None:
@@ -92,7 +92,7 @@ async def test_names_move_within_a_change(gateways: Gateways) -> None:
 
 
 async def test_a_bucket_of_an_earlier_version(gateways: Gateways) -> None:
-    """16.2: the first change of many records allows batches."""
+    """16.2: the first multi-record change enables batches on the bucket."""
     subject, question = jetstream.create_question(BUCKET, 1)
     await gateways.ask(subject, {**json.loads(question), "allow_atomic": False})
     store = (await gateways.add()).store
@@ -100,7 +100,7 @@ async def test_a_bucket_of_an_earlier_version(gateways: Gateways) -> None:
 
 
 async def test_the_bucket_keeps_who_replaced_what(gateways: Gateways) -> None:
-    """16.17: also of a deletion, and whatever the note says."""
+    """16.17: this also holds for deletions and for any note text."""
     store = (await gateways.add()).store
     await store.commit(lambda _: limited(2, 1))
     note = "ü\r\nKV-Operation: DEL"
@@ -115,7 +115,7 @@ async def test_the_bucket_keeps_who_replaced_what(gateways: Gateways) -> None:
 
 
 async def test_the_generation_rises_with_a_restore(gateways: Gateways) -> None:
-    """16: a generation only rises, and is the same at all gateways."""
+    """16: the generation only increases and is the same on all gateways."""
     one, other = (await gateways.add()).store, (await gateways.add()).store
     await one.commit(lambda _: limited(2, 1))
     backup = await back_up(await gateways.client(), BUCKET)
@@ -129,7 +129,7 @@ async def test_the_generation_rises_with_a_restore(gateways: Gateways) -> None:
 async def test_a_deleted_record_does_not_return(
     gateways: Gateways, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """7.5: not even when the bucket forgets the deletion."""
+    """7.5: the record stays deleted even after the bucket drops its deletion marker."""
     monkeypatch.setattr(jetstream, "MARKER_SECONDS", 1)
     store = (await gateways.add()).store
     await store.write(register(app_id="a"))

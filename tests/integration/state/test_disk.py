@@ -1,4 +1,4 @@
-"""The folder of the snapshot: always a whole file, and never one that stops the gateway."""
+"""Tests that the snapshot file is always complete and never prevents a gateway from starting."""
 
 import errno
 import logging
@@ -24,13 +24,13 @@ HOSTS = [encode_host(replace(HOST, host_id=f"h{number}")) for number in range(3)
 
 
 def hosts_in(path: Path, seed: Path | None = None) -> HostsFolder:
-    """A folder for snapshots of hosts."""
+    """Return a directory for host snapshots."""
     return HostsFolder(path, "c1", seed)
 
 
 @pytest.fixture
 def folder(tmp_path: Path) -> HostsFolder:
-    """A folder with one snapshot of three hosts."""
+    """Return a directory with one snapshot of three hosts."""
     folder = hosts_in(tmp_path / "state")
     assert folder.load() is None
     folder.write(HOSTS, 1000.0)
@@ -39,7 +39,7 @@ def folder(tmp_path: Path) -> HostsFolder:
 
 
 def again(folder: HostsFolder) -> HostsFolder:
-    """The same folder after a restart."""
+    """Open the same directory again, as after a restart."""
     return hosts_in(folder.path)
 
 
@@ -48,7 +48,7 @@ def kept_aside(folder: HostsFolder) -> list[str]:
 
 
 def test_a_restart_finds_what_was_written(folder: HostsFolder) -> None:
-    """11.2: The last good snapshot survives a restart; generations rise over restarts."""
+    """11.2: the last good snapshot is loaded, and generations keep increasing across restarts."""
     fresh = again(folder)
     contents = fresh.load()
     assert contents is not None
@@ -64,7 +64,7 @@ def test_a_restart_finds_what_was_written(folder: HostsFolder) -> None:
 
 
 def test_an_identity_is_made(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
-    """9.5: Without a named identity the gateway makes one, for itself alone, and says so."""
+    """9.5: without a configured identity, the gateway generates a private one and logs that."""
     with caplog.at_level(logging.INFO):
         hosts_in(tmp_path / "state").load()
     seed = tmp_path / "state/identity.seed"
@@ -75,7 +75,7 @@ def test_an_identity_is_made(tmp_path: Path, caplog: pytest.LogCaptureFixture) -
 
 
 def test_a_named_identity_signs(tmp_path: Path) -> None:
-    """9.5: A named identity is used, and what another one signed is refused."""
+    """9.5: a snapshot that another identity signed is rejected."""
     named = hosts_in(tmp_path / "state", seed_file(tmp_path / "a.seed", "a"))
     named.write(HOSTS, 1000.0)
     named.close()
@@ -98,7 +98,7 @@ def test_a_named_identity_signs(tmp_path: Path) -> None:
 def test_a_refused_file_is_set_aside(
     folder: HostsFolder, caplog: pytest.LogCaptureFixture, spoil: object, fault: FileFault
 ) -> None:
-    """11.2: What is refused is set aside with its reason, and the next start is a clean one."""
+    """11.2: a rejected file is renamed with the reason, so that the next start is clean."""
     path = folder.path / "snapshot"
     path.write_bytes(spoil(path.read_bytes()))  # type: ignore[operator]
     fresh = again(folder)
@@ -115,7 +115,7 @@ def test_a_refused_file_is_set_aside(
 
 
 def test_an_older_one_put_back(folder: HostsFolder, caplog: pytest.LogCaptureFixture) -> None:
-    """11.2: An older snapshot that was put back is refused, and how to insist is said."""
+    """11.2: the log explains how to force the gateway to use the older snapshot."""
     old = (folder.path / "snapshot").read_bytes()
     folder.write(HOSTS, 2000.0)
     folder.close()
@@ -130,7 +130,7 @@ def test_an_older_one_put_back(folder: HostsFolder, caplog: pytest.LogCaptureFix
 
 
 def test_refused_files_are_bounded(folder: HostsFolder) -> None:
-    """11.2: A file that is refused again and again does not fill the disk."""
+    """11.2: repeatedly rejected files do not fill the disk."""
     for number in range(1, 13):
         (folder.path / "snapshot").write_bytes(b"%d" % number)
         assert again(folder).load() is None
@@ -138,7 +138,7 @@ def test_refused_files_are_bounded(folder: HostsFolder) -> None:
 
 
 def test_what_is_no_file(folder: HostsFolder) -> None:
-    """11.2: Whatever stands in the snapshot's place, the gateway starts."""
+    """11.2: the gateway starts whatever is at the snapshot's path."""
     path = folder.path / "snapshot"
     for make in (os.mkdir, os.mkfifo, lambda path: os.symlink("nowhere", path)):
         path.unlink(missing_ok=True)
@@ -152,7 +152,7 @@ def test_what_is_no_file(folder: HostsFolder) -> None:
 def test_a_failed_write_leaves_the_old_one(
     folder: HostsFolder, monkeypatch: pytest.MonkeyPatch, code: int
 ) -> None:
-    """11.2: A full or broken disk costs the new snapshot, never the old one."""
+    """11.2: a full or failing disk loses the new snapshot, never the previous one."""
 
     def fail(descriptor: int) -> None:
         raise OSError(code, os.strerror(code))
@@ -169,7 +169,7 @@ def test_a_failed_write_leaves_the_old_one(
 
 
 def test_one_process_writes(folder: HostsFolder) -> None:
-    """11.1, 11.2: In a handover the old generation writes to its end, then the new one, above."""
+    """11.1, 11.2: during a handover, the new process starts writing after the old one stops."""
     old, new = again(folder), again(folder)
     old.write(HOSTS, 2000.0)
     assert new.load() is not None
@@ -203,11 +203,11 @@ print("written", flush=True)
 while True:
     folder.write(HOSTS * 100, 1000.0)
 """
-"""Starts a writer for each byte that it reads, as a fork: the imports take a second."""
+"""Forks one writer for each byte that it reads, because the imports take a second."""
 
 
 def test_killed_while_it_writes(tmp_path: Path) -> None:
-    """11.2: Killed at any moment of a write, the next start finds a whole snapshot."""
+    """11.2: this holds wherever in the write the process is killed."""
     root = REPO
     generation = 0
     command, pipe = [sys.executable, "-c", WRITING, str(tmp_path / "s")], subprocess.PIPE
@@ -229,7 +229,7 @@ def test_killed_while_it_writes(tmp_path: Path) -> None:
 
 
 def test_not_written_by_others(folder: HostsFolder) -> None:
-    """11.2: A snapshot that somebody else signed is not used."""
+    """11.2: a snapshot with a foreign signature is not used."""
     data = encode(HOSTS, cluster="c1", generation=9, time=1, identity=identity_of("thief"))
     (folder.path / "snapshot").write_bytes(data)
     fresh = again(folder)

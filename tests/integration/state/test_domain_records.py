@@ -1,4 +1,4 @@
-"""Claims of domains in the shared state: their form, who holds a name, what is routed by them."""
+"""Tests for domain claims in the shared state: encoding, ownership and routing."""
 
 import dataclasses
 import json
@@ -28,7 +28,7 @@ SHOP = DomainClaim("shop.example.com", "shop", TOKEN, ClaimState.ACTIVE, True, 5
 
 
 def claim(domain: str, app_id: str, state: ClaimState = ClaimState.ACTIVE) -> DomainClaim:
-    """A claim of an app."""
+    """Build an app's claim to a domain."""
     return dataclasses.replace(SHOP, domain=domain, app_id=app_id, state=state)
 
 
@@ -58,7 +58,7 @@ claims = st.builds(
 
 @given(claims)
 def test_a_claim_is_read_as_it_was_written(record: DomainClaim) -> None:
-    """7.5: all gateways read a claim alike."""
+    """7.5: all gateways decode a claim identically."""
     assert decode(key_of(record), encode(record)) == record
 
 
@@ -80,19 +80,19 @@ def test_a_claim_is_read_as_it_was_written(record: DomainClaim) -> None:
     ],
 )
 def test_what_is_no_claim_is_left_alone(change: dict[str, object]) -> None:
-    """7.5: a record in another form is not read in part."""
+    """7.5: a record in an unknown format is never partially read."""
     members = json.loads(encode(SHOP)) | change
     with pytest.raises(Unreadable):
         decode(key_of(SHOP), json.dumps(members).encode())
 
 
 def test_people_are_told_which_domain() -> None:
-    """Control plane: a line about a record names what it is of."""
+    """Control plane: a message about a record says what the record refers to."""
     assert subject_of(domain_key("shop.example.com", "shop")) == "domain shop.example.com"
 
 
 class Routed:
-    """A table that is told of each change as a worker is."""
+    """A routing table that receives each change as a worker would."""
 
     def __init__(self) -> None:
         self.desired = Desired()
@@ -100,7 +100,7 @@ class Routed:
         self.revision = 0
 
     def write(self, record: Record | str) -> Snapshot:
-        """Store a record, or delete the one under a key; returns the table after it."""
+        """Store a record, or delete the record with this key, and return the resulting table."""
         self.revision += 1
         key, value = (record, None) if isinstance(record, str) else (key_of(record), encode(record))
         draft = Draft(self.desired)
@@ -111,7 +111,7 @@ class Routed:
         return self.table.publish()
 
     def app(self, hostname: str) -> str | None:
-        """Who is served a hostname."""
+        """Return the ID of the app that serves a hostname."""
         route = self.table.snapshot.lookup(hostname.encode())
         return None if route is None else route.app_id
 
@@ -135,7 +135,7 @@ def test_a_domain_is_served_while_its_claim_is_active() -> None:
 
 
 def test_a_wildcard_is_served_below_its_exact_names() -> None:
-    """7.2: `*.` stands for one more label, where nobody has that name itself."""
+    """7.2: `*.` matches one label, unless an app has that exact name."""
     routed = Routed()
     for app_id in ("shop", "blog"):
         routed.write(register(app_id=app_id))
@@ -150,7 +150,7 @@ def test_a_wildcard_is_served_below_its_exact_names() -> None:
 
 
 def test_a_base_domain_is_no_name_of_a_wildcard() -> None:
-    """3.3: the gateways' own names beat every app's."""
+    """3.3: the gateways' own hostnames take precedence over those of any app."""
     table = RoutingTable(["apps.example.com"], [])
     routed = Routed()
     routed.table = table
@@ -161,7 +161,7 @@ def test_a_base_domain_is_no_name_of_a_wildcard() -> None:
 
 
 def test_a_domain_goes_from_one_app_to_another() -> None:
-    """7.8: who had it has it no more, in whatever order a gateway hears of the two."""
+    """7.8: the previous app loses the domain, in whatever order a gateway sees the two records."""
     routed = Routed()
     for app_id in ("one", "two"):
         routed.write(register(app_id=app_id))
@@ -175,7 +175,7 @@ def test_a_domain_goes_from_one_app_to_another() -> None:
 
 
 async def test_a_name_has_one_holder_whoever_asked() -> None:
-    """7.8: domains and apps' hostnames are names of one table."""
+    """7.8: domains and app hostnames share one namespace."""
     async with Nats(jetstream=True) as server:
         gateways = Gateways(server)
         try:

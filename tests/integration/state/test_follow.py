@@ -1,4 +1,4 @@
-"""How a gateway keeps up with the bucket, whatever happens to it (smartgw/state/watcher.py)."""
+"""Tests that a gateway stays in sync with the bucket under failures (smartgw/state/watcher.py)."""
 
 import asyncio
 import json
@@ -21,7 +21,7 @@ STREAM = jetstream.stream(BUCKET)
 
 
 def lose(gateway: OneGateway, lost: set[int]) -> None:
-    """Have the next messages of the bucket with these numbers not arrive, as by a full queue."""
+    """Drop the upcoming bucket messages with these indexes, as a full queue would."""
     feeds = gateway.bus.queue.feeds
     feed = next(feed for subject, feed in feeds.items() if ".p." in subject)
     handler, numbers = feed.handler, iter(range(1_000_000))
@@ -35,7 +35,7 @@ def lose(gateway: OneGateway, lost: set[int]) -> None:
 
 
 async def test_a_message_that_does_not_arrive_is_noticed(gateways: Gateways) -> None:
-    """R16: gap detected, resync: within a moment, and whichever message it is."""
+    """R16: a gap is detected promptly and triggers a resync, whichever message is lost."""
     one, other = await gateways.add(), await gateways.add()
     lose(other, {0, 5, 6, 19})
     for number in range(20):
@@ -48,7 +48,7 @@ async def test_a_message_that_does_not_arrive_is_noticed(gateways: Gateways) -> 
 
 @pytest.mark.usefixtures("steady_bus")
 async def test_what_was_missed_all_the_same_heals_itself(gateways: Gateways) -> None:
-    """Control plane: periodic full reconciliation, so that a missed message heals itself."""
+    """Control plane: periodic full reconciliation recovers a missed message."""
     one, other = await gateways.add(), await gateways.add(reconcile=0.3)
     await fill(await gateways.client(), many(200, 1))
     await gateways.agree()
@@ -64,7 +64,7 @@ async def test_what_was_missed_all_the_same_heals_itself(gateways: Gateways) -> 
         await one.store.write(register(app_id=f"app-{number}", limit=7))
         await one.store.delete(app_key(f"app-{number + 100}"))
         await one.store.write(register(app_id=f"new-{number}"))
-    # Compared by what is in force: the last revision itself may be among the forgotten.
+    # Compare the applied state, because the last revision itself may have been dropped.
     await until(lambda: other.store.desired.digest == one.store.desired.digest)
     assert other.store.counters["missed_changes"] > 0
     assert other.store.counters["watch_gaps"] == 0
@@ -72,7 +72,7 @@ async def test_what_was_missed_all_the_same_heals_itself(gateways: Gateways) -> 
 
 @pytest.mark.usefixtures("steady_bus")
 async def test_reading_the_whole_changes_nothing(gateways: Gateways) -> None:
-    """R09: a full resync under load of changes: nothing appears, goes or moves for it."""
+    """R09: a full resync during writes adds, removes and moves nothing on its own."""
     one, other = await gateways.add(), await gateways.add(reconcile=0.1)
     await fill(await gateways.client(), many(200, 1))
     await gateways.agree()
@@ -93,7 +93,7 @@ async def test_reading_the_whole_changes_nothing(gateways: Gateways) -> None:
 
 
 async def test_its_consumers_are_taken_away(gateways: Gateways) -> None:
-    """R16: subscriptions live again, whoever ended them."""
+    """R16: subscriptions recover, whoever deleted them."""
     one, other = await gateways.add(), await gateways.add()
     await one.store.write(register(app_id="a"))
     names = (await gateways.ask(f"$JS.API.CONSUMER.NAMES.{STREAM}"))["consumers"]
@@ -106,7 +106,7 @@ async def test_its_consumers_are_taken_away(gateways: Gateways) -> None:
 
 
 async def test_the_bucket_is_emptied(gateways: Gateways) -> None:
-    """Control plane: a purge sends no message, and is in force with the next reading."""
+    """Control plane: a purge sends no message and takes effect at the next resync."""
     one = await gateways.add(reconcile=0.3)
     other = await gateways.add(reconcile=0.3)
     await fill(await gateways.client(), many(50, 1))
@@ -119,8 +119,9 @@ async def test_the_bucket_is_emptied(gateways: Gateways) -> None:
 
 
 async def test_a_lost_bucket_takes_nothing_with_it(gateways: Gateways) -> None:
-    """11.2: what is in force stays when the bucket is gone or new and empty; writes are refused,
-    so that the first of them does not stand for the whole.
+    """11.2: the applied state is kept when the bucket is deleted or recreated empty.
+
+    Writes are rejected, so that the first write does not become the entire state.
     """
     one, other = await gateways.add(), await gateways.add()
     await fill(await gateways.client(), many(50, 1))
@@ -143,9 +144,7 @@ async def test_a_lost_bucket_takes_nothing_with_it(gateways: Gateways) -> None:
 
 
 async def test_a_bucket_restored_from_a_backup_is_one_change(gateways: Gateways) -> None:
-    """Control plane: a bucket restored from a backup is taken in as one swap, also where that
-    turns revisions back.
-    """
+    """Control plane: a restore is applied as one swap, even if revisions go backward."""
     one, other = await gateways.add(), await gateways.add()
     await fill(await gateways.client(), many(500, 2))
     await one.store.write(register(app_id="kept", label="kept"))
@@ -169,7 +168,7 @@ async def test_a_bucket_restored_from_a_backup_is_one_change(gateways: Gateways)
 
 
 async def test_a_bucket_that_went_back_while_we_were_away(gateways: Gateways) -> None:
-    """Control plane: revisions that count anew are noticed though they have caught up."""
+    """Control plane: restarted revision numbers are detected even after they have caught up."""
     one = await gateways.add()
     await fill(await gateways.client(), many(20, 1))
     backup = await back_up(await gateways.client(), BUCKET)
@@ -187,7 +186,7 @@ async def test_a_bucket_that_went_back_while_we_were_away(gateways: Gateways) ->
 
 
 async def test_silence_is_noticed(gateways: Gateways) -> None:
-    """Control plane: reads say how old they are as soon as nothing is heard any more."""
+    """Control plane: reads report their staleness as soon as updates stop arriving."""
     gateway = await gateways.add()
     await gateway.store.write(register(app_id="a"))
     gateways.nats.freeze()
@@ -198,7 +197,7 @@ async def test_silence_is_noticed(gateways: Gateways) -> None:
 
 
 async def test_many_gateways_start_at_once(gateways: Gateways) -> None:
-    """Control plane: the bucket is made when it is missing, once, whoever is first."""
+    """Control plane: a missing bucket is created exactly once, by whichever gateway is first."""
     await asyncio.gather(*(gateways.add() for _ in range(5)))
     await gateways.all[3].store.write(register(app_id="a"))
     await gateways.agree()
@@ -208,7 +207,7 @@ async def test_many_gateways_start_at_once(gateways: Gateways) -> None:
 
 
 async def test_replicas_that_are_not_to_be_had(gateways: Gateways) -> None:
-    """Control plane: what the setting asks for and the bus cannot give is said."""
+    """Control plane: the gateway reports when NATS cannot provide the configured replicas."""
     gateway = await gateways.add(wait=False, replicas=3)
     await until(lambda: "replicas > 1 not supported" in gateway.store.fault)
     await gateways.add()
@@ -218,7 +217,7 @@ async def test_replicas_that_are_not_to_be_had(gateways: Gateways) -> None:
 
 @pytest.mark.parametrize("payload", [b"", b"[]", b"x", b"[" * 9999, b'{"error":{"err_code":"x"}}'])
 def test_what_is_no_answer(payload: bytes) -> None:
-    """R16: whatever comes in the place of an answer, it is refused."""
+    """R16: anything other than a valid JetStream reply is rejected."""
     with pytest.raises(JetStreamError):
         answer(payload)
 
@@ -227,13 +226,13 @@ def test_what_is_no_answer(payload: bytes) -> None:
     "reply", ["", "x", "$JS.ACK", "$JS.ACK.a.b.1.2.3.x.5", "a.b.c.d.e.f.1.2.3"]
 )
 def test_what_was_not_delivered_by_a_consumer(reply: str) -> None:
-    """R16: a message that anybody sent to our inbox is none of the bucket's."""
+    """R16: an arbitrary message sent to the inbox is not treated as a bucket update."""
     with pytest.raises(ValueError, match=r"not delivered|invalid literal"):
         place(reply)
 
 
 def test_where_a_message_stands() -> None:
-    """ADR-15: with a domain and an account, and without."""
+    """ADR-15: the subject is parsed both with and without a domain and account."""
     short = place("$JS.ACK.KV_x.gw-1.1.42.7.1796004708238585603.3")
     assert (short.consumer, short.revision, short.count, short.pending) == ("gw-1", 42, 7, 3)
     assert short == place("$JS.ACK.hub.acc.KV_x.gw-1.1.42.7.1796004708238585603.3.random")

@@ -257,7 +257,7 @@ PATHS = st.sampled_from(["put", "apply", "rollout", "started rollout"])
 
 
 def access_of(app: App | None, rules: bytes | None) -> set[tuple[str, ...]]:
-    """Return what a catalog asks of the hosts of its deployments."""
+    """Return the access that a catalog requires from the hosts of its deployments."""
     access: set[tuple[str, ...]] = set()
     if rules and (b"rewrite" in rules or b"strip_path" in rules):
         access.add(("rules", json.dumps(json.loads(rules), sort_keys=True)))
@@ -271,11 +271,11 @@ def access_of(app: App | None, rules: bytes | None) -> set[tuple[str, ...]]:
 
 
 class RandomWrites(RuleBasedStateMachine):
-    """Checks the invariants after every write, on both sides of all rollouts.
+    """Checks the invariants after every write, for both variants of all rollouts.
 
     Attributes:
-        granted: everything that the operator has asked to write into the catalog.
-        given: the enrolled apps that the operator has asked to give to a tenant.
+        granted: Everything that the operator has tried to write to the catalog.
+        assigned: The enrolled apps that the operator has tried to assign to a tenant.
     """
 
     buckets = itertools.count()

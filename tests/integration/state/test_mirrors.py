@@ -1,4 +1,4 @@
-"""A cluster with a NATS of its own, which mirrors the bucket of another (infra/nats)."""
+"""Tests for a cluster whose own NATS server mirrors another cluster's bucket (infra/nats)."""
 
 import pytest
 
@@ -11,7 +11,7 @@ from tests.support.state_stores import BUCKET, Gateways, until
 
 
 async def test_clusters_share_a_state_by_a_mirror() -> None:
-    """Control plane: several clusters share state over one NATS cluster or by mirrored buckets."""
+    """Control plane: clusters share state through one NATS cluster or through mirrored buckets."""
     leaf_port = free_port()
     hub, leaf = Nats(), Nats()
     for server, more in (
@@ -50,7 +50,7 @@ async def test_clusters_share_a_state_by_a_mirror() -> None:
         assert stored.revision == one.store.desired.revision
         with pytest.raises(NameTaken):
             await other.store.write(register(app_id="x", label="store"))
-        # Cut off, it goes on reading, and what it cannot store it refuses.
+        # When cut off from the hub, the gateway keeps serving reads and rejects writes.
         hub.kill()
         with pytest.raises(StateUnavailable):
             await other.store.write(register(app_id="y"))

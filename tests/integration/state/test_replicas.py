@@ -1,4 +1,4 @@
-"""The durable state on three nats-servers, of which one may fail at a time."""
+"""Tests for the state store on three NATS servers, of which one at a time may fail."""
 
 import asyncio
 import itertools
@@ -15,7 +15,7 @@ from tests.support.state_stores import BUCKET, Gateways, NatsCluster, OneGateway
 
 @pytest.fixture
 async def gateways() -> AsyncIterator[Gateways]:
-    """Three gateways, each of which prefers a server of its own."""
+    """Yield three gateways that each prefer a different server."""
     cluster = NatsCluster()
     gateways = Gateways(cluster.all[0])
     try:
@@ -36,7 +36,7 @@ def servers_of(gateways: Gateways) -> NatsCluster:
 
 
 class Writer:
-    """Writes one app after the other; `stored`: what was acknowledged, by app id the limit."""
+    """Writes apps continuously. `stored` maps each app ID to its last acknowledged limit."""
 
     def __init__(self, gateway: OneGateway, name: str) -> None:
         self.stored: dict[str, int] = {}
@@ -57,21 +57,19 @@ class Writer:
                 self.count += 1
 
     async def stop(self) -> None:
-        """End it in the middle of a write."""
+        """Cancel the writer in the middle of a write."""
         self._task.cancel()
         await asyncio.wait([self._task])
 
 
 async def written(writers: Sequence[Writer]) -> None:
-    """Wait until a good deal more was written."""
+    """Wait until 100 more writes have completed."""
     enough = sum(writer.count for writer in writers) + 100
     await until(lambda: sum(writer.count for writer in writers) >= enough)
 
 
 async def test_every_server_is_restarted_in_turn(gateways: Gateways) -> None:
-    """Control plane: after a restart of every bus node one by one nothing is lost; what cannot be
-    stored is refused.
-    """
+    """Control plane: a rolling NATS restart loses nothing, and failed writes are rejected."""
     cluster = servers_of(gateways)
     info = await gateways.ask(jetstream.bucket_question(BUCKET))
     assert info["config"]["num_replicas"] == 3
@@ -90,13 +88,13 @@ async def test_every_server_is_restarted_in_turn(gateways: Gateways) -> None:
     for app_id, limit in stored.items():
         app = get_app(desired, app_id)
         assert app is not None
-        # A write that was refused as unavailable may have been stored all the same, after it.
+        # A later write that was rejected as unavailable may still have been stored.
         assert app.limit is not None
         assert app.limit >= limit
 
 
 async def test_names_are_given_once_whoever_leads(gateways: Gateways) -> None:
-    """5: one label, one app, with gateways on different servers of the bus."""
+    """5: a label belongs to one app, even when gateways use different NATS servers."""
     writes = [
         gateways.all[n % 3].store.write(register(app_id=f"app-{n}", label=f"label-{n % 10}"))
         for n in range(90)
@@ -108,8 +106,9 @@ async def test_names_are_given_once_whoever_leads(gateways: Gateways) -> None:
 
 
 async def test_conflicts_among_several_servers_are_conflicts(gateways: Gateways) -> None:
-    """Control plane: each of many conflicting writes is applied in full or refused as a conflict,
-    also while the write before it is still on its way from one NATS server to the others.
+    """Control plane: each conflicting write is fully applied or rejected as a conflict.
+
+    This holds even while the previous write is still being replicated.
     """
 
     async def change(number: int) -> None:
@@ -126,7 +125,7 @@ async def test_conflicts_among_several_servers_are_conflicts(gateways: Gateways)
 
 
 async def test_without_a_majority_nothing_is_written(gateways: Gateways) -> None:
-    """Control plane: a write that cannot be stored is refused with 503, never half done."""
+    """Control plane: a write that cannot be stored gets 503 and is never partially applied."""
     cluster = servers_of(gateways)
     gateway = gateways.all[0]
     first = await gateway.store.write(register(app_id="shop"))
@@ -142,7 +141,7 @@ async def test_without_a_majority_nothing_is_written(gateways: Gateways) -> None
     await gateways.agree()
     stored = gateway.store.desired.stored(app_key("shop"))
     assert stored is not None
-    # Refused is refused, or it came later: then whoever asks again is told.
+    # The rejected write may have been stored late, in which case a retry gets a conflict.
     if stored.revision != first.revision:
         with pytest.raises(Conflict) as refused:
             await gateways.all[1].store.write(register(app_id="shop", limit=6), first.revision)

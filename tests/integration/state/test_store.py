@@ -1,4 +1,4 @@
-"""The durable state over a real nats-server with JetStream (smartgw/state/store.py)."""
+"""Tests for the state store on a real NATS server with JetStream (smartgw/state/store.py)."""
 
 import asyncio
 
@@ -24,7 +24,7 @@ KEY = Identity.from_seed(bytes(32)).public_key
 
 
 async def test_a_write_at_one_gateway_is_in_force_at_all(gateways: Gateways) -> None:
-    """7.5: a mapping made at any gateway serves at all of them within 2 s."""
+    """7.5: a mapping that is created on any gateway is served by all of them within 2 s."""
     one, other = await gateways.add(), await gateways.add()
     stored = await one.store.write(SHOP)
     assert one.store.desired.stored(app_key("shop")) == stored
@@ -46,7 +46,7 @@ async def test_a_write_at_one_gateway_is_in_force_at_all(gateways: Gateways) -> 
 
 
 async def test_a_write_is_for_the_revision_that_it_saw(gateways: Gateways) -> None:
-    """10.3: If-Match; a conflict carries the revision that there is."""
+    """10.3: a failed If-Match raises a conflict that carries the current revision."""
     one, other = await gateways.add(), await gateways.add()
     first = await one.store.write(SHOP, 0)
     with pytest.raises(Conflict) as refused:
@@ -60,19 +60,19 @@ async def test_a_write_is_for_the_revision_that_it_saw(gateways: Gateways) -> No
         assert refused.value.revision == second.revision
         with pytest.raises(Conflict):
             await stale.store.delete(app_key("shop"), first.revision)
-    # The same again changes nothing, and is no conflict.
+    # Writing the same record again changes nothing and is not a conflict.
     assert await one.store.write(register(app_id="shop", limit=5)) == second
     assert await one.store.delete(app_key("shop"), second.revision) == second
     assert await other.store.delete(app_key("shop")) is None
     with pytest.raises(Conflict) as refused:
         await one.store.write(SHOP, second.revision)
     assert refused.value.revision == 0
-    # What was deleted can be made anew.
+    # A deleted record can be recreated.
     assert (await other.store.write(SHOP, 0)).revision > second.revision
 
 
 async def test_what_was_deleted_long_ago_was_not_missed(gateways: Gateways) -> None:
-    """Control plane: only a change that did not come is told as one that was missed."""
+    """Control plane: only a change that was never delivered is reported as missed."""
     gateway = await gateways.add(reconcile=0.2)
     await gateway.store.write(SHOP)
     await gateway.store.delete(app_key("shop"))
@@ -82,7 +82,7 @@ async def test_what_was_deleted_long_ago_was_not_missed(gateways: Gateways) -> N
 
 
 async def test_one_label_one_app(gateways: Gateways) -> None:
-    """3.3, 5: a name is one app's; a conflict carries the holder, the gateway's own have none."""
+    """3.3, 5: a conflict names the app that has the name, unless the gateway reserves it."""
     one, other = await gateways.add(), await gateways.add()
     await one.store.write(SHOP)
     for record, name, holder in (
@@ -117,7 +117,7 @@ async def test_one_label_one_app(gateways: Gateways) -> None:
 
 @pytest.mark.usefixtures("steady_bus")
 async def test_of_many_that_want_one_name_one_gets_it(gateways: Gateways) -> None:
-    """5: one label, one app, whoever asks where and at the same time."""
+    """5: a label belongs to one app, even with concurrent writes on several gateways."""
     for _ in range(3):
         await gateways.add()
     stores = [gateway.store for gateway in gateways.all]
@@ -137,7 +137,7 @@ async def test_of_many_that_want_one_name_one_gets_it(gateways: Gateways) -> Non
 
 @pytest.mark.usefixtures("steady_bus")
 async def test_a_thousand_conflicting_writes(gateways: Gateways) -> None:
-    """Control plane: each is applied in full or refused; all gateways end with the same state."""
+    """Control plane: each write is fully applied or rejected, and all gateways converge."""
     for _ in range(3):
         await gateways.add()
     stores = [gateway.store for gateway in gateways.all]
@@ -156,7 +156,7 @@ async def test_a_thousand_conflicting_writes(gateways: Gateways) -> None:
     for written in stored:
         for store in stores:
             assert store.desired.stored(app_key(written.record.app_id)) == written  # type: ignore[attr-defined]
-    # Without a revision the last one wins, and none is lost half way.
+    # Without a revision, the last write wins and none is partially applied.
     writes = [
         stores[number % 3].write(register(app_id=f"app-{number % 10}", limit=number + 1))
         for number in range(300)
@@ -168,7 +168,7 @@ async def test_a_thousand_conflicting_writes(gateways: Gateways) -> None:
 
 @pytest.mark.usefixtures("steady_bus")
 async def test_a_burst_is_one_change(gateways: Gateways) -> None:
-    """Control plane: a burst of 3,000 changes is taken in as a few swaps, not 3,000."""
+    """Control plane: a burst of 3,000 changes is applied in a few swaps."""
     gateway = await gateways.add()
     await fill(await gateways.client(), many(3_000, 1))
     await until(lambda: len(gateway.store.desired.records) == 3_000)
@@ -179,7 +179,7 @@ async def test_a_burst_is_one_change(gateways: Gateways) -> None:
 
 
 async def test_what_cannot_be_read_is_kept_as_it_is(gateways: Gateways) -> None:
-    """Control plane: a record that this version cannot read is skipped, never a crash."""
+    """Control plane: a record that this version cannot read is skipped without a crash."""
     gateway = await gateways.add()
     await gateway.store.write(SHOP)
     await gateways.put(app_key("new"), b'{"v":%d,"label":"mine"}' % (VERSION + 1))
@@ -194,11 +194,11 @@ async def test_what_cannot_be_read_is_kept_as_it_is(gateways: Gateways) -> None:
         await gateway.store.write(register(app_id="new"))
     with pytest.raises(Conflict):
         await gateway.store.delete(app_key("new"))
-    # It may have any name, so none is given away; what claims none is stored.
+    # The unreadable record could claim any name, so only records that claim none are stored.
     with pytest.raises(StateUnavailable, match="upgrade"):
         await gateway.store.write(register(app_id="other"))
     await gateway.store.write(register(app_id="shop", state="suspended"))
-    # What is broken may be replaced, and deleted.
+    # A corrupt record can be replaced or deleted.
     other = await gateways.add()
     assert await other.store.delete(app_key("bad")) is None
     await until(lambda: gateway.store.desired.skipped == 3)
@@ -209,7 +209,7 @@ async def test_what_cannot_be_read_is_kept_as_it_is(gateways: Gateways) -> None:
 
 
 async def test_two_records_that_contradict_each_other(gateways: Gateways) -> None:
-    """5: one label, one app, also where records were put into the bucket by hand."""
+    """5: a label belongs to one app, even if records were written to the bucket manually."""
     one, other = await gateways.add(), await gateways.add()
     await one.store.write(SHOP)
     twin = register(app_id="twin", label="shop", hostnames=["www.shop.example", "twin.example"])
@@ -218,7 +218,7 @@ async def test_two_records_that_contradict_each_other(gateways: Gateways) -> Non
     await gateways.agree()
     assert app_names(one.store.desired, twin) == (None, ("twin.example",))
     assert "2 names are claimed by more than one app" in faults_told(one.store.faults())[0]
-    # Neither is written again while it claims what the other does: the holder would change.
+    # Neither record can be rewritten while it claims the shared name, as its owner would change.
     for record, holder in ((register(app_id="shop", limit=1), "twin"), (twin, "shop")):
         changed = register(app_id=record.app_id, label="shop", limit=2)
         with pytest.raises(NameTaken) as refused:
@@ -229,7 +229,7 @@ async def test_two_records_that_contradict_each_other(gateways: Gateways) -> Non
 
 
 async def test_the_bus_is_away(gateways: Gateways) -> None:
-    """Control plane: the bus down: reads go on and say how old they are, writes are 503."""
+    """Control plane: while NATS is down, reads report their staleness and writes get 503."""
     gateway = await gateways.add()
     await gateway.store.write(SHOP)
     gateways.nats.kill()
@@ -253,7 +253,7 @@ async def test_the_bus_is_away(gateways: Gateways) -> None:
 async def test_what_was_written_while_we_were_away(
     gateways: Gateways, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Control plane: after a restart of every gateway and bus nothing is lost."""
+    """Control plane: nothing is lost when all gateways and NATS restart."""
     monkeypatch.setattr("smartgw.state.view.MOST", PATIENCE)  # however slowly it catches up
     one, other = await gateways.add(), await gateways.add()
     await one.store.write(SHOP)
@@ -273,7 +273,7 @@ async def test_what_was_written_while_we_were_away(
 
 
 async def test_a_frozen_bus_refuses_writes_in_time(gateways: Gateways) -> None:
-    """Control plane: a write that cannot be stored is refused with 503, never half done."""
+    """Control plane: a write that cannot be stored gets 503 and is never partially applied."""
     gateway = await gateways.add()
     await gateway.store.write(SHOP)
     gateways.nats.freeze()
@@ -289,7 +289,7 @@ async def test_a_frozen_bus_refuses_writes_in_time(gateways: Gateways) -> None:
 async def test_whether_it_may_be_stored_is_told(
     gateways: Gateways, monkeypatch: pytest.MonkeyPatch, way: str
 ) -> None:
-    """10.3: what has left may be stored, until an answer says that it is not."""
+    """10.3: a write that was sent may have been stored, unless a reply says otherwise."""
     gateway = await gateways.add()
     await gateway.store.write(SHOP)
     monkeypatch.setattr("smartgw.state.store.LONGEST", 0.2 if way == "no time" else 8.0)
@@ -319,7 +319,7 @@ async def test_whether_it_may_be_stored_is_told(
 
 
 async def test_jetstream_is_not_there() -> None:
-    """Control plane: without JetStream it says so, and refuses writes."""
+    """Control plane: without JetStream, the store reports the problem and rejects writes."""
     async with Nats() as server:
         gateways = Gateways(server)
         gateway = await gateways.add(wait=False)
@@ -334,7 +334,7 @@ async def test_jetstream_is_not_there() -> None:
 
 
 async def test_the_state_of_an_app_reaches_its_policy(gateways: Gateways) -> None:
-    """3.4: suspended and retired are known at every gateway."""
+    """3.4: every gateway learns that an app is suspended or retired."""
     gateway = await gateways.add()
     await gateway.store.write(register(app_id="shop", state="retired"))
     app = get_app(gateway.store.desired, "shop")

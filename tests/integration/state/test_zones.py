@@ -1,4 +1,4 @@
-"""Zones in the store and in force, over a real nats-server (smartgw/state/zone*.py)."""
+"""Tests for storing and applying zones on a real NATS server (smartgw/state/zone*.py)."""
 
 import asyncio
 import random
@@ -35,7 +35,7 @@ async def bus() -> AsyncIterator[Nats]:
 
 @pytest.fixture
 async def pair(bus: Nats, steady_bus: None) -> AsyncIterator[list[ZoneGateway]]:
-    """Two gateways that share its bucket."""
+    """Yield two gateways that share one bucket."""
     gateways = await start(bus)
     try:
         yield gateways
@@ -45,23 +45,23 @@ async def pair(bus: Nats, steady_bus: None) -> AsyncIterator[list[ZoneGateway]]:
 
 
 def address(number: int, name: str = "www.z.") -> Change:
-    """An A record set."""
+    """Return a change that sets an A record."""
     return Change(wire(name), 1, RRset(1, 300, (number.to_bytes(4, "big"),)))
 
 
 def large(names: int) -> list[Change]:
-    """So many names."""
+    """Return changes that create `names` names."""
     return [address(number, f"h{number}.z.") for number in range(names)]
 
 
 @cache
 def large_zone(text: str = "") -> Zone:
-    """A zone of eight parts, with these records too."""
+    """Return a zone of eight parts that also contains the records in `text`."""
     return apply(zone(text), large(4_000))
 
 
 async def test_a_change_is_in_force_at_another_gateway(pair: list[ZoneGateway]) -> None:
-    """8.4, 8.6: watchers bring changes into force everywhere within 2 s, with a higher serial."""
+    """8.4, 8.6: every gateway applies a change within 2 s, with a higher serial."""
     one, other = pair
     await one.writer.put(None, zone("www A 192.0.2.1\n"))
     assert one.ask("www.z. A") == "NOERROR | AA | www.z. A 192.0.2.1"
@@ -78,7 +78,7 @@ async def test_a_change_is_in_force_at_another_gateway(pair: list[ZoneGateway]) 
 async def test_of_two_changes_to_one_version_the_second_is_refused(
     pair: list[ZoneGateway],
 ) -> None:
-    """10.3: no change is lost to one that was made at the same moment."""
+    """10.3: a concurrent change never silently overwrites another."""
     one, other = pair
     await one.writer.put(None, zone(""))
     await until(lambda: other.zones.version(ORIGIN) is not None)
@@ -93,7 +93,7 @@ async def test_of_two_changes_to_one_version_the_second_is_refused(
 
 
 async def test_a_large_zone_changes_in_parts(pair: list[ZoneGateway]) -> None:
-    """8.6: many write into a large zone at once; no change is lost, and no part left behind."""
+    """8.6: concurrent writes to a large zone lose no change and leave no orphaned part."""
     one, other = pair
     first = large_zone()
     await one.writer.put(None, first)
@@ -116,7 +116,7 @@ async def test_a_large_zone_changes_in_parts(pair: list[ZoneGateway]) -> None:
     assert final.zone.serial == first.serial + 16
     assert refused > 0
     await same(pair, final.zone)
-    # Made by 16 changes, and as another gateway makes it that starts now.
+    # The zone built by 16 changes equals the one that a newly started gateway loads.
     contents = pack(final.zone)
     assert contents.size == final.record.size
     await until(lambda: _parts(one) == final.record.parts == _parts(other))
@@ -129,7 +129,7 @@ async def test_a_large_zone_changes_in_parts(pair: list[ZoneGateway]) -> None:
 
 
 async def _heard(gateways: list[ZoneGateway], revision: int) -> None:
-    """Wait until all have heard of what was written at a revision."""
+    """Wait until all gateways have seen a revision."""
     await until(lambda: all(one.store.desired.revision >= revision for one in gateways))
 
 
@@ -139,7 +139,7 @@ def _parts(gateway: ZoneGateway) -> set[str]:
 
 
 async def test_a_zone_comes_into_force_when_all_of_it_is_there(pair: list[ZoneGateway]) -> None:
-    """8.6: nobody is answered from half a zone: the version before stays in force."""
+    """8.6: a partial zone is never served, and the previous version stays active."""
     one, other = pair
     await one.writer.put(None, zone("www A 192.0.2.1\n"))
     await until(lambda: other.zones.version(ORIGIN) is not None)
@@ -167,7 +167,7 @@ async def test_a_zone_comes_into_force_when_all_of_it_is_there(pair: list[ZoneGa
 async def test_what_cannot_be_read_leaves_the_version_before_in_force(
     bus: Nats, pair: list[ZoneGateway]
 ) -> None:
-    """7.5: a record of a later version, or a broken one, is skipped and counted."""
+    """7.5: a corrupt record or one in a newer format is skipped and counted."""
     one, other = pair
     await one.writer.put(None, zone("www A 192.0.2.1\n"))
     await until(lambda: other.zones.version(ORIGIN) is not None)
@@ -189,7 +189,7 @@ async def test_what_cannot_be_read_leaves_the_version_before_in_force(
 
 
 async def test_a_part_that_was_spoilt_is_written_anew(bus: Nats, pair: list[ZoneGateway]) -> None:
-    """8.6: the next change of a zone stores what of it cannot be read any more, too."""
+    """8.6: the next change to a zone also rewrites its unreadable parts."""
     one, other = pair
     made = large_zone("www A 192.0.2.1\n")
     await one.writer.put(None, made)
@@ -209,7 +209,7 @@ async def test_a_part_that_was_spoilt_is_written_anew(bus: Nats, pair: list[Zone
 async def test_writes_without_the_bus_are_refused_and_what_is_in_force_stays(
     bus: Nats, pair: list[ZoneGateway], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """7.5, 11.2: a change is stored or refused; answers go on."""
+    """7.5, 11.2: a change is either stored or rejected, and queries are still answered."""
     one, _ = pair
     await one.writer.put(None, large_zone("www A 192.0.2.1\n"))
     monkeypatch.setattr("smartgw.state.store.ANSWER_TIMEOUT", 0.2)
@@ -223,7 +223,7 @@ async def test_writes_without_the_bus_are_refused_and_what_is_in_force_stays(
 async def test_what_a_killed_writer_left_goes_with_a_later_change(
     pair: list[ZoneGateway], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """8.6: parts that no zone names do not stay for ever."""
+    """8.6: parts that no zone refers to are eventually deleted."""
     one, other = pair
     made = large_zone()
     await one.writer.put(None, made)
@@ -242,7 +242,7 @@ async def test_what_a_killed_writer_left_goes_with_a_later_change(
 async def test_unused_parts_go_when_the_store_is_back(
     pair: list[ZoneGateway], monkeypatch: pytest.MonkeyPatch, restored: bool
 ) -> None:
-    """8.6, 8.11: a deletion that fails is tried again, but not of parts that a backup needs."""
+    """8.6, 8.11: a failed deletion is retried, except for parts that a restored backup needs."""
     one, other = pair
     await one.writer.put(None, large_zone())
     version, tried = one.version(), list[str]()
@@ -268,7 +268,7 @@ async def test_unused_parts_go_when_the_store_is_back(
 async def test_the_parts_of_what_may_be_stored_stay(
     pair: list[ZoneGateway], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """8.6: a writer that is ended while it is stored does not delete what the zone is made of."""
+    """8.6: a writer that is canceled while storing a zone does not delete the zone's parts."""
     one, other = pair
     write = one.store.write
 
@@ -289,7 +289,7 @@ async def test_the_parts_of_what_may_be_stored_stay(
 async def test_a_part_alone_is_nothing(
     pair: list[ZoneGateway], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """10.3: where the answer to a part is lost, nothing of the change is stored."""
+    """10.3: if the acknowledgment for a part is lost, the change is not stored."""
     one, _ = pair
 
     async def lost(record: Record, expect: int | None = None) -> Stored:
@@ -304,7 +304,7 @@ async def test_a_part_alone_is_nothing(
 async def test_a_zone_with_too_many_parts_is_refused_before_one_is_written(
     pair: list[ZoneGateway], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """8.6: a zone of any size is kept, or refused as too large."""
+    """8.6: a zone of any size is either stored or rejected as too large."""
     one, _ = pair
     monkeypatch.setattr(store, "LARGEST", 600)
     await one.writer.put(None, zone("www A 192.0.2.1\n"))
@@ -318,7 +318,7 @@ async def test_a_zone_with_too_many_parts_is_refused_before_one_is_written(
 async def test_what_cannot_be_made_is_not_tried_again_and_again(
     pair: list[ZoneGateway], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """8.6: a large zone whose parts are there and wrong costs one attempt until it is written."""
+    """8.6: a large zone with corrupt parts is attempted only once until it is rewritten."""
     one, other = pair
     makings: list[bytes] = []
     make = catalog._whole
@@ -343,7 +343,7 @@ async def test_what_cannot_be_made_is_not_tried_again_and_again(
         await one.store.write(part)
     await one.store.write(head)
     await until(lambda: all(gateway.zones.faults for gateway in pair))
-    # A small zone that comes later is made after whatever was to be made again.
+    # A later small zone is built after any pending retries.
     for number in range(3):
         await one.writer.put(None, build(wire(f"s{number}."), _small(f"s{number}.")))
     await until(lambda: other.zones.version(wire("s2.")) is not None)
@@ -357,7 +357,7 @@ async def test_what_cannot_be_made_is_not_tried_again_and_again(
 async def test_a_fault_of_ours_in_one_zone_keeps_no_other_away(
     bus: Nats, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """8.4: nobody is told that a name is not ours because another zone could not be made."""
+    """8.4: a zone that fails to build never causes queries for other zones to be refused."""
     (one,) = await start(bus, 1)
     for name in ("a.", "bad.", "z."):
         await one.writer.put(None, build(wire(name), _small(name)))
@@ -388,7 +388,7 @@ async def test_a_fault_of_ours_in_one_zone_keeps_no_other_away(
 
 
 async def test_no_zone_waits_for_a_large_one(pair: list[ZoneGateway]) -> None:
-    """8.6: others come into force while a large zone is made."""
+    """8.6: other zones are applied while a large zone is being built."""
     one, other = pair
     await other.writer.put(None, build(wire("small."), _small("small.")))
     free = threading.Event()
@@ -409,9 +409,7 @@ async def test_no_zone_waits_for_a_large_one(pair: list[ZoneGateway]) -> None:
 async def test_what_takes_long_to_make_holds_no_traffic_up(
     pair: list[ZoneGateway], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """8.6: a large zone is made beside the loop, also where it was there and whatever its head says
-    of its size.
-    """
+    """8.6: a large zone is built off the event loop, even on an update or with a false size."""
     one, _ = pair
     check, threads = catalog._checked, list[threading.Thread]()
 
@@ -440,10 +438,10 @@ async def test_what_takes_long_to_make_holds_no_traffic_up(
 async def test_many_small_zones_are_in_force_at_once(
     pair: list[ZoneGateway], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """8.6: a load of many zones is one change of what is in force, not thousands."""
+    """8.6: a bulk load of zones causes one catalog update, not thousands."""
     one, other = pair
     zones = [build(wire(f"z{n}."), _small(f"z{n}.")) for n in range(300)]
-    # However slowly they are written here, the other gateway hears of them as of one load.
+    # However slow the writes are, the other gateway sees them as a single batch.
     heard: list[bytes] = []
     with monkeypatch.context() as patch:
         patch.setattr(other.zones, "follow", lambda _, names: heard.extend(names))

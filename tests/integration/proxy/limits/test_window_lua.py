@@ -1,4 +1,4 @@
-"""window.lua in a real Valkey says what the memory core says (contract 6.1, 6.6, 8.5)."""
+"""Tests that window.lua in a real Valkey matches the in-memory limiter (contract 6.1, 6.6, 8.5)."""
 
 from __future__ import annotations
 
@@ -24,8 +24,8 @@ from tests.support.lua_limiter import (
 )
 from tests.support.servers import Valkey
 
-# The same script with a clock that the test sets, in a last argument that it does not look at.
-# An acceptance check runs a hundred times as many.
+# The script under test takes its clock from an extra last argument. The acceptance check runs 100
+# times as many histories.
 HISTORIES = 300
 
 
@@ -38,18 +38,18 @@ def script() -> Iterator[Script]:
 
 
 def test_the_fake_clock_is_the_only_difference() -> None:
-    """6.6: what is tried here is the script that gateways run, but for its clock."""
+    """6.6: the script under test is the production script, except for its clock."""
     assert CLOCK in SCRIPT
     assert FAKE_CLOCK != SCRIPT
 
 
 def test_random_histories_agree(script: Script) -> None:
-    """6.6: memory core and script agree on random histories, refunds and quotas included."""
+    """6.6: both implementations agree on random histories, including refunds and quotas."""
     assert compare(script, range(HISTORIES)) > HISTORIES
 
 
 def test_clocks_that_jump_agree(script: Script) -> None:
-    """6.6: a store's clock that is set back is taken in the same way by both."""
+    """6.6: both handle a clock that goes backward in the same way."""
     for number in range(HISTORIES // 2):
         dice = random.Random(number)
         window, now = Window(), START
@@ -66,7 +66,7 @@ def test_clocks_that_jump_agree(script: Script) -> None:
 
 
 def test_one_batch_is_many_checks(script: Script) -> None:
-    """R13: checks of one batch are decided one after the other: 100 left, 200 at once, 100 pass."""
+    """R13: a batch is evaluated in order, so 100 of 200 checks pass when 100 units are left."""
     checks: list[Check] = [("batch", 600, MINUTE.length, 500, 0)]
     script.ask(script.command(checks, START))
     batch = words([([("batch", 600, MINUTE.length, 1, 0)], nobody, None, 0.0, "")] * 200)
@@ -77,7 +77,7 @@ def test_one_batch_is_many_checks(script: Script) -> None:
 
 
 def test_a_group_is_taken_whole_or_not_at_all(script: Script) -> None:
-    """8.5: several windows and a quota are taken in one atomic step or not at all."""
+    """8.5: several windows and a quota are charged together or not at all."""
     group: list[Check] = [("g1", 600, MINUTE.length, 10, 0), ("g2", 9, MINUTE.length, 10, 0)]
     ((_, wait, *results),) = script.ask(script.command(group, START))
     assert (wait, results) == (-1, [0, 0, 0, 0])
@@ -99,7 +99,7 @@ def test_a_group_is_taken_whole_or_not_at_all(script: Script) -> None:
     ],
 )
 def test_what_no_gateway_wrote_is_left_alone(script: Script, words: list[str]) -> None:
-    """6.6: a key that holds something else is told, stays as it is, and harms no other check."""
+    """6.6: a key with unexpected content is reported and does not affect other checks."""
     script.ask(pack(["DEL", "alien"]), pack(words))
     before = script.ask(pack(["DUMP", "alien"]))
     group: list[Check] = [("beside", 5, MINUTE.length, 1, 0), ("alien", 5, MINUTE.length, 1, 0)]
@@ -115,7 +115,7 @@ def test_what_no_gateway_wrote_is_left_alone(script: Script, words: list[str]) -
 
 
 def test_a_full_key_takes_little_memory(script: Script) -> None:
-    """6.7: at most 1.3 KiB a key in the store, and it is gone within two windows."""
+    """6.7: a key takes at most 1.3 KiB in Redis and expires within two windows."""
     key = "sg1:{eu-1}:app an-app-with-a-name 2001:db8:ffff::/48"
     commands = [
         script.command([(key, 600, MINUTE.length, 1, 0)], START + number * 251_000)
@@ -128,7 +128,7 @@ def test_a_full_key_takes_little_memory(script: Script) -> None:
 
 
 def test_callers_of_one_request_are_gone_within_two_windows(script: Script) -> None:
-    """R12: a distinct caller takes at most 250 bytes in the store, and expires in two windows."""
+    """R12: each distinct caller takes at most 250 bytes in Redis."""
     count, span = 20_000, Span.of(1).length
 
     def memory() -> int:

@@ -1,4 +1,4 @@
-"""What questions to a login service leave behind."""
+"""Tests for memory retention and logging of requests to a login service."""
 
 import asyncio
 import gc
@@ -15,14 +15,14 @@ from tests.support.servers import free_port
 
 
 class Asking:
-    """What `LoginServices` needs of an exchange."""
+    """The parts of an exchange that `LoginServices` uses."""
 
     tenant = ""
     vhost = SimpleNamespace(app_id="shop")
 
 
 async def test_a_service_that_is_down_keeps_no_request() -> None:
-    """3.12: a request holds its connection, and that may hold 19 MiB of unread responses."""
+    """3.12: a request keeps its connection alive, which may hold 19 MiB of unread responses."""
     dialer: Any = SimpleNamespace(
         allowed=lambda _, found, __: found, is_own=lambda *_: False, tls_for_urls=lambda _: True
     )

@@ -1,6 +1,4 @@
-"""The data path in this process, fed with hosts directly: what it keeps of hosts that come and
-go, and how much one request and one client may have of it.
-"""
+"""Tests for an in-process data plane: host churn, and per-request and per-client limits."""
 
 from __future__ import annotations
 
@@ -38,14 +36,15 @@ KEY = identity_of("any").public_key
 
 
 def update(host_id: str, address: str, **changes: Any) -> HostUpdate:
-    """A host of the app `shop`."""
+    """Build an update for a host of the app `shop`."""
     values: dict[str, Any] = {"apps": ("shop",), "weight": 100, "routed": True, **changes}
     return HostUpdate(host_id=host_id, address=address, key=KEY, **values)
 
 
 class Rig:
-    """A data path on a free port, and one host program on all of 127.0.0.0/8 that answers a
-    request when `free` is set; it need not prove itself.
+    """A data plane on a free port, and one unverified host that listens on all of 127.0.0.0/8.
+
+    The host responds only while `released` is set.
     """
 
     def __init__(self, traffic: DataPlane, port: int) -> None:
@@ -70,11 +69,11 @@ class Rig:
         await asyncio.gather(*self._served)
 
     def address(self, number: int) -> str:
-        """One of many addresses of the host program."""
+        """Return one of the host's many loopback addresses."""
         return f"http://127.0.{number // 200}.{number % 200 + 1}:{self.host_port}"
 
     async def ask(self) -> int:
-        """One request; its status, 0 when the connection was cut."""
+        """Send a request and return its status, or 0 if the connection was aborted."""
         reader, writer = await asyncio.open_connection("127.0.0.1", self.port)
         try:
             writer.write(f"GET / HTTP/1.1\r\nHost: {HOSTNAME}\r\n\r\n".encode())
@@ -98,14 +97,14 @@ class Rig:
 
 
 async def close(writer: asyncio.StreamWriter) -> None:
-    """End a connection and wait until it has ended."""
+    """Close a connection and wait until it is closed."""
     writer.close()
     with contextlib.suppress(ConnectionError):
         await writer.wait_closed()
 
 
 async def until(condition: Callable[[], object]) -> None:
-    """Wait until it is so."""
+    """Wait until a condition holds."""
     async with asyncio.timeout(PATIENCE):
         while not condition():  # noqa: ASYNC110
             await asyncio.sleep(0.005)
@@ -113,8 +112,8 @@ async def until(condition: Callable[[], object]) -> None:
 
 @pytest.fixture
 async def rig(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Rig]:
-    """A running rig without a host."""
-    # It would set this process's garbage collector for a gateway's sake.
+    """Yield a running rig without any hosts."""
+    # Otherwise the data plane would retune this process's garbage collector.
     monkeypatch.setattr("smartgw.base.os.memory.keep_for_traffic", lambda: None)
     listening = socket.create_server(("127.0.0.1", 0))
     settings = Settings.model_validate(
@@ -139,13 +138,13 @@ async def rig(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Rig]:
 
 
 def links(rig: Rig) -> tuple[int, int]:
-    """How many links there are, and under how many entries of the table they are found."""
+    """Return the number of connection pools and of the table entries that refer to them."""
     pools = rig.traffic.local.pools
     return sum(map(len, pools._by_host.values())), len(pools._links)
 
 
 async def test_a_host_that_moves_leaves_nothing_behind(rig: Rig) -> None:
-    """1.5, 3.8: after 100 changes of address, each under a request, one link is left."""
+    """1.5, 3.8: after 100 address changes with requests in flight, only one pool remains."""
     for number in range(100):
         rig.free.clear()
         rig.traffic.apply([update("h", rig.address(number))], ())
@@ -161,7 +160,7 @@ async def test_a_host_that_moves_leaves_nothing_behind(rig: Rig) -> None:
 
 
 async def test_a_change_of_weight_keeps_the_connections(rig: Rig) -> None:
-    """3.8: another weight is no reason to end or to open a connection."""
+    """3.8: a weight change neither closes nor opens a connection."""
     for weight in range(1, 50):
         rig.traffic.apply([update("h", rig.address(0), weight=weight)], ())
         assert await rig.ask() == 200
@@ -171,9 +170,7 @@ async def test_a_change_of_weight_keeps_the_connections(rig: Rig) -> None:
 
 @pytest.mark.parametrize("forgotten", [False, True])
 async def test_what_may_not_be_spoken_to_is_cut(rig: Rig, forgotten: bool) -> None:
-    """1.4: a host that lost its enrollment loses what it carries, also when it left the table
-    first, and when nobody knows it any more.
-    """
+    """1.4: revoking an enrollment aborts the host's requests, even after it left the table."""
     rig.traffic.apply([update("h", rig.address(0))], ())
     rig.free.clear()
     answer = asyncio.create_task(rig.ask())
@@ -191,7 +188,7 @@ async def test_what_may_not_be_spoken_to_is_cut(rig: Rig, forgotten: bool) -> No
 
 
 async def test_four_hundred_hosts_that_cannot_be_reached(rig: Rig) -> None:
-    """3.7: a request tries four hosts, however many there are, and then fails in order."""
+    """3.7: a request tries at most four hosts and then fails cleanly."""
     port = free_port()
     hosts = [update(f"h{n}", f"http://127.0.1.{n % 250 + 1}:{port}") for n in range(400)]
     rig.traffic.apply(hosts, ())
@@ -202,7 +199,7 @@ async def test_four_hundred_hosts_that_cannot_be_reached(rig: Rig) -> None:
 
 
 async def test_a_network_of_ipv6_is_one_holder(rig: Rig) -> None:
-    """3.11: the bound on an address's connections holds for all of an IPv6 /64."""
+    """3.11: the per-address connection limit applies to an entire IPv6 /64."""
 
     listening = rig.traffic.local.listeners.server
 
@@ -215,11 +212,11 @@ async def test_a_network_of_ipv6_is_one_holder(rig: Rig) -> None:
     assert listening.admit(client("192.0.2.1"))
     listening.dismiss(ours[0])
     assert listening.admit(ours[2])
-    listening.cut = lambda: None  # type: ignore[method-assign]  # those have no transport
+    listening.cut = lambda: None  # type: ignore[method-assign]  # these clients have no transport
 
 
 async def test_many_registered_apps_are_one_change(rig: Rig) -> None:
-    """11.2: what is being taken in is not unknown; control plane: a burst is one swap."""
+    """11.2: apps that are being applied are not reported as unknown, and a burst is one swap."""
     apps = [register(app_id=f"app-{n}", hostnames=[f"{n}.example"]) for n in range(5000)]
     apps.append(register(app_id="shop", state="suspended"))
     draft = Draft(Desired())
@@ -244,7 +241,7 @@ async def test_many_registered_apps_are_one_change(rig: Rig) -> None:
 
 
 async def test_requests_go_on_while_hosts_bring_many_apps(rig: Rig) -> None:
-    """1.8, 1.4: a request passes, and a host is cut, before the table has all apps."""
+    """1.8, 1.4: a request is served and a host is revoked before the table has all apps."""
     rig.traffic.apply([update("h", rig.address(0))], ())
     apps = tuple(f"app-{number}" for number in range(1000))
     rig.traffic.apply([update(f"h{n}", rig.address(1), apps=apps) for n in range(200)], ())
@@ -259,7 +256,7 @@ async def test_requests_go_on_while_hosts_bring_many_apps(rig: Rig) -> None:
 
 
 async def test_requests_go_on_while_long_rules_are_read(rig: Rig) -> None:
-    """15.15: rules of an app take a second to read at most, and keep no request waiting."""
+    """15.15: compiling an app's rules can take up to a second and blocks no request."""
     routes = [{"name": f"r{n}", "match": [{"path": f"/{n}"}]} for n in range(700)]
     rules = RulesHead("shop", json.dumps({"routes": routes}).encode())
     draft = Draft(Desired())
@@ -274,7 +271,7 @@ async def test_requests_go_on_while_long_rules_are_read(rig: Rig) -> None:
 
 
 async def test_a_new_worker_follows_changes_while_its_table_fills(rig: Rig) -> None:
-    """1.4, 16.4: it confirms them at once, and its first clients meet no host that was cut."""
+    """1.4, 16.4: the worker acknowledges changes at once and never routes to a revoked host."""
     worker, sent = Worker(()), list[Message]()
     worker._plane = rig.traffic.local
     worker._channel = cast("Channel", SimpleNamespace(send=sent.append))

@@ -1,4 +1,4 @@
-"""Who accepts on sockets that several processes share: Doors on loopback."""
+"""Tests for accepting connections on sockets that several processes share."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ class Greeting(asyncio.Protocol):
 
 
 async def greeted(sock: socket.socket, seconds: float = PATIENCE) -> bool:
-    """Whether who connects is greeted in time."""
+    """Connect and return whether the greeting arrives in time."""
     with contextlib.suppress(TimeoutError):
         async with asyncio.timeout(seconds):
             reader, writer = await asyncio.open_connection(*sock.getsockname())
@@ -43,7 +43,7 @@ async def greeted(sock: socket.socket, seconds: float = PATIENCE) -> bool:
 
 @contextlib.contextmanager
 def no_descriptors() -> Iterator[None]:
-    """Nothing more can be opened in this process."""
+    """Exhaust this process's file descriptors."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (3, hard))
     try:
@@ -53,7 +53,7 @@ def no_descriptors() -> Iterator[None]:
 
 
 async def test_whoever_steps_aside_comes_back(bound: socket.socket) -> None:
-    """3.11: for a moment only, and who came meanwhile is served by whoever is there."""
+    """3.11: the pause is brief, and connections that arrived in the meantime are served."""
     doors = Acceptor(asyncio.get_running_loop())
     await doors.add([bound], Greeting)
     assert await greeted(bound)
@@ -65,7 +65,7 @@ async def test_whoever_steps_aside_comes_back(bound: socket.socket) -> None:
 
 
 async def test_without_a_descriptor_it_comes_back_later(bound: socket.socket) -> None:
-    """3.11: a worker that has none free to accept with tries again until it has."""
+    """3.11: a worker without a free file descriptor retries until it has one."""
     doors = Acceptor(asyncio.get_running_loop())
     await doors.add([bound], Greeting)
     doors.step_aside()
@@ -76,7 +76,7 @@ async def test_without_a_descriptor_it_comes_back_later(bound: socket.socket) ->
 
 
 async def test_closed_while_aside_it_stays_closed(bound: socket.socket) -> None:
-    """11.1: a generation that has ended accepts nobody, though it was about to."""
+    """11.1: a stopped generation accepts no connections, even if it was about to resume."""
     doors = Acceptor(asyncio.get_running_loop())
     await doors.add([bound], Greeting)
     doors.step_aside()
@@ -115,5 +115,5 @@ def test_a_queue_is_accepted_in_batches() -> None:
 
 @pytest.mark.parametrize(("held", "most", "full"), [(34, 40, False), (35, 40, True), (1, 1, True)])
 def test_nearly_full(held: int, most: int, full: bool) -> None:
-    """3.11: an eighth is kept for when no other worker has room."""
+    """3.11: an eighth of the capacity is reserved for when all other workers are full."""
     assert nearly_full(held, most) is full

@@ -1,4 +1,4 @@
-"""Who gets a connection while the process has as many as it may: Pools over hosts on loopback."""
+"""Tests for which request gets a connection when the process is at its connection limit."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ SETTINGS = {
 
 
 class Waiting:
-    """A request: `connection` is the one that it gets."""
+    """A waiting request. `connection` resolves to the connection that it gets."""
 
     tenant = ""
     app_id, request = "app", SimpleNamespace(method=b"POST")
@@ -49,7 +49,7 @@ class Waiting:
 
 
 class Handler:
-    """What connections tell of. Whatever fails is let go."""
+    """A connection handler that discards failed requests."""
 
     def __init__(self, pools: Pools) -> None:
         self.pools = pools
@@ -70,7 +70,7 @@ class Handler:
 
 
 class Room:
-    """Links to hosts and peers, which all are one listener, within a bound for all together."""
+    """Pools for hosts and peers that share one listener and one overall connection limit."""
 
     def __init__(self, port: int) -> None:
         loop = asyncio.get_running_loop()
@@ -102,7 +102,7 @@ class Room:
         return link
 
     def ask(self, link: ExchangePool) -> Waiting:
-        """One more request for a link."""
+        """Add a request to a pool."""
         exchange: Any = Waiting()
         link.outstanding += 1
         connection = link.take(exchange)
@@ -111,7 +111,7 @@ class Room:
         return exchange  # type: ignore[no-any-return]
 
     async def hold(self, link: ExchangePool) -> UpstreamConnection:
-        """A connection that carries something from now on."""
+        """Return a connection that stays busy from now on."""
         return await asyncio.wait_for(self.ask(link).connection, PATIENCE)
 
 
@@ -165,7 +165,7 @@ async def test_a_place_that_comes_free_anywhere_is_for_who_waits(
     own: Callable[[Room, str], ExchangePool],
     free: Callable[[Room, UpstreamConnection], None],
 ) -> None:
-    """3.11: whoever waits for a connection does not wait for the end of a stream of his own."""
+    """3.11: a waiting request does not depend on a stream in its own pool ending."""
     async with room(2) as made:
         link = own(made, "c2")
         await made.hold(link)
@@ -178,7 +178,7 @@ async def test_a_place_that_comes_free_anywhere_is_for_who_waits(
 
 
 async def test_a_place_that_was_not_filled_is_for_who_waits() -> None:
-    """3.11: an attempt to connect holds a place, until it fails."""
+    """3.11: a connection attempt holds a slot until it fails."""
     async with room(2) as made:
         link = made.host("a")
         await made.hold(link)
@@ -190,7 +190,7 @@ async def test_a_place_that_was_not_filled_is_for_who_waits() -> None:
 
 
 async def test_places_go_to_one_after_the_other() -> None:
-    """3.11: who has waited longest is first, and takes one at a time; who has left takes none."""
+    """3.11: the longest-waiting pool goes first, one slot at a time, skipping canceled requests."""
     async with room(3) as made:
         one, two, left = made.host("a"), made.host("b"), made.host("c")
         for link in (one, two, left):
@@ -207,7 +207,7 @@ async def test_places_go_to_one_after_the_other() -> None:
 
 
 async def test_a_reload_reaches_hosts_that_are_known() -> None:
-    """3.11: how many connections a host may have follows the settings, also of one in use."""
+    """3.11: the per-host connection limit follows the settings, even for a host in use."""
     async with room(9) as here:
         host = here.host("one")
         await here.hold(host)
@@ -221,7 +221,7 @@ async def test_a_reload_reaches_hosts_that_are_known() -> None:
 
 
 async def test_hosts_that_are_gone_are_forgotten() -> None:
-    """1.9: what is remembered of idle connections ends with their host."""
+    """1.9: the bookkeeping for idle connections is removed along with their host."""
     async with room(3) as made:
         _idle(made, await made.hold(made.host("a")))
         assert made.pools.resting

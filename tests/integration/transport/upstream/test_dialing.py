@@ -1,6 +1,4 @@
-"""For whom a peer's gateways are dialed, and which are doubted: a PeerPool over a dialer that
-opens nothing, or connections to whoever listens.
-"""
+"""Tests for how a PeerPool dials a peer's gateways and when it marks them as failing."""
 
 from __future__ import annotations
 
@@ -32,7 +30,7 @@ AWAY, SOUND, SILENT, ALSO_SILENT, DROPPING = range(7001, 7006)
 
 
 class Pools:
-    """What PeerLinks need of the process' pools. `asked` counts the dials to each port."""
+    """A fake of the process's connection pools. `dials` counts the dials to each port."""
 
     def __init__(self) -> None:
         self.asked: Counter[int] = Counter()
@@ -79,7 +77,7 @@ class Pools:
 
 
 def linked(pools: Any, *ports: int, scheme: str = "http") -> tuple[PeerLinks, Any]:
-    """The links of c1, and that to c2, whose gateways are at these ports."""
+    """Return the peer connections of c1 and its pool for c2, whose gateways use these ports."""
     links = PeerLinks(pools)
     gateways = [f"{scheme}://127.0.0.1:{port}" for port in ports]
     clusters = parse(list_text(entry("c1", "http://127.0.0.1:7000"), entry("c2", *gateways)))
@@ -92,12 +90,12 @@ def linked(pools: Any, *ports: int, scheme: str = "http") -> tuple[PeerLinks, An
 async def test_nobody_waits_for_a_look_at_a_gateway_that_is_away(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """4.5: it is looked at in the background; who comes meanwhile has the other gateway dialed."""
+    """4.5: the probe runs in the background, while requests dial the other gateway."""
     monkeypatch.setattr("smartgw.transport.upstream.peer_pool._PROBE_SECONDS", 0.01)
     pools: Any = Pools()
     links, link = linked(pools, AWAY, SOUND)
     try:
-        # The less loaded of two: one of them goes to the gateway that is away.
+        # The less loaded of two gateways is chosen, so one request goes to the unavailable one.
         exchanges = [Waiting() for _ in range(3)]
         assert link.take(exchanges[0]) is link.take(exchanges[1]) is None
         async with asyncio.timeout(PATIENCE):
@@ -115,7 +113,7 @@ async def test_nobody_waits_for_a_look_at_a_gateway_that_is_away(
 
 
 async def test_a_burst_waits_for_the_gateway_that_works() -> None:
-    """4.5: only some handshakes begin at once. No request fails at a gateway that is away."""
+    """4.5: concurrent handshakes are limited, and an unavailable gateway fails no request."""
     pools: Any = Pools()
     links, link = linked(pools, AWAY, SOUND, scheme="https")
     try:
@@ -132,7 +130,7 @@ async def test_a_burst_waits_for_the_gateway_that_works() -> None:
 
 
 async def test_a_burst_at_a_silent_gateway_waits_for_one_timeout() -> None:
-    """4.5, 5.1: also the requests for which no handshake has begun fail over then."""
+    """4.5, 5.1: requests whose handshake has not started also fail over at that timeout."""
     pools: Any = Pools()
     _, link = linked(pools, SILENT, scheme="https")
     for _ in range(3 * FIRST_DIALS):
@@ -148,7 +146,7 @@ async def test_a_burst_at_a_silent_gateway_waits_for_one_timeout() -> None:
 async def test_a_burst_fails_over_together_when_no_gateway_is_left(
     ports: tuple[int, ...], rounds: int
 ) -> None:
-    """4.5, 5.1: it does not wait for a failed handshake for each of its requests."""
+    """4.5, 5.1: the burst does not wait for one failed handshake per request."""
     pools: Any = Pools()
     _, link = linked(pools, *ports, scheme="https")
     for gate in link.endpoints[:-1]:
@@ -162,7 +160,7 @@ async def test_a_burst_fails_over_together_when_no_gateway_is_left(
 
 
 async def test_a_single_request_fails_over_after_one_dropped_handshake() -> None:
-    """4.5: a load balancer without backends accepts connections, and ends them."""
+    """4.5: a load balancer without backends accepts connections and then closes them."""
     pools: Any = Pools()
     _, link = linked(pools, DROPPING, scheme="https")
     link.take(Waiting())
@@ -172,7 +170,7 @@ async def test_a_single_request_fails_over_after_one_dropped_handshake() -> None
 
 
 async def test_the_last_handshakes_of_a_burst_fail_no_gateway_that_responds() -> None:
-    """4.5: connections that became free have served the burst, and its handshakes are left over."""
+    """4.5: freed connections have served the burst, so its remaining handshakes are surplus."""
     pools: Any = Pools()
     _, link = linked(pools, DROPPING, scheme="https")
     burst = [Waiting() for _ in range(FIRST_DIALS)]
@@ -187,7 +185,7 @@ async def test_the_last_handshakes_of_a_burst_fail_no_gateway_that_responds() ->
 
 
 def test_lost_handshakes_halve_the_window_once_a_round() -> None:
-    """4.5: those that began together count as one. A gateway that loses a single one has failed."""
+    """4.5: simultaneous handshakes count as one loss. Losing a lone handshake fails the gateway."""
     window = DialWindow()
     window.succeed(wanted=True)
     sizes = [window.size]
@@ -199,7 +197,7 @@ def test_lost_handshakes_halve_the_window_once_a_round() -> None:
 
 
 class Handler:
-    """What connections tell of: exchanges are carried, what becomes of them is `told`."""
+    """A connection handler that sends exchanges and stores their result in `outcome`."""
 
     def __init__(self, pools: Pools) -> None:
         self.pools = pools
@@ -225,7 +223,7 @@ class Handler:
 
 
 class Connecting(Pools):
-    """Opens connections without the proof that a link begins with."""
+    """Opens real connections, but skips the peer handshake."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -253,7 +251,7 @@ class Connecting(Pools):
 
 
 class Waiting:
-    """What connections need to know of an exchange."""
+    """The parts of an exchange that connections use."""
 
     tenant = ""
     app_id, request = "app", SimpleNamespace(method=b"GET", length=0)
@@ -272,7 +270,7 @@ class Waiting:
     ids=["nothing", "half a head", "a counted body", "a chunked body"],
 )
 async def test_an_answer_that_breaks_off_is_its_apps_fault(said: bytes, failing: bool) -> None:
-    """4.5: no app makes the gateway that passes its answer on one that is asked last."""
+    """4.5: an app cannot cause the gateway that relays its response to be deprioritized."""
 
     async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         await reader.readuntil(b"\r\n\r\n")

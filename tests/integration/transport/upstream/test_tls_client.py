@@ -1,4 +1,4 @@
-"""tls_client.py, against servers of the standard library (contract 2.5, 4.5, 15.9)."""
+"""Tests the TLS client against standard library servers (contract 2.5, 4.5, 15.9)."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ Serve = Callable[[asyncio.StreamReader, asyncio.StreamWriter], Awaitable[None]]
 
 
 class Above(asyncio.Protocol):
-    """Notes what it is told."""
+    """An application protocol that records its callbacks."""
 
     def __init__(self) -> None:
         self.made = False
@@ -51,7 +51,7 @@ class Above(asyncio.Protocol):
 
 @pytest.fixture
 def context(tmp_path: Path) -> ssl.SSLContext:
-    """That of a server for `NAME`."""
+    """Return a server TLS context for `NAME`."""
     files = write_certificate(tmp_path)
     made = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     made.load_cert_chain(files["certificate"], files["key"])
@@ -83,7 +83,7 @@ async def dialed(
 
 
 def with_handshake(context: ssl.SSLContext, follow: Callable[[ssl.SSLObject], bytes]) -> Serve:
-    """A server of TLS 1.2. What `follow` writes and returns leaves with its last message."""
+    """Return a TLS 1.2 server that appends the output of `follow` to its last handshake message."""
     context.maximum_version = ssl.TLSVersion.TLSv1_2
 
     async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -101,7 +101,7 @@ def with_handshake(context: ssl.SSLContext, follow: Callable[[ssl.SSLObject], by
 
 
 async def test_tiny_records_behind_the_handshake_take_turns(context: ssl.SSLContext) -> None:
-    """3.11: as later ones do, or each new connection would hold the event loop."""
+    """3.11: they are batched like later records, or each new connection could block the loop."""
 
     def tiny(tls: ssl.SSLObject) -> bytes:
         for _ in range(2_000):
@@ -114,7 +114,7 @@ async def test_tiny_records_behind_the_handshake_take_turns(context: ssl.SSLCont
 
 
 async def refusal(serve: Serve, pinned: bytes | None) -> str:
-    """Dial a server as an address of rules. Return why that has failed."""
+    """Dial a server as an upstream URL from rules, and return the reason for the failure."""
     loop = asyncio.get_running_loop()
     settings = Settings.model_validate(
         {
@@ -138,13 +138,13 @@ async def refusal(serve: Serve, pinned: bytes | None) -> str:
 
 
 async def test_a_pinned_key_of_a_broken_connection(context: ssl.SSLContext) -> None:
-    """15.9: OpenSSL shows no certificate after a bad record. That is a refusal, and no crash."""
+    """15.9: OpenSSL returns no certificate after a bad record, which must fail without a crash."""
     serve = with_handshake(context, lambda _: b"\x17\x03\x03\x00\x20" + bytes(32))
     assert "pinned" in await refusal(serve, bytes(32))
 
 
 async def test_a_failed_handshake_leaves_no_cycle() -> None:
-    """3.11: each request may dial anew, and the collector comes seldom."""
+    """3.11: every request may dial again, and the garbage collector runs rarely."""
 
     async def refuse(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         await reader.read(65_536)
@@ -165,7 +165,7 @@ async def test_a_failed_handshake_leaves_no_cycle() -> None:
 
 
 async def test_megabytes_pass_both_ways(context: ssl.SSLContext) -> None:
-    """2.5: whole and in order, and the end comes after the last byte."""
+    """2.5: data arrives complete and in order, and EOF follows the last byte."""
     sent = os.urandom(3_000_000)
 
     async def echo(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -184,7 +184,7 @@ async def test_megabytes_pass_both_ways(context: ssl.SSLContext) -> None:
     ("said", "error"), [(b"", ConnectionResetError), (b"HTTP/1.1 400 Bad\r\n\r\n", ssl.SSLError)]
 )
 async def test_a_server_without_tls(said: bytes, error: type[OSError]) -> None:
-    """2.5: the protocol above hears nothing of a connection whose handshake has failed."""
+    """2.5: the application protocol gets no callbacks if the handshake fails."""
 
     async def refuse(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         await reader.read(65_536)
@@ -197,7 +197,7 @@ async def test_a_server_without_tls(said: bytes, error: type[OSError]) -> None:
 
 
 async def test_a_certificate_for_another_name(context: ssl.SSLContext) -> None:
-    """2.5: the name counts that was asked for, not the address that was dialed."""
+    """2.5: the certificate is verified against the requested name, not the dialed address."""
 
     async def nothing(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         raise AssertionError("the handshake has succeeded")

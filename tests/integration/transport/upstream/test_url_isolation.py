@@ -79,7 +79,7 @@ async def test_a_tenant_with_thousands_of_checks_gets_only_its_share(
     noisy = app("noisy", [f"{server.url}/hang/{n}" for n in range(1_500)], check="/hang")
     await gateway.apply(noisy, app("quiet", [server.url], check="/quiet"))
     await until(lambda: server.seen["hang"] >= url_checks.MAX_RUNNING_PER_TENANT)
-    # Neither does the tenant get a new share by removing its checks and adding others.
+    # Removing its checks and adding others does not give the tenant a new share.
     await gateway.apply(app("noisy", [server.url]))
     await gateway.apply(app("noisy", [f"{server.url}/other"], check="/hang"))
     await server.wait_for_more("quiet", 5)

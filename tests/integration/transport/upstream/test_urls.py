@@ -1,4 +1,4 @@
-"""15.9, 15.10: which addresses that are no hosts' are dialed, and when they get requests."""
+"""15.9, 15.10: tests for which upstream URLs are dialed and when they receive requests."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from tests.support.tcp_servers import stop_listening
 
 
 def test_five_failures_in_a_row_take_it_out_for_a_while() -> None:
-    """15.10: a response between them begins the count anew, and so does the end of the time."""
+    """15.10: a response resets the count, and so does the end of the ejection period."""
     health = UrlHealth()
     assert [health.failed(1.0, 10.0) for _ in range(4)] == [False] * 4
     health.answered()
@@ -33,7 +33,7 @@ def test_five_failures_in_a_row_take_it_out_for_a_while() -> None:
 
 
 def test_checks_count_in_a_row() -> None:
-    """15.10: out after two failures, back after two successes."""
+    """15.10: a URL is ejected after two failures and restored after two successes."""
     health = UrlHealth()
     results = [True, False, True, False, False, True, False, True, True]
     states = []
@@ -47,9 +47,7 @@ SETTINGS = {"cluster": "c1", "base_domains": ["apps.test"], "host_networks": ["1
 
 
 async def test_only_judged_addresses_of_a_name_are_dialed() -> None:
-    """15.9, 2.5: a name leads only to those that may be dialed, also if its addresses change
-    between the check and the dial.
-    """
+    """15.9, 2.5: this holds even if the name's addresses change between the check and the dial."""
     loop = asyncio.get_running_loop()
     met: asyncio.Queue[str] = asyncio.Queue()
 
