@@ -50,7 +50,7 @@ def check_writes(sender: Gateway, host: TunneledHost, *, hostless: Gateway) -> N
         return rejections(hostless) > before
 
     wait_until(write_until_rejected, what="a forward to the gateway without a host")
-    # These are too large to be sent twice, so they must go to the right gateway at once.
+    # These are too large to retry, so they must reach the right gateway on the first attempt.
     uploads = [bytes([number]) * 200_000 for number in range(16)]
     assert write_all(sender, host.hostname, uploads) == {200: 16}
     received = [request.body for request in host.upstream.requests]

@@ -1,4 +1,4 @@
-"""96 MiB through a forward, with a stalled reader at its end: neither gateway's memory grows."""
+"""Forwarding 96 MiB to a stalled reader does not increase the memory use of either gateway."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from tests.support.large_bodies import (
 def clusters(
     request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory
 ) -> Iterator[Federation]:
-    """Two clusters; links to c2 are plain, or over TLS."""
+    """Two clusters, with plain or TLS peer connections to c2."""
     tls = ("c2",) if request.param == "tls" else ()
     with Federation(tmp_path_factory.mktemp("large"), ("c1", "c2"), tls=tls) as made:
         yield made
@@ -33,20 +33,20 @@ def clusters(
 
 @pytest.fixture
 def hold() -> threading.Event:
-    """Set it, and the host reads what is sent to it."""
+    """An event that lets the host start reading the request body."""
     return threading.Event()
 
 
 @pytest.fixture
 def host(clusters: Federation, hold: threading.Event) -> Iterator[Host]:
-    """A host of c2, whose app c2 owns."""
+    """A host in c2 for an app that c2 owns."""
     made = clusters.host("c2", clusters.app("c2"), sink_and_source(hold))
     yield made
     made.stop()
 
 
 def test_a_large_body_down_with_a_stalled_reader(clusters: Federation, host: Host) -> None:
-    """3.6, 4.5: 96 MiB through a forward to a client that reads nothing for a while."""
+    """3.6, 4.5: forward 96 MiB to a client that pauses reading."""
     entry, owner = clusters.gateways["c1"], clusters.gateways["c2"]
     for _ in range(3):
         download(entry, host, 32 * MIB, 0.3)
@@ -56,7 +56,7 @@ def test_a_large_body_down_with_a_stalled_reader(clusters: Federation, host: Hos
 def test_a_large_body_up_with_a_stalled_host(
     clusters: Federation, host: Host, hold: threading.Event
 ) -> None:
-    """3.6, 4.5: 96 MiB through a forward to a host that reads nothing for a while."""
+    """3.6, 4.5: forward 96 MiB to a host that pauses reading."""
     entry, owner = clusters.gateways["c1"], clusters.gateways["c2"]
     for _ in range(3):
         upload_held(entry, host, 32 * MIB, hold, 0.3)

@@ -1,4 +1,4 @@
-"""Forwards between real gateways: what goes over a link, and what does not."""
+"""Forwarding between real gateways: what is sent over peer connections, and to whom."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ STRANGER = Identity.from_seed(b"stranger".ljust(32, b"."))
 def clusters(
     request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory
 ) -> Iterator[Federation]:
-    """Two clusters; links to c2 are plain, or over TLS."""
+    """Two clusters, with plain or TLS peer connections to c2."""
     tls = ("c2",) if request.param == "tls" else ()
     with Federation(tmp_path_factory.mktemp("links"), ("c1", "c2"), tls=tls) as made:
         yield made
@@ -45,7 +45,7 @@ def app(clusters: Federation) -> str:
 
 
 def told(answer: Answer) -> dict[str, str]:
-    """What the host was told: its request's fields, lower case; several are joined."""
+    """Return the headers that the host received by lowercase name, with duplicates joined."""
     assert answer.status == 200, answer
     found: dict[str, str] = {}
     for name, value in json.loads(answer.body)["headers"]:
@@ -55,18 +55,18 @@ def told(answer: Answer) -> dict[str, str]:
 
 
 def links(gateway: Gateway) -> float:
-    """How many links a gateway has opened."""
+    """Return the number of peer connections that the gateway has opened."""
     for line in gateway.internal("/metrics")[1].decode().splitlines():
         if line.startswith('smartgw_peer_connections_total{direction="outbound"} '):
             return float(line.rpartition(" ")[2])
     raise AssertionError
 
 
-# ---- what arrives ----
+# ---- forwarded requests and responses ----
 
 
 def test_the_owner_serves_and_its_host_is_told_the_client(clusters: Federation, app: str) -> None:
-    """4.2, 4.5: one hop to the owner, same hostname, and the client's address at its host."""
+    """4.2, 4.5: the request reaches the owner in one hop, with its hostname and client address."""
     host = clusters.host("c2", app)
     raw_target = "/a%2Fb%27c%3Bd/%2520?x=%21&y=a+b&"
     for kind in ("GET", "DELETE", "OPTIONS", "PROPFIND"):
@@ -87,7 +87,7 @@ def test_the_owner_serves_and_its_host_is_told_the_client(clusters: Federation, 
 def test_a_head_within_the_bounds_is_so_at_the_owner(
     clusters: Federation, app: str, what: str
 ) -> None:
-    """4.2, 3.11: the largest head that a client may send is no larger for being forwarded."""
+    """4.2, 3.11: forwarding does not push a maximum-size request head over the limit."""
     host = clusters.host("c2", app)
     if what == "fields":
         head = f"GET / HTTP/1.1\r\nHost: {host.hostname}" + "\r\nX-A: 1" * 99
@@ -105,7 +105,7 @@ def test_a_head_within_the_bounds_is_so_at_the_owner(
 def test_an_answer_within_the_bounds_is_so_through_a_forward(
     clusters: Federation, app: str, what: str
 ) -> None:
-    """4.2, 3.11: the largest head that a host may answer with is no larger for being passed on."""
+    """4.2, 3.11: forwarding does not push a maximum-size response head over the limit."""
 
     def behavior(connection: Connection, request: Request) -> None:
         head = b"HTTP/1.1 200 OK\r\nContent-Length: 0"
@@ -123,7 +123,7 @@ def test_an_answer_within_the_bounds_is_so_through_a_forward(
 
 @pytest.mark.parametrize("cluster", ["c1", "c2"], ids=["forwarded", "direct"])
 def test_an_ipv6_client_is_told_as_such(clusters: Federation, app: str, cluster: str) -> None:
-    """4.5: the client's address at the owner's host, for direct and forwarded requests alike."""
+    """4.5: the owner's host sees the client's address for both direct and forwarded requests."""
     host = clusters.host("c2", app)
     port = free_port()
     other = clusters.start(cluster, listen={"http": [f"[::1]:{port}", f"127.0.0.1:{free_port()}"]})
@@ -145,7 +145,7 @@ def test_an_ipv6_client_is_told_as_such(clusters: Federation, app: str, cluster:
 
 
 def test_links_are_kept(clusters: Federation, app: str) -> None:
-    """4.5: keep-alive connections: a hundred requests one after the other open one at most."""
+    """4.5: 100 sequential requests open at most one peer connection."""
     host = clusters.host("c2", app)
     gateway = clusters.gateways["c1"]
     gateway.ask(host.hostname)
@@ -159,7 +159,7 @@ def test_links_are_kept(clusters: Federation, app: str) -> None:
 
 
 def test_bodies_trailers_and_interim_answers(clusters: Federation, app: str) -> None:
-    """3.5, 4.5: bodies, trailers and 1xx pass a forward as they pass one gateway."""
+    """3.5, 4.5: bodies, trailers and 1xx responses are handled the same as without forwarding."""
 
     def behavior(connection: Connection, request: Request) -> None:
         connection.send(b"HTTP/1.1 102 Processing\r\nLink: </a>\r\n\r\n")
@@ -191,7 +191,7 @@ def test_bodies_trailers_and_interim_answers(clusters: Federation, app: str) -> 
 
 
 def test_an_early_answer_reaches_the_client(clusters: Federation, app: str) -> None:
-    """3.6, 4.5: an early 413 during an upload reaches the client through a forward, too (R21)."""
+    """3.6, 4.5: an early 413 during a forwarded upload reaches the client (R21)."""
 
     def behavior(connection: Connection, request: Request) -> None:
         connection.reply(b"too much", "413 Content Too Large", "Connection: close")
@@ -220,7 +220,7 @@ def _send_all(client: Downstream, size: int) -> None:
 
 
 def test_events_arrive_one_by_one(clusters: Federation, app: str) -> None:
-    """3.6, 4.5: server-sent events arrive event by event through a forward."""
+    """3.6, 4.5: forwarded server-sent events are not buffered."""
     taken = threading.Semaphore(0)
 
     def events(connection: Connection, request: Request) -> None:
@@ -246,7 +246,7 @@ def test_events_arrive_one_by_one(clusters: Federation, app: str) -> None:
 
 
 def test_websockets_pass(clusters: Federation, app: str) -> None:
-    """4.5: an upgraded WebSocket through a forward is as locally: bytes, both ways, to its end."""
+    """4.5: a forwarded WebSocket relays bytes in both directions until it is closed."""
 
     def behavior(connection: Connection, request: Request) -> None:
         accept(connection, request, b"first")
@@ -273,7 +273,7 @@ def test_websockets_pass(clusters: Federation, app: str) -> None:
 
 
 def test_a_client_that_goes_away_cancels_the_work(clusters: Federation, app: str) -> None:
-    """3.6, 4.5: the end of the client reaches the host at the other side of a forward."""
+    """3.6, 4.5: a client disconnect reaches the host in the other cluster."""
     ended = threading.Event()
 
     def behavior(connection: Connection, request: Request) -> None:
@@ -289,7 +289,7 @@ def test_a_client_that_goes_away_cancels_the_work(clusters: Federation, app: str
 
 
 def test_an_answer_that_breaks_off_is_never_a_whole_one(clusters: Federation, app: str) -> None:
-    """3.6, 4.5: a host that dies within its answer is seen as such through a forward."""
+    """3.6, 4.5: the client can tell when a remote host dies in the middle of its response."""
     taken = threading.Event()
 
     def behavior(connection: Connection, request: Request) -> None:
@@ -308,11 +308,11 @@ def test_an_answer_that_breaks_off_is_never_a_whole_one(clusters: Federation, ap
     host.stop()
 
 
-# ---- whom nothing is sent ----
+# ---- peers that must not receive requests ----
 
 
 class Impostor:
-    """Stands where the directory says a gateway is, and is none. `got` is all that came."""
+    """A fake gateway at an address listed in the directory. Records all data in `received`."""
 
     def __init__(self, answer: bytes = b"", tls: ssl.SSLContext | None = None) -> None:
         self.got = b""
@@ -324,7 +324,7 @@ class Impostor:
         threading.Thread(target=self._serve, daemon=True).start()
 
     def close(self) -> None:
-        """Listen no more."""
+        """Stop listening."""
         self._socket.close()
 
     def _serve(self) -> None:
@@ -363,7 +363,7 @@ IMPOSTORS = {
 def test_who_does_not_prove_the_key_gets_no_request(
     clusters: Federation, app: str, kind: str
 ) -> None:
-    """4.5: requests over a link whose proof failed are never sent."""
+    """4.5: no request is sent over a peer connection that failed authentication."""
     if clusters.tls:
         pytest.skip("TLS shows the key before anything is asked")
     impostor = Impostor(IMPOSTORS[kind])
@@ -384,7 +384,7 @@ def test_who_does_not_prove_the_key_gets_no_request(
 
 @pytest.mark.parametrize("who", ["stranger", "c1"])
 def test_tls_with_another_key_is_told_nothing(clusters: Federation, app: str, who: str) -> None:
-    """4.5: TLS with the wrong key: the sender checks it before any request byte: nothing sent."""
+    """4.5: the sender verifies the peer's TLS key before sending any request bytes."""
     if not clusters.tls:
         pytest.skip("plain links have no certificate")
     key = STRANGER if who == "stranger" else clusters.key("c1")
@@ -401,7 +401,7 @@ def test_tls_with_another_key_is_told_nothing(clusters: Federation, app: str, wh
 
 
 def test_a_listener_named_in_every_field_gets_no_connection(clusters: Federation, app: str) -> None:
-    """4.5: a link never goes to an address that is not in the directory, whatever a client says."""
+    """4.5: a client cannot make the gateway connect to an address that is not in the directory."""
     host = clusters.host("c2", app)
     named = Impostor()
     where = f"127.0.0.1:{named.port}"
@@ -434,7 +434,7 @@ def test_a_listener_named_in_every_field_gets_no_connection(clusters: Federation
 
 
 def test_the_directorys_gateways_are_never_dialed_as_hosts(clusters: Federation, app: str) -> None:
-    """2.5: never an address that a gateway of the directory listens on, listed by name or not."""
+    """2.5: a host cannot use the address of a listed gateway, even one that is listed by name."""
     impostor = Impostor()
     name = f"{'https' if clusters.tls else 'http'}://localhost:{impostor.port}"
     clusters.follow(changed={"c2": {"gateways": [*clusters.urls["c2"], name]}})
@@ -448,7 +448,7 @@ def test_the_directorys_gateways_are_never_dialed_as_hosts(clusters: Federation,
                 what="the address refused",
             )
             host.stop()
-        # As a gateway of a peer it may be dialed, too.
+        # The address may still be dialed as a peer gateway.
         assert challenge.PATH not in impostor.got
     finally:
         clusters.follow()
@@ -459,11 +459,11 @@ def _shown(clusters: Federation, host: Host) -> object:
     return clusters.gateways["c1"].hosts().get(host.host_id, {})
 
 
-# ---- several gateways, and changes of the list ----
+# ---- multiple gateways and directory changes ----
 
 
 def test_a_gateway_that_is_away_is_asked_last(clusters: Federation, app: str) -> None:
-    """4.5: several gateways of a peer: failing ones last; no request fails for one that is away."""
+    """4.5: a peer's failing gateways are tried last, so one gateway being down fails no request."""
     host = clusters.host("c2", app)
     scheme = "https" if clusters.tls else "http"
     away = f"{scheme}://127.0.0.1:{free_port()}"
@@ -474,7 +474,7 @@ def test_a_gateway_that_is_away_is_asked_last(clusters: Federation, app: str) ->
         failed = clusters.metric(
             "c1", 'smartgw_peer_connection_failures_total{reason="unreachable"}'
         )
-        # Found to be away once, then looked at in the background.
+        # After the first failure, the gateway is only probed in the background.
         for _ in range(20):
             clusters.gateways["c1"].ask(host.hostname)
         later = clusters.metric(
@@ -487,7 +487,7 @@ def test_a_gateway_that_is_away_is_asked_last(clusters: Federation, app: str) ->
 
 
 def test_the_load_goes_to_all_gateways_of_a_peer(clusters: Federation, app: str) -> None:
-    """4.5: least outstanding of two."""
+    """4.5: of two candidate gateways, the one with fewer outstanding requests is chosen."""
     second_port = free_port()
     second = clusters.start("c2", second_port)
     everybody = threading.Event()
@@ -518,7 +518,7 @@ def test_the_load_goes_to_all_gateways_of_a_peer(clusters: Federation, app: str)
 
 @pytest.mark.parametrize("clusters", ["tls"], indirect=True)
 def test_a_burst_at_a_gateway_that_drops_handshakes(clusters: Federation, app: str) -> None:
-    """4.5: as it does above its limit. Each request gets a link, also those beyond the first."""
+    """4.5: a gateway drops handshakes above its limit, yet every request gets a peer connection."""
 
     def hold(connection: Connection, request: Request) -> None:
         accept(connection, request)
@@ -550,7 +550,9 @@ def _accepted(gateway: Gateway) -> float:
 def test_a_list_without_a_peer_ends_new_requests_and_no_stream(
     clusters: Federation, app: str
 ) -> None:
-    """4.3, 4.5: who leaves the list gets no new request at once; what it answers goes on."""
+    """4.3, 4.5: a peer removed from the directory gets no new requests, but finishes
+    its responses.
+    """
     more = threading.Event()
 
     def behavior(connection: Connection, request: Request) -> None:
@@ -578,7 +580,7 @@ def test_a_list_without_a_peer_ends_new_requests_and_no_stream(
 
 
 def test_a_new_key_is_taken_with_overlap(clusters: Federation, app: str) -> None:
-    """4.3, 4.5: keys are replaced one by one while both are listed: no request fails."""
+    """4.3, 4.5: no request fails when the old and new keys are both listed during a rotation."""
     host = clusters.host("c2", app)
     gateway = clusters.gateways["c1"]
     now, following = clusters.key("c2"), STRANGER
@@ -592,12 +594,12 @@ def test_a_new_key_is_taken_with_overlap(clusters: Federation, app: str) -> None
 
 
 def test_workers_forward_and_receive(tmp_path: Path) -> None:
-    """11.1, 4.5: each of several processes opens links of its own and takes them, over TLS too."""
+    """11.1, 4.5: every worker opens and accepts its own peer connections, including over TLS."""
     workers = {"processes": {"workers": 2}}
     with Federation(tmp_path, ("c1", "c2"), tls=("c2",), settings=workers) as made:
         host = made.host("c2", made.app("c2"))
         gateway = made.gateways["c1"]
-        # Each worker on both sides has heard of the other cluster when so many were answered.
+        # After this many responses, every worker on both sides knows about the other cluster.
         wait_until(lambda: all(gateway.ask(host.hostname).status == 200 for _ in range(12)))
         forwards = made.metric("c1", 'smartgw_peer_requests_sent_total{kind="affinity"}')
         marks = made.metric("c2", "smartgw_forward_tokens_accepted_total")

@@ -1,4 +1,4 @@
-"""15.13 over real sockets: which responses are compressed, and that nothing of them is lost."""
+"""15.13 over real sockets: which responses are compressed, and that compression is lossless."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ BROWSER = "gzip, deflate, br, zstd"
 
 
 def texts(connection: Connection, request: Request) -> None:
-    """Answer with the fields that the path names, and a text."""
+    """Respond with a text body and the headers specified in the path."""
     kind, _, more = request.raw_target.decode()[1:].partition("/")
     fields = [f"Content-Type: {kind.replace('.', '/')}", 'ETag: "a"', "Accept-Ranges: bytes"]
     fields += [more.replace("=", ": ", 1)] if more else []
@@ -53,13 +53,13 @@ def plugged(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Plugged]:
 
 @pytest.fixture(scope="module")
 def host(plugged: Plugged) -> Host:
-    """An app whose texts are compressed, for several routes or entries only once."""
+    """An app with compression, which must be applied only once even if configured several times."""
     return plugged.app([{"compress": {}}, {"compress": {}}], each(texts))
 
 
 @pytest.fixture
 def ask(plugged: Plugged, host: Host) -> Callable[..., Answer]:
-    """Ask the app for a type, with an Accept-Encoding field."""
+    """Return a function that requests a content type with a given Accept-Encoding header."""
 
     def get(path: str, accepted: str, *fields: str, **more: Any) -> Answer:
         method = more.pop("method", "GET")
@@ -71,7 +71,9 @@ def ask(plugged: Plugged, host: Host) -> Callable[..., Answer]:
 
 @pytest.mark.parametrize("coding", UNPACK)
 def test_a_text_is_compressed(ask: Callable[..., Answer], coding: str) -> None:
-    """15.13: unpacked it is byte for byte the app's; the fields say what it is now."""
+    """15.13: the body decompresses to the app's exact bytes, and the headers describe
+    the encoding.
+    """
     answer = ask("text.html", coding)
     assert answer.one("content-encoding") == coding
     assert UNPACK[coding](answer.body) == TEXT
@@ -93,7 +95,7 @@ def test_a_text_is_compressed(ask: Callable[..., Answer], coding: str) -> None:
     ],
 )
 def test_what_stays_as_it_is(ask: Callable[..., Answer], path: str, varies: bool) -> None:
-    """15.13: event streams, answers with a cookie, no-transform, and what is no plain text."""
+    """15.13: this covers event streams, responses with cookies, no-transform and non-text types."""
     answer = ask(path, BROWSER)
     assert (answer.body, answer.one("etag")) == (TEXT, '"a"')
     assert int(answer.one("content-length")) == len(TEXT)
@@ -101,14 +103,14 @@ def test_what_stays_as_it_is(ask: Callable[..., Answer], path: str, varies: bool
 
 
 def test_a_client_that_wants_none(ask: Callable[..., Answer]) -> None:
-    """RFC 9110 12.5.5: a cache is told that others get another form."""
+    """RFC 9110 12.5.5: Vary tells caches that other clients get a different encoding."""
     answer = ask("application.json", "identity")
     assert (answer.body, answer.one("vary")) == (TEXT, "Accept-Encoding")
     assert not answer.all("content-encoding")
 
 
 def test_head_and_revalidation(ask: Callable[..., Answer]) -> None:
-    """RFC 9110 9.3.2, 15.4.5: HEAD has the fields of GET, and 304 the ETag that the client has."""
+    """RFC 9110 9.3.2, 15.4.5: HEAD has the same headers as GET, and a 304 has the client's ETag."""
     answer = ask("text.html", BROWSER, method="HEAD")
     assert (answer.one("content-encoding"), answer.one("etag")) == ("zstd", 'W/"a-smartgw-zstd"')
     assert not answer.all("content-length")
@@ -133,13 +135,13 @@ def test_head_and_revalidation(ask: Callable[..., Answer]) -> None:
 def test_the_app_gets_its_own_etags_back(
     ask: Callable[..., Answer], host: Host, method: str, name: str, sent: str, received: str
 ) -> None:
-    """15.13: conditional requests work, but never with a cached copy in another coding."""
+    """15.13: conditional requests work, but never match a cached copy in another encoding."""
     ask("text.html", "gzip", f"{name}: {sent}", method=method)
     assert host.upstream.requests[-1].one(name.lower()) == received
 
 
 def test_http2_gets_the_same(plugged: Plugged, host: Host) -> None:
-    """3.12: plugins do not depend on the client's version."""
+    """3.12: plugins work the same for every HTTP version."""
     with Http2Client(plugged.gateway, host.hostname) as client:
         answer = client.answer(client.request("/text.html", "GET", ("accept-encoding", "br")))
         assert (answer.status, answer.one("content-encoding")) == (200, "br")
@@ -147,7 +149,7 @@ def test_http2_gets_the_same(plugged: Plugged, host: Host) -> None:
 
 
 def test_the_memory_of_encoders_is_bounded(ask: Callable[..., Answer]) -> None:
-    """3.11: clients that do not read their responses cannot take more."""
+    """3.11: clients that do not read their responses cannot exceed the encoder limit."""
     encoders = [new_encoder(b"gzip") for _ in range(MAX_ENCODERS)]
     assert None not in encoders
     assert new_encoder(b"gzip") is None
@@ -158,7 +160,7 @@ def test_the_memory_of_encoders_is_bounded(ask: Callable[..., Answer]) -> None:
 
 
 async def test_a_browser_unpacks_it(plugged: Plugged, host: Host, chromium: Chromium) -> None:
-    """15.13: Chromium has byte for byte the app's text, which came compressed once."""
+    """15.13: Chromium decodes the app's exact text, which was compressed only once."""
     url = f"http://{host.app}.{BROWSER_DOMAIN}:{plugged.gateway.port}/text.plain"
     script = f"""
         fetch("{url}").then(async response => [
@@ -176,7 +178,7 @@ async def test_a_browser_unpacks_it(plugged: Plugged, host: Host, chromium: Chro
 
 
 def test_curl_unpacks_it(plugged: Plugged, host: Host) -> None:
-    """15.13: so has curl."""
+    """15.13: curl decodes the app's exact text."""
     curl = find_binary("curl")
     command = [curl, "--silent", "--compressed", "--write-out", "%{size_download}"]
     url = f"http://127.0.0.1:{plugged.gateway.port}/text.plain"
@@ -188,7 +190,7 @@ def test_curl_unpacks_it(plugged: Plugged, host: Host) -> None:
 
 
 def test_a_stream_stays_a_stream(plugged: Plugged) -> None:
-    """3.6: each part of a compressed response leaves before the next one comes."""
+    """3.6: each chunk of a compressed response is flushed before the next one arrives."""
 
     def talk(connection: Connection, request: Request) -> None:
         connection.send(b"HTTP/1.1 200 OK\r\nContent-Type: text/plain\r\n")
@@ -210,7 +212,7 @@ def test_a_stream_stays_a_stream(plugged: Plugged) -> None:
 
 
 def _so_far(chunked: bytes) -> bytes:
-    """Unpack what has come of a body in chunks."""
+    """Decompress the part of a chunked body that has arrived so far."""
     import zlib
 
     size, _, rest = chunked.partition(b"\r\n")
@@ -233,5 +235,5 @@ def _so_far(chunked: bytes) -> bytes:
     ],
 )
 def test_the_client_prefers(accepted: str, coding: str | None) -> None:
-    """RFC 9110 12.5.3: the weight counts, and among equals the best coding."""
+    """RFC 9110 12.5.3: the highest q-value wins, and ties go to the best encoding."""
     assert coding_for(accepted.encode()) == (coding and coding.encode())

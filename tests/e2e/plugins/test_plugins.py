@@ -1,4 +1,4 @@
-"""15.13 over real sockets: what plugins do to requests and responses."""
+"""15.13 over real sockets: how the built-in plugins affect requests and responses."""
 
 from __future__ import annotations
 
@@ -39,12 +39,12 @@ def plugged(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Plugged]:
 
 
 def ask(plugged: Plugged, host: Host, path: str = "/", *fields: str, **more: Any) -> Answer:
-    """Ask an app."""
+    """Send a request to the host's app."""
     return plugged.gateway.ask(host.hostname, path, more.pop("method", "GET"), *fields, **more)
 
 
 def got(answer: Answer) -> dict[str, list[str]]:
-    """Return the header fields that the app got, by lower-case name."""
+    """Return the headers that the app received, keyed by lowercase name."""
     found: dict[str, list[str]] = {}
     for name, value in json.loads(answer.body)["headers"]:
         found.setdefault(name.lower(), []).append(value)
@@ -52,7 +52,7 @@ def got(answer: Answer) -> dict[str, list[str]]:
 
 
 def test_headers(plugged: Plugged) -> None:
-    """15.13: fields are set, added, defaulted and removed, however a client spells them."""
+    """15.13: headers are set, added, defaulted and removed, however the client spells them."""
     request = {
         "set": {"X-User": "gateway"},
         "add": {"X-Tag": "b"},
@@ -70,7 +70,9 @@ def test_headers(plugged: Plugged) -> None:
 
 
 def test_a_field_is_on_every_response(plugged: Plugged) -> None:
-    """15.13: answers pass the plugins in reverse, errors and those of plugins too."""
+    """15.13: responses go through the plugins in reverse order, including errors and plugin
+    responses.
+    """
     secure = {"headers": {"response": {"set": {"X-Frame-Options": "DENY"}, "remove": ["X-Own"]}}}
     routes = [
         {"name": "app", "match": [{"path": "/"}]},
@@ -87,7 +89,7 @@ def test_a_field_is_on_every_response(plugged: Plugged) -> None:
 
 
 def test_answers_of_plugins(plugged: Plugged) -> None:
-    """15.13: a plugin that answers spares the app the request; the first one that does counts."""
+    """15.13: the first plugin that responds wins, and the request never reaches the app."""
     local = {"respond": {"status": 418, "body": "<h1>Closed", "retry_after": 60}}
     others = {"respond": {"except": ["127.0.0.0/8"]}}
     gone = {"redirect": {"to": "/new{rest}{query}", "status": 308}}
@@ -112,7 +114,7 @@ def test_answers_of_plugins(plugged: Plugged) -> None:
 
 
 def test_where_clients_are_sent(plugged: Plugged) -> None:
-    """15.13: no path of a client leads to another site, or adds a parameter."""
+    """15.13: a client's path cannot redirect to another site or add a query parameter."""
     rows = {
         "{rest}": [("//evil.example", "/evil.example"), ("/\\evil.example", "/evil.example")],
         "/{id}{query}": [("?a=//b", "/7&?a=//b"), ("", "/7&")],
@@ -139,7 +141,9 @@ def test_where_clients_are_sent(plugged: Plugged) -> None:
 
 
 def test_a_large_body_is_refused(plugged: Plugged) -> None:
-    """15.13: by its length before it comes, or as soon as it is too large."""
+    """15.13: the body is rejected up front by its Content-Length, or as soon as it exceeds the
+    limit.
+    """
     host = plugged.app([{"body_limit": {"max_bytes": 1_000}}])
     assert json.loads(ask(plugged, host, method="PUT", body=b"x" * 1_000).body)["body"] == 1_000
     answer = ask(plugged, host, method="PUT", body=b"x" * 1_001)
@@ -152,7 +156,7 @@ def test_a_large_body_is_refused(plugged: Plugged) -> None:
 
 
 def test_timeout_and_error_page(plugged: Plugged) -> None:
-    """15.13: a deadline of its own for a route, and another page for an error."""
+    """15.13: a route can have its own timeout and a custom error page."""
 
     def silent(connection: Connection, request: Request) -> None:
         connection.more()
@@ -165,7 +169,7 @@ def test_timeout_and_error_page(plugged: Plugged) -> None:
 
 
 def test_a_password(plugged: Plugged) -> None:
-    """15.13: 401 with a realm, unless name and password are right."""
+    """15.13: without the correct name and password, the response is a 401 with a realm."""
     hashed = hash_password("sésame".encode(), os.urandom(16))
     host = plugged.app([{"basic_auth": {"users": {"anna": hashed}, "realm": "staging"}}])
 
@@ -181,7 +185,7 @@ def test_a_password(plugged: Plugged) -> None:
 
 
 def test_a_limit(plugged: Plugged) -> None:
-    """15.13: so many requests of a caller; routes with the same entry share them."""
+    """15.13: the limit is per caller, and routes that use the same plugin entry share it."""
     limit = {"rate_limit": {"requests": 3, "window": 3_600}}
     routes = [
         {"name": name, "match": [{"path": f"/{name}"}], "plugins": [limit]} for name in ("a", "b")
@@ -199,7 +203,7 @@ def test_a_limit(plugged: Plugged) -> None:
 
 
 def test_limits_with_many_windows(plugged: Plugged) -> None:
-    """15.13: each counts for itself, however many different windows there are."""
+    """15.13: each limit is counted separately, regardless of how many window sizes there are."""
     routes = [
         {
             "name": f"r{number}",
@@ -214,7 +218,9 @@ def test_limits_with_many_windows(plugged: Plugged) -> None:
 
 
 def test_a_limit_of_the_whole_cluster(tmp_path: Path) -> None:
-    """15.13: exact and shared, as the limits of 6 are: two processes let 5 pass together."""
+    """15.13: like the limits in section 6, the count is exact and shared: two processes admit 5 in
+    total.
+    """
     with Valkey() as valkey:
         store = {"servers": [f"valkey://127.0.0.1:{valkey.port}"], "timeout": 1}
         with Plugged(tmp_path, {"redis": store, "processes": {"workers": 2}}) as two:
@@ -229,7 +235,9 @@ def test_a_limit_of_the_whole_cluster(tmp_path: Path) -> None:
 
 
 def login(connection: Connection, request: Request) -> None:
-    """Decide as Authelia does: 200 with fields for who has a cookie, else a redirect."""
+    """Act like Authelia: return 200 with user headers if the cookie is present,
+    otherwise redirect.
+    """
     if request.one("cookie") == "session=1":
         fields = ("Remote-User: anna", "Set-Cookie: session=2; Path=/", "X-Other: 1")
         connection.reply(b"", "200 OK", *fields)
@@ -241,14 +249,16 @@ def login(connection: Connection, request: Request) -> None:
 
 @pytest.fixture(scope="module")
 def service() -> Iterator[Upstream]:
-    """A login service."""
+    """A forward auth service."""
     service = Upstream(each(login))
     yield service
     service.close()
 
 
 def test_a_login_service_decides(plugged: Plugged, service: Upstream) -> None:
-    """15.13: 2xx passes with the named fields, any other answer goes to the client."""
+    """15.13: a 2xx admits the request with the configured headers. Other responses go to the
+    client.
+    """
     auth = {"url": f"http://127.0.0.1:{service.port}/verify?a=b", "copy_headers": ["Remote-User"]}
     host = plugged.app([{"forward_auth": auth}])
     answer = ask(plugged, host, "/page?x=1")
@@ -271,7 +281,9 @@ def test_a_login_service_decides(plugged: Plugged, service: Upstream) -> None:
 
 @pytest.mark.parametrize("path", ["/open/../admin", "/open/%2e%2E/a", "/a%5c..%5cb", "/..;a/b"])
 def test_a_service_judges_no_ambiguous_path(plugged: Plugged, service: Upstream, path: str) -> None:
-    """15.7: it may let all below /open pass, and the app may read another path."""
+    """15.7: the service might allow everything under /open while the app resolves a
+    different path.
+    """
     auth = {"forward_auth": {"url": f"http://127.0.0.1:{service.port}"}}
     host, before = plugged.app([auth]), len(service.requests)
     answer = ask(plugged, host, path, "Cookie: session=1")
@@ -281,7 +293,9 @@ def test_a_service_judges_no_ambiguous_path(plugged: Plugged, service: Upstream,
 
 
 def test_a_service_is_told_of_no_other_request(plugged: Plugged, service: Upstream) -> None:
-    """15.13: Authelia prefers these fields to ours. Trusted proxies pass them on from clients."""
+    """15.13: Authelia prefers these headers to the gateway's, and trusted proxies relay them from
+    clients.
+    """
     fields = {"X-Original-URL": "https://a.test/open", "X-Original-Method": "OPTIONS"}
     auth = {"forward_auth": {"url": f"http://127.0.0.1:{service.port}"}}
     host = plugged.app([{"headers": {"request": {"set": fields}}}, auth])
@@ -290,7 +304,7 @@ def test_a_service_is_told_of_no_other_request(plugged: Plugged, service: Upstre
 
 
 def test_a_websocket_behind_a_login(plugged: Plugged, service: Upstream) -> None:
-    """15.13: a WebSocket is opened only by who is logged in."""
+    """15.13: only authenticated clients can open a WebSocket."""
     auth = {"forward_auth": {"url": f"http://127.0.0.1:{service.port}"}}
     host = plugged.app([auth], each(accept))
     handshake = HANDSHAKE.format(hostname=host.hostname).encode()
@@ -302,7 +316,9 @@ def test_a_websocket_behind_a_login(plugged: Plugged, service: Upstream) -> None
 
 @pytest.mark.parametrize("url", ["http://127.0.0.1:1", "http://192.0.2.1", "http://127.0.0.1:{}"])
 def test_without_its_login_service_an_app_is_closed(plugged: Plugged, url: str) -> None:
-    """15.13: away is 503. So is an address that no rule may reach, such as the gateway's own."""
+    """15.13: an unreachable service results in a 503, as does a forbidden address such as the
+    gateway's.
+    """
     url = url.format(plugged.gateway.internal_port)
     host = plugged.app([{"forward_auth": {"url": url}}])
     answer = ask(plugged, host)
@@ -315,7 +331,7 @@ def test_without_its_login_service_an_app_is_closed(plugged: Plugged, url: str) 
 
 @pytest.mark.parametrize("answer", ["101 Switching", "600 Odd", "200 OK\r\nRemote-User: a\x01"])
 def test_what_a_login_service_must_not_answer(plugged: Plugged, answer: str) -> None:
-    """15.13: no other status than that of a response, and no control character in a field."""
+    """15.13: a non-final or invalid status and control characters in headers are rejected."""
     told = f"HTTP/1.1 {answer}\r\nContent-Length: 0\r\n\r\n".encode()
     service = Upstream(each(lambda connection, _: connection.send(told)))
     url = f"http://127.0.0.1:{service.port}"
@@ -354,7 +370,7 @@ def test_a_login_service_may_send_headers_as_large_as_an_app(plugged: Plugged) -
 
 
 def test_proxy_credentials_are_between_client_and_login_service(plugged: Plugged) -> None:
-    """15.13: the service gets Proxy-Authorization and may ask for it. The app never sees it."""
+    """15.13: the service receives Proxy-Authorization and may request it. The app never sees it."""
 
     def check(connection: Connection, request: Request) -> None:
         if request.one("proxy-authorization") == "Basic YTpi":
@@ -374,7 +390,7 @@ def test_proxy_credentials_are_between_client_and_login_service(plugged: Plugged
 
 
 def test_the_log_has_what_the_client_sent(plugged: Plugged) -> None:
-    """11.3: a plugin changes what the app gets, not what is logged."""
+    """11.3: a plugin changes the request that the app receives, but not the logged request."""
     changes = [
         {"rewrite": {"to": "/inner{path}"}},
         {"headers": {"request": {"set": {"User-Agent": "gateway"}}}},
@@ -388,14 +404,16 @@ def test_the_log_has_what_the_client_sent(plugged: Plugged) -> None:
 
 
 def logged(log: Path, request_id: str) -> dict[str, Any]:
-    """Return the line of a request, once it is there."""
+    """Wait for a request's access log entry and return it."""
     wait_until(lambda: request_id in log.read_text())
     lines = map(json.loads, log.read_text().splitlines())
     return next(line for line in lines if line["request_id"] == request_id)
 
 
 def test_a_variable_leads_out_of_no_folder(plugged: Plugged) -> None:
-    """15.7: `v..;` is no dot segment, but what a rewrite takes of it is one for lax hosts."""
+    """15.7: `v..;` is not a dot segment, but lenient hosts treat the part that a rewrite captures
+    as one.
+    """
     rewrite = {"rewrite": {"to": "/public/{n}{rest}"}}
     route = {"name": "files", "match": [{"prefix": "/v{n}"}], "plugins": [rewrite]}
     host = plugged.app({"routes": [route]})
@@ -404,7 +422,9 @@ def test_a_variable_leads_out_of_no_folder(plugged: Plugged) -> None:
 
 
 def test_many_login_services_end_no_question(plugged: Plugged) -> None:
-    """15.13: an app that names more services than are kept costs other apps no login."""
+    """15.13: an app with more auth services than the gateway caches does not break other apps'
+    checks.
+    """
     may_answer = threading.Event()
 
     def slow(connection: Connection, request: Request) -> None:
@@ -431,7 +451,9 @@ def test_many_login_services_end_no_question(plugged: Plugged) -> None:
 
 
 def test_one_password_in_many_requests_at_once(plugged: Plugged) -> None:
-    """15.13: a browser asks for all files of a page before the first check has ended."""
+    """15.13: a browser requests all of a page's assets before the first password check has
+    finished.
+    """
     host = plugged.app([{"basic_auth": {"users": {"a": hash_password(b"b", os.urandom(16))}}}])
     head = f"GET / HTTP/1.1\r\nHost: {host.hostname}\r\nAuthorization: Basic YTpi\r\n\r\n"
     with ExitStack() as stack:

@@ -1,4 +1,4 @@
-"""15.14 over real sockets: plugins in Python, good ones and bad ones."""
+"""15.14 over real sockets: well-behaved and misbehaving Python plugins."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ TEMPLATE = REPO / "infra/plugins/template.py"
 
 @pytest.fixture(scope="module")
 def plugged(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Plugged]:
-    """A gateway that is patient with plugins. One request at a time goes to a host."""
+    """A gateway with a generous plugin timeout and one connection per host."""
     settings = {"upstream": {"max_connections_per_host": 1}}
     with Plugged(tmp_path_factory.mktemp("python"), settings) as plugged:
         yield plugged
@@ -30,7 +30,7 @@ def plugged(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Plugged]:
 
 @pytest.fixture(scope="module")
 def strict(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Plugged]:
-    """A gateway that is not, with the bad ones."""
+    """A gateway with a short plugin timeout and the misbehaving plugins installed."""
     with Plugged(tmp_path_factory.mktemp("bad"), timeout=0.2) as strict:
         for name, text in BAD.items():
             if text:
@@ -39,12 +39,12 @@ def strict(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Plugged]:
 
 
 def python(name: str, **more: Any) -> dict[str, Any]:
-    """Return an entry of a list of plugins."""
+    """Return the plugin list entry for a Python plugin."""
     return {"python": {"file": f"{name}.py", **more}}
 
 
 def test_the_template(plugged: Plugged) -> None:
-    """15.14: a head goes in, a change or an answer comes out; responses and errors pass it too."""
+    """15.14: a plugin can modify or answer a request, and also sees responses and errors."""
     (plugged.files / "template.py").write_bytes(TEMPLATE.read_bytes())
     host = plugged.app([python("template", settings={"key": "k"}), {"compress": {}}])
     answer = plugged.gateway.ask(host.hostname, "/item/7?a", "GET")
@@ -63,7 +63,7 @@ def test_the_template(plugged: Plugged) -> None:
 
 
 def test_what_a_plugin_knows(plugged: Plugged) -> None:
-    """15.14: the route and its variables too; a new target goes to the app."""
+    """15.14: a plugin sees the route and its variables, and can change the request target."""
     (plugged.files / "tell.py").write_text(
         "def before_request(request):\n"
         " name = f'/{request.scheme}/{request.route}/{request.variables[\"id\"]}'\n"
@@ -76,7 +76,7 @@ def test_what_a_plugin_knows(plugged: Plugged) -> None:
 
 
 def test_a_changed_file_applies(plugged: Plugged) -> None:
-    """15.14: the operator need not restart anything."""
+    """15.14: the change takes effect without a restart."""
     file = plugged.files / "news.py"
     file.write_text("def before_request(request): return request.answer(201)")
     host = plugged.app([python("news")])
@@ -88,7 +88,9 @@ def test_a_changed_file_applies(plugged: Plugged) -> None:
 @pytest.mark.parametrize("name", BAD)
 @pytest.mark.expected_traceback(r"plugins/interpreter\.py")
 def test_nobody_gets_past_a_bad_plugin(strict: Plugged, name: str) -> None:
-    """15.14: late, dead, raising or missing is 503, and the app gets nothing."""
+    """15.14: a plugin that times out, crashes, raises or is missing results in a 503, and the app
+    gets no request.
+    """
     host = strict.bad_app(name)
     for _ in range(2):
         answer = strict.gateway.ask(host.hostname)
@@ -100,7 +102,7 @@ def test_nobody_gets_past_a_bad_plugin(strict: Plugged, name: str) -> None:
 
 @pytest.mark.expected_traceback("PermissionError")
 def test_a_response_waits_for_its_plugin(plugged: Plugged) -> None:
-    """15.14: a long one comes whole, and none passes a plugin that fails."""
+    """15.14: a long response arrives intact, and no response is delivered if the plugin fails."""
     text = bytes(range(256)) * 4_000
 
     def long(connection: Connection, request: Request) -> None:
@@ -121,7 +123,7 @@ def test_a_response_waits_for_its_plugin(plugged: Plugged) -> None:
 
 
 def test_clients_that_have_left_take_no_place(plugged: Plugged) -> None:
-    """15.14: 100 requests may wait for a plugin; those whose clients have left do not count."""
+    """15.14: up to 100 requests may wait for a plugin, not counting disconnected clients."""
     busy = Waiting(plugged, "busy", "before_request")
     host = plugged.app([python("busy")])
     request = f"GET / HTTP/1.1\r\nHost: {host.hostname}\r\n\r\n".encode()
@@ -143,13 +145,15 @@ def test_clients_that_have_left_take_no_place(plugged: Plugged) -> None:
 
 
 def in_flight(plugged: Plugged) -> int:
-    """Return how many requests the gateway has."""
+    """Return the number of in-flight requests."""
     text = plugged.gateway.internal("/metrics")[1].decode()
     return int(next(re.finditer(r"^smartgw_requests_in_flight\S* (\d+)", text, re.MULTILINE))[1])
 
 
 def test_an_answer_without_a_body(plugged: Plugged) -> None:
-    """15.14: no client takes the body of a 204 for its next response (RFC 9112 6.3)."""
+    """15.14: a 204 is sent without a body, which a client would read as the next response (RFC 9112
+    6.3).
+    """
     (plugged.files / "none.py").write_text(
         "def before_request(request): return request.answer(204, 'HTTP/1.1 299 Other\\r\\n\\r\\n')"
     )
@@ -161,7 +165,7 @@ def test_an_answer_without_a_body(plugged: Plugged) -> None:
 
 
 class Waiting:
-    """A plugin whose function waits until it may go on."""
+    """A plugin whose hook blocks until it is released."""
 
     def __init__(self, plugged: Plugged, name: str, function: str) -> None:
         self._begun = plugged.files / f"{name}.begun"
@@ -172,16 +176,18 @@ class Waiting:
         )
 
     def wait(self) -> None:
-        """Wait until it is called."""
+        """Wait until the hook is called."""
         wait_until(self._begun.exists)
 
     def go_on(self) -> None:
-        """Let it return, now and later."""
+        """Let the current call and all later calls return."""
         self._free.touch()
 
 
 def test_a_refused_request_does_not_go_on(plugged: Plugged) -> None:
-    """15.14: while a plugin has the error, another one lets the request pass: it stays refused."""
+    """15.14: a request stays rejected even if one plugin admits it while another handles
+    the error.
+    """
     first, last = Waiting(plugged, "first", "before_request"), Waiting(plugged, "last", "error")
     host = plugged.app([{"body_limit": {"max_bytes": 9}}, python("last"), python("first")])
     with plugged.gateway.downstream() as client:
@@ -191,14 +197,16 @@ def test_a_refused_request_does_not_go_on(plugged: Plugged) -> None:
         client.send(b"5\r\nworld\r\n0\r\n\r\n")
         last.wait()
         first.go_on()
-        assert plugged.gateway.ask(host.hostname).status == 200  # the same plugin, after that one
+        assert (
+            plugged.gateway.ask(host.hostname).status == 200
+        )  # queued behind the first request at the same plugin
         last.go_on()
         assert client.answer("PUT").status == 413
     assert [request.method for request in host.upstream.requests] == ["GET"]
 
 
 def test_a_late_request_gets_no_connection(plugged: Plugged) -> None:
-    """5.5: a write that got 503 before it was sent is not sent while a plugin has the error."""
+    """5.5: a queued write that got a 503 is not sent while a plugin is handling that error."""
     free = threading.Event()
 
     def slow(connection: Connection, request: Request) -> None:
@@ -224,7 +232,7 @@ def test_a_late_request_gets_no_connection(plugged: Plugged) -> None:
 
 
 def test_many_requests_at_once(plugged: Plugged) -> None:
-    """15.14: requests that come together are answered each for itself."""
+    """15.14: each concurrent request gets its own result."""
     (plugged.files / "echo.py").write_text(
         "def before_request(request): return request.answer(200, request.target)"
     )
@@ -239,7 +247,7 @@ def test_many_requests_at_once(plugged: Plugged) -> None:
 
 
 def test_the_circuit() -> None:
-    """15.14: five failures in 10 s, and a plugin is left alone for 10 s."""
+    """15.14: after five failures in 10 s, the plugin is not called for 10 s."""
     circuit = Circuit()
     assert [circuit.failed(11.0 * n) for n in range(FAILURES + 2)] == [False] * (FAILURES + 2)
     assert [circuit.failed(99.0 + n) for n in range(FAILURES)] == [False] * 4 + [True]
@@ -249,7 +257,7 @@ def test_the_circuit() -> None:
 
 @pytest.mark.expected_traceback("KeyError: 'a'")
 def test_errors_at_one_app_close_no_other(plugged: Plugged) -> None:
-    """15.14: both name the same file, and the settings of one make it raise."""
+    """15.14: both apps use the same plugin file, but the settings of one app make it raise."""
     (plugged.files / "shared.py").write_text("def before_request(request): request.settings['a']")
     bad, good = (
         plugged.app([{"python": {"file": "shared.py", "settings": settings}}])

@@ -1,4 +1,4 @@
-"""5.1: slow is not unreachable, and who answers nothing any more is: hosts, gateways, clusters."""
+"""5.1: liveness probes distinguish slow hosts, gateways and clusters from unresponsive ones."""
 
 from __future__ import annotations
 
@@ -17,12 +17,12 @@ from tests.support.raw_http import Answer
 from tests.support.servers import free_port
 from tests.support.upstreams import Connection, Request, each
 
-# After so many seconds without an answer somebody is asked, and may be silent for so many.
+# Seconds without a response before a probe is sent, and seconds to wait for the probe's response.
 WAIT, SILENCE = 0.5, 1.5
 SLOW = 3 * (WAIT + SILENCE)
-"""Far longer than anybody may be silent."""
+"""Much longer than it takes a probe to time out."""
 PATIENCE = 30.0
-"""The deadline: nothing here may last as long, however busy the machine is."""
+"""The request deadline, which no test should reach even on a busy machine."""
 SETTINGS: dict[str, Any] = {
     "timeouts": {"response_headers": PATIENCE},
     "upstream": {"probe_after": WAIT, "challenge_timeout": SILENCE, "connect_timeout": 1.0},
@@ -31,7 +31,7 @@ SETTINGS: dict[str, Any] = {
 
 
 class Slow:
-    """A host's script that takes its time, and may stand still as a frozen process does."""
+    """A host script that responds slowly and can simulate a frozen process."""
 
     def __init__(self, name: str = "", seconds: float = 0.0) -> None:
         self.name = name
@@ -49,19 +49,19 @@ class Slow:
         connection.reply(b"" if request.method == "HEAD" else self.name.encode())
 
     def freeze(self, host: Host) -> None:
-        """Answer nothing from now on, challenges least of all."""
+        """Stop responding to both requests and challenges."""
         host.upstream.responder = None
         self.goes.clear()
 
     def thaw(self, host: Host) -> None:
-        """Go on with all that came meanwhile."""
+        """Resume, and handle the requests that arrived while frozen."""
         host.upstream.responder = host.responder
         self.goes.set()
 
 
 @pytest.fixture(scope="module")
 def patient(cluster: Cluster, gateway: Gateway) -> Iterator[Gateway]:
-    """A gateway of a cluster that is alone."""
+    """A gateway in a cluster without peers."""
     made = cluster.gateway(SETTINGS)
     yield made
     made.stop()
@@ -80,7 +80,7 @@ def three(made: Wired) -> Iterator[Wired]:
 
 
 def began(pool: ThreadPoolExecutor, three: Wired, at: str, app: str, *what: str) -> Future[Answer]:
-    """A request that is under way."""
+    """Start a request in the background."""
     return pool.submit(three.ask, at, app, *what, timeout=PATIENCE + 10)
 
 
@@ -88,7 +88,9 @@ def began(pool: ThreadPoolExecutor, three: Wired, at: str, app: str, *what: str)
 
 
 def test_a_slow_request_runs_once_and_is_answered(three: Wired) -> None:
-    """5.1, P02: whichever gateway is asked: the owner's app works once, nobody else at all."""
+    """5.1, P02: whichever gateway receives it, the request runs once at the owner and
+    nowhere else.
+    """
     app = three.app("c2")
     hosts = {one: three.host(one, app, Slow(one, SLOW)) for one in ("c1", "c2", "c3")}
     asked = [(at, method) for at in ("c1", "c2") for method in ("GET", "HEAD", "OPTIONS", "POST")]
@@ -101,7 +103,9 @@ def test_a_slow_request_runs_once_and_is_answered(three: Wired) -> None:
 
 
 def test_slow_answers_are_no_failures_of_a_peer(three: Wired) -> None:
-    """5.2: many of them set nobody aside, nor does one that was on trial keep a peer so."""
+    """5.2: slow responses do not open a peer's circuit, and a slow probe request does not keep it
+    open.
+    """
     app = three.app("c2")
     host = three.host("c2", app, Slow("c2", SLOW))
     before = three.metric("c1", "smartgw_peer_circuit_opens_total")
@@ -113,13 +117,13 @@ def test_slow_answers_are_no_failures_of_a_peer(three: Wired) -> None:
 
 
 def test_one_question_at_a_time(patient: Gateway, make_host: MakeHost) -> None:
-    """5.1: a host is asked once in `probe_after`, however many requests wait for it."""
+    """5.1: a host is probed once per `probe_after`, regardless of how many requests are waiting."""
     host = make_host(Slow("", SLOW))
     before, begun = len(host.upstream.challenges), time.monotonic()
     with ThreadPoolExecutor(40) as pool:
         ask = [pool.submit(patient.ask, host.hostname, timeout=PATIENCE) for _ in range(40)]
         assert {one.result().status for one in ask} == {200}
-    # Each connection has had one, too.
+    # Each new connection also received one challenge.
     asked = (
         len(host.upstream.challenges) - before - len({r.connection for r in host.upstream.requests})
     )
@@ -127,7 +131,7 @@ def test_one_question_at_a_time(patient: Gateway, make_host: MakeHost) -> None:
 
 
 def test_quick_answers_ask_nothing(patient: Gateway, make_host: MakeHost) -> None:
-    """5.1: a request that is answered in time costs no question."""
+    """5.1: a request that is answered in time triggers no probe."""
     host = make_host(Slow())
     patient.ask(host.hostname)
     before = len(host.upstream.challenges)
@@ -142,7 +146,7 @@ def test_quick_answers_ask_nothing(patient: Gateway, make_host: MakeHost) -> Non
 def test_a_host_that_takes_no_new_connections_finishes_its_work(
     patient: Gateway, make_host: MakeHost
 ) -> None:
-    """5.1, 11.1: who refuses a question is there: a host that leaves ends what it has begun."""
+    """5.1, 11.1: a host that refuses the probe connection is alive, so it can finish draining."""
     leaving = make_host(Slow("leaving", SLOW))
     other = make_host(Slow("other"), app=leaving.app)
     with ThreadPoolExecutor(8) as pool:
@@ -155,7 +159,7 @@ def test_a_host_that_takes_no_new_connections_finishes_its_work(
 
 
 def test_a_gateway_that_stood_still_blames_nobody(patient: Gateway, make_host: MakeHost) -> None:
-    """5.1, 1.7: it was the gateway that did not listen; the answer may lie there already."""
+    """5.1, 1.7: after a gateway pause, the response may already be waiting in the socket buffer."""
     host = make_host(Slow("", SLOW))
     make_host(Slow("another"), app=host.app)
     with ThreadPoolExecutor(8) as pool:
@@ -176,7 +180,9 @@ def test_a_gateway_that_stood_still_blames_nobody(patient: Gateway, make_host: M
 def test_a_frozen_host_costs_a_read_little(
     patient: Gateway, make_host: MakeHost, method: str
 ) -> None:
-    """5.1: the next host has it, though it was sent; so do all others that were waiting."""
+    """5.1: the read is retried on the next host even though it was sent, as are all
+    waiting reads.
+    """
     script = Slow("frozen")
     host = make_host(script)
     other = make_host(Slow("other"), app=host.app)
@@ -188,7 +194,7 @@ def test_a_frozen_host_costs_a_read_little(
         assert {answer.result().status for answer in ask} == {200}
     assert arrived(host, "/r") > 0
     assert arrived(other, "/r") == 20
-    # From now on nothing is sent there.
+    # From now on, the frozen host gets no requests.
     wait_until(lambda: patient.state(host.host_id) == "unhealthy", what="status tells it")
     seen = arrived(host, "/w")
     assert {patient.ask(host.hostname, "/w", "POST").status for _ in range(20)} == {200}
@@ -197,7 +203,7 @@ def test_a_frozen_host_costs_a_read_little(
 
 
 def test_a_write_stays_where_it_was_sent(patient: Gateway, make_host: MakeHost) -> None:
-    """5.1: no write is sent twice; a host that goes on answers what it has."""
+    """5.1: a write is never sent twice, and a host that resumes can still answer it."""
     script = Slow("frozen")
     host = make_host(script)
     other = make_host(Slow("other"), app=host.app)
@@ -212,7 +218,7 @@ def test_a_write_stays_where_it_was_sent(patient: Gateway, make_host: MakeHost) 
 
 
 def test_an_owner_whose_hosts_are_all_frozen(three: Wired) -> None:
-    """5.1: its gateway finds out, about both of them at once, and whoever asked it goes on."""
+    """5.1: the owner's gateway detects both frozen hosts at once, and the sender fails over."""
     app = three.app("c2")
     scripts = [Slow("c2"), Slow("c2")]
     hosts = [three.host("c2", app, script) for script in scripts]
@@ -229,7 +235,9 @@ def test_an_owner_whose_hosts_are_all_frozen(three: Wired) -> None:
 
 
 def test_a_frozen_gateway_of_the_owner(three: Wired) -> None:
-    """5.1: a read waits until it is sure that nobody answers; a write stays, and is done once."""
+    """5.1: a read fails over once the gateway is known to be unresponsive. A write waits and runs
+    once.
+    """
     app = three.app("c2")
     hosts = three.hosts_of(app)
     for _ in range(2):
@@ -249,7 +257,7 @@ def test_a_frozen_gateway_of_the_owner(three: Wired) -> None:
 
 
 def test_another_gateway_of_the_owner_has_what_a_frozen_one_had(three: Wired) -> None:
-    """5.1, 4.2: a cluster with a gateway that answers can be reached."""
+    """5.1, 4.2: a cluster is reachable as long as one of its gateways responds."""
     app = three.app("c2")
     hosts = three.hosts_of(app)
     port = free_port()
@@ -270,11 +278,13 @@ def test_another_gateway_of_the_owner_has_what_a_frozen_one_had(three: Wired) ->
     assert arrived(hosts["c2"], "/r") >= 20
 
 
-# ---- deadlines of an app's own ----
+# ---- per-app timeouts ----
 
 
 def test_an_apps_own_deadlines(cluster: Cluster, gateway: Gateway, make_host: MakeHost) -> None:
-    """5.1: longer and shorter than all others', to the head and between two parts."""
+    """5.1: an app's response header and idle timeouts may be longer or shorter than
+    the defaults.
+    """
     apps = {name: cluster.new_app(name) for name in ("usual", "patient", "hasty", "stalling")}
     policies = {apps["patient"]: {"head": 60}, apps["hasty"]: {"head": 1}}
     policies[apps["stalling"]] = {"gap": 1}

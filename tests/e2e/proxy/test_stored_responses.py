@@ -1,4 +1,6 @@
-"""Stored responses reach their host, and only for their owner (contract 13.24 to 13.26)."""
+"""Calls for a stored response reach the host that stores it, and only its owner has access
+(contract 13.24 to 13.26).
+"""
 
 from __future__ import annotations
 
@@ -25,7 +27,7 @@ KINDS = ("created", "completed")
 
 
 def model_server() -> Script:
-    """Return a server that stores responses in its memory. Their text is all input so far."""
+    """Return a server that stores responses in memory. Each response's text is all input so far."""
     stored: dict[str, dict[str, Any]] = {}
 
     def answer(connection: Connection, request: Request) -> None:
@@ -133,7 +135,7 @@ def key_for(clusters: Federation, app: str) -> str:
 
 
 def check_conversations(first: Client, second: Client) -> None:
-    """Check each operation often enough that a random choice of hosts would fail."""
+    """Repeat each operation often enough that choosing hosts at random would fail."""
     for _ in range(8):
         one = first.create("a")
         two = parsed(second.post("b", one))
@@ -258,7 +260,7 @@ def test_no_other_host_gets_a_call_whose_home_is_gone(clusters: Federation) -> N
 
 
 def test_a_call_waits_for_its_home_instead_of_falling_back(clusters: Federation) -> None:
-    """The home declines a call and cools down, and later restarts, while other hosts are free."""
+    """The home host declines a call, cools down and later restarts, while other hosts are idle."""
     server = model_server()
     home = clusters.host("c2", "patient", server)
     put(clusters, "patient", exposure="internal")
@@ -298,7 +300,7 @@ def test_a_missing_home_does_not_cool_down_its_cluster(clusters: Federation) -> 
 
 
 def session_server() -> Script:
-    """Return a server that creates session ids, and knows only its own."""
+    """Return a server that issues session ids and recognizes only its own."""
     sessions: set[str] = set()
 
     def answer(connection: Connection, request: Request) -> None:
@@ -313,7 +315,7 @@ def session_server() -> Script:
 
 
 def test_a_session_stays_at_the_host_that_created_its_id(clusters: Federation) -> None:
-    """3.7: at every gateway, and also after another host has joined."""
+    """3.7: this holds on every gateway, even after another host has joined."""
     app = clusters.app("c2")
     hosts = [clusters.host("c2", app, session_server()) for _ in range(2)]
     put(clusters, app, sticky={"header": SESSION})

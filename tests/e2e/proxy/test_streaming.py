@@ -1,5 +1,5 @@
-"""Bodies stream: memory stays, events arrive one by one, and either side's end reaches the
-other.
+"""Streaming bodies: memory use stays flat, events are not buffered, and a disconnect on either side
+reaches the other.
 """
 
 from __future__ import annotations
@@ -26,12 +26,12 @@ from tests.support.upstreams import Connection, Request, each, serve
 
 
 def more_than(things: Sequence[object], count: int) -> bool:
-    """Whether there are more than `count` things."""
+    """Return whether the sequence has more than `count` items."""
     return len(things) > count
 
 
 def test_a_large_body_down_with_a_stalled_reader(gateway: Gateway, make_host: MakeHost) -> None:
-    """3.6: 96 MiB to a client that reads nothing for a while: memory grows by less than 2 MiB."""
+    """3.6: sending 96 MiB to a client that pauses reading grows memory by less than 2 MiB."""
     host = make_host(sink_and_source(threading.Event()))
     for _ in range(3):
         download(gateway, host, 32 * MIB, 0.3)
@@ -39,7 +39,7 @@ def test_a_large_body_down_with_a_stalled_reader(gateway: Gateway, make_host: Ma
 
 
 def test_a_large_body_up_with_a_stalled_host(gateway: Gateway, make_host: MakeHost) -> None:
-    """3.6: 96 MiB to a host that reads nothing for a while: memory grows by less than 2 MiB."""
+    """3.6: sending 96 MiB to a host that pauses reading grows memory by less than 2 MiB."""
     hold = threading.Event()
     host = make_host(sink_and_source(hold))
     for _ in range(3):
@@ -76,8 +76,8 @@ def test_events_arrive_one_by_one(gateway: Gateway, make_host: MakeHost, framing
 
 
 def test_interim_answers_pass(gateway: Gateway, make_host: MakeHost) -> None:
-    """3.5, P06: 102 passes unchanged and before the final answer; neither does 103, which many
-    clients take for the answer, nor a 100 that nobody asked for.
+    """3.5, P06: a 102 is forwarded before the final response. A 103, which many clients mistake for
+    the final response, and an unsolicited 100 are dropped.
     """
     go = threading.Event()
 
@@ -101,8 +101,8 @@ def test_interim_answers_pass(gateway: Gateway, make_host: MakeHost) -> None:
 def test_aborted_request_body_aborts_the_upstream(
     gateway: Gateway, make_host: MakeHost, how: str
 ) -> None:
-    """3.6: an aborted or malformed request body aborts the upstream connection: never a shorter
-    request.
+    """3.6: an aborted or malformed request body aborts the upstream connection, so the host never
+    sees a truncated request as complete.
     """
     ends: list[bool] = []
 
@@ -138,8 +138,8 @@ def test_aborted_request_body_aborts_the_upstream(
 def test_client_that_goes_away_cancels(
     gateway: Gateway, make_host: MakeHost, answered: bool
 ) -> None:
-    """3.6: a client that goes away cancels the upstream request and never counts against the
-    host.
+    """3.6: a client disconnect cancels the upstream request and does not count as a
+    host failure.
     """
     ended: list[bool] = []
 
@@ -168,7 +168,7 @@ def test_client_that_goes_away_cancels(
 def test_cut_answer_is_seen_as_cut(
     gateway: Gateway, make_host: MakeHost, how: str, framing: str
 ) -> None:
-    """3.6: an answer that the host cuts is never made to look whole."""
+    """3.6: a response that the host truncates never appears complete to the client."""
     head = {
         "length": b"HTTP/1.1 200 OK\r\nContent-Length: 100\r\n\r\nabc",
         "chunked": b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n3\r\nabc\r\n",
@@ -189,7 +189,7 @@ def test_cut_answer_is_seen_as_cut(
 
 
 def test_a_table_change_never_cuts_a_stream(gateway: Gateway, make_host: MakeHost) -> None:
-    """3.8: a host that leaves while it answers finishes its answer."""
+    """3.8: a host that leaves in the middle of a response can still finish it."""
     go = threading.Event()
 
     def script(connection: Connection, request: Request) -> None:
@@ -209,7 +209,7 @@ def test_a_table_change_never_cuts_a_stream(gateway: Gateway, make_host: MakeHos
 
 
 def test_pipelined_requests_are_answered_in_order(gateway: Gateway, make_host: MakeHost) -> None:
-    """RFC 9112 9.3.2: answers to pipelined requests come in order, a slow first one too."""
+    """RFC 9112 9.3.2: pipelined requests are answered in order, even if the first is slow."""
 
     def script(connection: Connection, request: Request) -> None:
         connection.read_body(request)

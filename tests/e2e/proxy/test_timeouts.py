@@ -1,4 +1,4 @@
-"""Every deadline of 3.11, shortened to a second, at a gateway of its own."""
+"""Tests every timeout in contract 3.11, using a dedicated gateway with one-second timeouts."""
 
 from __future__ import annotations
 
@@ -11,13 +11,13 @@ from tests.support.gateway import Cluster, Gateway, MakeHost, wait_until
 from tests.support.upstreams import HANDSHAKE, Connection, Request, accept, blackhole, each
 
 SHORT = 1.0
-# Far more than a busy machine adds, and still less than the deadlines by default.
+# Far more than the delay on a busy machine, but still less than the default timeouts.
 GRACE = 6.0
 
 
 @pytest.fixture(scope="module")
 def hasty(cluster: Cluster, gateway: Gateway) -> Iterator[Gateway]:
-    """A gateway with deadlines of a second."""
+    """A gateway with one-second timeouts."""
     made = cluster.gateway(
         {
             "timeouts": {
@@ -41,7 +41,9 @@ def since(begun: float) -> float:
 
 @pytest.mark.parametrize("drip", [False, True])
 def test_request_head(hasty: Gateway, make_host: MakeHost, drip: bool) -> None:
-    """3.11, R43: a head that is not whole in time ends the connection, however busily it drips."""
+    """3.11, R43: the connection is closed if the headers are not complete in time, even if bytes
+    keep trickling in.
+    """
     begun = time.monotonic()
     with hasty.downstream() as client:
         client.send(b"GET / HTTP/1.1\r\n")
@@ -53,16 +55,14 @@ def test_request_head(hasty: Gateway, make_host: MakeHost, drip: bool) -> None:
 
 
 def test_first_byte(hasty: Gateway) -> None:
-    """3.11: a connection on which nothing ever comes is closed."""
+    """3.11: a connection that never sends anything is closed."""
     with hasty.downstream() as client:
         assert client.closed()
 
 
 @pytest.mark.parametrize("framing", ["Content-Length: 100", "Transfer-Encoding: chunked"])
 def test_request_body_without_progress(hasty: Gateway, make_host: MakeHost, framing: str) -> None:
-    """3.11: a request body that makes no progress is 408, and the upstream connection is
-    aborted.
-    """
+    """3.11: a stalled request body gets a 408, and the upstream connection is aborted."""
     ended: list[bool] = []
     host = make_host(each(lambda connection, request: ended.append(connection.ended())))
     begun = time.monotonic()
@@ -79,7 +79,7 @@ def test_request_body_without_progress(hasty: Gateway, make_host: MakeHost, fram
 
 
 def test_request_body_with_progress(hasty: Gateway, make_host: MakeHost) -> None:
-    """3.11: it is progress that counts: a slow body that goes on passes."""
+    """3.11: a slow request body does not time out as long as it makes progress."""
     host = make_host()
     with hasty.downstream() as client:
         client.send(
@@ -92,7 +92,7 @@ def test_request_body_with_progress(hasty: Gateway, make_host: MakeHost) -> None
 
 
 def test_keepalive(hasty: Gateway, make_host: MakeHost) -> None:
-    """3.11: an idle connection is closed, without a word."""
+    """3.11: an idle connection is closed without a response."""
     host = make_host()
     with hasty.downstream() as client:
         client.send(f"GET / HTTP/1.1\r\nHost: {host.hostname}\r\n\r\n".encode())
@@ -104,7 +104,9 @@ def test_keepalive(hasty: Gateway, make_host: MakeHost) -> None:
 
 
 def test_connect(hasty: Gateway, make_host: MakeHost) -> None:
-    """3.11: a connect that does not finish in time fails over or answers; nothing was sent."""
+    """3.11: a connect timeout results in failover or an error that reports that nothing
+    was sent.
+    """
     host = make_host()
     sockets = blackhole(host.upstream)
     try:
@@ -119,8 +121,8 @@ def test_connect(hasty: Gateway, make_host: MakeHost) -> None:
 
 
 def test_response_head(hasty: Gateway, make_host: MakeHost) -> None:
-    """3.11, 5.1, 5.5: no response head by the deadline: 504 that says how much was sent,
-    upstream closed.
+    """3.11, 5.1, 5.5: a response header timeout closes the upstream connection and returns a 504
+    that reports how much was sent.
     """
     ended: list[bool] = []
 
@@ -140,7 +142,7 @@ def test_response_head(hasty: Gateway, make_host: MakeHost) -> None:
 
 
 def test_response_head_of_an_upload(hasty: Gateway, make_host: MakeHost) -> None:
-    """5.1: a write has its deadline from the last that came of its body, and one only."""
+    """5.1: a write has a single deadline, measured from the last body bytes received."""
 
     def script(connection: Connection, request: Request) -> None:
         connection.read_body(request)
@@ -162,7 +164,7 @@ def test_response_head_of_an_upload(hasty: Gateway, make_host: MakeHost) -> None
 
 
 def test_response_without_progress(hasty: Gateway, make_host: MakeHost) -> None:
-    """3.11: an answer that makes no progress is cut, visibly, on both sides."""
+    """3.11: a stalled response is aborted on both sides in a way that the client can detect."""
     ended: list[bool] = []
 
     def script(connection: Connection, request: Request) -> None:
@@ -179,7 +181,7 @@ def test_response_without_progress(hasty: Gateway, make_host: MakeHost) -> None:
 
 
 def test_response_with_progress(hasty: Gateway, make_host: MakeHost) -> None:
-    """3.11: an answer of a byte now and then passes."""
+    """3.11: a response that trickles in byte by byte does not time out."""
 
     def script(connection: Connection, request: Request) -> None:
         connection.send(b"HTTP/1.1 200 OK\r\nContent-Length: 8\r\n\r\n")
@@ -192,7 +194,9 @@ def test_response_with_progress(hasty: Gateway, make_host: MakeHost) -> None:
 
 
 def test_client_that_stops_reading(hasty: Gateway, make_host: MakeHost) -> None:
-    """3.11, R43: a client that stops reading holds neither the answer nor the host for ever."""
+    """3.11, R43: a client that stops reading cannot hold the response or the host connection
+    forever.
+    """
     ended: list[bool] = []
 
     def script(connection: Connection, request: Request) -> None:
@@ -211,7 +215,7 @@ def test_client_that_stops_reading(hasty: Gateway, make_host: MakeHost) -> None:
 
 
 def test_websocket_idle(hasty: Gateway, make_host: MakeHost) -> None:
-    """3.11: a WebSocket on which nothing passes is closed on both sides."""
+    """3.11: an idle WebSocket is closed on both sides."""
     ended: list[bool] = []
 
     def script(connection: Connection, request: Request) -> None:

@@ -1,4 +1,4 @@
-"""Hosts and clients whose TLS ends early, or breaks its rules (contract 3.6, 3.11)."""
+"""Hosts and clients that close TLS early or violate the protocol (contract 3.6, 3.11)."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from tests.support.upstreams import HANDSHAKE, Connection, Request, Script, acce
 
 _EMPTY = b"HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n"
 _PLACES = 40
-# Handshake messages: a type, and the length of what follows (RFC 8446 4).
+# Handshake message headers: a type followed by the payload length (RFC 8446 4).
 _HALF_A_TICKET = b"\x04\0\1\0"
 _HALF_A_KEY_UPDATE = b"\x18\0\0\1"
 _HELLO_REQUEST = b"\0\0\0\0"
@@ -33,7 +33,7 @@ _CLIENT_HELLO = b"\1\0\0\0"
 
 
 class Site:
-    """A gateway that speaks TLS with clients and with hosts."""
+    """A gateway that uses TLS with both clients and hosts."""
 
     def __init__(self, cluster: Cluster, folder: Path) -> None:
         authority = new_authority("tests of hosts", FAR, time.time())
@@ -55,7 +55,7 @@ class Site:
     def host(
         self, script: Script = serve, version: ssl.TLSVersion = ssl.TLSVersion.TLSv1_3
     ) -> Host:
-        """A host whose connections have `Records` as their socket."""
+        """Start a host whose connections use `Records` as their socket."""
         context = forgeable(ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), self._folder)
         context.load_cert_chain(self._pem)
         context.maximum_version = version
@@ -72,7 +72,7 @@ class Site:
 
     @contextlib.contextmanager
     def client(self, context: ssl.SSLContext, hostname: str) -> Iterator[Records]:
-        """A connection after its handshake."""
+        """Open a client connection and complete its handshake."""
         with socket.create_connection(("127.0.0.1", self.port), PATIENCE) as sock:
             yield Records(sock, context, hostname)
 
@@ -93,7 +93,7 @@ def post(host: Host, length: int = 0) -> bytes:
 
 
 def test_an_early_response_of_a_host_that_closes_at_once(site: Site) -> None:
-    """3.6: it reaches the client, also if the gateway's next write meets the host's reset."""
+    """3.6: the response reaches the client even if the gateway's next write fails with a reset."""
 
     def refuse(connection: Connection) -> None:
         connection.head()
@@ -108,7 +108,9 @@ def test_an_early_response_of_a_host_that_closes_at_once(site: Site) -> None:
 
 
 def test_close_notify_comes_with_a_response(site: Site) -> None:
-    """3.6: the next write is not sent into that connection, although its socket is still open."""
+    """3.6: the connection is not reused for the next write, even though its socket is
+    still open.
+    """
 
     def once(connection: Connection) -> None:
         connection.request()
@@ -123,7 +125,7 @@ def test_close_notify_comes_with_a_response(site: Site) -> None:
 
 
 def test_half_close_reaches_a_host(site: Site) -> None:
-    """3.6: as close_notify, and the host can still send."""
+    """3.6: a half-close is forwarded as close_notify, and the host can keep sending."""
 
     def echo_at_end(connection: Connection, request: Request) -> None:
         accept(connection, request)
@@ -140,7 +142,9 @@ def test_half_close_reaches_a_host(site: Site) -> None:
 
 
 def test_half_a_handshake_message(site: Site, tmp_path: Path) -> None:
-    """3.11: nothing can be written behind it. The connection ends, and the log stays free."""
+    """3.11: a partial handshake message blocks writes, so the connection is closed without log
+    noise.
+    """
 
     def stall(connection: Connection) -> None:
         connection.request()
@@ -161,7 +165,9 @@ def test_half_a_handshake_message(site: Site, tmp_path: Path) -> None:
 
 
 def test_a_client_that_renegotiates_is_let_go(site: Site, tmp_path: Path) -> None:
-    """3.11: each attempt gets an alert, and these would pile up for a client that does not read."""
+    """3.11: each attempt produces an alert, and alerts would pile up if the client does
+    not read.
+    """
     context = forgeable(trusting(), tmp_path)
     context.maximum_version = ssl.TLSVersion.TLSv1_2
     with site.client(context, "x.smart-app.test") as client:
@@ -171,14 +177,14 @@ def test_a_client_that_renegotiates_is_let_go(site: Site, tmp_path: Path) -> Non
 
 
 def test_a_host_that_renegotiates_during_an_upload(site: Site) -> None:
-    """3.6: the rest of the body cannot be sent, and the log says why."""
+    """3.6: the rest of the body cannot be sent, and the log explains why."""
     begun = threading.Event()
 
     def renegotiate(connection: Connection) -> None:
         connection.head()
         tls = records(connection)
         tls.plain.sendall(tls.forged(_HELLO_REQUEST))
-        tls.plain.recv(1)  # of the gateway's ClientHello
+        tls.plain.recv(1)  # first byte of the gateway's ClientHello
         begun.set()
         while tls.plain.recv(65_536):
             pass
@@ -193,7 +199,7 @@ def test_a_host_that_renegotiates_during_an_upload(site: Site) -> None:
 
 
 def test_handshakes_of_one_address_leave_places_free(site: Site) -> None:
-    """3.11: also where fewer connections are allowed than handshakes."""
+    """3.11: this holds even if the connection limit is lower than the handshake limit."""
     host = site.host()
     with contextlib.ExitStack() as silent:
         for _ in range(2 * _PLACES):

@@ -1,4 +1,4 @@
-"""17.27: traces of requests, for a collector of OpenTelemetry."""
+"""17.27: exporting request traces to an OpenTelemetry collector."""
 
 import json
 from pathlib import Path
@@ -29,13 +29,13 @@ TRACE, PARENT = "4bf92f3577b34da6a3ce929d0e0e4736", "00f067aa0ba902b7"
     ],
 )
 def test_the_clients_field(sent: str, sampled: bool | None) -> None:
-    """17.27: `traceparent` is read as W3C Trace Context says."""
+    """17.27: `traceparent` is parsed according to W3C Trace Context."""
     assert read_parent(sent.encode()) == (None if sampled is None else (TRACE, PARENT, sampled))
 
 
 def test_a_request_across_clusters(tmp_path: Path) -> None:
-    """17.27: Each gateway has a span for the request and one for its attempt, each the child of the
-    one before, and the host gets the last one. A request that is not sampled passes unchanged.
+    """17.27: each gateway adds a request span and an attempt span, each a child of the previous
+    span, and the host receives the last span id. Unsampled requests are forwarded unchanged.
     """
     collector = Upstream(serve)
     traces = {"url": f"{collector.address}/v1/traces", "sample_rate": 0}
@@ -73,7 +73,7 @@ def test_a_request_across_clusters(tmp_path: Path) -> None:
 
 
 def collected(collector: Upstream) -> list[dict[str, Any]]:
-    """All spans that have come."""
+    """Return all spans that the collector has received."""
     return [
         span
         for request in collector.requests

@@ -1,4 +1,4 @@
-"""What reaches an app of what a client says of itself: by strangers, and by trusted balancers."""
+"""Which forwarding headers reach an app from untrusted clients and from trusted load balancers."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ IDS = ("c1", "c2")
 
 @pytest.fixture(scope="module")
 def two(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Wired]:
-    """Two clusters, of which c1 has a load balancer in front."""
+    """Two clusters, with a load balancer in front of c1."""
     trusted = {"c1": {"proxy": {"trusted_proxies": [f"{BALANCER}/32"]}}}
     with Wired(tmp_path_factory.mktemp("trusted"), IDS, settings=trusted) as made:
         yield made
@@ -31,14 +31,14 @@ def two(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Wired]:
 
 @pytest.fixture(scope="module", params=IDS)
 def app(request: pytest.FixtureRequest, two: Wired) -> str:
-    """An app with a host, owned by c1, which is asked, or by the other one."""
+    """An app with one host, owned either by the entry cluster c1 or by the other cluster."""
     app = two.app(request.param)
     two.host(request.param, app)
     return app
 
 
 def told(two: Wired, app: str, by: str, fields: dict[str, str]) -> dict[str, str]:
-    """The fields, by lower-case names, that the app gets of a request that `by` sends to c1."""
+    """Send a request to c1 from `source_address` and return the app's headers by lowercase name."""
     port = two.gateways["c1"].port
     connection = http.client.HTTPConnection("127.0.0.1", port, timeout=60, source_address=(by, 0))
     try:
@@ -51,7 +51,9 @@ def told(two: Wired, app: str, by: str, fields: dict[str, str]) -> dict[str, str
 
 
 def test_nobody_speaks_in_the_proxys_name(two: Wired, app: str) -> None:
-    """3.5, P04: what apps take from their proxy reaches them from no stranger, in any spelling."""
+    """3.5, P04: headers that apps trust from a proxy are removed from untrusted requests, however
+    they are spelled.
+    """
     for fields in (SAID, {name.replace("-", "_").upper(): value for name, value in SAID.items()}):
         found = told(two, app, STRANGER, fields)
         asked = {name.lower().replace("_", "-") for name in fields}
@@ -59,7 +61,7 @@ def test_nobody_speaks_in_the_proxys_name(two: Wired, app: str) -> None:
 
 
 def test_a_trusted_balancer_speaks_for_itself(two: Wired, app: str) -> None:
-    """3.5: a trusted proxy's fields pass, also to the owner's cluster."""
+    """3.5: a trusted proxy's headers are preserved, even when forwarded to the owner cluster."""
     found = told(two, app, BALANCER, SAID)
     assert {name: found.get(name.lower()) for name in SAID} == SAID
 
@@ -77,7 +79,7 @@ def test_a_trusted_balancer_speaks_for_itself(two: Wired, app: str) -> None:
     ids=["Forwarded", "X-Forwarded"],
 )
 def test_an_app_hears_of_the_client_alone(two: Wired, app: str, fields: dict[str, str]) -> None:
-    """3.5, P05: client, scheme and host as a balancer tells them, as if there was none."""
+    """3.5, P05: the app sees the client, scheme and host that the load balancer reports."""
     found = told(two, app, BALANCER, fields)
     assert found["x-forwarded-for"] == "203.0.113.7"
     assert found["x-forwarded-proto"] == "https"

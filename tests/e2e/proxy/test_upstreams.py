@@ -1,4 +1,6 @@
-"""15.9 to 15.12 over real sockets: who gets a request that a route sends somewhere, and what."""
+"""15.9 to 15.12 over real sockets: which upstream a route selects, and the request that it
+receives.
+"""
 
 from __future__ import annotations
 
@@ -32,11 +34,11 @@ def two(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Ruled]:
         yield two
 
 
-# ---- 15.9, 15.11: what arrives, wherever that is ----
+# ---- 15.9, 15.11: the request is the same in every cluster ----
 
 
 class Place(NamedTuple):
-    """An app and another one of its tenant, whose hosts are where c1 has to look for them."""
+    """Two apps of one tenant and their hosts, in one particular placement across clusters."""
 
     app: str
     other: str
@@ -70,12 +72,12 @@ ROWS = {
     "/its//": ("/its//", "other", "app", "other"),
     "/one/x?y=1": ("/two/x?y=1", "v2", "app", "app"),
 }
-"""Path -> the target that arrives, at whose hosts, X-Forwarded-Host, and Host."""
+"""Maps each path to the expected target, upstream, X-Forwarded-Host and Host."""
 
 
 @pytest.fixture(scope="module")
 def places(two: Ruled) -> dict[str, Place]:
-    """Where c1 serves, where c2 owns the apps, and where c2 has the only hosts of c1's apps."""
+    """Three placements: c1 serves the apps, c2 owns them, or c1 owns them but only c2 has hosts."""
     found = {}
     for name, owner, cluster in (
         ("local", "c1", "c1"),
@@ -99,8 +101,8 @@ def places(two: Ruled) -> dict[str, Place]:
 def test_a_request_arrives_alike_wherever_its_host_is(
     two: Ruled, places: dict[str, Place], target: str
 ) -> None:
-    """15.2, 15.9, 15.11: path, Host and all other fields are the same for hosts of this cluster, of
-    the owner's, and of one that serves in need.
+    """15.2, 15.9, 15.11: the path and all headers are the same whether the host is in the local
+    cluster, the owner cluster or a failover cluster.
     """
     arrives, at, forwarded, named = ROWS[target]
     heads = []
@@ -131,7 +133,7 @@ def test_a_request_arrives_alike_wherever_its_host_is(
 def test_a_write_goes_to_the_owner_of_the_app_that_is_asked(
     two: Ruled, places: dict[str, Place], at: str
 ) -> None:
-    """15.9: from any cluster, though another one owns the app whose route it is."""
+    """15.9: this holds from any cluster, even if another cluster owns the app with the route."""
     other, host = places["forwarded"].other, places["forwarded"].hosts["other"]
     rules = {
         "routes": [{"name": "pay", "match": [{"prefix": "/"}], "to": "pay"}],
@@ -146,7 +148,7 @@ def test_a_write_goes_to_the_owner_of_the_app_that_is_asked(
 def test_a_path_that_becomes_a_reserved_one_is_refused(
     two: Ruled, places: dict[str, Place]
 ) -> None:
-    """3.1: nobody gets a host to sign by having a prefix stripped."""
+    """3.1: stripping a prefix cannot be used to make a host sign a challenge."""
     place = places["local"]
     target = "/api/.well-known/smartgw/challenge"
     answer = two.gateways["c1"].ask(f"label-{place.app}.{BASE_DOMAIN}", target, "POST")
@@ -154,7 +156,9 @@ def test_a_path_that_becomes_a_reserved_one_is_refused(
 
 
 def test_an_app_that_goes_is_told(two: Ruled) -> None:
-    """15.9, 15.10: a suspended app is told as such, and one that the tenant has no more is 502."""
+    """15.9, 15.10: a suspended upstream app is reported as suspended, and an app that the tenant no
+    longer has results in a 502.
+    """
     other, app = two.app("c1"), two.app("c1")
     two.host("c1", other)
     two.put(other, {"tenant": "acme"})
@@ -176,8 +180,8 @@ def test_an_app_that_goes_is_told(two: Ruled) -> None:
 
 
 def test_callers_stay_at_their_upstream(two: Ruled) -> None:
-    """15.12: by the formula, at both gateways; `hosts` beside a version are the others. If an
-    upstream has nobody, the next one serves and nothing fails.
+    """15.12: both gateways assign callers by the same formula, and `hosts` excludes hosts matched
+    by a version. If an upstream has no hosts, the next upstream serves without errors.
     """
     app = two.app("c1")
     hosts = {name: two.host("c1", app, answering_as(name), version=name) for name in ("v1", "v2")}
@@ -205,8 +209,8 @@ def test_callers_stay_at_their_upstream(two: Ruled) -> None:
 
 
 def test_a_cookie_of_ours_counts_from_its_first_request(two: Ruled) -> None:
-    """15.12: the answer names the caller, which stays where it was (ingress-nginx 12444); apps do
-    not see that.
+    """15.12: the first response sets the caller cookie, and the caller stays on the same upstream
+    (ingress-nginx 12444). Apps do not see the cookie.
     """
     app = two.app("c1")
     for version in ("v1", "v2"):
@@ -238,12 +242,12 @@ def test_a_cookie_of_ours_counts_from_its_first_request(two: Ruled) -> None:
     assert len(reached) == 2
 
 
-# ---- 15.9, 15.10: addresses that are no hosts' ----
+# ---- 15.9, 15.10: URL upstreams ----
 
 
 def test_an_address_gets_its_own_host_and_path(two: Ruled, tmp_path: Path) -> None:
-    """15.9, 15.11: over TLS, from each cluster itself; no slash that nobody wrote (Kong 6287), and
-    nothing that only hosts understand.
+    """15.9, 15.11: each cluster connects directly over TLS, without adding a slash (Kong 6287) or
+    headers that are meant for hosts.
     """
     server = TlsServer(tmp_path, two.authority)
     far = {"match": [{"prefix": "/far"}], "strip_path": True}
@@ -260,7 +264,9 @@ def test_an_address_gets_its_own_host_and_path(two: Ruled, tmp_path: Path) -> No
 
 
 def test_a_url_with_its_own_ca_and_host_header(two: Ruled, tmp_path: Path) -> None:
-    """15.9, 15.11: the options apply to checks too, and not to other users of the same URL."""
+    """15.9, 15.11: the options also apply to health checks, but not to other users of the
+    same URL.
+    """
     authority = new_authority("private", FAR, time.time())
     server = TlsServer(tmp_path, authority)
     trusting = {"urls": [server.url], "ca": authority.root.decode()}
@@ -294,8 +300,8 @@ FAULTS = {"name": "mismatch", "expired": "has expired", "key": "another key", "n
 def test_a_server_that_does_not_prove_its_name_gets_nothing(
     two: Ruled, tmp_path: Path, fault: str
 ) -> None:
-    """15.9: a certificate for the name, or the pinned key whatever the certificate says; operators
-    are told why.
+    """15.9: the server needs a certificate for its name or, if a key is pinned, that key. Operators
+    can see why verification failed.
     """
     name = f"other.{FAR}" if fault in ("name", "none") else FAR
     server = TlsServer(
@@ -317,11 +323,13 @@ def test_a_server_that_does_not_prove_its_name_gets_nothing(
 
 
 def test_addresses_of_others_are_never_dialed(two: Ruled) -> None:
-    """15.9, 2.5: plain HTTP outside host_networks, what is no public address, a gateway's own."""
+    """15.9, 2.5: this covers plain HTTP outside host_networks, private addresses and gateway
+    addresses.
+    """
     own = two.gateways["c2"].port
     for url in ("http://192.0.2.1", "https://10.0.0.5", f"http://127.0.0.1:{own}"):
         hostname = two.sent_to({"urls": [url]})
-        # Explained before any request, as by a worker that has not tried the URL.
+        # Explain before any request, to simulate a worker that has not tried the URL.
         host = explained(two.gateways["c2"], hostname)["attempts"][0]["hosts"][0]
         assert host["error"].startswith("address_refused: "), url
         answer = two.gateways["c2"].ask(hostname)
@@ -329,7 +337,7 @@ def test_addresses_of_others_are_never_dialed(two: Ruled) -> None:
 
 
 def test_an_address_that_fails_gets_nothing_for_a_while(two: Ruled) -> None:
-    """15.10: after five failures in a row 503, and requests again when the time is over."""
+    """15.10: five consecutive failures result in 503s until the ejection time has passed."""
     port = free_port()
     hostname = two.sent_to({"urls": [f"http://127.0.0.1:{port}"]})
     ask = two.gateways["c1"].ask
@@ -340,7 +348,7 @@ def test_an_address_that_fails_gets_nothing_for_a_while(two: Ruled) -> None:
 
 
 def test_checks_take_an_address_out_and_back(two: Ruled) -> None:
-    """15.10: after two failures, and two successes."""
+    """15.10: a URL is removed after two failed checks and restored after two successful checks."""
     answers = {"status": "200 OK"}
 
     def script(connection: Connection) -> None:

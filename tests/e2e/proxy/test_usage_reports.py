@@ -18,7 +18,7 @@ from tests.support.gateway import BASE_DOMAIN, Gateway, wait_until
 from tests.support.upstreams import each
 
 CALLS = 6
-"""Of each model at each gateway. Each call has 2 input and 3 output tokens."""
+"""The number of calls per model and gateway. Each call has 2 input and 3 output tokens."""
 PRICE = ("--price", "input=1.5", "output=4")
 
 

@@ -1,4 +1,4 @@
-"""Requests that wait for a connection to their host: what becomes of them, and what stays."""
+"""Requests that are queued for a connection to their host, and the choice between hosts."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def traffic(gateway: Gateway) -> dict[str, Any]:
 
 
 class Hold:
-    """A host's script that answers nothing until it is let go."""
+    """A host script that does not respond until it is released."""
 
     def __init__(self) -> None:
         self.free = threading.Event()
@@ -40,7 +40,9 @@ class Hold:
 
 @contextmanager
 def asking(gateway: Gateway, host: Host, count: int) -> Iterator[list[int]]:
-    """So many requests at once; their statuses are there when the block is left."""
+    """Send `count` concurrent requests. The yielded list has their statuses after the
+    block exits.
+    """
     statuses: list[int] = []
     before = traffic(gateway)["in_flight"]
     with ThreadPoolExecutor(count) as pool:
@@ -51,7 +53,7 @@ def asking(gateway: Gateway, host: Host, count: int) -> Iterator[list[int]]:
 
 
 def test_the_dead_that_waited_leave_nothing(cramped: Gateway, make_host: MakeHost) -> None:
-    """3.6: 1,000 clients that went away while their upload waited for a connection are gone."""
+    """3.6: 1,000 clients that disconnect while their uploads are queued leave nothing behind."""
     hold = Hold()
     host = make_host(hold)
     head = f"POST / HTTP/1.1\r\nHost: {host.hostname}\r\nContent-Length: 60000\r\n\r\n".encode()
@@ -70,7 +72,7 @@ def test_the_dead_that_waited_leave_nothing(cramped: Gateway, make_host: MakeHos
 
 
 def test_a_change_of_weight_fails_nobody(cramped: Gateway, make_host: MakeHost) -> None:
-    """3.8: requests that wait for a connection while the host's weight changes are served."""
+    """3.8: queued requests are still served if the host's weight changes."""
     hold = Hold()
     host = make_host(hold)
     with asking(cramped, host, 18) as statuses:
@@ -86,23 +88,23 @@ def test_a_change_of_weight_fails_nobody(cramped: Gateway, make_host: MakeHost) 
 
 
 def test_at_most_four_hosts_are_tried(gateway: Gateway, make_host: MakeHost) -> None:
-    """3.7: one request is not the whole app's end: it tries four hosts and then fails."""
+    """3.7: a request fails after four hosts, so that it cannot take down every host of the app."""
     hosts = [make_host()]
     hosts += [make_host(app=hosts[0].app) for _ in range(9)]
     for host in hosts:
-        # It takes connections and proves nothing any more.
+        # The host accepts connections but no longer passes verification.
         host.upstream.script = Connection.close
         host.upstream.kill()
         host.upstream.accepted = 0
         host.upstream.listen()
     answer = gateway.ask(hosts[0].hostname)
     assert answer.status in (502, 503)
-    # A host that failed is verified again at once, so one may be seen twice.
+    # A failed host is verified again immediately, so it may see two connections.
     assert len([host for host in hosts if host.upstream.accepted]) <= 4
 
 
 def test_weights_of_a_thousand_to_one(gateway: Gateway, make_host: MakeHost) -> None:
-    """3.7: beside a host of weight 1000 one of weight 1 gets next to nothing."""
+    """3.7: a host with weight 1 gets almost no traffic next to a host with weight 1000."""
     light = make_host(weight=1)
     heavy = make_host(app=light.app, weight=1000)
     request = f"GET / HTTP/1.1\r\nHost: {light.hostname}\r\n\r\n".encode()
@@ -112,7 +114,7 @@ def test_weights_of_a_thousand_to_one(gateway: Gateway, make_host: MakeHost) -> 
             assert client.answer().status == 200
     shares = Counter(light=len(light.upstream.requests), heavy=len(heavy.upstream.requests))
     assert shares.total() == 400
-    # 0.4 are expected; ten would come once in 10^10 runs.
+    # The expected count is 0.4, and ten would occur once in 10^10 runs.
     assert shares["light"] < 10
 
 
@@ -128,7 +130,7 @@ def relay(connection: Connection) -> None:
 
 
 def spread(gateway: Gateway, hosts: Sequence[Host], count: int) -> list[int]:
-    """Open so many WebSockets, one after the other; return how many came to each host."""
+    """Open `count` WebSockets in sequence and return how many each host received."""
 
     def opened(host: Host) -> int:
         return len([one for one in host.upstream.requests if one.all("upgrade")])
@@ -145,8 +147,8 @@ def spread(gateway: Gateway, hosts: Sequence[Host], count: int) -> list[int]:
 
 
 def test_websockets_are_load(gateway: Gateway, make_host: MakeHost) -> None:
-    """3.7: an open WebSocket counts as an outstanding request of its host. One that has ended
-    counts no more, nor does a kept connection that has.
+    """3.7: an open WebSocket counts as an outstanding request for its host, but closed WebSockets
+    and closed pooled connections do not.
     """
     first = make_host(relay)
     hosts = first, make_host(relay, app=first.app)

@@ -134,7 +134,7 @@ def test_a_cached_api_key_follows_changes_made_through_the_api(plugged: Plugged)
     warm(plugged, first.hostname, header)
     assert status(plugged, second.hostname, header) == 403
     change_key(plugged.gateway, "POST", f"{key_id}/rotate", {"overlap": 2})
-    # The cached entry has to end by the clock alone, because no record changes after this.
+    # The cached entry must expire by time alone, because no record changes after this.
     wait_until(lambda: status(plugged, first.hostname, header) == 401)
 
 

@@ -1,4 +1,4 @@
-"""WebSocket: bytes after a correct 101, nothing else is ever a tunnel."""
+"""WebSocket proxying: raw bytes are relayed only after a valid 101 response."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from tests.support.upstreams import HANDSHAKE, Connection, Request, accept, each
 
 
 def echo(connection: Connection, request: Request) -> None:
-    """Accept an upgrade and send every byte back; answer 200 to anything else."""
+    """Accept an upgrade and echo all bytes. Respond to other requests with a 200."""
     if not request.all("upgrade"):
         connection.reply(b"plain")
         return
@@ -28,7 +28,7 @@ def echo(connection: Connection, request: Request) -> None:
 
 
 def test_bytes_pass_both_ways(gateway: Gateway, make_host: MakeHost) -> None:
-    """3.6: after a correct 101 bytes pass as they are, both ways."""
+    """3.6: after a valid 101, bytes are relayed unchanged in both directions."""
     host = make_host(each(echo))
     sent = os.urandom(1 << 20)
     with gateway.downstream() as client:
@@ -50,7 +50,7 @@ def test_bytes_pass_both_ways(gateway: Gateway, make_host: MakeHost) -> None:
 def test_r30_case_and_lists(
     gateway: Gateway, make_host: MakeHost, upgrade: str, connection: str
 ) -> None:
-    """R30: `Upgrade: WebSocket` and `Connection: keep-alive, upgrade` are the same in any case."""
+    """R30: `Upgrade: WebSocket` and `Connection: keep-alive, upgrade` are case-insensitive."""
     host = make_host(each(echo))
     raw = HANDSHAKE.replace("Upgrade: websocket", f"Upgrade: {upgrade}")
     raw = raw.replace("Connection: Upgrade", f"Connection: {connection}")
@@ -65,8 +65,8 @@ def test_r30_case_and_lists(
 def test_r30_other_upgrades_are_removed(
     gateway: Gateway, make_host: MakeHost, upgrade: str
 ) -> None:
-    """R30, 3.6: other upgrades are not passed: the field is removed, the request is an ordinary
-    one.
+    """R30, 3.6: for other protocols, the Upgrade header is removed and the request is proxied
+    normally.
     """
     host = make_host(each(echo))
     answer = gateway.ask(
@@ -80,7 +80,7 @@ def test_r30_other_upgrades_are_removed(
 
 
 def test_upgrade_needs_connection(gateway: Gateway, make_host: MakeHost) -> None:
-    """RFC 9110 7.8: an Upgrade that Connection does not name is none."""
+    """RFC 9110 7.8: Upgrade is ignored unless the Connection header lists it."""
     host = make_host(each(echo))
     answer = gateway.ask(host.hostname, "/", "GET", "Upgrade: websocket")
     assert (answer.status, answer.body) == (200, b"plain")
@@ -88,7 +88,9 @@ def test_upgrade_needs_connection(gateway: Gateway, make_host: MakeHost) -> None
 
 @pytest.mark.parametrize("side", ["client", "host"])
 def test_r29_half_close(gateway: Gateway, make_host: MakeHost, side: str) -> None:
-    """R29: one side of an upgraded connection ends its sending: the other direction goes on."""
+    """R29: when one side of an upgraded connection stops sending, the other direction
+    stays open.
+    """
 
     def script(connection: Connection, request: Request) -> None:
         accept(connection, request)
@@ -120,7 +122,7 @@ def test_r29_half_close(gateway: Gateway, make_host: MakeHost, side: str) -> Non
 
 
 def test_r31_dead_host(gateway: Gateway, make_host: MakeHost) -> None:
-    """R31: an upgrade to a host that is dead is an answer of ours: 502, or 503 once it is out."""
+    """R31: an upgrade to a dead host gets a 502, or a 503 once the host is out of rotation."""
     host = make_host(each(echo))
     host.upstream.kill()
     with gateway.downstream() as client:
@@ -129,7 +131,7 @@ def test_r31_dead_host(gateway: Gateway, make_host: MakeHost) -> None:
 
 
 def test_r31_plain_answer_to_an_upgrade(gateway: Gateway, make_host: MakeHost) -> None:
-    """R31: a 200 to an upgrade is a plain answer, no tunnel: what follows is the next request."""
+    """R31: a 200 does not open a tunnel, so subsequent bytes are parsed as the next request."""
     host = make_host(each(lambda connection, request: connection.reply(request.raw_target)))
     with gateway.downstream() as client:
         client.send(HANDSHAKE.format(hostname=host.hostname).encode())
@@ -149,7 +151,7 @@ def test_r31_plain_answer_to_an_upgrade(gateway: Gateway, make_host: MakeHost) -
     ],
 )
 def test_incorrect_101(gateway: Gateway, make_host: MakeHost, answer: str) -> None:
-    """3.6: a 101 that is not correct is 502 and opens no tunnel."""
+    """3.6: an invalid 101 results in a 502 and opens no tunnel."""
 
     def script(connection: Connection, request: Request) -> None:
         connection.send(f"HTTP/1.1 101 Switching\r\n{answer}\r\n\r\nsecret".encode())
@@ -166,9 +168,7 @@ def test_incorrect_101(gateway: Gateway, make_host: MakeHost, answer: str) -> No
 
 @pytest.mark.parametrize("edit", ["Version: 8", "no key", "bad key", "POST"])
 def test_bad_handshakes_open_no_tunnel(gateway: Gateway, make_host: MakeHost, edit: str) -> None:
-    """3.6: a handshake that is not one (RFC 6455 4.1) is refused or an ordinary request, never
-    a tunnel.
-    """
+    """3.6: an invalid handshake (RFC 6455 4.1) is rejected or proxied as a normal request."""
     host = make_host(each(lambda connection, request: connection.reply(b"plain")))
     raw = {
         "Version: 8": HANDSHAKE.replace("Version: 13", "Version: 8"),
@@ -182,7 +182,7 @@ def test_bad_handshakes_open_no_tunnel(gateway: Gateway, make_host: MakeHost, ed
 
 
 def test_frames_sent_with_the_handshake(gateway: Gateway, make_host: MakeHost) -> None:
-    """CVE-2025-64763's lesson: bytes sent ahead of the 101 reach the host only after it."""
+    """Bytes sent before the 101 reach the host only after the 101 (see CVE-2025-64763)."""
     early: list[bytes] = []
 
     def script(connection: Connection, request: Request) -> None:
@@ -205,7 +205,7 @@ def test_frames_sent_with_the_handshake(gateway: Gateway, make_host: MakeHost) -
 
 @pytest.mark.parametrize("side", ["client", "host"])
 def test_end_of_one_side_ends_the_other(gateway: Gateway, make_host: MakeHost, side: str) -> None:
-    """3.6: a reset of either side reaches the other."""
+    """3.6: a reset on either side is propagated to the other."""
     ended: list[bool] = []
 
     def script(connection: Connection, request: Request) -> None:

@@ -1,5 +1,5 @@
-"""Nobody can have a host sign through the gateway: the reserved paths end here, and no host
-signs what was relayed.
+"""Clients cannot make a host sign a challenge: the gateway never forwards reserved paths, and hosts
+never sign relayed challenges.
 """
 
 from __future__ import annotations
@@ -62,7 +62,7 @@ SPELLINGS = (
 
 
 def challenge_for(host: Host) -> bytes:
-    """The body of a challenge that `host` would sign if it came straight to it."""
+    """Build a challenge body that `host` would sign if it received it directly."""
     asked = challenge.Challenge(
         nonce=bytes(range(32)),
         gateway_id="stranger",
@@ -77,7 +77,7 @@ def challenge_for(host: Host) -> bytes:
 
 @pytest.fixture
 def sees_all(make_host: MakeHost) -> Host:
-    """A host that would sign a challenge at whatever path it comes."""
+    """A host that handles challenges on any path."""
 
     def script(connection: Connection, request: Request) -> None:
         connection.read_body(request)
@@ -92,8 +92,8 @@ def sees_all(make_host: MakeHost) -> Host:
 
 
 def test_no_spelling_reaches_a_host(gateway: Gateway, sees_all: Host) -> None:
-    """3.1: a challenge to an app's hostname, in any spelling of the path, is 404 and never
-    forwarded.
+    """3.1: a challenge to an app's hostname gets a 404 and is not forwarded, however the path is
+    spelled.
     """
     assert len(SPELLINGS) >= 40
     body = challenge_for(sees_all)
@@ -118,7 +118,7 @@ def test_no_spelling_reaches_a_host(gateway: Gateway, sees_all: Host) -> None:
 def test_neighbors_belong_to_the_app(
     gateway: Gateway, make_host: MakeHost, raw_target: str
 ) -> None:
-    """3.1: everything else on an app's hostname belongs to the app."""
+    """3.1: all other paths on an app's hostname are forwarded to the app."""
     host = make_host()
     assert gateway.ask(host.hostname, raw_target).status == 200
     assert [r.raw_target.decode() for r in host.upstream.requests] == [raw_target]
@@ -130,15 +130,15 @@ def test_neighbors_belong_to_the_app(
 def test_our_own_paths_belong_to_the_app(
     gateway: Gateway, make_host: MakeHost, raw_target: str
 ) -> None:
-    """3.1: the hostname is looked at before any route of the gateway's own."""
+    """3.1: the hostname is matched before any of the gateway's own routes."""
     host = make_host()
     assert gateway.ask(host.hostname, raw_target).status == 200
     assert len(host.upstream.requests) == 1
 
 
 def test_no_host_signs_what_came_through_a_gateway(gateway: Gateway, sees_all: Host) -> None:
-    """2.1: a challenge that a gateway relayed (here to a path that an app rewrites) is not
-    signed.
+    """2.1: a challenge that a gateway relayed, here to a path that the app rewrites, is
+    not signed.
     """
     body = challenge_for(sees_all)
     direct = sees_all.responder.answer(

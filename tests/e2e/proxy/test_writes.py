@@ -1,5 +1,5 @@
-"""Writes are executed once: upstreams that die at every stage of an exchange, and a second host
-that may serve.
+"""Writes are executed at most once, even if a host dies at any stage of the exchange and a second
+host is available.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from tests.support.upstreams import Connection, Request, serve
 
 METHODS = ("POST", "PUT", "PATCH", "DELETE", "PROPPATCH")
 OK = b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\n"
-# Stage -> what the host does with a request whose head it has read.
+# The stages at which a host can die after reading the request head.
 STAGES = (
     "after-head",
     "mid-body",
@@ -35,7 +35,7 @@ REQUESTS = 1000
 
 
 def die_at(stage: str, connection: Connection, request: Request) -> None:
-    """Go through the exchange up to `stage`; the caller then ends the connection."""
+    """Run the exchange up to `stage`. The caller then closes the connection."""
     if stage == "after-head":
         return
     if stage == "mid-body":
@@ -57,7 +57,7 @@ def die_at(stage: str, connection: Connection, request: Request) -> None:
 
 
 def dying(connection: Connection) -> None:
-    """`/<stage>/<fin|reset>/<n>`: die there."""
+    """Die as specified by the request path, `/<stage>/<fin|reset>/<n>`."""
     while True:
         request = connection.head()
         _, stage, how, _ = request.raw_target.decode().split("/")
@@ -68,9 +68,7 @@ def dying(connection: Connection) -> None:
 
 
 def write(gateway: Gateway, hostname: str, number: int, raw_target: str) -> Answer | None:
-    """One write with one of four kinds of body; None when the connection ended without an
-    answer.
-    """
+    """Send a write with one of four kinds of body. Return None if there was no response."""
     method = METHODS[number % len(METHODS)]
     kind = number % 4
     head = f"{method} {raw_target} HTTP/1.1\r\nHost: {hostname}\r\n"
@@ -87,7 +85,7 @@ def write(gateway: Gateway, hostname: str, number: int, raw_target: str) -> Answ
     else:
         head += f"Content-Length: {len(body)}\r\n\r\n"
     with gateway.downstream() as client:
-        # an early answer may come with a reset of what nobody reads
+        # An early response may be followed by a reset because the body was not read.
         with contextlib.suppress(OSError):
             client.send(head.encode(), body)
         try:
@@ -97,14 +95,12 @@ def write(gateway: Gateway, hostname: str, number: int, raw_target: str) -> Answ
 
 
 def arrivals(*hosts: Host) -> Counter[bytes]:
-    """How often each raw target arrived, over all hosts."""
+    """Count how often each raw target was received across all hosts."""
     return Counter(r.raw_target for host in hosts for r in host.upstream.requests)
 
 
 def test_no_write_is_executed_twice(gateway: Gateway, make_host: MakeHost) -> None:
-    """3.7, 5: 1,000 writes of all methods, upstreams that die at every stage: each arrives at
-    most once.
-    """
+    """3.7, 5: of 1,000 writes to hosts that die at every stage, each arrives at most once."""
     first = make_host(dying)
     second = make_host(dying, app=first.app)
 
@@ -119,7 +115,7 @@ def test_no_write_is_executed_twice(gateway: Gateway, make_host: MakeHost) -> No
     counts = arrivals(first, second)
     assert [raw for raw, count in counts.items() if count > 1] == []
     assert len(outcomes) == REQUESTS
-    # most of them must have reached a host, or nothing was tried
+    # Most writes must have reached a host, or the test proves nothing.
     assert len(counts) > REQUESTS * 0.9, Counter(a.status for _, a in outcomes if a)
     for stage, answer in outcomes:
         if stage == "after-answer" and answer is not None and answer.status == 200:
@@ -131,22 +127,20 @@ def test_no_write_is_executed_twice(gateway: Gateway, make_host: MakeHost) -> No
                 assert answer.one("x-smartgw-request-sent") in ("partial", "full", "none"), stage
 
 
-def accept_then_close(connection: Connection) -> None:
-    """Accept and close."""
+def accept_then_close(connection: Connection) -> None: ...
 
 
 def accept_then_reset(connection: Connection) -> None:
-    """Accept and reset."""
     connection.reset()
 
 
 def close_after_challenge_came(connection: Connection) -> None:
-    """Read a part of the challenge and close."""
+    """Read part of the challenge, then close the connection."""
     connection.more()
 
 
 def reset_after_challenge_came(connection: Connection) -> None:
-    """Read a part of the challenge and reset."""
+    """Read part of the challenge, then reset the connection."""
     connection.more()
     connection.reset()
 
@@ -164,14 +158,15 @@ def reset_after_challenge_came(connection: Connection) -> None:
 def test_nothing_sent_and_the_second_host_serves(
     gateway: Gateway, make_host: MakeHost, fault: object
 ) -> None:
-    """3.7: connect refused or challenge failed: no byte of the write was sent, the second host
-    serves.
+    """3.7: after a refused connection or a failed challenge, nothing was sent, so the second host
+    serves the write.
     """
     first = make_host()
     second = make_host(app=first.app)
     for number in range(20):
         if number % 5 == 0:
-            # anew: the fault took the host out of choice, and its connections must be new ones
+            # Start over, because the failure took the host out of rotation and it needs new
+            # connections.
             first.upstream.script = serve
             if fault is None and number:
                 first.upstream.listen()
@@ -190,8 +185,8 @@ def test_nothing_sent_and_the_second_host_serves(
 
 
 def test_died_after_a_good_challenge(gateway: Gateway, make_host: MakeHost) -> None:
-    """3.7: a host that proves itself and dies before it read the write: at most once, never a
-    false 200.
+    """3.7: if a verified host dies before reading the write, the write runs at most once and never
+    gets a false 200.
     """
 
     def script(connection: Connection) -> None:
@@ -218,7 +213,7 @@ def test_died_after_a_good_challenge(gateway: Gateway, make_host: MakeHost) -> N
 def test_kept_connection_closed_about_when_the_write_comes(
     gateway: Gateway, make_host: MakeHost, how: str
 ) -> None:
-    """3.7: a kept connection that ends just before, during or after a write: it is executed at
+    """3.7: if a pooled connection closes just before, during or after a write, the write runs at
     most once.
     """
     pause = random.Random(1)
