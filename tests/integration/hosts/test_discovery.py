@@ -342,11 +342,12 @@ from smartgw_hosts.registry.records import PoolSettings
 SETTINGS = PoolSettings(heartbeat=0.5, missed=3)
 
 async def main():
-    def told(records, removed):
+    def on_update(records, removed):
         for record in records:
             print(record.host_id, record.state, flush=True)
     bus = Bus([sys.argv[1]], name="stalled")
-    listener = Discovery(bus, Pool("c1", SETTINGS), FixedTrust("h1"), FakeProber(), told, tick=0.05)
+    pool = Pool("c1", SETTINGS)
+    listener = Discovery(bus, pool, FixedTrust("h1"), FakeProber(), on_update, tick=0.05)
     await listener.start()
     await bus.start()
     await asyncio.Event().wait()

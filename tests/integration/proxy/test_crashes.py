@@ -124,8 +124,8 @@ class Rig:
         urls = [f"http://127.0.0.1:{port}" for port in ports]
         clusters = parse(list_text(*map(entry, ids, urls)))
         owned = {clusters.owner(f"app-{n}"): f"app-{n}" for n in range(20)}
-        self.here = owned["c1"]
-        self.there = owned["c2"]
+        self.local_app = owned["c1"]
+        self.remote_app = owned["c2"]
         self.paths = [
             self._path(one, folder, sock) for one, sock in zip(ids, self._sockets, strict=True)
         ]
@@ -158,7 +158,7 @@ class Rig:
             host_id="h",
             address=f"http://127.0.0.1:{port}",
             key=identity_of("any").public_key,
-            apps=(self.here, self.there),
+            apps=(self.local_app, self.remote_app),
             weight=100,
             routed=True,
         )
@@ -199,7 +199,7 @@ async def rig(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[
     await stop_listening(server)
 
 
-@pytest.mark.parametrize("app", ["here", "there"])
+@pytest.mark.parametrize("app", ["local_app", "remote_app"])
 @pytest.mark.parametrize(
     "raises",
     [
@@ -236,7 +236,7 @@ async def test_who_fails_is_told(rig: Rig) -> None:
     told: list[str] = []
     loop = asyncio.get_running_loop()
     loop.set_exception_handler(lambda _, context: told.append(str(context["exception"])))
-    clients = [Client(rig.traffic, rig.there, "head").begin() for _ in range(3)]
+    clients = [Client(rig.traffic, rig.remote_app, "head").begin() for _ in range(3)]
     async with asyncio.timeout(PATIENCE):
         for client in clients:
             await client.over.wait()

@@ -23,7 +23,7 @@ from tests.support.snapshots import HOST
 HOSTS = [encode_host(replace(HOST, host_id=f"h{number}")) for number in range(3)]
 
 
-def hosts_in(path: Path, seed: Path | None = None) -> HostsFolder:
+def make_hosts_folder(path: Path, seed: Path | None = None) -> HostsFolder:
     """Return a directory for host snapshots."""
     return HostsFolder(path, "c1", seed)
 
@@ -31,7 +31,7 @@ def hosts_in(path: Path, seed: Path | None = None) -> HostsFolder:
 @pytest.fixture
 def folder(tmp_path: Path) -> HostsFolder:
     """Return a directory with one snapshot of three hosts."""
-    folder = hosts_in(tmp_path / "state")
+    folder = make_hosts_folder(tmp_path / "state")
     assert folder.load() is None
     folder.write(HOSTS, 1000.0)
     folder.close()
@@ -40,7 +40,7 @@ def folder(tmp_path: Path) -> HostsFolder:
 
 def again(folder: HostsFolder) -> HostsFolder:
     """Open the same directory again, as after a restart."""
-    return hosts_in(folder.path)
+    return make_hosts_folder(folder.path)
 
 
 def kept_aside(folder: HostsFolder) -> list[str]:
@@ -66,7 +66,7 @@ def test_a_restart_finds_what_was_written(folder: HostsFolder) -> None:
 def test_an_identity_is_made(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     """9.5: without a configured identity, the gateway generates a private one and logs that."""
     with caplog.at_level(logging.INFO):
-        hosts_in(tmp_path / "state").load()
+        make_hosts_folder(tmp_path / "state").load()
     seed = tmp_path / "state/identity.seed"
     assert stat.S_IMODE(seed.stat().st_mode) == 0o600
     assert stat.S_IMODE(seed.parent.stat().st_mode) == 0o700
@@ -76,11 +76,11 @@ def test_an_identity_is_made(tmp_path: Path, caplog: pytest.LogCaptureFixture) -
 
 def test_a_named_identity_signs(tmp_path: Path) -> None:
     """9.5: a snapshot that another identity signed is rejected."""
-    named = hosts_in(tmp_path / "state", seed_file(tmp_path / "a.seed", "a"))
+    named = make_hosts_folder(tmp_path / "state", seed_file(tmp_path / "a.seed", "a"))
     named.write(HOSTS, 1000.0)
     named.close()
     assert not (tmp_path / "state/identity.seed").exists()
-    other = hosts_in(tmp_path / "state", seed_file(tmp_path / "b.seed", "b"))
+    other = make_hosts_folder(tmp_path / "state", seed_file(tmp_path / "b.seed", "b"))
     assert other.load() is None
     assert other.refused is FileFault.FOREIGN_KEY
 
@@ -187,7 +187,7 @@ WRITING = """
 import os, sys
 from pathlib import Path
 from tests.support.servers import die_with
-from tests.integration.state.test_disk import HOSTS, hosts_in
+from tests.integration.state.test_disk import HOSTS, make_hosts_folder
 parent = os.getpid()
 while (start := os.read(0, 1)) and os.fork():
     os.wait()
@@ -196,7 +196,7 @@ if not start:
     sys.exit()
 die_with(parent)
 print(os.getpid(), flush=True)
-folder = hosts_in(Path(sys.argv[1]))
+folder = make_hosts_folder(Path(sys.argv[1]))
 print(folder.load() is not None, flush=True)
 folder.write(HOSTS * 100, 1000.0)
 print("written", flush=True)
@@ -222,7 +222,7 @@ def test_killed_while_it_writes(tmp_path: Path) -> None:
             os.kill(writer, signal.SIGKILL)
             assert said == [b"True\n" if number else b"False\n", b"written\n"]
             assert starter.stdout.readline() == b"ended\n"
-            contents = hosts_in(tmp_path / "s").load()
+            contents = make_hosts_folder(tmp_path / "s").load()
             assert contents is not None
             assert contents.generation > generation
             generation = contents.generation
